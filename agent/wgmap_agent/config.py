@@ -160,6 +160,13 @@ class NamesSection(DocumentedSection):
     """Keep systemd-resolved, if it runs, asking the agent for these names."""
 
 
+class GatewaySection(DocumentedSection):
+    """``[gateway]``: stock WireGuard devices, if this host is a member of a group that has any."""
+
+    key_file: Path | None = None
+    """File with the private key of the group's gateway; absent: this host serves no devices."""
+
+
 class MetricsSection(DocumentedSection):
     """``[metrics]``: the metrics endpoint, for Prometheus."""
 
@@ -234,6 +241,7 @@ class AgentConfig(DocumentedSection):
     underlay: UnderlaySection = UnderlaySection()
     cache: CacheSection = CacheSection()
     names: NamesSection = NamesSection()
+    gateway: GatewaySection = GatewaySection()
     metrics: MetricsSection = MetricsSection()
     server: tuple[ServerEntry, ...] = Field(min_length=1, max_length=32)
     """Initial map servers. The agent learns the others from them."""

@@ -23,6 +23,8 @@ def format_keys(public_keys: Json) -> str:
 def format_status(status: Json) -> str:
     """Format the status for one screen. Peers with problems come first, then the busiest."""
     paragraphs = [_format_health(status)]
+    if group := status.get("group"):
+        paragraphs.append(_format_group(group))
     if status["servers"]:
         header = [bold(title) for title in ("SERVER", "ROUND TRIP", "LAST RESPONSE")]
         paragraphs.append(align_columns([header, *map(_server_row, status["servers"])]))
@@ -53,6 +55,14 @@ def _format_health(status: Json) -> str:
     counts = Counter(peer["state"] for peer in status["peers"])
     tunnels = ", ".join(f"{counts[state]} {state}" for state in STATE_ORDER if counts[state])
     return format_health("healthy", f"registered; tunnels: {tunnels or 'none'}", (), host)
+
+
+def _format_group(group: Json) -> str:
+    prefixes = _abbreviate([_format_prefix(prefix) for prefix in group["prefixes"]]) or "nothing"
+    if group["holds"]:
+        return f"group: {group['name']}; this host holds {prefixes}"
+    holder = group["holder"] or "no other member"
+    return f"group: {group['name']}; this host stands by, and {holder} holds {prefixes}"
 
 
 def summarize_peer_problems(status: Json) -> list[Json]:
@@ -116,6 +126,8 @@ def _total_bytes(peer: Json) -> int:
 def format_full_status(status: Json) -> str:
     """Format every problem, server and peer of the status, in the style of ``wg show``."""
     lines = [f"version: {status['version']}"]
+    if group := status.get("group"):
+        lines.append(_format_group(group))
     for problem in status["problems"]:
         lines += [
             "",

@@ -4,8 +4,8 @@ The host part calls a handler with ``now``, in seconds of a monotonic clock. It 
 once, applies the effects when no input is left to read, and calls ``on_timer`` at ``deadline``.
 
 ``Agent`` connects the components: those that talk to map servers (``servers``, ``discovery``,
-``registration``, ``reports``, ``lookups``, ``subscriptions``), and those that talk to peers
-(``tunnels``, ``peer_protocol``). Invalid input is counted and dropped. An exception is a bug.
+``registration``, ``reports``, ``holding``, ``lookups``, ``subscriptions``), and those that talk to
+peers (``tunnels``, ``peer_protocol``). Invalid input is counted and dropped. An exception is a bug.
 
 The host's packet filter must have ``access`` before a packet is delivered or an effect is applied.
 """
@@ -17,7 +17,7 @@ from ipaddress import IPv6Address
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.lisp.messages import MapReply
-from wgmap.protocol import following, nat_probe, search
+from wgmap.protocol import following, holding, nat_probe, search
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core import packet as ip
@@ -28,10 +28,12 @@ from wgmap_agent.core.early_crypto import Secrets
 from wgmap_agent.core.events import (
     CloneFound,
     CloneSuspected,
+    HoldingChanged,
     MoveRegistered,
     Reconnected,
 )
 from wgmap_agent.core.handshake import DRAIN_S
+from wgmap_agent.core.holding import Holding
 from wgmap_agent.core.known_peers import KnownPeers
 from wgmap_agent.core.lookups import Lookup, LookupFinished, Lookups, ServerListReceived
 from wgmap_agent.core.map_requests import RequestEncoder
@@ -53,6 +55,7 @@ from wgmap_agent.core.types import (
     Attachment,
     DeviceEntry,
     Effects,
+    Group,
     Identity,
     Interface,
     Kind,
@@ -104,6 +107,9 @@ class Agent:
             context, identity, saved, attachment, self._servers, self._discovery
         )
         self._reports = Reports(context, self._servers)
+        self._holding: Holding | None = None
+        if identity.group is not None:
+            self._holding = Holding(context, identity.group, saved, attachment, self._servers)
         self.access = AccessList(saved)
         self._tunnels = Tunnels(
             context, identity, attachment, self.access, lambda: self._servers.is_alone
@@ -143,6 +149,8 @@ class Agent:
         which our data key was installed. ``grants`` are those in the packet filter, if any.
         """
         self.attachment.underlay = underlay
+        if self._holding is not None:
+            self._holding.start(now)
         self._keep_nat_open(now)
         self._reconciler.start(kernel_state, devices)
         self._servers.on_device_dump(now, devices[Interface.CONTROL], is_first=True)
@@ -166,7 +174,8 @@ class Agent:
         if header is None:
             self._counters["packet_dropped_malformed"] += 1
             return
-        if reason := ip.drop_reason(header, self.identity.prefixes, self.identity.overlay):
+        own_prefixes = self.identity.prefixes + self.attachment.held
+        if reason := ip.drop_reason(header, own_prefixes, self.identity.overlay):
             self._counters[f"packet_dropped_{reason}"] += 1
             return
         tunnel = self._tunnels.by_address(header.destination)
@@ -200,6 +209,9 @@ class Agent:
         if data.startswith(following.MESSAGE):
             if decoded := self._servers.received_following(now, source, data):
                 self._reports.on_message(now, *decoded)
+            return
+        if data.startswith(holding.MESSAGE) and self._holding is not None:
+            self._holding.on_message(now, source, data)
             return
         received = self._servers.received(now, source, data)
         if received is None:
@@ -247,6 +259,11 @@ class Agent:
         else:
             self._announce_move(now)
 
+    def on_group_address(self, now: float, *, has_address: bool) -> None:
+        """Process whether the host has its group's floating address. Call it after ``start``."""
+        if self._holding is not None:
+            self._holding.on_address(now, has_address=has_address)
+
     def on_resolved(self, now: float, name: str, addresses: tuple[IPAddress, ...]) -> None:
         """Process the addresses of a name in ``Effects.resolve``; none if the lookup failed."""
         self._servers.on_resolved(now, name, addresses)
@@ -285,6 +302,14 @@ class Agent:
         mappings = (tunnel.mapping for tunnel in self._tunnels.all())
         outdated = [each.key for each in mappings if (each.grants is None) == has_policy]
         self._subscriptions.void(now, outdated)
+
+    def set_role(self, group: Group | None, *, is_exit: bool) -> None:
+        """Save the map servers' word on this host's group. It takes effect in the next run."""
+        self._saved.is_exit = is_exit
+        former = self._saved.group
+        if group is None or former is None or group.name != former.name:
+            self._saved.is_holder = False
+        self._saved.group = group
 
     def set_isolated(self, now: float, *, is_isolated: bool) -> None:
         """Close all tunnels and set up none, while the host cannot enforce ``access``."""
@@ -337,6 +362,7 @@ class Agent:
             {**self._counters, **gauges},
             (*self._context.problems.all(now), *self._tunnels.problems(now)),
             {"tunnel_setup": self._tunnels.own.setups.snapshot()},
+            group=self._holding.status(now) if self._holding else None,
         )
 
     # Outputs
@@ -419,8 +445,18 @@ class Agent:
                     self._peers.seek_clones(now, endpoints)
                 case CloneFound():
                     self._registration.on_clone_found(now)
+                case HoldingChanged():
+                    self._on_holding_changed(now)
                 case event:
                     raise AssertionError(event)
+
+    def _on_holding_changed(self, now: float) -> None:
+        """Take the group's prefixes from the former holder's tunnel, or ask who has them now."""
+        assert self.identity.group is not None
+        self._tunnels.take_back(now, self.attachment.held)
+        if not self.attachment.held:  # We have rejected them in the new holder's records so far.
+            for prefix in self.identity.group.prefixes[:1]:
+                self._lookups.start(now, prefix, self._nonces.issue(now, Purpose.REFRESH))
 
     def _search_paths(self, now: float, attempt: int) -> None:
         """Search for a path to each peer, and repeat unanswered searches: probes get lost."""

@@ -36,3 +36,8 @@ class CloneSuspected(CoreEvent):
 @dataclass(frozen=True, slots=True)
 class CloneFound(CoreEvent):
     """Another host has proved that it has our data key."""
+
+
+@dataclass(frozen=True, slots=True)
+class HoldingChanged(CoreEvent):
+    """The prefixes of our group have become our own, or have ceased to be."""

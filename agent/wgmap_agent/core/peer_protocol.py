@@ -45,6 +45,7 @@ class PeerProtocol:
         self._context = context
         self._settings = context.settings
         self._own_prefixes = identity.prefixes
+        self._attachment = attachment
         self._tunnels = tunnels
         self._secrets = secrets
         self._nonces = nonces
@@ -277,7 +278,8 @@ class PeerProtocol:
         if mapping.confirmed is None and mapping.grants == {}:
             return False  # The filter would reject it, and our own lookup may yet bring its grants.
         header = ip.read_header(packet)
-        if header is None or not is_within(header.destination, self._own_prefixes):
+        own_prefixes = self._own_prefixes + self._attachment.held
+        if header is None or not is_within(header.destination, own_prefixes):
             return False
         return self._tunnels.by_address(header.source) is contact.tunnel
 

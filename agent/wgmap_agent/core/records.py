@@ -167,7 +167,7 @@ class RecordReader:
         """Return the reason for rejecting a prefix, or None."""
         if not is_covered(prefix, self._identity.overlay):
             return "outside_overlay"
-        if overlaps(prefix, self._own_prefixes):
+        if overlaps(prefix, self._own_prefixes) or overlaps(prefix, self._attachment.held):
             return "own_prefix"
         return None
 

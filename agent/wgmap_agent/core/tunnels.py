@@ -367,6 +367,12 @@ class Tunnels:
             self._refuted[owner.mapping.peer_id] = None
         self._remove_prefix(now, prefix)
 
+    def take_back(self, now: float, own: Iterable[IPNetwork]) -> None:
+        """Remove the prefixes that have become ours from the tunnels that have them."""
+        for wide in own:
+            for prefix, _ in self._owners.inside(wide):
+                self._remove_prefix(now, prefix)
+
     def _remove_prefix(self, now: float, prefix: IPNetwork) -> None:
         """Remove a prefix from the tunnel that has it, and close a tunnel that has no other.
 
@@ -437,7 +443,7 @@ class Tunnels:
         free: dict[IPNetwork, int] = {}
         disputed = []
         for prefix, version in mapping.prefixes.items():
-            if overlaps(prefix, self._identity.prefixes):
+            if overlaps(prefix, self._identity.prefixes) or overlaps(prefix, self._attachment.held):
                 continue  # It is ours now; a former run had other prefixes.
             owner = self._owners.get(prefix)
             owner_version = owner.mapping.prefixes[prefix] if owner else 0

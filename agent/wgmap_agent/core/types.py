@@ -23,6 +23,7 @@ from wgmap.config import (
 )
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.protocol.cluster_key import ClusterKey
+from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.protocol.following import Answer
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problem
@@ -59,6 +60,19 @@ class ServerInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class Group:
+    """The group of which this host is a member, without the prefixes that the host refuses."""
+
+    name: str
+    prefixes: tuple[NetworkField, ...]
+    address: AddressField | None = None  # the floating address
+    gateway_key: KeyField | None = None  # None if the host accepts no pool
+    port: int = DEVICE_PORT
+    pools: tuple[NetworkField, ...] = ()  # the prefixes for devices
+    is_complete: bool = True  # The host refuses no prefix.
+
+
+@dataclass(frozen=True, slots=True)
 class Identity:
     """The configuration of this host. Only the data key changes while the agent runs."""
 
@@ -75,6 +89,7 @@ class Identity:
     fwmark: int = 4342  # keeps the tunnels' packets out of the overlay
     control_port: int | None = None  # of all map servers, where the network allows no other
     cluster_key: ClusterKey | None = None  # as configured; ``Servers`` has the current one
+    group: Group | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +128,9 @@ class Saved:
     cluster_key: ClusterKeyField | None = None  # learned together with ``servers``
     configured_keys: str = ""  # a hash of the keys that were configured when that was learned
     has_policy: bool = False  # whether the instance was last known to have access rules
+    group: Group | None = None  # as last assigned, like the next field
+    is_exit: bool = False  # whether this peer or its group may forward to the Internet
+    is_holder: bool = False  # whether the group's prefixes are this host's own
 
 
 class DeviceEntry(NamedTuple):
@@ -226,6 +244,7 @@ class Attachment:
     underlay: tuple[IPAddress, ...] = ()  # own addresses, the best first (``Agent``)
     outside: Endpoint | None = None  # the data port as seen from beyond a NAT (``Discovery``)
     relays: set[bytes] = field(default_factory=set)  # the /64 of each relay (``Servers``)
+    held: tuple[IPNetwork, ...] = ()  # the group's prefixes, while they are ours (``Holding``)
 
     def is_relay(self, address: IPAddress) -> bool:
         """Return whether packets to an address are relayed by a map server."""
@@ -259,6 +278,17 @@ class PeerStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class GroupStatus:
+    """This host's group in ``wgmap-agent status``."""
+
+    name: str
+    address: str | None
+    prefixes: tuple[str, ...]
+    holds: bool  # The prefixes are this host's own.
+    holder: str | None  # according to the map servers; None if there is none, or none answers
+
+
+@dataclass(frozen=True, slots=True)
 class Status:
     """The core's part of ``wgmap-agent status --json``."""
 
@@ -268,3 +298,4 @@ class Status:
     counters: dict[str, int]
     problems: tuple[Problem, ...] = ()
     histograms: dict[str, Buckets] = field(default_factory=dict)
+    group: GroupStatus | None = None

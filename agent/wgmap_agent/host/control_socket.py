@@ -126,8 +126,9 @@ class ControlSocket:
 
     async def _trace(self, eid: IPAddress) -> Json:
         """Report each step that a packet to an address would take, up to the one that stops it."""
-        identity = self._service.running().agent.identity
-        own = [prefix for prefix in identity.prefixes if eid in prefix]
+        agent = self._service.running().agent
+        identity = agent.identity
+        own = [prefix for prefix in identity.prefixes + agent.attachment.held if eid in prefix]
         inside = [prefix for prefix in identity.overlay if eid in prefix]
         traces: tuple[Trace, ...] = ()
         if own:

@@ -32,6 +32,7 @@ from wgmap_agent.core.prefixes import is_inside
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
     DeviceEntry,
+    Group,
     Identity,
     Interface,
     Kind,
@@ -39,7 +40,7 @@ from wgmap_agent.core.types import (
     Saved,
     State,
 )
-from wgmap_agent.host import dns_listener, firewall, routing
+from wgmap_agent.host import dns_listener, firewall, membership, routing
 from wgmap_agent.host.kernel import Kernel
 
 MAX_ADDRESSES = 8  # underlay addresses that are registered
@@ -55,7 +56,9 @@ def names(config: AgentConfig) -> dict[Interface, str]:
     }
 
 
-def identity(config: AgentConfig, control_key: PublicKey, data_key: PublicKey) -> Identity:
+def identity(
+    config: AgentConfig, control_key: PublicKey, data_key: PublicKey, group: Group | None
+) -> Identity:
     """Return the agent's identity for the core."""
     section = config.agent
     locators = config.underlay.locator
@@ -73,6 +76,7 @@ def identity(config: AgentConfig, control_key: PublicKey, data_key: PublicKey) -
         fwmark=config.underlay.fwmark,
         control_port=section.control_port,
         cluster_key=config.control.cluster_key,
+        group=group,
     )
 
 
@@ -96,6 +100,7 @@ class Underlay(NamedTuple):
     addresses: tuple[IPAddress, ...]  # to register, the best first
     networks: dict[IPNetwork, str]  # directly connected, with the names of their interfaces
     mtu: int  # the largest tunnel MTU that fits the links of all addresses; 0: unknown
+    has_floating_address: bool = False  # that of its group
 
 
 def choose_underlay(
@@ -103,6 +108,7 @@ def choose_underlay(
     addresses: Iterable[Address],
     own_prefixes: Sequence[IPNetwork],
     sources: set[IPAddress | None],
+    floating: IPAddress | None = None,
 ) -> Underlay:
     """Choose the underlay addresses to register. The same input always gives the same order.
 
@@ -110,6 +116,9 @@ def choose_underlay(
     ``links`` that is up. Addresses in ``sources``, which routing uses to reach the servers, come
     first. An address in ``own_prefixes`` counts only on an interface that has such a source: there
     it is the uplink of a router with one interface, and elsewhere the network behind a router.
+
+    The ``floating`` address of a group would take the tunnels along when it moves. It counts only
+    on an uplink that has no other address of its family, as on a group's sole member.
     """
     global_addresses = [
         address
@@ -125,6 +134,10 @@ def choose_underlay(
             return False
         if ip.is_loopback or ip.is_link_local:
             return False
+        if ip == floating:
+            siblings = (each.interface.ip for each in global_addresses if each.index == link.index)
+            is_sole = all(other == ip or other.version != ip.version for other in siblings)
+            return is_sole and link.index in uplinks
         return link.index in uplinks or not any(ip in prefix for prefix in own_prefixes)
 
     def rank(address: Address) -> tuple[bool, int, str, int]:
@@ -142,6 +155,7 @@ def choose_underlay(
         addresses=tuple(dict.fromkeys(address.interface.ip for address in chosen)),
         networks=networks,
         mtu=min(mtus, default=0),
+        has_floating_address=any(each.interface.ip == floating for each in global_addresses),
     )
 
 
@@ -160,6 +174,7 @@ async def read_underlay(
     network: Network,
     endpoints: Collection[Endpoint],
     host_rules: Iterable[Rule],
+    group: Group | None = None,
 ) -> Underlay:
     """Read the host's underlay. ``endpoints`` are those of the servers. Raises NetworkError."""
     addresses = await network.addresses()
@@ -180,7 +195,11 @@ async def read_underlay(
     control_prefix = config.control.prefix
     addresses = [address for address in addresses if address.interface.ip not in control_prefix]
     sources = {source_towards(endpoint, config.underlay.fwmark) for endpoint in endpoints}
-    return choose_underlay(links, addresses, config.agent.prefixes, sources)
+    if group is None:
+        return choose_underlay(links, addresses, config.agent.prefixes, sources)
+    # The group's prefixes count whoever holds them, so that a failover changes no endpoint.
+    own_prefixes = config.agent.prefixes + group.prefixes
+    return choose_underlay(links, addresses, own_prefixes, sources, group.address)
 
 
 def local_networks(config: AgentConfig, underlay: Underlay) -> dict[IPNetwork, str]:
@@ -204,7 +223,12 @@ async def base_state(
     servers = saved.servers or agent.servers
     endpoints = expand((host for server in servers for host in server.endpoints), saved.resolved)
     host_rules = await kernel.network.rules()
-    underlay = await read_underlay(config, kernel.network, endpoints, host_rules)
+    underlay = await read_underlay(config, kernel.network, endpoints, host_rules, agent.group)
+    name_chains = dns_listener.chains(config, set(underlay.networks.values()))
+    if group := agent.group:
+        is_holder = underlay.has_floating_address if group.address else saved.is_holder
+        config = membership.holding_config(config, group.prefixes if is_holder else ())
+    prefixes = config.agent.prefixes
 
     mtu = max(MIN_MTU, min(config.tun.mtu, underlay.mtu or config.tun.mtu))
     state: State = {(Kind.LINK, interface): mtu for interface in Interface}
@@ -225,9 +249,9 @@ async def base_state(
         relay_prefixes.append(relay)
 
     # The /32 and /128 prefixes of this host become addresses of the data interface.
-    hosts = [prefix for prefix in agent.prefixes if prefix.num_addresses == 1]
+    hosts = [prefix for prefix in prefixes if prefix.num_addresses == 1]
     state |= {(Kind.ADDRESS, (Interface.DATA, host)): True for host in hosts}
-    # The first host address of each IP version is the source of local traffic.
+    # The first host address of each IP version is the source of local traffic. A group's come last.
     sources = {host.version: host.network_address for host in reversed(hosts)}
     for prefix in agent.overlay:
         state[Kind.ROUTE, prefix] = RouteEntry(Interface.DATA, sources.get(prefix.version))
@@ -237,7 +261,7 @@ async def base_state(
     local = local_networks(config, underlay)
     rules = routing.policy_rules(config, host_rules, local, relay_prefixes)
     state |= {(Kind.RULE, rule): True for rule in rules}
-    exceptions = (*local, *agent.prefixes)
+    exceptions = (*local, *prefixes)
     ports = config.data.port, config.control.port
     state[Kind.FIREWALL, kernel.firewall.name] = (
         firewall.overlay_chains(
@@ -248,10 +272,10 @@ async def base_state(
             fwmark=agent.fwmark,
         )
         + firewall.source_chains(kernel.names, agent.overlay, exceptions, hosts, ports)
-        + firewall.destination_chains(config.data.interface, agent.prefixes)
+        + firewall.destination_chains(config.data.interface, prefixes)
         + firewall.tunnel_chain(kernel.names, *ports)
         + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)
     )
-    if name_chains := dns_listener.chains(config, set(underlay.networks.values())):
+    if name_chains:
         state[Kind.FIREWALL, kernel.firewall.name_service.name] = name_chains
     return underlay, state

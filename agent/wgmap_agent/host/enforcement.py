@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from math import inf
 
+from wgmap.addresses import IPNetwork
 from wgmap.clock import now
 from wgmap.net.errors import NetworkError
 from wgmap_agent.core.agent import Agent
@@ -45,7 +46,7 @@ class Enforcement:
             elif self._was_enforced:
                 self._tables.update(access.grants, changed)
             else:
-                self._tables.write(access.grants, self._agent.identity.prefixes)
+                self._tables.write(access.grants, self._destinations())
         except NetworkError as error:
             self._on_failure(error)
             return False
@@ -66,6 +67,11 @@ class Enforcement:
         with suppress(NetworkError):
             return self._tables.count_denied()
         return 0
+
+    def _destinations(self) -> tuple[IPNetwork, ...]:
+        """Return the host's and its group's prefixes, so that a failover needs no new filter."""
+        identity = self._agent.identity
+        return identity.prefixes + (identity.group.prefixes if identity.group else ())
 
     def _on_failure(self, error: NetworkError) -> None:
         self._was_enforced = None

@@ -109,7 +109,7 @@ def _allowed_prefixes(
             refusals.append(f"the network {prefix} is not one that it offers (agent.routes)")
         elif files.sets("agent", "overlay") and not is_covered(prefix, agent.overlay):
             refusals.append(f"{prefix} is outside of agent.overlay in {files.path}")
-        elif is_new_address and (network := _invaded_network(config, prefix, local)):
+        elif is_new_address and (network := invaded_network(config, prefix, local)):
             refusals.append(f"the address {prefix} is in {network}, which it uses without wgmap")
         else:
             allowed.append(prefix)
@@ -131,12 +131,12 @@ def _check_overlay(
         return
     for prefix in overlay:
         wider = [network for network in local if network != prefix]
-        network = _invaded_network(config, prefix, wider)
+        network = invaded_network(config, prefix, wider)
         if network and not is_covered(prefix, prefixes):
             raise ConfigError(f"the overlay {prefix} is a part of the local network {network}")
 
 
-def _invaded_network(
+def invaded_network(
     config: AgentConfig, prefix: IPNetwork, local: Collection[IPNetwork]
 ) -> IPNetwork | None:
     """Return the local network that contains a prefix, unless the overlay has that part already."""

@@ -37,7 +37,7 @@ from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.types import SET_KINDS, DeviceEntry, Entry, Interface, Replies, StateChange
-from wgmap_agent.host import desired, routing
+from wgmap_agent.host import desired, membership, routing
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.enforcement import Enforcement
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
@@ -74,12 +74,21 @@ class Loop:
     """Runs one instance of the core on this host. A reload replaces it with a new one."""
 
     def __init__(
-        self, config: AgentConfig, store: Store, tun: Tun, on_answer: Callable[[Answer], None]
+        self,
+        config: AgentConfig,
+        store: Store,
+        tun: Tun,
+        on_answer: Callable[[Answer], None],
+        on_role: Callable[[membership.Role], None],
     ) -> None:
         """``tun`` outlives the loop, so that the kernel queues packets between two loops.
 
-        ``on_answer`` gets the servers' answers to ``Agent.report``.
+        ``on_answer`` gets the servers' answers to ``Agent.report``. ``on_role`` gets the host's
+        role at the start and after each change, once the kernel has been set up for it.
         """
+        self._on_role = on_role
+        self._role: membership.Role | None = None  # as ``on_role`` last got it
+        self._is_base_for_holder = False  # The base state has the prefixes of the host's group.
         self._on_answer = on_answer
         self._config = config
         self._store = store
@@ -118,9 +127,10 @@ class Loop:
         # The sets are read first, because the base state has a rule for each of them.
         kernel_state = self._kernel.firewall.read_elements() | await self._kernel.read()
 
-        identity = desired.identity(config, control_key.public, data_key.public)
-        saved = store.load(f"{control_key.public} {identity.instance}")
+        saved = store.load(f"{control_key.public} {config.agent.instance}")
         self._saved = saved
+        group = membership.still_accepted(config, saved.group)
+        identity = desired.identity(config, control_key.public, data_key.public, group)
         self._compute_base = partial(
             desired.base_state, config, identity, control_key.public, self._kernel, saved
         )
@@ -146,11 +156,10 @@ class Loop:
         self.enforcement = Enforcement(self.agent, tables, store.problems)
         grants = tables.read_grants()
         self.agent.start(now(), kernel_state, devices, self._underlay, key_since, grants)
+        self._follow_floating_address(underlay)
         if (next_key := store.next_key()) is not None:
             self.rotate(next_key)
-        self.names = Names(
-            config, identity.control_address, self._control_addresses, store.problems
-        )
+        self.names = Names(config, identity.control_address, self.control_addresses, store.problems)
         stack.push_async_callback(self.names.close)
 
     def _open_sockets(self, stack: AsyncExitStack) -> None:
@@ -174,6 +183,7 @@ class Loop:
         agent = self.agent
         loop.set_exception_handler(self._on_exception)
         await self._apply_everything()  # The first replies need the control tunnel.
+        self._tell_role()
         receive = partial(self._control.recvfrom, MAX_DATAGRAM)
         readers: dict[Any, Callable[[], None]] = {
             self.tun: partial(self._read, self.tun.take, agent.on_packet),
@@ -236,7 +246,21 @@ class Loop:
         endpoints = (endpoint for server in servers for endpoint in server.candidates)
         return [*self._connected_networks, *(host_prefix(each.address) for each in endpoints)]
 
-    def _control_addresses(self) -> list[IPv6Address]:
+    def _follow_floating_address(self, underlay: desired.Underlay) -> None:
+        """Call this right after each computation of the base state."""
+        self.agent.on_group_address(now(), has_address=underlay.has_floating_address)
+        self._is_base_for_holder = self._saved.is_holder
+
+    def _tell_role(self) -> None:
+        group = self.agent.identity.group
+        is_holder = group is not None and self._is_base_for_holder
+        role = membership.Role(self._config, group, is_holder, self._saved.is_exit)
+        if role != self._role:
+            self._role = role
+            self._on_role(role)
+
+    def control_addresses(self) -> list[IPv6Address]:
+        """Return the control addresses of the map servers, the preferred one first."""
         return [server.info.control_address for server in self.agent.ordered_servers(now())]
 
     def _read(
@@ -367,6 +391,7 @@ class Loop:
                     await self._scan()
                     await self.apply()
                 await self._apply_slow_changes()
+                self._tell_role()
                 if is_scan_due:
                     await self._report_diversion()
             self._set_timer(self.agent.deadline() - now())
@@ -399,6 +424,8 @@ class Loop:
         self._next_scan_at = self._next_full_read_at
         try:
             underlay, base = await self._compute_base()
+            self._follow_floating_address(underlay)
+            self.flush()
             self._local_networks = desired.local_networks(self._config, underlay)
             self._connected_networks = underlay.networks
             if underlay.addresses != self._underlay:
@@ -435,7 +462,8 @@ class Loop:
         problems = self._store.problems
         with suppress(NetworkError):  # A link may just have been removed.
             network = self._kernel.network
-            diversion = await routing.find_diversion(self._config, network, self._local_networks)
+            config = membership.holding_config(self._config, self.agent.attachment.held)
+            diversion = await routing.find_diversion(config, network, self._local_networks)
             if diversion is None:
                 problems.remove(DIVERTED)
                 return
@@ -482,10 +510,7 @@ class Loop:
             for name in effects.resolve:
                 self._resolver.request(name)
             self._pass_answers(effects.answers)
-            # Each server needs a relay address and route, and the way to it ranks our addresses.
-            if self._servers != (self._saved.servers, self._saved.resolved):
-                self._servers = self._saved.servers, self._saved.resolved
-                self._schedule_scan(Changed.STATE)
+            self._rescan_if_base_is_outdated()
             with self._report_failure():
                 if effects.wake:  # These peers get their endpoint set again, and a keepalive.
                     await self._wireguard.wake(effects.wake)
@@ -495,6 +520,13 @@ class Loop:
                     self.flush()
                     if interface is Interface.DATA:
                         self._report_hidden_peers(state)
+
+    def _rescan_if_base_is_outdated(self) -> None:
+        # Each server needs a relay address and route, and the way to it ranks our addresses.
+        servers = self._saved.servers, self._saved.resolved
+        if servers != self._servers or self._is_base_for_holder != self._saved.is_holder:
+            self._servers = servers
+            self._schedule_scan(Changed.STATE)
 
     def _pass_answers(self, answers: list[Answer]) -> None:
         for answer in answers:

@@ -10,6 +10,7 @@ import asyncio
 import traceback
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
+from ipaddress import IPv6Address
 from operator import attrgetter
 from pathlib import Path
 
@@ -22,8 +23,8 @@ from wgmap.protocol.following import Answer, Assignment
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import Files
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.types import Interface, Status
-from wgmap_agent.host import following
+from wgmap_agent.core.types import Group, Interface, Status
+from wgmap_agent.host import following, membership
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
@@ -65,6 +66,7 @@ class Service:
         self.problems = Problems()
         self.store = Store(self.config.agent.state_dir, self.problems)
         self.loop: Loop | None = None  # while it is running
+        self.role = membership.Role(self.config)
         self._tun: Tun | None = None  # stays open across reloads
         self._started_at = now()
         self._is_stopped = False
@@ -138,16 +140,26 @@ class Service:
             loop.agent.start_over(now())
         loop.agent.set_policy(now(), has_policy=assigned.has_policy)
         before = self.config
-        self._follow(assigned, loop)
-        if self.config == before:
+        group = self._follow(assigned, loop)
+        loop.agent.set_role(group, is_exit=assigned.is_exit)
+        has_same_role = group == loop.agent.identity.group and assigned.is_exit == self.role.is_exit
+        if self.config == before and has_same_role:
             loop.agent.report(now(), self._report)
         else:
             loop.end(End.RELOADED)  # The next loop reports, once it has changed the kernel.
         loop.flush()
 
-    def _follow(self, assigned: Assignment, loop: Loop) -> None:
-        """Take the acceptable part of an assignment, save it, and name the rest."""
-        decision = following.decide(self._files, self.config, assigned, loop.underlay_networks())
+    def _follow(self, assigned: Assignment, loop: Loop) -> Group | None:
+        """Take the acceptable part of an assignment, save it, and name the rest.
+
+        Returns the acceptable part of the host's group.
+        """
+        local = loop.underlay_networks()
+        decision = following.decide(self._files, self.config, assigned, local)
+        is_member = not assigned.suspended and assigned.instance == decision.config.agent.instance
+        offered = assigned.group if is_member else None
+        group, group_refusals = membership.decide(decision.config, offered, local)
+        decision.refusals.extend(group_refusals)
         identity = decision.files.identity
         if identity is not None and identity != self._files.identity:
             self.store.save_identity(to_toml(identity))
@@ -165,6 +177,20 @@ class Service:
             self.problems.add(now(), SUSPENDED, SUSPENDED, SUSPENDED_FIX)
         if decision.refusals:
             self.problems.add(now(), REFUSED, f"{REFUSED}: {self._report.refusal}", REFUSED_FIX)
+        return group
+
+    def _on_role(self, role: membership.Role) -> None:
+        """Take note of the host's role. Each loop calls this when it starts, and at each change.
+
+        Whatever depends on the role and must outlive the loops, such as the gateway, is told here.
+        """
+        if role.group is not None and role.is_holder != self.role.is_holder:
+            log.info("holding" if role.is_holder else "standing by", group=role.group.name)
+        self.role = role
+
+    def control_addresses(self) -> list[IPv6Address]:
+        """Return the servers' control addresses, the preferred first; none between two loops."""
+        return self.loop.control_addresses() if self.loop else []
 
     def status(self) -> Status:
         """Return the agent's status. Until it has started, that has only its problems."""
@@ -237,7 +263,7 @@ class Service:
             raise UnavailableError(f"the clock is behind the previous run, which was at {when}")
         if self._tun is None or self._tun.closed:
             self._tun = Tun(self.config.tun.interface)
-        loop = Loop(self.config, self.store, self._tun, self._on_answer)
+        loop = Loop(self.config, self.store, self._tun, self._on_answer, self._on_role)
         self._latest_loop = loop
         await loop.open(stack)
         return loop

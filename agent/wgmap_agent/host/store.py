@@ -151,7 +151,7 @@ class Store:
         if former == owner:
             return saved
         if former.partition(" ")[0] == owner.partition(" ")[0]:
-            return replace(saved, peers=(), revocation=None, early=False)
+            return replace(saved, peers=(), revocation=None, early=False, group=None)
         return Saved()
 
     def _read(self) -> tuple[str, Saved]:

@@ -85,6 +85,7 @@ RESPONDER = (
     MetricSpec("refresh.received", "Requests for a linearizable answer."),
     MetricSpec("refresh.rejected", "Refreshes not answered: the log did not confirm a read."),
     MetricSpec("rejected.", "Datagrams that were not served.", "reason"),
+    MetricSpec("group.claims", "Claims of members for the prefixes of their group, as proposed."),
     MetricSpec("registration.coalesced", "Registrations that waited for another of the same peer."),
     MetricSpec("registration.committed", "Registrations that a quorum has on disk."),
     MetricSpec("registration.endpoints_rejected", "Endpoints that their peer may not register."),

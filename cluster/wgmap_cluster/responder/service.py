@@ -21,12 +21,13 @@ from wgmap.lisp.codec import (
 )
 from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
-from wgmap.protocol import devices, following
+from wgmap.protocol import devices, following, holding
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.devices import Devices
 from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.holders import Holders
 from wgmap_cluster.responder.joining import Joining
 from wgmap_cluster.responder.limits import (
     REPORT_PRICE,
@@ -87,6 +88,7 @@ class Service:
         self._joining = Joining(self.follower, self.counters)
         self._reports = Reports(self.follower)
         self._devices = Devices(self.follower, self.counters, self.budget)
+        self._holders = Holders(self.follower, self.counters)
         self._join_limit = RateLimiter(*settings.joins)
         self._next_note_at = 0.0
         self._heard_this_period: set[int] = set()
@@ -168,6 +170,8 @@ class Service:
             return self._reports.serve(peer, data, source, now)
         if peer.suspended:
             return self._reports.answer_suspended(peer, source)
+        if data.startswith(holding.MESSAGE):
+            return self._holders.serve(peer, data, now)
         if data.startswith(devices.MESSAGE):
             return self._devices.serve(peer, data, source, now)
         return self._dispatch_lisp(peer, data, source, now, deadline)
@@ -264,6 +268,7 @@ class Service:
             self._notifier.on_snapshot(previous_tables)
             return self._publish_snapshot_changes(now)
         actions = self._notifier.on_changes(effects, now) if frame.rows else []
+        actions += self._holders.on_changes(effects, now)
         if effects.revocations or effects.reviewed_instances:
             # Report the new index at once: an operator waits until every server has applied it.
             actions.append(self._build_note(now))

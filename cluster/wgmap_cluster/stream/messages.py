@@ -20,7 +20,15 @@ from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.net import unix
 from wgmap_cluster.log.interface import LogStatus, Proposal
 from wgmap_cluster.log.voters import Member
-from wgmap_cluster.state.commands import Join, JoinServer, Reason, RecordReports, Register, Renew
+from wgmap_cluster.state.commands import (
+    Hold,
+    Join,
+    JoinServer,
+    Reason,
+    RecordReports,
+    Register,
+    Renew,
+)
 from wgmap_cluster.state.rows import Row
 
 SOCKET_NAME = "stream.sock"  # in the state directory
@@ -72,7 +80,7 @@ class Propose(Message, frozen=True, tag=4):
     """Responder: a request to commit a command."""
 
     number: int
-    command: Register | Renew | RecordReports | Join | JoinServer
+    command: Register | Renew | RecordReports | Hold | Join | JoinServer
 
 
 class ProposeResult(Message, frozen=True, tag=5):

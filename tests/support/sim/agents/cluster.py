@@ -31,7 +31,8 @@ from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import Barrier, BarrierDone, Frame, Lease, Propose, ProposeResult
 
 TICK_S = 0.05
-LISP_LABELS = {2: "reply", 4: "push"}  # by message type; answers to registrations are pushes here
+# By message type. Answers to registrations are pushes here.
+LISP_LABELS = {2: "reply", 4: "push", 15: "standing"}
 UNDERLAY = state_machine.prefix("192.0.2.0/24")  # peers may register any address in it
 
 

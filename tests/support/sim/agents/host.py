@@ -24,7 +24,7 @@ CONTROL_PORT = 51822
 OVERLAY = ip_network("10.66.0.0/16")
 TTL_MINUTES = 60
 # The names of messages in ``Datagram.kind``, by their type.
-LISP_LABELS = {1: "request", 3: "register", 5: "ack"}
+LISP_LABELS = {1: "request", 3: "register", 5: "ack", 15: "heartbeat"}
 DATA_PORT_KINDS = {
     0xE1: "early.packet",
     0xE2: "early.ack",
@@ -122,6 +122,7 @@ class Host(Machine):
             servers=self.servers,
             ttl_minutes=TTL_MINUTES,
             cluster_key=self.cluster_key,
+            group=self.saved.group,
         )
 
     # The agent

@@ -268,7 +268,7 @@ async def test_an_interface_that_is_gone_ends_the_agents_sockets(
 ) -> None:
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer)
+        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
         await loop.open(stack)
         with_empty_host(loop, monkeypatch)
         results = [State(), NetworkError("wgm-ctl", errno.EBUSY), NetworkError("", errno.ENODEV)]
@@ -284,7 +284,7 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
 ) -> None:
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer)
+        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
         began = now()
         await loop.open(stack)
         read = list[int]()
@@ -310,7 +310,7 @@ async def test_an_agent_that_ends_leaves_new_packets_to_the_next_one(waiting: Se
         stack.enter_context(kernels)
         tun: Any = stack.enter_context(FileIO(ours.detach(), "r+"))
         tun.take = partial(tun.read, 2000)
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer)
+        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
         await loop.open(stack)
         for answer in (b"first", b"second"):
             kernels.send(answer)
@@ -332,7 +332,7 @@ async def test_an_element_that_waits_for_the_device_is_not_set_once_its_session_
     effects = Effects([peer, route], elements=[lost, kept])
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer)
+        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
         await loop.open(stack)
 
         async def meanwhile(_: StateChange) -> None:
@@ -359,7 +359,7 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
 
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer)
+        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
         await loop.open(stack)
         loop._servers = (), {}
         devices = {Interface.DATA: SimpleNamespace(read=AsyncMock())}

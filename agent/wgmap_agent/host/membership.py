@@ -1,0 +1,97 @@
+"""Decides which of its group's prefixes this host takes while it holds them (ADR 26).
+
+The rules of ``following`` apply to a group as they do to the host's own prefixes. In addition, the
+pools for devices are taken only if the host's own file names a gateway key. Nothing here does I/O.
+"""
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from wgmap.addresses import IPNetwork, prefix_from_bytes
+from wgmap.protocol.following import Membership
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.core.prefixes import is_covered
+from wgmap_agent.core.types import Group
+from wgmap_agent.host.following import invaded_network
+
+
+class Role(NamedTuple):
+    """This host's part in its group and as an exit, as ``Service`` tells it to the gateway."""
+
+    config: AgentConfig
+    group: Group | None = None  # with the prefixes and pools that the host accepts
+    is_holder: bool = False
+    is_exit: bool = False
+
+
+def decide(
+    config: AgentConfig, assigned: Membership | None, local: Collection[IPNetwork]
+) -> tuple[Group | None, list[str]]:
+    """Return the acceptable part of a membership, and the reasons for refusing the rest.
+
+    ``local`` has the directly connected networks, and the addresses of the map servers.
+    """
+    if assigned is None:
+        return None, []
+    try:
+        group = Group(
+            name=assigned.name,
+            prefixes=tuple(map(prefix_from_bytes, assigned.prefixes)),
+            address=ip_address(assigned.address) if assigned.address else None,
+            gateway_key=PublicKey(assigned.gateway_key) if assigned.gateway_key else None,
+            port=assigned.port,
+            pools=tuple(map(prefix_from_bytes, assigned.pools)),
+        )
+    except ValueError as error:
+        return None, [f"the map servers sent an invalid group: {error}"]
+    refusals = dict(_refusals(config, group, local))
+    return _without(group, refusals), list(refusals.values())
+
+
+def still_accepted(config: AgentConfig, group: Group | None) -> Group | None:
+    """Return a saved group without the prefixes that the host's file no longer allows."""
+    return None if group is None else _without(group, dict(_refusals(config, group, ())))
+
+
+def holding_config(config: AgentConfig, held: Collection[IPNetwork]) -> AgentConfig:
+    """Return the configuration with a group's prefixes after the host's own."""
+    agent = config.agent.model_copy(update={"prefixes": (*config.agent.prefixes, *held)})
+    return config.model_copy(update={"agent": agent})
+
+
+def _refusals(
+    config: AgentConfig, group: Group, local: Collection[IPNetwork]
+) -> Iterator[tuple[IPNetwork, str]]:
+    for prefix in dict.fromkeys((*group.prefixes, *group.pools)):
+        is_pool = prefix in group.pools
+        name = f"{prefix} of group {group.name}"
+        if not is_covered(prefix, config.agent.overlay):
+            yield prefix, f"{name} is outside of agent.overlay"
+        elif is_pool and config.gateway.key_file is None:
+            yield prefix, f"the pool {name} needs a gateway (gateway.key_file)"
+        elif not (is_pool or config.agent.accepts(prefix)):
+            yield prefix, f"the network {name} is not one that it offers (agent.routes)"
+        elif is_pool or prefix.num_addresses == 1:
+            inside = (network for network in local if is_covered(network, (prefix,)))
+            if network := invaded_network(config, prefix, local) or next(inside, None):
+                yield prefix, f"{name} overlaps {network}, which it uses without wgmap"
+
+
+def _without(group: Group, refused: Collection[IPNetwork]) -> Group:
+    """Leave out the refused prefixes, and the gateway's addresses in refused pools."""
+    if not refused:
+        return group
+    refused_pools = [pool for pool in group.pools if pool in refused]
+    pools = tuple(pool for pool in group.pools if pool not in refused)
+    prefixes = tuple(
+        prefix
+        for prefix in group.prefixes
+        if prefix not in refused and not is_covered(prefix, refused_pools)
+    )
+    gateway_key = group.gateway_key if pools else None
+    return replace(
+        group, prefixes=prefixes, pools=pools, gateway_key=gateway_key, is_complete=False
+    )
