@@ -28,7 +28,7 @@ from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.cli import main as agent_main
 from wgmap_agent.config import AgentConfig
-from wgmap_agent.core.types import Status
+from wgmap_agent.core.types import GatewayStatus, Status
 from wgmap_agent.host import metrics as agent_metrics
 from wgmap_cluster import main as server_main
 from wgmap_cluster.admin import metrics as server_metrics
@@ -155,6 +155,7 @@ def _description(path: str, info: FieldInfo) -> str:
 def metrics() -> str:
     """Describe the metrics of both daemons."""
     agent = agent_metrics.page(Status(registered=False, servers=(), peers=(), counters={}))
+    gateway = agent_metrics.gateway_page(GatewayStatus("", "", 0, False, 0, 0, {}))
     servers = (server_metrics.RESPONDER, server_metrics.REPLICA, server_metrics.RAFT)
     return (
         GENERATED_NOTICE
@@ -167,6 +168,8 @@ def metrics() -> str:
         + _metrics(server_metrics.etcd_families({}, {}), server_metrics.ETCD)
         + "\n## wgmap-agent\n\n"
         + _metrics(agent, agent_metrics.COUNTERS)
+        + "\n## wgmap-agent as a gateway\n\nThe counters are under `gateway` in the status.\n\n"
+        + _metrics(gateway, agent_metrics.GATEWAY_COUNTERS)
     )
 
 

@@ -165,6 +165,8 @@ class GatewaySection(DocumentedSection):
 
     key_file: Path | None = None
     """File with the private key of the group's gateway; absent: this host serves no devices."""
+    interface: InterfaceField = "wgm-gateway"
+    """Name of the WireGuard interface for devices."""
 
 
 class MetricsSection(DocumentedSection):

@@ -110,6 +110,9 @@ def _check_agent(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding
             yield failed("agent", problem["what"], problem["fix"])
     if status["registered"] and is_connected:  # A revoked host has an old acknowledgement.
         yield passed("agent", f"it runs as {config.agent.name} and is registered")
+    gateway = status.get("gateway")
+    if gateway and not status["problems"]:
+        yield passed("gateway", formatting.describe_gateway(gateway))
     for problem in formatting.summarize_peer_problems(status):  # A peer may be switched off.
         yield warned("peers", problem["what"], problem["fix"])
     port = config.data.port

@@ -25,6 +25,8 @@ def format_status(status: Json) -> str:
     paragraphs = [_format_health(status)]
     if group := status.get("group"):
         paragraphs.append(_format_group(group))
+    if gateway := status.get("gateway"):
+        paragraphs.append(f"{bold('gateway')}: {describe_gateway(gateway)}")
     if status["servers"]:
         header = [bold(title) for title in ("SERVER", "ROUND TRIP", "LAST RESPONSE")]
         paragraphs.append(align_columns([header, *map(_server_row, status["servers"])]))
@@ -63,6 +65,14 @@ def _format_group(group: Json) -> str:
         return f"group: {group['name']}; this host holds {prefixes}"
     holder = group["holder"] or "no other member"
     return f"group: {group['name']}; this host stands by, and {holder} holds {prefixes}"
+
+
+def describe_gateway(gateway: Json) -> str:
+    """Describe the ``gateway`` of the status in one line."""
+    place = f"for {gateway['group']} on UDP port {gateway['port']}"
+    if gateway["is_active"]:
+        return f"active {place}; connected devices: {gateway['connected']}"
+    return f"standby {place}; known devices: {gateway['known']}"
 
 
 def summarize_peer_problems(status: Json) -> list[Json]:
@@ -128,6 +138,9 @@ def format_full_status(status: Json) -> str:
     lines = [f"version: {status['version']}"]
     if group := status.get("group"):
         lines.append(_format_group(group))
+    if gateway := status.get("gateway"):
+        lines += ["", f"gateway: {describe_gateway(gateway)}"]
+        lines.append(f"  devices: wg show {gateway['interface']}")
     for problem in status["problems"]:
         lines += [
             "",

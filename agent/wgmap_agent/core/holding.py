@@ -51,6 +51,7 @@ class Holding:
         self._is_address_new = False  # The servers have not yet given us the prefixes for it.
         self._claimed_at = -NEVER
         self._claims = 0
+        self._is_displaced = False  # We have the address, but another member took the prefixes.
 
     def start(self, now: float) -> None:
         """Continue where the former run has ended, so that an address that it had is not new."""
@@ -65,6 +66,7 @@ class Holding:
             return
         self._address_since = now if has_address else NEVER
         self._is_address_new = has_address
+        self._is_displaced = False
         self._claimed_at = -NEVER
         self._set_holder(is_holder=has_address)
         self._claim(now)
@@ -85,8 +87,12 @@ class Holding:
         if self._group.address is None:
             self._set_holder(is_holder=newest.is_yours)
         if newest.is_yours:
+            self._attachment.regains += self._is_displaced
+            self._is_displaced = False
             self._is_address_new = False
             self._claimed_at = -NEVER
+        elif newest.holder and self._saved.is_holder and not self._is_address_new:
+            self._is_displaced = True
         self._claim(now)
         self._report_problems(now, newest)
 

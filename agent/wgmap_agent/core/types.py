@@ -243,6 +243,8 @@ class Attachment:
 
     underlay: tuple[IPAddress, ...] = ()  # own addresses, the best first (``Agent``)
     outside: Endpoint | None = None  # the data port as seen from beyond a NAT (``Discovery``)
+    # How often a split brain has ended with the group's prefixes back at this host (``Holding``).
+    regains: int = 0
     relays: set[bytes] = field(default_factory=set)  # the /64 of each relay (``Servers``)
     held: tuple[IPNetwork, ...] = ()  # the group's prefixes, while they are ours (``Holding``)
 
@@ -289,6 +291,19 @@ class GroupStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class GatewayStatus:
+    """This host's gateway in ``wgmap-agent status``."""
+
+    group: str
+    interface: str
+    port: int
+    is_active: bool  # It runs, and this member holds the group.
+    connected: int  # devices that have a session with this member
+    known: int  # devices that are WireGuard peers; a standby has those of the holder
+    counters: dict[str, int]
+
+
+@dataclass(frozen=True, slots=True)
 class Status:
     """The core's part of ``wgmap-agent status --json``."""
 
@@ -299,3 +314,4 @@ class Status:
     problems: tuple[Problem, ...] = ()
     histograms: dict[str, Buckets] = field(default_factory=dict)
     group: GroupStatus | None = None
+    gateway: GatewayStatus | None = None

@@ -12,6 +12,7 @@ from wgmap.errors import UnavailableError
 from wgmap.wg import probe
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
+from wgmap_agent.gateway import service as gateway
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.control_socket import ControlSocket
 from wgmap_agent.host.kernel import open_kernel
@@ -50,6 +51,7 @@ async def run(path: Path) -> None:
             async with asyncio.TaskGroup() as tasks:
                 background = [
                     tasks.create_task(service.run_housekeeping()),
+                    tasks.create_task(service.gateway.run()),
                     tasks.create_task(collector.collect(full_every=FULL_GC_EVERY)),
                     tasks.create_task(collector.trim()),
                 ]
@@ -66,6 +68,7 @@ async def down(path: Path) -> None:
         await asyncio.to_thread(control_client.request, config.agent.socket, {"op": "stop"})
     with closing(Store(config.agent.state_dir, Problems())):
         backend = await probe.choose()
+        await gateway.remove(config)
         await backend.remove(config.data.interface)
         await backend.remove(config.control.interface)
         Tun(config.tun.interface, persistent=False).close()  # Closing it removes it.

@@ -85,14 +85,14 @@ def overlay_chains(
         "chain leaks {",
         'oifname "lo" accept',
         f"meta mark {fwmark:#x} accept",
-        *_address_rules("daddr", (*exceptions, *_LINK_SCOPE), "accept"),
+        *address_rules("daddr", (*exceptions, *_LINK_SCOPE), "accept"),
         "drop",
         "}",
         "chain overlay {",
         f"type filter hook postrouting priority {_LAST_PRIORITY}; policy accept;",
         f'oifname "{data}" goto established',
         *lookups[Kind.BLOCKED],
-        *_address_rules("daddr", overlay, "goto leaks"),
+        *address_rules("daddr", overlay, "goto leaks"),
         "}",
     ]
     return "\n".join(lines)
@@ -117,18 +117,18 @@ def source_chains(
     lines = [
         "chain forgeries {",
         f"iifname {{ {own_interfaces} }} accept",
-        *_address_rules("saddr", own_addresses, "drop"),
+        *address_rules("saddr", own_addresses, "drop"),
         f"udp dport {{ {data_port}, {control_port} }} accept",
         "meta l4proto { icmp, ipv6-icmp } accept",
         # Later fragments have no port, and are useless without the first one.
         "ip frag-off & 0x1fff != 0 accept",
         "frag frag-off != 0 accept",
-        *_address_rules("saddr", (*exceptions, *_LINK_SCOPE, _DHCP_CLIENT), "accept"),
+        *address_rules("saddr", (*exceptions, *_LINK_SCOPE, _DHCP_CLIENT), "accept"),
         "drop",
         "}",
         "chain sources {",
         "type filter hook prerouting priority raw; policy accept;",
-        *_address_rules("saddr", overlay, "goto forgeries"),
+        *address_rules("saddr", overlay, "goto forgeries"),
         "}",
     ]
     return "\n".join(("", *lines, ""))
@@ -143,7 +143,7 @@ def destination_chains(data: str, own_prefixes: Collection[IPNetwork]) -> str:
     """
     lines = [
         "chain tunnelled {",
-        *_address_rules("daddr", own_prefixes, "accept"),
+        *address_rules("daddr", own_prefixes, "accept"),
         "drop",
         "}",
         "chain destinations {",
@@ -154,7 +154,8 @@ def destination_chains(data: str, own_prefixes: Collection[IPNetwork]) -> str:
     return "\n".join(("", *lines, ""))
 
 
-def _address_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> list[str]:
+def address_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> list[str]:
+    """Return a rule for each IP version of the prefixes. ``field`` is "saddr" or "daddr"."""
     rules = []
     for version, protocol in _PROTOCOLS.items():
         same_version: list[Any] = [prefix for prefix in prefixes if prefix.version == version]

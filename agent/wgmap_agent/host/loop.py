@@ -254,7 +254,8 @@ class Loop:
     def _tell_role(self) -> None:
         group = self.agent.identity.group
         is_holder = group is not None and self._is_base_for_holder
-        role = membership.Role(self._config, group, is_holder, self._saved.is_exit)
+        regains = self.agent.attachment.regains
+        role = membership.Role(self._config, group, is_holder, self._saved.is_exit, regains)
         if role != self._role:
             self._role = role
             self._on_role(role)
@@ -527,6 +528,8 @@ class Loop:
         if servers != self._servers or self._is_base_for_holder != self._saved.is_holder:
             self._servers = servers
             self._schedule_scan(Changed.STATE)
+        if self._role and self._role.regains != self.agent.attachment.regains:
+            self._slow_work_due.set()  # That work ends with telling the role.
 
     def _pass_answers(self, answers: list[Answer]) -> None:
         for answer in answers:

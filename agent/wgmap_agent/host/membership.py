@@ -25,6 +25,7 @@ class Role(NamedTuple):
     group: Group | None = None  # with the prefixes and pools that the host accepts
     is_holder: bool = False
     is_exit: bool = False
+    regains: int = 0  # see ``Attachment``
 
 
 def decide(

@@ -8,7 +8,7 @@ from prometheus_client.core import Metric
 from wgmap import __version__
 from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
 from wgmap.daemon.metrics.listener import Health
-from wgmap_agent.core.types import Status
+from wgmap_agent.core.types import GatewayStatus, Status
 
 PREFIX = "wgmap_agent"
 PEER_STATES = ("idle", "pending", "up", "silent")
@@ -86,6 +86,23 @@ COUNTERS = (
         name="unconfirmed_peers",
     ),
 )
+GATEWAY_COUNTERS = (
+    MetricSpec("admitted", "Devices that were added to WireGuard."),
+    MetricSpec("answers_outdated", "Answers ignored because their map server was behind."),
+    MetricSpec("calls", "Devices that were called, as after a failover."),
+    MetricSpec("deliveries_failed", "Times that initiations could not be handed to WireGuard."),
+    MetricSpec("hints_received", "Hints about the devices of another member."),
+    MetricSpec("hints_sent", "Hints for the other members."),
+    MetricSpec("initiations_invalid", "Initiations that were not authentic."),
+    MetricSpec("initiations_unknown", "Initiations of keys that are no device of the group."),
+    MetricSpec("messages_invalid", "Messages that were malformed, or not from a map server."),
+    MetricSpec("queries", "Queries about devices and pairs of addresses, with repetitions."),
+    MetricSpec("queries_refused", "Queries not sent: too many are pending."),
+    MetricSpec("queries_unanswered", "Queries that no map server answered."),
+    MetricSpec("refused_", "Enrolled devices that were not admitted.", "reason"),
+    MetricSpec("removed_", "Devices that were removed from WireGuard.", "reason"),
+    MetricSpec("takeovers", "Times that this member became the holder."),
+)
 RESPONSE_S = 400.0  # Registrations are renewed more often than this.
 
 
@@ -144,3 +161,17 @@ def page(status: Status) -> Iterator[Metric]:
         status.histograms.get("tunnel_setup"),
     )
     yield from from_counters(PREFIX, COUNTERS, status.counters)
+    if status.gateway is not None:
+        yield from gateway_page(status.gateway)
+
+
+def gateway_page(gateway: GatewayStatus) -> Iterator[Metric]:
+    """Yield the metric families that only a gateway has."""
+    prefix = f"{PREFIX}_gateway"
+    for name, text, value in (
+        ("active", "1 if the gateway runs and holds its group.", gateway.is_active),
+        ("connected_devices", "Devices that have a session with this member.", gateway.connected),
+        ("known_devices", "Devices that are WireGuard peers, also at a standby.", gateway.known),
+    ):
+        yield gauge(f"{prefix}_{name}", text, float(value))
+    yield from from_counters(prefix, GATEWAY_COUNTERS, gateway.counters)

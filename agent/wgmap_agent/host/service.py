@@ -9,8 +9,8 @@ the correct time, may appear later. The service waits for it, and ``wgmap-agent 
 import asyncio
 import traceback
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from datetime import UTC, datetime
-from ipaddress import IPv6Address
 from operator import attrgetter
 from pathlib import Path
 
@@ -24,6 +24,8 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import Files
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import Group, Interface, Status
+from wgmap_agent.gateway.runner import Surroundings
+from wgmap_agent.gateway.service import GatewayService
 from wgmap_agent.host import following, membership
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.packets import Tun
@@ -40,6 +42,7 @@ RESTART_ONLY = (  # A reload cannot change these settings.
     "agent.socket",
     "agent.instance",
     "metrics.listen",
+    "gateway.interface",
     *(f"{interface}.interface" for interface in Interface),
 )
 REFUSED = "this host has not taken all its settings from the map servers"
@@ -71,6 +74,7 @@ class Service:
         self._started_at = now()
         self._is_stopped = False
         self._latest_loop: Loop | None = None  # even if it is still starting or has ended
+        self.gateway = GatewayService(self.config, self.problems)
 
     async def run(self) -> None:
         """Run until ``stop`` is called."""
@@ -187,10 +191,8 @@ class Service:
         if role.group is not None and role.is_holder != self.role.is_holder:
             log.info("holding" if role.is_holder else "standing by", group=role.group.name)
         self.role = role
-
-    def control_addresses(self) -> list[IPv6Address]:
-        """Return the servers' control addresses, the preferred first; none between two loops."""
-        return self.loop.control_addresses() if self.loop else []
+        loop = self.running()
+        self.gateway.follow(role, Surroundings(loop.control_addresses, loop.underlay_networks))
 
     def status(self) -> Status:
         """Return the agent's status. Until it has started, that has only its problems."""
@@ -198,7 +200,8 @@ class Service:
             return Status(False, (), (), {}, self.problems.all(now()))
         status = self.loop.agent.status(now())
         status.counters["packet_denied"] = self.loop.enforcement.count_denied()
-        return status
+        problems = (*status.problems, *self.gateway.silence())
+        return replace(status, problems=problems, gateway=self.gateway.status())
 
     def running(self) -> Loop:
         """Return the running loop. Raises UnavailableError, which says why there is none."""

@@ -17,6 +17,11 @@ from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, attach_filter
 
 _MAX_DATAGRAM = 65535
 _UDP_HEADER = struct.Struct("!HHHH")  # RFC 768: source port, destination port, length, checksum
+_IPV4_HEADER = struct.Struct("!B7xBB2x4s4s")  # The kernel fills in length, ID and checksum.
+_IPV6_HEADER = struct.Struct("!B3xHBB16s16s")  # RFC 8200, section 3
+_IPV4_START = 0x45  # the version, and a header of five words
+_IPV6_START = 0x60
+_HOP_LIMIT = 64
 _UDP_DESTINATION_PORT_OFFSET = 2
 _UDP_LENGTH_OFFSET = 4
 _UDP_CHECKSUM_OFFSET = 6
@@ -134,14 +139,28 @@ def send_from(sock: socket.socket, source: Endpoint, remote: Endpoint, message: 
         packet_info = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, own_address + bytes(4)
     else:
         # A translator to IPv6 may drop a datagram without a checksum (RFC 7915, section 4.5).
-        checksum = _ipv4_checksum(own_address, remote.address.packed, datagram)
+        checksum = _checksum(own_address, remote.address.packed, datagram)
         datagram = _UDP_HEADER.pack(port, remote.port, length, checksum) + message
         packet_info = socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + own_address + bytes(4)
     sock.sendmsg([datagram], [packet_info], 0, (str(remote.address), 0))
 
 
-def _ipv4_checksum(source: bytes, destination: bytes, datagram: bytes) -> int:
-    """Return the UDP checksum of a datagram over IPv4 (RFC 768). It is never 0."""
+def build_packet(source: Endpoint, destination: Endpoint, message: bytes) -> bytes:
+    """Return an IP packet with a UDP datagram, for a socket of the protocol IPPROTO_RAW."""
+    addresses = source.address.packed, destination.address.packed
+    length = _UDP_HEADER.size + len(message)
+    unchecked = _UDP_HEADER.pack(source.port, destination.port, length, 0) + message
+    checksum = _checksum(*addresses, unchecked)
+    datagram = _UDP_HEADER.pack(source.port, destination.port, length, checksum) + message
+    if source.address.version == 4:
+        header = _IPV4_HEADER.pack(_IPV4_START, _HOP_LIMIT, socket.IPPROTO_UDP, *addresses)
+    else:
+        header = _IPV6_HEADER.pack(_IPV6_START, length, socket.IPPROTO_UDP, _HOP_LIMIT, *addresses)
+    return header + datagram
+
+
+def _checksum(source: bytes, destination: bytes, datagram: bytes) -> int:
+    """Return the UDP checksum (RFC 768), which is never 0. IPv6's pseudo-header sums up alike."""
     pseudo_header = source + destination + struct.pack("!HH", socket.IPPROTO_UDP, len(datagram))
     data = pseudo_header + datagram + bytes(len(datagram) % 2)
     return 0xFFFF - sum(struct.unpack(f"!{len(data) // 2}H", data)) % 0xFFFF

@@ -1,0 +1,432 @@
+"""The decisions of a gateway: which devices are WireGuard peers, and what the other members learn.
+
+The *holder* adds a device when its initiation arrives, and hands that datagram to WireGuard again.
+It sends a hint for each connected device. A *standby* adds the hinted devices, and feeds their last
+initiations to its WireGuard, which then refuses replays. A standby that becomes the holder calls
+all its devices. Nothing here does I/O.
+"""
+
+import random
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from ipaddress import IPv6Address, ip_address
+from math import inf
+from typing import NamedTuple
+
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_from_bytes
+from wgmap.protocol.devices import Device, DeviceAnswer, DeviceQuery, Hint, Hinted
+from wgmap.wg.device import PeerConfig, PeerState
+from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.core.prefixes import PrefixTable, is_covered
+from wgmap_agent.core.schedule import BoundedDict, Timers
+from wgmap_agent.gateway.client import ChangeSet, ServerClient
+from wgmap_agent.gateway.filter import AccessFilter
+from wgmap_agent.gateway.initiation import Initiation, InitiationReader
+
+UNPROVEN_S = 10.0  # from an initiation until its peer is removed, unless the handshake completes
+SILENT_S = 180.0  # without a packet or a hint; no WireGuard session lasts longer
+UNKNOWN_S = 3.0  # An unknown key is not looked up again for this long. Devices retry after 5 s.
+HINT_INTERVAL_S = 30.0  # Hints are repeated, for lost ones and for members that start later.
+MAX_DEVICES = 20_000  # Further ones are refused.
+MAX_UNKNOWN = 8_192  # keys; the oldest is evicted
+PACE_S = 0.02
+CALL_BATCH = 20  # 1,000 calls a second
+HINT_BATCH = 10  # 500 hints a second; each costs the holder's budget a packet for each member
+KEEPALIVE_S = 25  # Any value works: switching keepalives on makes WireGuard send one at once.
+
+
+class Arrival(NamedTuple):
+    """An initiation with the addresses of its datagram."""
+
+    initiation: Initiation
+    source: Endpoint
+    destination: IPAddress
+
+
+@dataclass(slots=True)
+class Effects:
+    """Changes of the kernel and of WireGuard, applied in the order of these fields."""
+
+    expires_sessions: bool = False  # WireGuard must end all sessions, and keep their timestamps.
+    present: dict[IPNetwork, bool] = field(default_factory=dict)  # whether a device has it now
+    peers: list[PeerConfig] = field(default_factory=list)
+    arrivals: list[Arrival] = field(default_factory=list)  # to deliver again, from their sources
+    feeds: list[bytes] = field(default_factory=list)  # initiations to deliver from this host
+
+
+@dataclass(slots=True)
+class Peer:
+    """A device that WireGuard has as a peer."""
+
+    key: PublicKey
+    prefixes: tuple[IPNetwork, ...]
+    expires_at: float
+    device: Device | None = None  # None: adopted from WireGuard, and not yet confirmed
+    endpoint: Endpoint | None = None  # of its last session with any member
+    initiation: Initiation | None = None  # its newest
+    is_connected: bool = False  # It has completed a handshake since this member took over.
+    last_handshake: float | None = None  # as of the last dump
+    rx_bytes: int = 0  # as of the last dump
+    hinted_at: float = -inf
+
+
+class Gateway:
+    """One member's gateway. After each event the caller takes its datagrams and effects."""
+
+    def __init__(
+        self,
+        secret: PrivateKey,
+        servers: Callable[[], Sequence[IPv6Address]],
+        make_filter: Callable[[ServerClient, Timers], AccessFilter],
+        counters: Counter[str],
+        rng: random.Random,
+    ) -> None:
+        """``secret`` is the group's key, and ``servers`` returns control addresses."""
+        self.timers = Timers()
+        self.client = ServerClient(self.timers, servers, self, counters, rng)
+        self.peers: dict[PublicKey, Peer] = {}
+        self.owners = PrefixTable[Peer]()
+        self.is_holder = False
+        self._filter = make_filter(self.client, self.timers)
+        self._reader = InitiationReader(secret)
+        self._counters = counters
+        self._pools: Collection[IPNetwork] = ()
+        self._effects = Effects()
+        # The reason for each pending lookup of a new device. The client limits their number.
+        self._waiting: dict[PublicKey, Arrival | Hint] = {}
+        self._unknown_until = BoundedDict[PublicKey, float](MAX_UNKNOWN)
+        self._calls: OrderedDict[PublicKey, None] = OrderedDict()  # queues without duplicates
+        self._hints: OrderedDict[PublicKey, None] = OrderedDict()
+
+    def start(
+        self,
+        now: float,
+        pools: Collection[IPNetwork],
+        adopted: Collection[PeerState],
+        *,
+        is_holder: bool,
+    ) -> None:
+        """Adopt the peers of a former run, whose sessions go on, and begin to poll."""
+        self._pools = pools
+        self.is_holder = is_holder
+        for state in adopted:
+            peer = Peer(state.key, (), now + SILENT_S)
+            peer.endpoint = _usable(state.endpoint)
+            peer.is_connected = is_holder and state.last_handshake is not None
+            peer.last_handshake = state.last_handshake
+            peer.rx_bytes = state.rx_bytes
+            self.peers[peer.key] = peer
+            self._set_prefixes(peer, state.allowed_ips)
+            self._filter.on_adopted(peer.key, peer.prefixes)
+            if is_holder:  # The group's address may have come while no agent was running.
+                self._queue(now, self._calls, peer)
+        self.client.start(now)
+
+    def take_effects(self) -> Effects:
+        """Return and clear the effects."""
+        effects = self._effects
+        self._effects = Effects()
+        return effects
+
+    def has_effects(self) -> bool:
+        """Return whether ``take_effects`` would return anything."""
+        return self._effects != Effects()
+
+    def count_connected(self) -> int:
+        """Return the number of devices that have a session with this member."""
+        return sum(peer.is_connected for peer in self.peers.values())
+
+    # Roles
+
+    def take_over(self, now: float) -> None:
+        """Become the holder, and start a new session with each known device."""
+        self._change_role(is_holder=True)
+        self._counters["takeovers"] += 1
+        # A device has replaced our old session with the other member's. Besides, WireGuard would
+        # not initiate for 5 s after it has answered a fed initiation.
+        self._effects.expires_sessions = True
+        self._effects.feeds.clear()
+        for peer in self.peers.values():
+            self._queue(now, self._calls, peer)
+
+    def step_back(self) -> None:
+        """Become a standby. The peers stay, because WireGuard keeps their timestamps with them."""
+        self._change_role(is_holder=False)
+
+    def _change_role(self, *, is_holder: bool) -> None:
+        self.is_holder = is_holder
+        self._calls.clear()
+        self._hints.clear()
+        for peer in self.peers.values():
+            peer.is_connected = False
+
+    # Initiations and hints
+
+    def on_initiation(
+        self, now: float, message: bytes, source: Endpoint, destination: IPAddress
+    ) -> None:
+        """Handle the copy of a datagram of the type of an initiation."""
+        if not self.is_holder:
+            return
+        initiation = self._reader.read(message)
+        if initiation is None:
+            self._counters["initiations_invalid"] += 1
+            return
+        peer = self.peers.get(initiation.key)
+        waiting = self._waiting.get(initiation.key)
+        if peer is not None:  # WireGuard answers it by itself.
+            if _is_newer(initiation, peer.initiation):
+                self._note_initiation(now, peer, initiation)
+        # A replay must not displace the datagram whose answer the device waits for.
+        elif not isinstance(waiting, Arrival) or _is_newer(initiation, waiting.initiation):
+            self._look_up(now, initiation.key, Arrival(initiation, source, destination))
+
+    def _note_initiation(self, now: float, peer: Peer, initiation: Initiation) -> None:
+        peer.initiation = initiation
+        peer.expires_at = max(peer.expires_at, now + UNPROVEN_S)
+        self._calls.pop(peer.key, None)  # A call would disturb this handshake.
+
+    def on_hinted(self, now: float, hinted: Hinted) -> None:
+        """See ``Listener.on_hinted``."""
+        if peer := self._admit(now, PublicKey(hinted.hint.key), hinted.device):
+            self._apply_hint(now, peer, hinted.hint)
+
+    def on_outdated_hint(self, now: float, hinted: Hinted) -> None:
+        """See ``Listener.on_outdated_hint``."""
+        key = PublicKey(hinted.hint.key)
+        if peer := self.peers.get(key):
+            self._apply_hint(now, peer, hinted.hint)
+        else:
+            self._look_up(now, key, hinted.hint)
+
+    def _apply_hint(self, now: float, peer: Peer, hint: Hint) -> None:
+        self._counters["hints_received"] += 1
+        peer.expires_at = now + SILENT_S
+        peer.endpoint = _hinted_endpoint(hint) or peer.endpoint
+        initiation = self._reader.read(hint.initiation)
+        if initiation and initiation.key == peer.key and _is_newer(initiation, peer.initiation):
+            peer.initiation = initiation
+        # A holder gets hints only in a split brain. A feed would move the endpoint of its session.
+        if peer.initiation and not self.is_holder:
+            self._effects.feeds.append(peer.initiation.message)
+
+    # Lookups
+
+    def _look_up(self, now: float, key: PublicKey, reason: Arrival | Hint) -> None:
+        if now < self._unknown_until.get(key, -inf):
+            self._counters["initiations_unknown"] += 1
+            return
+        if self.client.ask(now, _query(key), self._on_answer):
+            self._waiting[key] = reason
+
+    def _on_answer(self, now: float, query: DeviceQuery, answer: DeviceAnswer | None) -> None:
+        key = PublicKey(query.key)
+        reason = self._waiting.pop(key, None)
+        if answer is None or (reason is None and key not in self.peers):
+            return
+        if answer.device is None:
+            if isinstance(reason, Arrival):
+                self._unknown_until[key] = now + UNKNOWN_S
+                self._counters["initiations_unknown"] += 1
+            self._remove(now, key, "withdrawn")
+            return
+        peer = self._admit(now, key, answer.device)
+        if peer and isinstance(reason, Hint):
+            self._apply_hint(now, peer, reason)
+        elif peer and isinstance(reason, Arrival) and self.is_holder:
+            self._note_initiation(now, peer, reason.initiation)
+            self._effects.arrivals.append(reason)
+
+    def on_changes(self, now: float, changes: ChangeSet) -> None:
+        """See ``Listener.on_changes``."""
+        self._filter.on_changes(now, changes)
+        if changes.has_policy and not self._filter.is_ready():
+            for key in list(self.peers):
+                self._remove(now, key, "no_filter")
+        if changes.prefixes is None:
+            for key in self.peers:
+                self.client.refresh(now, _query(key), self._on_answer)
+            return
+        for prefix in changes.prefixes:
+            # The change of one device must not wait for that of a whole pool.
+            peers = self._overlapping(prefix)
+            for peer in peers:
+                query = _query(peer.key)
+                self.client.refresh(now, query, self._on_answer, is_urgent=len(peers) == 1)
+
+    # Peers
+
+    def _admit(self, now: float, key: PublicKey, device: Device) -> Peer | None:
+        """Add or update a device; return its peer, or None if it is refused."""
+        peer = self.peers.get(key)
+        if peer is not None and peer.device == device:
+            return peer
+        prefixes = self._parse_prefixes(device)
+        if not prefixes or (peer is None and len(self.peers) >= MAX_DEVICES):
+            self._counters["refused_full" if prefixes else "refused_prefixes"] += 1
+            self._remove(now, key, "withdrawn")
+            return None
+        for prefix in prefixes:  # The addresses of a device are its own, so these are outdated.
+            for other in self._overlapping(prefix):
+                if other is not peer:
+                    self._remove(now, other.key, "withdrawn")
+        if peer is None:
+            peer = Peer(key, (), now + UNPROVEN_S)
+            self.peers[key] = peer
+        peer.device = device
+        self._filter.on_device(now, key, device)
+        if not self._filter.is_ready():
+            self._remove(now, key, "no_filter")
+            return None
+        if set(prefixes) != set(peer.prefixes):
+            self._counters["admitted"] += not peer.prefixes
+            self._set_prefixes(peer, prefixes)
+            self._effects.peers.append(PeerConfig(key, allowed_ips=prefixes))
+        return peer
+
+    def _parse_prefixes(self, device: Device) -> tuple[IPNetwork, ...]:
+        """Return the prefixes of a device that lie in a pool. No others are routed to it."""
+        try:
+            prefixes = dict.fromkeys(map(prefix_from_bytes, device.prefixes))
+        except ValueError:
+            return ()
+        return tuple(prefix for prefix in prefixes if is_covered(prefix, self._pools))
+
+    def _overlapping(self, prefix: IPNetwork) -> list[Peer]:
+        inside = (peer for _, peer in self.owners.inside(prefix))
+        return [*self.owners.around(prefix), *inside]
+
+    def _set_prefixes(self, peer: Peer, prefixes: tuple[IPNetwork, ...]) -> None:
+        for prefix in peer.prefixes:
+            del self.owners[prefix]
+            self._effects.present[prefix] = False
+        for prefix in prefixes:
+            self.owners[prefix] = peer
+            self._effects.present[prefix] = True
+        peer.prefixes = prefixes
+
+    def _remove(self, now: float, key: PublicKey, reason: str) -> None:
+        peer = self.peers.pop(key, None)
+        if peer is None:
+            return
+        self._counters[f"removed_{reason}"] += 1
+        self._set_prefixes(peer, ())
+        self._calls.pop(key, None)
+        self._hints.pop(key, None)
+        self._effects.peers.append(PeerConfig(key, remove=True))
+        self._filter.on_device(now, key, None)
+
+    # Dumps
+
+    def on_dump(self, now: float, started_at: float, states: dict[PublicKey, PeerState]) -> None:
+        """Compare the peers with a dump of WireGuard that began at ``started_at``.
+
+        The dump may lack the latest effects. Those are then repeated, which does no harm.
+        """
+        for key in states.keys() - self.peers.keys():
+            self._effects.peers.append(PeerConfig(key, remove=True))
+        for key, peer in list(self.peers.items()):
+            state = states.get(key)
+            if state is None:
+                self._restore(now, peer)
+            else:
+                self._repair(peer, state)
+                self._observe(now, peer, state)
+            if peer.expires_at <= started_at:
+                self._remove(now, key, "silent" if peer.endpoint else "unproven")
+
+    def _restore(self, now: float, peer: Peer) -> None:
+        """Add a peer again that another program has removed."""
+        self._effects.peers.append(PeerConfig(peer.key, allowed_ips=peer.prefixes))
+        peer.is_connected = False
+        if self.is_holder:
+            self._queue(now, self._calls, peer)
+
+    def _repair(self, peer: Peer, state: PeerState) -> None:
+        if state.allowed_ips != peer.prefixes and set(state.allowed_ips) != set(peer.prefixes):
+            self._effects.peers.append(PeerConfig(peer.key, allowed_ips=peer.prefixes))
+        # A feed moves the endpoint to this host. The real one is put back for the next run.
+        if not self.is_holder and peer.endpoint and state.endpoint != peer.endpoint:
+            self._effects.peers.append(PeerConfig(peer.key, peer.endpoint, update_only=True))
+
+    def _observe(self, now: float, peer: Peer, state: PeerState) -> None:
+        has_new_session = state.last_handshake not in {None, peer.last_handshake}
+        has_received = state.rx_bytes != peer.rx_bytes
+        peer.last_handshake = state.last_handshake
+        peer.rx_bytes = state.rx_bytes
+        if self.is_holder and has_new_session:
+            peer.is_connected = True
+        if not peer.is_connected:
+            return
+        if has_received:
+            peer.expires_at = now + SILENT_S
+        endpoint = _usable(state.endpoint) or peer.endpoint
+        has_moved = endpoint != peer.endpoint
+        peer.endpoint = endpoint
+        if has_new_session or has_moved or now >= peer.hinted_at + HINT_INTERVAL_S:
+            self._queue(now, self._hints, peer)
+        if has_new_session and peer.key in self._hints:  # News goes before the repetitions.
+            self._hints.move_to_end(peer.key, last=False)
+
+    # Calls and hints
+
+    def _queue(self, now: float, queue: OrderedDict[PublicKey, None], peer: Peer) -> None:
+        if peer.endpoint is not None:
+            queue[peer.key] = None
+            if not self.timers.is_set(self._send_batches):
+                self.timers.call_at(now, self._send_batches)
+
+    def _send_batches(self, now: float) -> None:
+        for peer in self._dequeue(self._calls, CALL_BATCH):
+            self._call(peer)
+        for peer in self._dequeue(self._hints, HINT_BATCH):
+            self._hint(now, peer)
+        if self._calls or self._hints:
+            self.timers.call_at(now + PACE_S, self._send_batches)
+
+    def _dequeue(self, queue: OrderedDict[PublicKey, None], count: int) -> list[Peer]:
+        keys = [queue.popitem(last=False)[0] for _ in range(min(count, len(queue)))]
+        return [self.peers[key] for key in keys]
+
+    def _call(self, peer: Peer) -> None:
+        """Send a keepalive, which starts a handshake unless there is a session."""
+        self._counters["calls"] += 1
+        # A connected device may have moved since the last dump.
+        endpoint = None if peer.is_connected else peer.endpoint
+        self._effects.peers += (
+            PeerConfig(peer.key, endpoint, keepalive_s=KEEPALIVE_S, update_only=True),
+            PeerConfig(peer.key, keepalive_s=0, update_only=True),
+        )
+
+    def _hint(self, now: float, peer: Peer) -> None:
+        assert peer.endpoint is not None
+        self._counters["hints_sent"] += 1
+        peer.hinted_at = now
+        address, port = peer.endpoint
+        message = peer.initiation.message if peer.initiation else b""
+        self.client.send_hint(Hint(bytes(peer.key), address.packed, port, message))
+
+
+def _query(key: PublicKey) -> DeviceQuery:
+    return DeviceQuery(bytes(key))  # msgspec encodes no subclass of bytes.
+
+
+def _is_newer(initiation: Initiation, other: Initiation | None) -> bool:
+    return other is None or initiation.timestamp > other.timestamp
+
+
+def _hinted_endpoint(hint: Hint) -> Endpoint | None:
+    try:
+        return _usable(Endpoint(ip_address(hint.address), hint.port))
+    except ValueError:
+        return None
+
+
+def _usable(endpoint: Endpoint | None) -> Endpoint | None:
+    """Return an endpoint if any member could call it. A device can claim any source address."""
+    if endpoint is None:
+        return None
+    address = endpoint.address
+    is_local = address.is_loopback or address.is_link_local or address.is_unspecified
+    return None if is_local or address.is_multicast else endpoint

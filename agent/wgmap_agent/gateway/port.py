@@ -1,0 +1,52 @@
+"""The sockets with which the agent sees and delivers initiations on WireGuard's port."""
+
+import errno
+import socket
+from contextlib import ExitStack
+
+from wgmap.addresses import Endpoint
+from wgmap.net import rawport, udp
+from wgmap.net.errors import named_errors
+from wgmap_agent.gateway.core import Arrival
+from wgmap_agent.gateway.initiation import INITIATION_TYPE
+from wgmap_agent.gateway.table import FEEDER
+
+RECEIVE_BUFFER_BYTES = 1 << 20  # about a second of the flood that the table admits
+
+
+class DevicePort:
+    """Copies of initiations come from ``listeners``, one for each address family of the host."""
+
+    def __init__(self, port: int) -> None:
+        """Open the sockets. Raises NetworkError."""
+        self._port = port
+        self.listeners: list[socket.socket] = []
+        self._senders: dict[int, socket.socket] = {}  # by IP version
+        what = f"raw socket for UDP port {port}, which needs CAP_NET_RAW"
+        with named_errors(what), ExitStack() as stack:
+            for version, family in udp.FAMILIES.items():
+                try:
+                    listener = rawport.open_raw(
+                        family, port, (INITIATION_TYPE,), RECEIVE_BUFFER_BYTES
+                    )
+                except OSError as error:
+                    if error.errno != errno.EAFNOSUPPORT:  # The host may have no IPv6.
+                        raise
+                    continue
+                self.listeners.append(stack.enter_context(listener))
+                kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+                sender = socket.socket(family, kind, socket.IPPROTO_RAW)
+                self._senders[version] = stack.enter_context(sender)
+            # Nobody reads WireGuard's responses, so the kernel drops all but the first few.
+            self._feeder = stack.enter_context(udp.open_socket(FEEDER, 0, receive_buffer=0))
+            self.close = stack.pop_all().close
+
+    def deliver_again(self, arrival: Arrival) -> None:
+        """Loop an initiation back, as if it had just come from its source. Raises OSError."""
+        destination = Endpoint(arrival.destination, self._port)
+        packet = rawport.build_packet(arrival.source, destination, arrival.initiation.message)
+        self._senders[destination.address.version].sendto(packet, (str(destination.address), 0))
+
+    def feed(self, initiation: bytes) -> None:
+        """Show WireGuard an initiation, so that it learns its timestamp. Raises OSError."""
+        self._feeder.sendto(initiation, (str(FEEDER), self._port))

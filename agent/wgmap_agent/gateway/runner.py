@@ -1,0 +1,258 @@
+"""Runs a gateway's core on this host: its interface, routes, table and sockets.
+
+One task applies the core's effects, for which a device waits. Another one periodically compares
+the kernel's state with the settings, and WireGuard's peers with the core's.
+"""
+
+import asyncio
+import errno
+import random
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AsyncExitStack, closing
+from dataclasses import replace
+from ipaddress import IPv6Address
+from socket import socket
+from typing import NamedTuple, NoReturn
+
+from wgmap.addresses import IPNetwork
+from wgmap.clock import now
+from wgmap.lisp.messages import LISP_PORT
+from wgmap.net import rawport, sysctl, udp
+from wgmap.net.errors import NetworkError
+from wgmap.net.iproute import Network
+from wgmap.net.routes import Route
+from wgmap.protocol.devices import GATEWAY_PORT
+from wgmap.wg import probe
+from wgmap.wg.device import DeviceConfig, DeviceState
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent.core.schedule import NEVER
+from wgmap_agent.gateway.core import Effects, Gateway
+from wgmap_agent.gateway.filter import WithoutPolicy
+from wgmap_agent.gateway.port import DevicePort
+from wgmap_agent.gateway.settings import Settings
+from wgmap_agent.gateway.table import Table
+
+MIN_SCAN_INTERVAL_S = 1.0
+SCAN_INTERVAL_PER_PEER_S = 0.001  # so that scans take a small share of the time at any size
+BATCH_SIZE = 8  # initiations that are read before other work may run; each takes 0.2 ms
+ROUTE_METRIC = 4342  # With the default, our route would replace another program's.
+
+
+class Surroundings(NamedTuple):
+    """The current knowledge of the agent's loop."""
+
+    servers: Callable[[], Sequence[IPv6Address]]  # their control addresses, the best first
+    local_networks: Callable[[], Collection[IPNetwork]]  # of the underlay
+
+
+class Runner:
+    """A gateway with one key, port and set of pools. The interface and the table outlive it."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        secret: PrivateKey,
+        surroundings: Surroundings,
+        counters: Counter[str],
+    ) -> None:
+        self.settings = settings
+        self._secret = secret
+        self._surroundings = surroundings
+        self._counters = counters
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = NEVER
+        self._effects_due = asyncio.Event()
+        self._rules_lock = asyncio.Lock()
+        self._are_rules_outdated = False
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Adopt or create the interface, and start the core. Raises WgmapError or OSError."""
+        settings = self.settings
+        self._network = await stack.enter_async_context(Network())
+        self._control_index = self._network.index(settings.control_interface)
+        control = udp.open_socket(IPv6Address("::"), GATEWAY_PORT, settings.control_interface)
+        self._control = udp.UdpEndpoint(control, self._on_datagram, after=self.flush)
+        stack.callback(self._control.close)
+        self._port = stack.enter_context(closing(DevicePort(settings.port)))
+        self._table = stack.enter_context(closing(Table(settings.table)))
+        self._device = await (await probe.choose()).open(settings.interface)
+        stack.push_async_callback(self._device.close)
+
+        state = await self._device.read()
+        # The port comes before the rules, which would disturb another program that has it.
+        await self._repair_device(state)
+        rng = random.SystemRandom()
+        self.core = Gateway(self._secret, self._servers, WithoutPolicy, self._counters, rng)
+        self.core.start(now(), settings.pools, state.peers.values(), is_holder=settings.is_holder)
+        await self._repair_table()
+        await self._repair_link()
+
+    async def run(self) -> NoReturn:
+        """Run until cancelled. Raises an ExceptionGroup; WgmapError means a failed change."""
+        loop = asyncio.get_running_loop()
+        self._control.start()
+        for listener in self._port.listeners:
+            loop.add_reader(listener, self._read_initiations, listener)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._apply_forever())
+                self.flush()
+                await self._scan_forever()
+        finally:
+            self._control.stop()
+            for listener in self._port.listeners:
+                loop.remove_reader(listener)
+            if self._timer is not None:
+                self._timer.cancel()
+        raise AssertionError
+
+    def follow(self, settings: Settings, surroundings: Surroundings) -> None:
+        """Change to settings that need no restart."""
+        self._surroundings = surroundings
+        # In a split brain, the other member has taken the devices' sessions.
+        has_regained = settings.regains > self.settings.regains
+        self.settings = settings
+        self._are_rules_outdated = True
+        if settings.is_holder and (has_regained or not self.core.is_holder):
+            self.core.take_over(now())
+        elif self.core.is_holder and not settings.is_holder:
+            self.core.step_back()
+        self._effects_due.set()
+        self.flush()
+
+    def _servers(self) -> Sequence[IPv6Address]:
+        return self._surroundings.servers()
+
+    # Events
+
+    def flush(self) -> None:
+        """Send the core's datagrams, and schedule its effects and timers. Call after each event."""
+        for address, data in self.core.client.take_datagrams():
+            self._control.send(data, (str(address), LISP_PORT))
+        if self.core.has_effects():
+            self._effects_due.set()
+        deadline = self.core.timers.deadline()
+        if deadline < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at = deadline
+            self._timer = asyncio.get_running_loop().call_later(deadline - now(), self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer_at = NEVER
+        at = now()
+        while self.core.timers.run_next(at):
+            pass
+        self.flush()
+
+    def _on_datagram(self, data: bytes, source: udp.SocketAddress) -> None:
+        """Pass on a message from the LISP port, which no other program on a server can use."""
+        address, port, *_ = source
+        if port == LISP_PORT:
+            self.core.client.on_datagram(now(), IPv6Address(address), data)
+
+    def _read_initiations(self, listener: socket) -> None:
+        for _ in range(BATCH_SIZE):
+            try:
+                message, source, destination = rawport.receive(listener)
+            except OSError:  # The socket is empty, or has reported an ICMP error.
+                break
+            self.core.on_initiation(now(), message, source, destination)
+        self.flush()
+
+    # Effects
+
+    async def _apply_forever(self) -> NoReturn:
+        while True:
+            await self._effects_due.wait()
+            self._effects_due.clear()
+            await self._apply(self.core.take_effects())
+
+    async def _apply(self, effects: Effects) -> None:
+        if self._table.expect(effects.present) or self._are_rules_outdated:
+            await self._repair_rules()
+        if effects.expires_sessions:
+            await self._expire_sessions()
+        self._table.set_present(effects.present)
+        if effects.peers and (pending := self._device.begin(DeviceConfig(peers=(*effects.peers,)))):
+            await pending
+        try:
+            for arrival in effects.arrivals:
+                self._port.deliver_again(arrival)
+            for initiation in effects.feeds:
+                self._port.feed(initiation)
+        except OSError:  # Devices repeat their initiations, and the holder its hints.
+            self._counters["deliveries_failed"] += 1
+
+    async def _expire_sessions(self) -> None:
+        """Change the key and back. Removing the peers would erase their timestamps too."""
+        await self._device.configure(DeviceConfig(private_key=PrivateKey.generate()))
+        await self._device.configure(DeviceConfig(private_key=self._secret))
+
+    # Scans
+
+    async def _scan_forever(self) -> NoReturn:
+        while True:
+            peers = len(self.core.peers)
+            await asyncio.sleep(max(MIN_SCAN_INTERVAL_S, peers * SCAN_INTERVAL_PER_PEER_S))
+            # The socket is bound to an index, which a recreated interface does not have.
+            if self._network.index(self.settings.control_interface) != self._control_index:
+                raise NetworkError(self.settings.control_interface, errno.ENODEV)
+            started_at = now()
+            state = await self._device.read()
+            await self._repair_device(state)
+            self.core.on_dump(now(), started_at, state.peers)
+            self.flush()
+            await self._repair_table()
+            await self._repair_link()
+
+    async def _repair_device(self, state: DeviceState) -> None:
+        # Only changed values are set: even for an unchanged port wireguard-go reopens its socket.
+        port = self.settings.port
+        config = DeviceConfig(
+            private_key=None if state.public_key == self._secret.public else self._secret,
+            listen_port=None if state.listen_port == port else port,
+            fwmark=0 if state.fwmark else None,  # The table sets the mark.
+        )
+        if config != DeviceConfig():
+            await self._device.configure(config)
+
+    async def _repair_table(self) -> None:
+        self._table.expect(self.core.owners)
+        await self._repair_rules()
+        async with self._rules_lock:  # It also guards the socket for reading.
+            present = await asyncio.to_thread(self._table.read_present)
+        wanted = set(self.core.owners)
+        self._table.set_present({prefix: prefix in wanted for prefix in present ^ wanted})
+
+    async def _repair_rules(self) -> None:
+        async with self._rules_lock:
+            self._are_rules_outdated = False
+            rules = self._table.render(self.settings, self._surroundings.local_networks())
+            if self._table.rules.read_rules() != rules:
+                await asyncio.to_thread(self._table.rules.write_rules, rules)
+
+    async def _repair_link(self) -> None:
+        """Bring the interface up with the MTU of the data interface, and route the pools to it.
+
+        The routes are in the main table, which a host consults only for the prefixes that it holds.
+        """
+        settings = self.settings
+        network = self._network
+        data = await network.link(network.index(settings.data_interface))
+        link = await network.link(network.index(settings.interface))
+        if not link.is_up or link.mtu != data.mtu:
+            sysctl.allow_ipv6(settings.interface)
+            await network.up(settings.interface, data.mtu)
+        routes = [
+            Route(pool, settings.interface, settings.source(pool.version), ROUTE_METRIC)
+            for pool in settings.pools
+        ]
+        try:
+            await network.set_routes(settings.interface, routes)
+        except NetworkError as error:
+            if error.errno != errno.EINVAL:  # The agent has not added the source address yet.
+                raise
+            without_sources = (replace(route, source=None) for route in routes)
+            await network.set_routes(settings.interface, without_sources)

@@ -1,0 +1,183 @@
+"""A gateway's life cycle: it runs while the host is in a group with devices, and has its key.
+
+Nothing here is fatal. A cause that stops the gateway appears in ``wgmap-agent status``.
+"""
+
+import asyncio
+import errno
+from collections import Counter
+from contextlib import AsyncExitStack, closing
+from typing import NoReturn
+
+from wgmap.clock import now
+from wgmap.daemon.log import Log
+from wgmap.errors import ConfigError, WgmapError
+from wgmap.wg import keyfile, probe, process
+from wgmap.wg.device import Device, DeviceConfig, DeviceError, PeerConfig
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.core.problems import Problem, Problems
+from wgmap_agent.core.types import GatewayStatus
+from wgmap_agent.gateway.runner import Runner, Surroundings
+from wgmap_agent.gateway.settings import Settings, gateway_table, make_settings
+from wgmap_agent.gateway.table import Table
+from wgmap_agent.host.membership import Role
+
+RETRY_S = 1.0
+MAX_SILENCE_S = 10.0  # of the map servers, before it is a problem
+NO_DEVICES = "devices cannot connect"
+KEY_FIX = "put the group's private key into a file with mode 0600, and name it in gateway.key_file"
+PORT_FIX = "end the program that has the port, or change the group's port"
+OTHER_FIX = "the agent tries again every second"
+NO_ANSWER = "new devices cannot connect: no map server answers the gateway"
+NO_ANSWER_FIX = "run wgmap status on a map server"
+
+log = Log("agent.gateway")
+
+
+class GatewayService:
+    """Runs one ``Runner`` after another. Each adopts the existing interface and its devices."""
+
+    def __init__(self, config: AgentConfig, problems: Problems) -> None:
+        """Nothing is changed before the first call of ``follow``."""
+        self._config = config  # Only the names are used, which a reload cannot change.
+        self._surroundings = Surroundings(tuple, tuple)
+        self._problems = problems
+        self._settings: Settings | None = None
+        self._restart_due = asyncio.Event()
+        self._has_followed = False
+        self._runner: Runner | None = None
+        self._started_at = 0.0
+        self._counters = Counter[str]()
+
+    def follow(self, role: Role, surroundings: Surroundings) -> None:
+        """Start, change or remove the gateway, as the host's role demands."""
+        settings = make_settings(role)
+        old = self._settings
+        self._surroundings = surroundings
+        self._settings = settings
+        if old and settings and not old.needs_restart(settings):
+            if self._runner is not None:
+                self._runner.follow(settings, surroundings)
+        elif old or settings or not self._has_followed:
+            self._restart_due.set()
+        self._has_followed = True
+
+    def status(self) -> GatewayStatus | None:
+        """Return the status, or None if the host is no gateway."""
+        if self._settings is None:
+            return None
+        core = self._runner.core if self._runner else None
+        return GatewayStatus(
+            group=self._settings.group,
+            interface=self._settings.interface,
+            port=self._settings.port,
+            is_active=core is not None and core.is_holder,
+            connected=core.count_connected() if core else 0,
+            known=len(core.peers) if core else 0,
+            counters=dict(self._counters),
+        )
+
+    def silence(self) -> tuple[Problem, ...]:
+        """Return a problem if the map servers have not answered the running gateway for long."""
+        if self._runner is None:
+            return ()
+        silent_s = now() - (self._runner.core.client.answered_at or self._started_at)
+        return (Problem(NO_ANSWER, silent_s, NO_ANSWER_FIX),) if silent_s > MAX_SILENCE_S else ()
+
+    async def run(self) -> NoReturn:
+        """Run until cancelled. The interface then stays up, with its devices."""
+        await self._restart_due.wait()
+        while True:
+            self._restart_due.clear()
+            try:
+                await self._serve(self._settings)
+            except* (WgmapError, OSError) as errors:
+                self._report(errors.exceptions[0])
+                await asyncio.sleep(RETRY_S)  # The cause may go away.
+
+    async def _serve(self, settings: Settings | None) -> None:
+        """Run or remove the gateway, until its settings need a restart."""
+        if settings is None:
+            await remove(self._config)
+            self._problems.remove(self)
+            await self._restart_due.wait()
+            return
+        try:
+            secret = _load_key(settings)
+        except ConfigError:
+            # Nobody would remove the devices that are revoked from now on.
+            await remove(self._config)
+            raise
+        async with AsyncExitStack() as stack:
+            runner = Runner(settings, secret, self._surroundings, self._counters)
+            await runner.open(stack)
+            if self._restart_due.is_set() or self._settings is None:
+                return
+            log.info("gateway started", group=settings.group, port=settings.port)
+            self._problems.remove(self)
+            await self._supervise(runner, self._settings)
+
+    async def _supervise(self, runner: Runner, settings: Settings) -> None:
+        self._runner = runner
+        self._started_at = now()
+        try:
+            runner.follow(settings, self._surroundings)  # They may have changed meanwhile.
+            async with asyncio.TaskGroup() as tasks:
+                running = tasks.create_task(runner.run())
+                await self._restart_due.wait()
+                running.cancel()
+        finally:
+            self._runner = None
+
+    def _report(self, error: BaseException) -> None:
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        fix = OTHER_FIX
+        if isinstance(error, KeyProblemError):
+            fix = KEY_FIX
+        elif isinstance(error, DeviceError) and error.errno == errno.EADDRINUSE:
+            fix = PORT_FIX
+        self._problems.add(now(), self, f"{NO_DEVICES}: {error}", fix)
+
+
+class KeyProblemError(ConfigError):
+    """The host does not have the private key of its group."""
+
+
+def _load_key(settings: Settings) -> PrivateKey:
+    """Return the group's private key. Raises KeyProblemError."""
+    path = settings.key_file
+    try:
+        secret = keyfile.load(path)
+    except ConfigError as error:
+        raise KeyProblemError(str(error)) from error
+    if secret.public != settings.key:
+        keys = f"its public key is {secret.public}, not {settings.key}"
+        raise KeyProblemError(f"{path} is not the key of {settings.group}: {keys}")
+    return secret
+
+
+async def remove(config: AgentConfig) -> None:
+    """Remove a gateway's interface and table, if they exist. Raises WgmapError."""
+    interface = config.gateway.interface
+    if process.exists(interface):
+        backend = await probe.choose()
+        try:
+            await backend.remove(interface)
+        except DeviceError as error:
+            if error.errno != errno.EPERM:  # wireguard-go runs in a unit of its own.
+                raise
+            await _disconnect(await backend.open(interface))
+    with closing(Table(gateway_table(config))) as nftables:
+        if nftables.rules.read_rules() is not None:
+            await asyncio.to_thread(nftables.rules.write_rules, None)
+
+
+async def _disconnect(device: Device) -> None:
+    """Remove the peers of an interface that we cannot remove."""
+    try:
+        peers = tuple(PeerConfig(key, remove=True) for key in (await device.read()).peers)
+        await device.configure(DeviceConfig(peers=peers))
+    finally:
+        await device.close()

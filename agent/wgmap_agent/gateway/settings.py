@@ -1,0 +1,74 @@
+"""The settings of a gateway, from the host's configuration and its membership."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.host.firewall import table_name
+from wgmap_agent.host.membership import Role
+
+
+class Settings(NamedTuple):
+    """All that a gateway knows about its host and its group."""
+
+    group: str
+    key: PublicKey  # the group's, according to the map servers
+    key_file: Path
+    interface: str
+    port: int
+    pools: tuple[IPNetwork, ...]
+    address: IPAddress | None  # the group's floating address
+    is_holder: bool
+    regains: int  # see ``Role``
+    is_exit: bool
+    table: str  # of nftables
+    data_interface: str
+    control_interface: str
+    agent_ports: tuple[int, int]  # those of the data and the control interface
+    fwmark: int
+    overlay: tuple[IPNetwork, ...]
+    own_prefixes: tuple[IPNetwork, ...]  # the host's, and then the group's
+
+    def needs_restart(self, new: "Settings") -> bool:
+        """Return whether a running gateway cannot change to other settings."""
+        fixed = "key", "key_file", "interface", "port", "pools"
+        return any(getattr(self, name) != getattr(new, name) for name in fixed)
+
+    def source(self, version: int) -> IPAddress | None:
+        """Return the address from which this host itself reaches devices."""
+        hosts = (prefix for prefix in self.own_prefixes if prefix.num_addresses == 1)
+        return next((host.network_address for host in hosts if host.version == version), None)
+
+
+def gateway_table(config: AgentConfig) -> str:
+    """Return the name of the gateway's nftables table."""
+    return f"{table_name(config.tun.interface)}_gateway"
+
+
+def make_settings(role: Role) -> Settings | None:
+    """Return the settings, or None unless the host has accepted a pool of its group."""
+    config = role.config
+    group = role.group
+    if group is None or group.gateway_key is None or config.gateway.key_file is None:
+        return None
+    return Settings(
+        group=group.name,
+        key=group.gateway_key,
+        key_file=config.gateway.key_file,
+        interface=config.gateway.interface,
+        port=group.port,
+        pools=group.pools,
+        address=group.address,
+        is_holder=role.is_holder,
+        regains=role.regains,
+        is_exit=role.is_exit,
+        table=gateway_table(config),
+        data_interface=config.data.interface,
+        control_interface=config.control.interface,
+        agent_ports=(config.data.port, config.control.port),
+        fwmark=config.underlay.fwmark,
+        overlay=config.agent.overlay,
+        own_prefixes=(*config.agent.prefixes, *group.prefixes),
+    )

@@ -1,0 +1,259 @@
+"""A gateway's nftables table, which stays in place while the agent is stopped.
+
+Inside the tunnels it confines devices to the overlay and, at an exit, the Internet. Outside it
+limits handshakes, and gives WireGuard's packets the group's address. Access rules have their own
+table, and the masquerade of an exit is in the agent's.
+"""
+
+import errno
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import ExitStack, closing
+from ipaddress import IPv4Address
+
+from wgmap.addresses import IPNetwork
+from wgmap.internet import NON_PUBLIC
+from wgmap.net import nftsets
+from wgmap.net.errors import NetworkError, named_errors
+from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.nftsets import Element, PrefixSet
+from wgmap_agent.core.prefixes import is_covered
+from wgmap_agent.gateway.settings import Settings
+from wgmap_agent.host.firewall import Rules, address_rules
+
+MODULES = "nf_tables, nft_ct, nft_limit and nft_reject_inet"
+FEEDER = IPv4Address("127.0.0.1")  # the source and destination of fed initiations
+# Handshake messages a second. A flow is established once we have answered it, which a false
+# initiation never achieves. The limit of those flows has room for the answers to our calls.
+HANDSHAKES_PER_SOURCE = 20
+NEW_HANDSHAKES = 1_000
+ESTABLISHED_HANDSHAKES = 2_000
+MAX_SOURCES = 65_535  # Only this many are tracked at a time; further ones have the common limit.
+_TRANSPORT_DATA = 4  # the type of WireGuard's messages that are no handshake
+_GROUP = "present"  # of the sets with the devices' prefixes
+_HOST_SETS = PrefixSet(_GROUP, 4, 32), PrefixSet(_GROUP, 6, 128)
+_FAMILIES = {4: "ip", 6: "ip6"}
+
+
+def _chain(name: str, *rules: str) -> str:
+    return "\n".join((f"chain {name} {{", *rules, "}", ""))
+
+
+def _names(*interfaces: str) -> str:
+    return "{ " + ", ".join(f'"{name}"' for name in interfaces) + " }"
+
+
+def arrival_chains(settings: Settings) -> str:
+    """Return the chains that check the addresses of packets before any NAT.
+
+    The agent's table admits a router's own prefixes as sources on any interface, so a neighbour on
+    the underlay could pose as a device.
+    """
+    tunnels = _names(settings.interface, settings.data_interface, "lo")
+    lans = [
+        prefix
+        for prefix in settings.own_prefixes
+        if prefix.num_addresses > 1 and prefix not in settings.pools
+        if is_covered(prefix, settings.pools)
+    ]
+    beyond_overlay = address_rules("daddr", NON_PUBLIC, "drop") if settings.is_exit else ["drop"]
+    return (
+        _chain("pool_sources", *address_rules("saddr", lans, "accept"), "drop")
+        + _chain(
+            "destinations", *address_rules("daddr", settings.overlay, "accept"), *beyond_overlay
+        )
+        + _chain(
+            "arrivals",
+            "type filter hook prerouting priority raw; policy accept;",
+            f'iifname "{settings.interface}" goto destinations',
+            f"iifname {tunnels} accept",
+            *address_rules("saddr", settings.pools, "goto pool_sources"),
+        )
+    )
+
+
+def forward_chains(settings: Settings, local_networks: Collection[IPNetwork]) -> str:
+    """Return the chains for packets that are forwarded from and to devices.
+
+    ``local_networks`` are those of the host, which an exit must not open even if they are public.
+    """
+    devices = f'"{settings.interface}"'
+    tunnels = _names(settings.interface, settings.data_interface)
+    own = settings.own_prefixes
+    closed = (*settings.overlay, *NON_PUBLIC, *local_networks)
+    clamp_mss = "tcp flags syn / syn,rst tcp option maxseg size set rt mtu"
+    return (
+        _chain(
+            "from_devices",
+            f'oifname "{settings.control_interface}" drop',
+            f"oifname {tunnels} return",
+            # This includes a published port of a container.
+            *(f"ct original {rule}" for rule in address_rules("daddr", own, "return")),
+            "ct direction reply return",
+            *(address_rules("daddr", closed, "drop") if settings.is_exit else ["drop"]),
+        )
+        + _chain(
+            "to_devices",
+            f"iifname {tunnels} return",
+            "ct state established,related return",
+            *address_rules("saddr", own, "return"),
+            "drop",
+        )
+        + _chain(
+            "forward",
+            "type filter hook forward priority filter; policy accept;",
+            f"iifname {devices} jump from_devices",
+            f"oifname {devices} jump to_devices",
+            f"iifname {devices} {clamp_mss}",
+            f"oifname {devices} {clamp_mss}",
+            f"oifname {devices} goto presence",
+        )
+    )
+
+
+def presence_chains(settings: Settings, prefix_sets: Collection[PrefixSet]) -> str:
+    """Return the chains that reject packets to absent devices, which wireguard-go just drops."""
+    ordered = sorted(prefix_sets, key=lambda prefix_set: (-prefix_set.prefixlen, prefix_set))
+    devices = f'"{settings.interface}"'
+    return (
+        "".join(f"{prefix_set.declaration}\n" for prefix_set in ordered)
+        + _chain(
+            "presence",
+            *(f"{prefix_set.destination_match} accept" for prefix_set in ordered),
+            "reject with icmpx type host-unreachable",
+        )
+        + _chain(
+            "output",
+            "type filter hook output priority filter; policy accept;",
+            # Packets between two devices leave by the interface on which they came.
+            f"oifname {devices} icmp type redirect drop",
+            f"oifname {devices} icmpv6 type nd-redirect drop",
+            f"oifname {devices} goto presence",
+        )
+    )
+
+
+def input_chains(settings: Settings) -> str:
+    """Return the chains for packets to this host: from devices, and for the gateway's port."""
+    port = settings.port
+    tunnels = _names(settings.interface, settings.data_interface, settings.control_interface)
+    agent_ports = ", ".join(map(str, settings.agent_ports))
+    return (
+        _limit_chain("new", NEW_HANDSHAKES)
+        + _limit_chain("established", ESTABLISHED_HANDSHAKES)
+        + _chain(
+            "port",
+            'iifname "lo" accept',
+            f"iifname {tunnels} drop" if settings.is_holder else "drop",
+            f"@th,64,8 {_TRANSPORT_DATA} accept",
+            "ct state established goto established_flows",
+            "goto new_flows",
+        )
+        + _chain(
+            "for_host",
+            f"udp dport {{ {agent_ports} }} drop",
+            *address_rules("daddr", settings.own_prefixes, "accept"),
+            "ct status dnat accept",
+            "drop",
+        )
+        + _chain(
+            "input",
+            "type filter hook input priority filter; policy accept;",
+            f"udp dport {port} goto port",
+            f'iifname "{settings.interface}" goto for_host',
+        )
+    )
+
+
+def _limit_chain(flows: str, per_second: int) -> str:
+    """Return a chain that limits handshakes for each IPv4 address and IPv6 /64, and in all."""
+    options = f"size {MAX_SOURCES}; flags dynamic, timeout; timeout 3s"
+    rate = HANDSHAKES_PER_SOURCE
+    too_fast = f"limit rate over {rate}/second burst {2 * rate} packets"
+    return (
+        f"set {flows}_ipv4 {{ type ipv4_addr; {options}; }}\n"
+        f"set {flows}_ipv6 {{ type ipv6_addr; {options}; }}\n"
+    ) + _chain(
+        f"{flows}_flows",
+        f"update @{flows}_ipv4 {{ ip saddr {too_fast} }} drop",
+        f"update @{flows}_ipv6 {{ ip6 saddr & ffff:ffff:ffff:ffff:: {too_fast} }} drop",
+        f"limit rate over {per_second}/second burst {per_second // 10} packets drop",
+    )
+
+
+def outer_chains(settings: Settings) -> str:
+    """Return the chains for WireGuard's own packets. A standby sends none to devices.
+
+    NATs admit only packets from the address that the device has dialled. The mark keeps them out of
+    the overlay. It is set here and not by WireGuard, because the change makes Linux route again:
+    wireguard-go names the interface of a redelivered initiation, which can be ``lo``.
+    """
+    port = settings.port
+    address = settings.address
+    tunnels = _names(settings.interface, settings.data_interface, settings.control_interface)
+    set_source = [f"{_FAMILIES[address.version]} saddr set {address}"] if address else []
+    to_device = [f"meta mark set {settings.fwmark:#x}", *set_source]
+    return (
+        _chain("to_endpoints", *(to_device if settings.is_holder else ["drop"]))
+        + _chain(
+            "outer",
+            "type route hook output priority raw; policy accept;",
+            f"udp sport {port} ip daddr {FEEDER} accept",
+            f"udp sport {port} goto to_endpoints",
+        )
+        # A device can claim an endpoint in the overlay, and its tunnel would then carry itself.
+        + _chain(
+            "loops",
+            "type filter hook postrouting priority filter; policy accept;",
+            f"oifname {tunnels} meta mark {settings.fwmark:#x} udp sport {port} drop",
+        )
+    )
+
+
+class Table:
+    """The table in the calling thread's network namespace. Methods raise NetworkError."""
+
+    def __init__(self, name: str) -> None:
+        """Open the sockets. The table is not changed yet."""
+        with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
+            # Reading has its own socket, because it runs in a thread while elements change.
+            self._reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            self.close = stack.pop_all().close
+        self.rules = Rules(name, self._reader, MODULES)
+        self._prefix_sets = set(_HOST_SETS)  # Each needs a rule. They are never removed.
+
+    def render(self, settings: Settings, local_networks: Collection[IPNetwork]) -> str:
+        """Return the rules that the table should have."""
+        return (
+            arrival_chains(settings)
+            + presence_chains(settings, self._prefix_sets)
+            + forward_chains(settings, local_networks)
+            + input_chains(settings)
+            + outer_chains(settings)
+        )
+
+    def expect(self, prefixes: Iterable[IPNetwork]) -> bool:
+        """Prepare for devices' prefixes; return whether that has changed the rules."""
+        known = len(self._prefix_sets)
+        self._prefix_sets.update(PrefixSet.of(_GROUP, prefix) for prefix in prefixes)
+        return len(self._prefix_sets) > known
+
+    def read_present(self) -> set[IPNetwork]:
+        """Return the prefixes of the devices that the table takes for present."""
+        name = self.rules.name
+        try:
+            return {
+                prefix
+                for prefix_set in nftsets.list_sets(self._reader, name)
+                if prefix_set.group == _GROUP
+                for prefix in nftsets.list_prefixes(self._reader, name, prefix_set)
+            }
+        except NetworkError as error:
+            if error.errno != errno.ENOENT:  # The table is missing, or was deleted meanwhile.
+                raise
+        return set()
+
+    def set_present(self, changes: Mapping[IPNetwork, bool]) -> None:
+        """Add and delete the prefixes of devices."""
+        elements = [Element(_GROUP, prefix, is_present) for prefix, is_present in changes.items()]
+        nftsets.update(self._writer, self.rules.name, elements)

@@ -1,0 +1,465 @@
+"""Two members' cores, with map servers and WireGuard devices that are simulated."""
+
+import random
+from collections import Counter
+from dataclasses import replace
+from ipaddress import IPv6Address, ip_address, ip_network
+from typing import Any
+
+import pytest
+
+from wgmap.addresses import Endpoint, prefix_to_bytes
+from wgmap.protocol import devices as protocol
+from wgmap.protocol.devices import (
+    ChangeQuery,
+    Changes,
+    Device,
+    DeviceAnswer,
+    DeviceQuery,
+    Hint,
+    Hinted,
+)
+from wgmap.wg.device import PeerConfig, PeerState
+from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.gateway import client, core
+from wgmap_agent.gateway.client import ChangeSet
+from wgmap_agent.gateway.core import Gateway
+from wgmap_agent.gateway.initiation import InitiationReader
+from wgmap_chaos.workloads import noise
+
+SECRET = PrivateKey.generate()
+POOL = ip_network("10.66.128.0/17")
+ADDRESS = ip_address("192.0.2.100")
+HOME = Endpoint.parse("198.51.100.1:4000")
+ELSEWHERE = Endpoint.parse("203.0.113.9:666")
+FEEDER = Endpoint.parse("127.0.0.1:1")
+SERVERS = IPv6Address("fd77::1"), IPv6Address("fd77::2")
+TICK_S = 0.01
+
+
+class Filter:
+    """Knows the devices that it was told of, and fails on demand."""
+
+    def __init__(self) -> None:
+        self.devices: dict[PublicKey, Device] = {}
+        self.is_working = True
+
+    def on_changes(self, now: float, changes: ChangeSet) -> None:
+        pass
+
+    def on_adopted(self, key: PublicKey, prefixes: object) -> None:
+        pass
+
+    def on_device(self, _now: float, key: PublicKey, device: Device | None) -> None:
+        self.devices.pop(key, None)
+        if device:
+            self.devices[key] = device
+
+    def is_ready(self) -> bool:
+        return self.is_working
+
+
+class Member:
+    """A core with its WireGuard, which answers only known keys and refuses old timestamps."""
+
+    def __init__(self, now: float, *, is_holder: bool) -> None:
+        self.peers: dict[PublicKey, PeerState] = {}
+        self.timestamps: dict[PublicKey, bytes] = {}
+        self.present: set[object] = set()
+        self.answered: list[Endpoint] = []
+        self.called: list[Endpoint | None] = []
+        self.expiries = 0
+        self.start(now, is_holder=is_holder)
+
+    def start(self, now: float, *, is_holder: bool) -> None:
+        self.filter = Filter()
+        self.counters = Counter[str]()
+        rng = random.Random(1)
+        self.core = Gateway(SECRET, lambda: SERVERS, lambda *_: self.filter, self.counters, rng)
+        self.core.start(now, [POOL], list(self.peers.values()), is_holder=is_holder)
+
+    def receive(self, now: float, message: bytes, source: Endpoint) -> None:
+        self._handshake(message, source)
+        self.core.on_initiation(now, message, source, ADDRESS)
+
+    def _handshake(self, message: bytes, source: Endpoint) -> None:
+        initiation = InitiationReader(SECRET).read(message)
+        if initiation is None or initiation.key not in self.peers:
+            return
+        if initiation.timestamp > self.timestamps.get(initiation.key, b""):
+            self.timestamps[initiation.key] = initiation.timestamp
+            self.change(initiation.key, endpoint=source)
+            self.answered.append(source)
+
+    def change(self, key: PublicKey, /, **fields: Any) -> None:
+        self.peers[key] = replace(self.peers[key], **fields)
+
+    def apply(self) -> None:
+        effects = self.core.take_effects()
+        self.expiries += effects.expires_sessions
+        self.present |= effects.present.keys()
+        self.present -= {prefix for prefix, is_there in effects.present.items() if not is_there}
+        for config in effects.peers:
+            self._configure(config)
+        for arrival in effects.arrivals:
+            self._handshake(arrival.initiation.message, arrival.source)
+        for message in effects.feeds:
+            self._handshake(message, FEEDER)
+
+    def _configure(self, config: PeerConfig) -> None:
+        key = config.key
+        if config.remove:
+            self.peers.pop(key, None)
+            self.timestamps.pop(key, None)
+        elif key in self.peers or not config.update_only:
+            old = self.peers.setdefault(key, PeerState(key, None, (), 0, None, 0, 0))
+            endpoint = config.endpoint or old.endpoint
+            self.change(key, endpoint=endpoint, allowed_ips=config.allowed_ips or old.allowed_ips)
+            if config.keepalive_s:
+                self.called.append(endpoint)
+
+
+class World:
+    """A holder, a standby, and two servers with one log."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.holder = Member(self.now, is_holder=True)
+        self.standby = Member(self.now, is_holder=False)
+        self.devices: dict[bytes, Device] = {}
+        self.log: list[tuple[bytes, ...]] = []  # the prefixes that each entry has changed
+        self.dead: set[IPv6Address] = set()
+        self.has_policy = False
+        self.loses_hints = False
+        self.lookups: list[float] = []
+        self._scan_at = 1.0
+
+    def enrol(self, number: int, key: PrivateKey | None = None) -> PrivateKey:
+        key = key or PrivateKey.generate()
+        prefixes = (prefix_to_bytes(ip_network(POOL[number])),)
+        old = self.devices.get(key.public)
+        self.devices[key.public] = Device(f"d{number}", prefixes, "")
+        self.log.append((*prefixes, *(old.prefixes if old else ())))
+        return key
+
+    def revoke(self, key: PublicKey) -> None:
+        self.log.append(self.devices.pop(key).prefixes)
+
+    def initiate(self, key: PrivateKey) -> bytes:
+        message = noise.Handshake(key, SECRET.public, at=self.now + 1).message
+        self.holder.receive(self.now, message, HOME)
+        return message
+
+    def connect(self, key: PrivateKey) -> bytes:
+        message = self.initiate(key)
+        self.run(0.5)
+        self.holder.change(key.public, last_handshake=self.now, rx_bytes=int(self.now * 100))
+        self.run(1.1)
+        return message
+
+    def fail_over(self) -> None:
+        self.holder, self.standby = self.standby, self.holder
+        self.standby.core.step_back()
+        self.holder.core.take_over(self.now)
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds / TICK_S)):
+            self.now += TICK_S
+            is_scan_due = self.now >= self._scan_at
+            self._scan_at += is_scan_due
+            for member in (self.holder, self.standby):
+                while member.core.timers.run_next(self.now):
+                    pass
+                for server, data in member.core.client.take_datagrams():
+                    if server not in self.dead:
+                        self._serve(member, server, protocol.decode_to_server(data))
+                member.apply()
+                if is_scan_due:
+                    member.core.on_dump(self.now, self.now, member.peers)
+                    member.apply()
+
+    def _serve(self, member: Member, server: IPv6Address, message: protocol.ToServer) -> None:
+        index = len(self.log)
+        answer: protocol.ToGateway
+        match message:
+            case DeviceQuery(key):
+                self.lookups.append(self.now)
+                answer = DeviceAnswer(index, key, self.devices.get(key))
+            case ChangeQuery(nonce, _, position):
+                changed = tuple(prefix for entry in self.log[position:] for prefix in entry)
+                answer = Changes(nonce, b"cluster", index, self.has_policy, changed)
+            case Hint(key) if key in self.devices and not self.loses_hints:
+                answer = Hinted(index, message, self.devices[key])
+                member = self.standby
+            case _:
+                return
+        member.core.client.on_datagram(self.now, server, protocol.encode(answer))
+
+
+@pytest.fixture
+def world() -> World:
+    world = World()
+    world.run(0.1)
+    return world
+
+
+def adopt_many(world: World, count: int) -> list[PublicKey]:
+    """Restart the holder with this many connected devices."""
+    keys = [PublicKey(number.to_bytes(32)) for number in range(1, count + 1)]
+    for number, key in enumerate(keys, 2):
+        prefix = ip_network(POOL[number])
+        world.devices[key] = Device(f"d{number}", (prefix_to_bytes(prefix),), "")
+        world.holder.peers[key] = PeerState(key, HOME, (prefix,), 0, 1.0, 1, 1)
+    world.holder.start(world.now, is_holder=True)
+    return keys
+
+
+def test_the_first_initiation_is_answered_after_one_lookup(world: World) -> None:
+    key = world.enrol(10)
+    world.initiate(key)
+    assert not world.holder.answered
+    world.run(TICK_S)
+    assert world.holder.answered == [HOME]
+    assert len(world.lookups) == 1
+    assert world.holder.peers[key.public].allowed_ips == (ip_network(POOL[10]),)
+    assert world.holder.present == {ip_network(POOL[10])}
+    assert key.public in world.holder.filter.devices
+
+
+def test_a_lookup_goes_on_to_the_next_server(world: World) -> None:
+    world.dead = {SERVERS[0]}
+    world.initiate(world.enrol(10))
+    world.run(client.HEDGE_S + 2 * TICK_S)
+    assert world.holder.answered == [HOME]
+
+
+def test_only_the_owner_of_a_key_causes_a_lookup(world: World) -> None:
+    key = world.enrol(10)
+    forger = noise.Forger(SECRET.public)
+    authentic = noise.Handshake(key, SECRET.public, at=1.0).message
+    other_group = noise.Handshake(key, PrivateKey.generate().public, at=1.0).message
+    for message in (forger.naming(key.public), forger.without_content(), other_group, b"\1"):
+        world.holder.receive(world.now, message, ELSEWHERE)
+    world.holder.receive(world.now, forger.naming(bytes(32)), ELSEWHERE)
+    world.standby.receive(world.now, authentic, HOME)
+    world.run(0.1)
+    assert not world.lookups
+    world.holder.receive(world.now, authentic, HOME)
+    world.run(0.1)
+    assert world.lookups
+
+
+def test_an_unknown_key_is_looked_up_again_only_after_a_while(world: World) -> None:
+    key = PrivateKey.generate()
+    for _ in range(5):
+        world.initiate(key)
+        world.run(0.1)
+    assert len(world.lookups) == 1
+    assert not world.holder.peers
+    world.enrol(10, key)
+    world.run(core.UNKNOWN_S)
+    world.initiate(key)
+    world.run(0.1)
+    assert world.holder.answered == [HOME]
+
+
+def test_a_replay_does_not_displace_the_initiation_that_waits(world: World) -> None:
+    key = world.enrol(10)
+    old = noise.Handshake(key, SECRET.public, at=0.5).message
+    new = world.initiate(key)
+    for replay in (old, new):
+        world.holder.receive(world.now, replay, ELSEWHERE)
+    world.run(0.1)
+    assert world.holder.answered == [HOME]
+
+
+def test_unproven_and_silent_peers_go_and_busy_ones_stay(world: World) -> None:
+    unproven, silent, busy = (world.enrol(number) for number in (10, 11, 12))
+    world.connect(silent)
+    world.connect(busy)
+    world.initiate(unproven)
+    world.run(core.UNPROVEN_S - 1)
+    assert unproven.public in world.holder.peers
+    assert unproven.public not in world.standby.peers
+    assert world.holder.core.count_connected() == 2
+    world.run(3)
+    assert world.holder.peers.keys() == {silent.public, busy.public}
+    world.holder.change(busy.public, rx_bytes=10**6)
+    world.run(core.SILENT_S - 5)
+    assert world.holder.peers.keys() == world.holder.filter.devices.keys() == {busy.public}
+    assert world.holder.present == {ip_network(POOL[12])}
+
+
+def test_changes_take_effect_at_both_members_within_a_second(world: World) -> None:
+    revoked, renumbered, unchanged = (world.enrol(number) for number in (10, 11, 12))
+    for key in (revoked, renumbered, unchanged):
+        world.connect(key)
+    world.lookups.clear()
+    world.revoke(revoked.public)
+    world.enrol(20, renumbered)
+    world.run(0.6)
+    assert len(world.lookups) == 4
+    for member in (world.holder, world.standby):
+        assert member.peers.keys() == {renumbered.public, unchanged.public}
+        assert member.peers[renumbered.public].allowed_ips == (ip_network(POOL[20]),)
+        assert member.present == {ip_network(POOL[12]), ip_network(POOL[20])}
+
+
+def test_a_new_key_takes_the_addresses_of_the_old_one(world: World) -> None:
+    old = world.enrol(10)
+    world.connect(old)
+    world.revoke(old.public)
+    new = world.enrol(10)
+    world.initiate(new)
+    world.run(TICK_S)
+    assert world.holder.peers.keys() == {new.public}
+    world.run(1)
+    assert world.holder.present == {ip_network(POOL[10])}
+
+
+def test_an_answer_from_before_the_last_changes_is_ignored(world: World) -> None:
+    key = world.enrol(10)
+    device = world.devices[key.public]
+    world.revoke(key.public)
+    world.run(1)
+    world.dead = set(SERVERS)
+    world.initiate(key)
+    for index, source, is_admitted in (
+        (len(world.log) - 1, SERVERS[0], False),
+        (len(world.log), IPv6Address("fd77::99"), False),
+        (len(world.log), SERVERS[0], True),
+    ):
+        answer = protocol.encode(DeviceAnswer(index, bytes(key.public), device))
+        world.holder.core.client.on_datagram(world.now, source, answer)
+        world.run(TICK_S)
+        assert bool(world.holder.peers) == is_admitted
+
+
+def test_nobody_is_admitted_before_the_first_changes() -> None:
+    world = World()
+    key = world.enrol(10)
+    world.initiate(key)
+    answer = DeviceAnswer(1, bytes(key.public), world.devices[key.public])
+    world.holder.core.client.on_datagram(world.now, SERVERS[0], protocol.encode(answer))
+    world.holder.apply()
+    assert not world.holder.peers
+    world.run(TICK_S)
+    assert world.holder.peers
+
+
+def test_a_policy_without_its_filter_ends_all_sessions(world: World) -> None:
+    key = world.enrol(10)
+    world.has_policy = True
+    world.connect(key)
+    world.holder.filter.is_working = False
+    world.run(0.6)
+    assert not world.holder.peers
+    world.initiate(key)
+    world.run(0.1)
+    assert not world.holder.peers
+
+
+def test_prefixes_outside_the_pools_are_not_given_to_wireguard(world: World) -> None:
+    key = world.enrol(10)
+    world.devices[key.public] = Device("d", (prefix_to_bytes(ip_network("0.0.0.0/0")),), "")
+    world.initiate(key)
+    world.run(0.1)
+    assert not world.holder.peers
+    assert world.holder.counters["refused_prefixes"] == 1
+
+
+def test_without_servers_devices_go_on_and_a_missed_revocation_follows(world: World) -> None:
+    key = world.enrol(10)
+    world.connect(key)
+    world.revoke(key.public)
+    world.dead = set(SERVERS)
+    world.holder.start(world.now, is_holder=True)
+    for _ in range(3):
+        world.run(100)
+        world.connect(key)
+    assert world.holder.answered == [HOME] * 4
+    assert world.holder.expiries == 0
+    world.dead = {SERVERS[0]}
+    world.run(1.5)
+    assert not world.holder.peers
+
+
+@pytest.mark.parametrize("loses_hints", [False, True])
+def test_replays_fail_after_a_failover_and_back(world: World, loses_hints: bool) -> None:
+    key = world.enrol(10)
+    world.loses_hints = loses_hints
+    recorded = world.connect(key)
+    assert not world.standby.called
+    world.fail_over()
+    world.holder.receive(world.now, recorded, ELSEWHERE)
+    world.run(0.1)
+    if loses_hints:  # This is the control.
+        assert world.holder.answered == [ELSEWHERE]
+        return
+    assert world.holder.called == [HOME]
+    assert world.holder.expiries == 1
+    newer = world.connect(key)
+    world.fail_over()
+    for replay in (recorded, newer):
+        world.holder.receive(world.now, replay, ELSEWHERE)
+    world.run(0.1)
+    assert ELSEWHERE not in world.holder.answered + world.standby.answered
+    assert world.holder.called == [HOME]
+
+
+def test_a_member_that_starts_later_catches_up(world: World) -> None:
+    key = world.enrol(10)
+    world.connect(key)
+    world.standby = Member(world.now, is_holder=False)
+    world.run(core.HINT_INTERVAL_S + 2)
+    assert world.standby.peers[key.public].endpoint == HOME
+    assert world.standby.timestamps == world.holder.timestamps
+
+
+def test_a_move_is_hinted_unless_nobody_could_call_it(world: World) -> None:
+    key = world.enrol(10)
+    world.connect(key)
+    for endpoint in (ELSEWHERE, Endpoint.parse("[fe80::1]:9"), Endpoint.parse("224.0.0.1:9")):
+        world.holder.change(key.public, endpoint=endpoint)
+        world.run(2.1)
+        assert world.standby.peers[key.public].endpoint == ELSEWHERE
+
+
+def test_tampering_is_repaired(world: World) -> None:
+    removed, widened = world.enrol(10), world.enrol(11)
+    world.connect(removed)
+    world.connect(widened)
+    foreign = PrivateKey.generate().public
+    world.holder.peers[foreign] = replace(world.holder.peers.pop(removed.public), key=foreign)
+    world.holder.change(widened.public, allowed_ips=(POOL,))
+    world.run(1.1)
+    assert {key: state.allowed_ips for key, state in world.holder.peers.items()} == {
+        removed.public: (ip_network(POOL[10]),),
+        widened.public: (ip_network(POOL[11]),),
+    }
+    assert world.holder.called == [HOME]
+
+
+def test_work_for_many_devices_is_paced_and_a_revocation_goes_first(world: World) -> None:
+    world.loses_hints = True
+    keys = adopt_many(world, 3_000)
+    world.run(0.5)
+    world.revoke(keys[-1])
+    world.run(0.6)
+    assert keys[-1] not in world.holder.peers
+    assert 500 < len(world.lookups) <= 1_200
+    assert 500 < len(world.holder.called) <= 1_200
+    assert world.holder.counters["hints_sent"] <= 600
+    world.run(4)
+    assert len(world.holder.filter.devices) == len(world.holder.called) == len(keys) - 1
+
+
+def test_the_tables_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(core, "MAX_DEVICES", 2)
+    monkeypatch.setattr(client, "MAX_PENDING", 3)
+    for number in range(10, 15):
+        world.initiate(world.enrol(number))
+    world.run(0.1)
+    assert len(world.holder.peers) == 2
+    assert world.holder.counters["queries_refused"] == 2
+    assert world.holder.counters["refused_full"] == 1
