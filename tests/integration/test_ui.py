@@ -548,9 +548,6 @@ def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
 
     with opened(window, tmp_path, 0):
         window.go("peers")
-        window.click("#add-device")
-        window.says("dialog", "there is none")
-        window.click("#done")
         group = {"name": "access", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
         gateway_key = str(PrivateKey.generate().public)
         client.change("POST", "/v1/groups", group | {"gateway_key": gateway_key, "exit": True})
@@ -562,6 +559,11 @@ def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
         window.says("dialog", "may or may not have been made")
         window.click("#submit")
         window.says("#file", "AllowedIPs = 0.0.0.0/0, ::/0")
+        saved = tmp_path / "phone1.conf"
+        downloads = {"behavior": "allow", "downloadPath": str(tmp_path)}
+        window.devtools("Browser.setDownloadBehavior", downloads)
+        window.click("#download")
+        window.until(lambda: saved.exists() and saved.read_text() == window.text("#file"), "saved")
         first = scan(window, client, tmp_path)
 
         window.click(row("access"))

@@ -3,7 +3,7 @@
 // The key pair is made here. Only the public key is sent; the private key leaves the page with the dialog.
 
 import { change, get, peerPath } from "./api.js";
-import { ask, field, outcome, tell, textInput } from "./dialogs.js";
+import { ask, closed, field, outcome, tell, textInput } from "./dialogs.js";
 import { draw, make, select, splitWords } from "./dom.js";
 import * as session from "./session.js";
 import { encode } from "./uqr.js";
@@ -117,7 +117,10 @@ function reveal({ name, config }, privateKey) {
   const text = make("textarea", { id: "file", class: "mono", rows: 4, wrap: "off", readonly: true, "aria-label": "The file for wg-quick" }, file);
   // The apps name the tunnel after the file, and an interface's name has 15 characters at most.
   const download = `${name.slice(0, 15)}.conf`;
-  const link = make("a", { id: "download", download, href: `data:application/octet-stream,${encodeURIComponent(file)}` }, `Save as ${download}`);
+  // A data URL would put the private key into the browser's list of downloads.
+  const href = URL.createObjectURL(new Blob([file], { type: "application/octet-stream" }));
+  closed().then(() => URL.revokeObjectURL(href));
+  const link = make("a", { id: "download", download, href }, `Save as ${download}`);
   if (privateKey === null) {
     text.rows = 10;
     tell(name, link, text, make("p", { class: "soft" }, "The file lacks the line PrivateKey, which only the device has."));
