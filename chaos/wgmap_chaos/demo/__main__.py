@@ -13,7 +13,9 @@ from wgmap_chaos.lab import interruption
 from wgmap_chaos.lab.cli import ENGINES
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.netem import MAX_DELAY_MS
-from wgmap_chaos.lab.topology import Engine
+from wgmap_chaos.lab.topology import Engine, GroupOptions
+
+GROUP = GroupOptions("access", ("a3", "a4"))
 
 
 @click.command()
@@ -31,7 +33,7 @@ def main(out: Path, delay: float, engine: Engine) -> None:
     try:
         with (
             interruption.interruptible(),
-            Lab(servers=3, agents=4, engine=engine, delay_ms=delay) as lab,
+            Lab(servers=3, agents=4, engine=engine, group=GROUP, delay_ms=delay) as lab,
         ):
             demo = Demo(lab, click.echo)
             demo.check(f"every agent registered after {now() - started:.1f} s", held=True)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
@@ -10,7 +11,8 @@ from wgmap.errors import WgmapError
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.demo.connection import connected
 from wgmap_chaos.demo.timeline import FirstContact, Timeline
-from wgmap_chaos.faults import etcd, servers
+from wgmap_chaos.faults import etcd, gateways, servers
+from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until, until_true
@@ -23,6 +25,7 @@ CUT_LIMIT_S = 2.0
 ELECTION_LIMIT_S = 10.0
 RECOVERY_TIMEOUT_S = 20.0
 QUIET_S = 1.0  # undisturbed traffic around each fault, so that the picture shows the contrast
+HINT_S = 2.0  # for the holder to tell the other gateway of a new device
 SSH = 22
 DATABASE = 5432
 
@@ -59,6 +62,7 @@ class Demo:
             if self._lab.plan.etcd:
                 await self._step("etcd's leader is killed (SIGKILL)", self._kill_etcd_leader)
             await self._step("Both ends of a tunnel move at the same moment", self._move_both)
+        await self._step("A phone with stock WireGuard joins through a gateway", self._add_device)
         await self._step("A change of the access rules cuts an open connection", self._cut)
 
     def check(self, text: str, *, held: bool) -> None:
@@ -184,6 +188,35 @@ class Demo:
             f"both endpoints changed: the flow was silent for {gap_s * 1e3:.0f} ms"
             f" ({lost} packets lost)",
             held=gap_s < MOVE_LIMIT_S,
+        )
+
+    async def _add_device(self) -> None:
+        """Connect a device with the printed file, and unplug the gateway under it."""
+        lab = self._lab
+        device = await asyncio.to_thread(lab.add_device)
+        name = f"{self._agents[0].name}.{DOMAIN}"
+        ping = partial(asyncio.to_thread, device.ping, name, 1.0)
+        reply_ms = await until(ping, f"{name} answers", RECOVERY_TIMEOUT_S)
+        self.check(
+            f"`wgmap device add` printed a file, and `wg-quick up` behind a NAT took it:"
+            f" {device.addresses[0]} -> {name}: {reply_ms:.1f} ms",
+            held=reply_ms < CONTACT_LIMIT_MS,
+        )
+        holder, standby = lab.group.members
+        await asyncio.sleep(HINT_S)
+        flow = Flow(device.netns, self._agents[0].netns, self._agents[0].eids[0])
+        record = flow.record
+        async with flow, gateways.failover(gateways.unplugged, lab, (holder, standby)):
+            first = len(record.sent)
+            await until_true(
+                lambda: max(record.returned, default=-1) >= first,
+                "the phone's flow resumes",
+                RECOVERY_TIMEOUT_S,
+            )
+        self.check(
+            f"gateway {holder} is unplugged, and {standby} gets its address: the phone's flow was"
+            f" silent for {record.longest_gap_s * 1e3:.0f} ms",
+            held=record.longest_gap_s < MOVE_LIMIT_S,
         )
 
     async def _cut(self) -> None:
