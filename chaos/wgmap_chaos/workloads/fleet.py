@@ -11,7 +11,7 @@ from wgmap.clock import now
 from wgmap_chaos.history.records import Call, Op
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 
-FIRST_EID = IPv4Address("10.66.128.0")  # above those of the lab's agents
+FIRST_EID = IPv4Address("10.66.208.0")  # above those of the lab's agents, devices and LAN
 # The registered endpoints are placeholders: no agent has a tunnel to a simulated client.
 FIRST_UNDERLAY = IPv4Address("192.0.2.11")
 HOT = 8  # this many clients get HOT_SHARE of all calls, which makes calls on one EID overlap

@@ -13,7 +13,7 @@ import itertools
 import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from ipaddress import IPv6Address
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -26,13 +26,13 @@ from wgmap_chaos.history.records import Call, Late, Op, Record
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.workloads import client_host, worker
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
-from wgmap_chaos.workloads.fleet import FIRST_EID, FIRST_UNDERLAY
+from wgmap_chaos.workloads.fleet import FIRST_UNDERLAY
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
 ASKERS = 2  # clients that send lookups
 ASKED = 8  # clients that are looked up
 REGISTRARS = 40  # clients that register in turn
-OFFSET = 1 << 14  # from their EIDs to those of the other simulated clients
+FIRST_EID = IPv4Address("10.66.192.0")  # below those of the other simulated clients
 HEDGE_S = 0.05  # about as early as an agent hedges
 LATE_S = 0.02  # smaller delays are not recorded
 WARM_TRIES = 20
@@ -81,7 +81,7 @@ class Probes:
 def identities() -> list[Identity]:
     """Return the probes with new keys: askers, then looked-up peers, then registrars."""
     return [
-        Identity(f"p{number}", FIRST_EID + OFFSET + number, FIRST_UNDERLAY + number % 200)
+        Identity(f"p{number}", FIRST_EID + number, FIRST_UNDERLAY + number % 200)
         for number in range(ASKERS + ASKED + REGISTRARS)
     ]
 
