@@ -83,6 +83,7 @@ for profile in "$@"; do
         ;;
     dev)
         apt_install strace jq curl openssl zsh fish groff-base zbar-tools
+        apt_install keepalived  # Without a configuration file its service does not start.
         install_wgmap requirements/dev.lock
         install_etcd
         ;;

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from sortedcontainers import SortedDict
 
-from wgmap_cluster.state.prefixes import covers, overlaps
+from wgmap_cluster.state.prefixes import count_from, covers, overlaps
 from wgmap_cluster.state.rows import Peer, Place
 
 
@@ -40,6 +40,26 @@ class DisjointPrefixes:
         """Return the peer with a prefix that contains or equals this one, or 0."""
         prefix = self.prefix_at(place)
         return int(self._peers[_sort_key((place[0], prefix))]) if prefix else 0
+
+    def count_taken(self, host: Place) -> int:
+        """Count addresses that are all taken, from this one on. It may be fewer than there are.
+
+        A long row of single addresses takes few steps, so a full pool does not stall the log.
+        """
+        prefix = self.prefix_at(host)
+        if prefix != host[1]:
+            return count_from(host[1], prefix) if prefix else 0
+        keys = self._peers.keys()
+        key = _sort_key(host)
+        position = self._peers.index(key)
+        count = 1
+        # No two prefixes overlap, so N of them that start within N addresses leave no gap.
+        while position + 2 * count <= len(keys):
+            last = keys[position + 2 * count - 1]
+            if last[:2] != key[:2] or int.from_bytes(last[2]) - int.from_bytes(key[2]) >= 2 * count:
+                break
+            count *= 2
+        return count
 
     def overlapping(self, place: Place, ignored: int = 0) -> int:
         """Return a peer other than ``ignored`` that shares an address with a prefix, or 0."""

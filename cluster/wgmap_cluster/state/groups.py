@@ -6,15 +6,17 @@ device's nor any prefix that is enrolled inside that pool.
 """
 
 from collections.abc import Iterable
+from itertools import pairwise
 
 from msgspec.structs import replace
 
 from wgmap_cluster.state.commands import Reason, RefusedError
 from wgmap_cluster.state.group_index import GroupIndex
 from wgmap_cluster.state.peer_spec import PeerSpec, describe_prefixes
-from wgmap_cluster.state.pools import Pool, count_from, search, search_steps
+from wgmap_cluster.state.pools import Pool, search, search_steps
 from wgmap_cluster.state.prefixes import (
     Prefixes,
+    count_from,
     covers,
     host,
     is_covered,
@@ -254,13 +256,14 @@ class Admission:
 
     def _check_device_prefixes(self, device: Peer, group: Peer) -> None:
         pools = group.spec.pools
-        for position, prefix in enumerate(device.spec.prefixes):
+        in_order = sorted(device.spec.prefixes, key=lambda prefix: (len(prefix), prefix[1:]))
+        if any(overlaps(*neighbours) for neighbours in pairwise(in_order)):
+            raise RefusedError(Reason.INVALID, f"{device.name}: its prefixes overlap")
+        for prefix in device.spec.prefixes:
             if not is_covered(prefix, pools):
                 networks = describe_prefixes(pools)
                 detail = f"{text(prefix)} is outside the pools of group {group.name} ({networks})"
                 raise RefusedError(Reason.PREFIX_RESERVED, detail)
-            if any(overlaps(prefix, other) for other in device.spec.prefixes[:position]):
-                raise RefusedError(Reason.INVALID, f"{device.name}: its prefixes overlap")
             place = device.instance, prefix
             self._check_no_device(place, device.number)
             for state in (self._state, self._earlier_prefixes):
@@ -289,14 +292,14 @@ class Admission:
         return found.addresses
 
     def _count_taken(self, group: Peer, networks: Prefixes, address: bytes) -> int:
-        """Count the addresses from this one to the end of the prefix that has it; 0: it is free."""
+        """Count addresses that are all taken, from this one on; 0 means that it is free."""
         for network in networks:
             if covers(network, address):
                 return count_from(address, network)
         place = group.instance, address
         for index in (self._state.groups, self._earlier):
-            if prefix := index.device_prefixes.prefix_at(place):
-                return count_from(address, prefix)
+            if count := index.device_prefixes.count_taken(place):
+                return count
         for state in (self._state, self._earlier_prefixes):
             (_, prefix), owner = state.owner(place)
             if owner and not any(covers(prefix, pool) for pool in group.spec.pools):

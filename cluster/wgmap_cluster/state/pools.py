@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from wgmap_cluster.state.commands import Reason, RefusedError
-from wgmap_cluster.state.prefixes import Prefixes, nth_host, overlaps, size
+from wgmap_cluster.state.prefixes import Prefixes, count_from, nth_host, overlaps, size
 from wgmap_cluster.state.rows import Allocation, Place
 from wgmap_cluster.state.state import State
 
@@ -107,11 +107,6 @@ def search(pool: Pool, last: int, steps: int, count_taken: Callable[[bytes], int
             return Found(tuple(sorted(host for host, _ in found)), number, step)
         skipped += min(taken, capacity + 1 - number)
     return None
-
-
-def count_from(address: bytes, prefix: bytes) -> int:
-    """Count the addresses from a host prefix to the end of a prefix that contains it."""
-    return size(prefix) - int.from_bytes(address[1:]) % size(prefix)
 
 
 def _usable(pool_range: bytes) -> int:

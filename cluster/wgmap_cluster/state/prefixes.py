@@ -74,6 +74,11 @@ def size(prefix: bytes) -> int:
     return 1 << (8 * (len(prefix) - 1) - prefix[0])
 
 
+def count_from(address: bytes, prefix: bytes) -> int:
+    """Count the addresses from a host prefix to the end of a prefix that contains it."""
+    return size(prefix) - int.from_bytes(address[1:]) % size(prefix)
+
+
 def overlaps(first: bytes, second: bytes) -> bool:
     """Return whether two prefixes share an address."""
     return covers(first, second) or covers(second, first)

@@ -17,7 +17,7 @@ from wgmap.errors import ConfigError, ConflictError, UnavailableError
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.types import Mapping, Saved, ServerInfo
+from wgmap_agent.core.types import Group, Mapping, Saved, ServerInfo
 from wgmap_agent.host import store
 from wgmap_agent.host.store import Store, make_keys
 
@@ -40,6 +40,8 @@ SAVED = Saved(
     underlay=(PLACE.address,),
     resolved={"ms1.example": (PLACE.address,)},
     cluster_key=ClusterKey(3, bytes(32)),
+    group=Group("access", tuple(PEER.prefixes), PLACE.address, KEYS[2], 9, tuple(PEER.prefixes)),
+    is_holder=True,
 )
 
 

@@ -61,3 +61,13 @@ def test_a_tunnel_fits_through_the_narrowest_link() -> None:
     assert chosen(at("192.0.2.1/24"), at("2001:db8::1/64")).mtu == 1420
     assert chosen(at("192.0.2.1/24"), at("198.51.100.1/32", 3)).mtu == 1432
     assert chosen().mtu == 0
+
+
+def test_a_floating_address_is_an_endpoint_only_if_the_uplink_has_no_other() -> None:
+    floating = at("192.0.2.100/24")
+    ip = floating.interface.ip
+    own = at("192.0.2.1/24")
+    shared = choose_underlay(LINKS, (own, floating), OWN_PREFIXES, {ip}, ip)
+    assert (shared.addresses, shared.has_floating_address) == ((own.interface.ip,), True)
+    assert choose_underlay(LINKS, (floating,), OWN_PREFIXES, {ip}, ip).addresses == (ip,)
+    assert not choose_underlay(LINKS, (own,), OWN_PREFIXES, {ip}, ip).has_floating_address

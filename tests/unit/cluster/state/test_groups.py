@@ -85,12 +85,15 @@ def test_a_gateway_has_the_first_addresses_and_devices_get_the_next(driver: Driv
     assert prefixes_of(driver, "tv") == {"10.66.0.10/32", "fd66::1:a/128"}
 
 
-def test_a_full_pool_is_refused_and_a_freed_address_is_used_again(driver: Driver) -> None:
+def test_a_full_pool_is_refused_and_a_freed_address_is_found_in_few_steps(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(groups, "search_steps", lambda *_: 16)
     driver.done(add(*(device(f"d{number}", 1000 + number) for number in range(252))))
     assert "no address of group gw is free" in refusal(driver, add(device("late", 11)))
-    driver.done(DeletePeer("phone", 0, ORIGIN))
+    driver.done(DeletePeer("d200", 0, ORIGIN))
     driver.done(add(device("late", 11)))
-    assert "10.66.0.2/32" in prefixes_of(driver, "late")
+    assert "10.66.0.203/32" in prefixes_of(driver, "late")
 
 
 def test_a_new_device_costs_one_step_however_many_there_are(

@@ -1,0 +1,76 @@
+"""A member takes only those of its group's prefixes that its own file allows."""
+
+from ipaddress import ip_network
+from typing import Any
+
+import pytest
+
+from wgmap.addresses import prefix_to_bytes
+from wgmap.config import check
+from wgmap.protocol.following import Membership
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.host.membership import decide, still_accepted
+
+LAN = "10.66.50.0/24"
+POOL = "10.66.128.0/24"
+RESOLVER = "10.66.128.1/32"
+SERVICE = "10.66.9.9/32"
+LOCAL = [ip_network(LAN), ip_network("10.66.7.1/32")]  # The address is a map server's.
+SERVER = {
+    "name": "ms1",
+    "control_key": "YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWE=",
+    "endpoint": "10.66.7.1",
+    "control_address": "fd77:676d:6170::1",
+}
+
+
+def configured(*, routes: tuple[str, ...] = (LAN,), is_gateway: bool = True) -> AgentConfig:
+    agent = {"name": "gw1", "prefixes": ["10.66.0.2/32"], "overlay": ["10.66.0.0/16"]}
+    values: dict[str, Any] = {"agent": {**agent, "routes": list(routes)}, "server": [SERVER]}
+    if is_gateway:
+        values["gateway"] = {"key_file": "/etc/wgmap/access.key"}
+    return check(values, AgentConfig, "agent.toml")
+
+
+def membership(*others: str, pool: str = POOL) -> Membership:
+    prefixes = tuple(prefix_to_bytes(ip_network(text)) for text in (pool, *others))
+    return Membership("access", prefixes, bytes((192, 0, 2, 100)), b"k" * 32, pools=prefixes[:1])
+
+
+def test_a_member_takes_what_it_offers_and_gives_it_up_without_any_server() -> None:
+    group, refusals = decide(configured(), membership(RESOLVER, LAN, SERVICE), LOCAL)
+    assert group is not None
+    assert (len(group.prefixes), group.is_complete, refusals) == (4, True, [])
+    assert still_accepted(configured(), group) == group
+    reduced = still_accepted(configured(routes=(), is_gateway=False), group)
+    assert reduced is not None
+    assert reduced.prefixes == (ip_network(SERVICE),)
+    assert (reduced.gateway_key, reduced.pools, reduced.is_complete) == (None, (), False)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "is_pool", "reason"),
+    [
+        ("10.66.51.0/24", False, "agent.routes"),
+        ("8.8.8.8/32", False, "outside of agent.overlay"),
+        ("10.66.50.7/32", False, f"overlaps {LAN}"),
+        ("10.66.7.1/32", False, "overlaps 10.66.7.1/32"),
+        ("10.66.48.0/20", True, f"overlaps {LAN}"),
+        ("10.66.50.128/25", True, f"overlaps {LAN}"),
+    ],
+)
+def test_the_servers_cannot_reach_into_other_networks_through_a_group(
+    prefix: str, is_pool: bool, reason: str
+) -> None:
+    assigned = membership(SERVICE, pool=prefix) if is_pool else membership(SERVICE, prefix)
+    group, (refusal,) = decide(configured(), assigned, LOCAL)
+    assert group is not None
+    assert reason in refusal
+    assert ip_network(prefix) not in group.prefixes
+    assert ip_network(SERVICE) in group.prefixes
+
+
+def test_a_malformed_group_is_refused() -> None:
+    group, (refusal,) = decide(configured(), Membership("access", (), b"abc"), LOCAL)
+    assert group is None
+    assert "invalid group" in refusal
