@@ -40,6 +40,7 @@ nav:
       - devices.md
       - tenants.md
       - access-rules.md
+      - routers.md
       - provisioning.md
       - servers.md
       - backup.md

@@ -81,6 +81,12 @@ class AgentSection(DocumentedSection):
     an operator approves, with `wgmap peer set --route`."""
     managed_routes: bool = False
     """Forward to any network that the map servers give this host, offered or not."""
+    masquerade: bool = False
+    """Forward to the networks behind this host with its own address there as the source: for
+    networks that have no route back to the overlay."""
+    offer_exit: bool = False
+    """Forward the packets of peers to the Internet, if an operator makes this host or its group an
+    exit, with `--exit`."""
     state_dir: Path = Path("/var/lib/wgmap-agent")
     """Directory for the private keys and the agent's saved state."""
     socket: Path = SOCKET

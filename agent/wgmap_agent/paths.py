@@ -3,4 +3,5 @@
 from pathlib import Path
 
 CONFIG = Path("/etc/wgmap/agent.toml")
+SYSCTL = Path("/etc/sysctl.d")
 SOCKET = Path("/run/wgmap-agent/agent.sock")  # unless another one is configured

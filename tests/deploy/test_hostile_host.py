@@ -38,7 +38,7 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
     asked = directory / "asked"
     asked.touch()
     peer = {"instance": 0, "revoked": False, "prefixes": [], "allowed_endpoints": [], "tags": []}
-    peer["group"] = None
+    peer |= {"group": None, "exit": False}
     peers = json.dumps([peer | {"name": "liar"}, peer | {"name": "victim"}])
     write_script(directory / "root/current/bin/wgmap", WGMAP.format(asked=asked, peers=peers))
     facts = {

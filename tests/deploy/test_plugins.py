@@ -100,6 +100,7 @@ AGENT = {
     "allowed_endpoints": ["192.0.2.0/24"],
     "tags": [],
     "policy": "",
+    "exit": False,
     "group": {"name": ""},
 }
 PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False, "group": None}
@@ -119,6 +120,7 @@ INSTANCES = json.dumps([{"instance": 0, "name": "default"}, {"instance": 7, "nam
             [{**PEER, "allowed_endpoints": []}],
             {"changed": ["--allowed-endpoint", "192.0.2.0/24"]},
         ),
+        ([{**PEER, "exit": True}], {"changed": ["--no-exit"]}),
         ([{**PEER, "revoked": True}], {"refused": "revoked"}),
         ([{**PEER, "instance": 7}], {"refused": "instance 7"}),
     ],

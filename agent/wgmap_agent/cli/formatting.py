@@ -27,6 +27,8 @@ def format_status(status: Json) -> str:
         paragraphs.append(_format_group(group))
     if gateway := status.get("gateway"):
         paragraphs.append(f"{bold('gateway')}: {describe_gateway(gateway)}")
+    if chosen := status.get("exit_node"):
+        paragraphs.append(format_exit_node(chosen))
     if status["servers"]:
         header = [bold(title) for title in ("SERVER", "ROUND TRIP", "LAST RESPONSE")]
         paragraphs.append(align_columns([header, *map(_server_row, status["servers"])]))
@@ -133,14 +135,23 @@ def _total_bytes(peer: Json) -> int:
     return (peer["rx"] or 0) + (peer["tx"] or 0)
 
 
-def format_full_status(status: Json) -> str:
-    """Format every problem, server and peer of the status, in the style of ``wg show``."""
-    lines = [f"version: {status['version']}"]
+def _role_lines(status: Json) -> list[str]:
+    """Return the lines about the host's group, exit node and gateway, if it has any."""
+    lines = []
     if group := status.get("group"):
         lines.append(_format_group(group))
+    if chosen := status.get("exit_node"):
+        lines.append(format_exit_node(chosen))
     if gateway := status.get("gateway"):
         lines += ["", f"gateway: {describe_gateway(gateway)}"]
         lines.append(f"  devices: wg show {gateway['interface']}")
+    return lines
+
+
+def format_full_status(status: Json) -> str:
+    """Format every problem, server and peer of the status, in the style of ``wg show``."""
+    lines = [f"version: {status['version']}"]
+    lines += _role_lines(status)
     for problem in status["problems"]:
         lines += [
             "",
@@ -170,6 +181,18 @@ def format_full_status(status: Json) -> str:
             lines.append(f"  transfer: {transfer}")
         lines.append(f"  state: {peer['state']}")
     return f"{_format_health(status)}\n\n{_join_with_bold_labels(lines)}"
+
+
+def format_exit_node(chosen: Json | None) -> str:
+    """Format the exit node that this host uses, if any."""
+    if chosen is None:
+        return "exit node: none"
+    holder = f" at {chosen['peer']}" if chosen["peer"] not in (None, chosen["name"]) else ""
+    text = f"exit node: {chosen['name']}{holder}: {chosen['state']}"
+    if chosen["state"] != "up":
+        return f"{text}; this host has no Internet"
+    versions = " and ".join(f"IPv{version}" for version in chosen["ip_versions"] or ())
+    return f"{text}, for {versions}" if versions else text
 
 
 def format_mapping(mapping: Json) -> str:

@@ -26,9 +26,9 @@ from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.protocol.following import MAX_ROUTES
 from wgmap.protocol.joining import MAX_HOST, Answer, Invitation, Request, Status
 from wgmap.wg import keyfile
-from wgmap_agent import config
+from wgmap_agent import config, paths
 from wgmap_agent.config import IDENTITY, Identity, Place
-from wgmap_agent.host import control_client, daemon, store
+from wgmap_agent.host import control_client, daemon, forwarding, store
 
 UNIT = "wgmap-agent.service"
 LOG = "agent.log"  # in the state directory; only for an agent that systemd does not run
@@ -81,6 +81,30 @@ def offer_routes(path: Path, routes: Iterable[str], *, is_managed: bool) -> None
         _set_option(path, "routes", networks)
     if is_managed:
         _set_option(path, "managed_routes", is_managed)
+
+
+def set_flags(path: Path, **flags: bool) -> None:
+    """Write those keys of ``[agent]`` that are true. Raises ConfigError."""
+    for key, is_set in flags.items():
+        if is_set:
+            _set_option(path, key, is_set)
+
+
+def enable_forwarding(path: Path, routes: Iterable[str], *, is_for_all: bool) -> str:
+    """Switch forwarding on for the IP versions of valid routes, or for all. Return a message.
+
+    It is saved only if the agent starts after a reboot too. A failure does not stop the join.
+    """
+    versions = {4, 6} if is_for_all else {parse_network(route).version for route in routes}
+    names = _list_in_words(f"IPv{version}" for version in sorted(versions))
+    is_lasting = unit.is_installed(UNIT, path)
+    try:
+        forwarding.enable(versions, paths.SYSCTL if is_lasting else None)
+    except WgmapError as error:
+        return f"{names} forwarding cannot be switched on: {error}."
+    if is_lasting:
+        return f"{names} forwarding is on, also after a reboot."
+    return f"{names} forwarding is on. To keep it after a reboot: wgmap-agent enable-forwarding"
 
 
 def _set_option(path: Path, key: str, value: int | list[str]) -> None:

@@ -93,6 +93,18 @@ def run_agent(config: Path, verbose: bool, max_log_bytes: int) -> None:
     help="Forward to any network that the servers give this host. It is saved as"
     " agent.managed_routes.",
 )
+@click.option(
+    "--masquerade",
+    is_flag=True,
+    help="Forward with this host's own address, for networks without a route back. It is saved as"
+    " agent.masquerade.",
+)
+@click.option(
+    "--exit",
+    "offer_exit",
+    is_flag=True,
+    help="Offer to be an exit node, for an operator to approve. It is saved as agent.offer_exit.",
+)
 @config_option
 @click.option(
     "--state-dir",
@@ -100,11 +112,14 @@ def run_agent(config: Path, verbose: bool, max_log_bytes: int) -> None:
     metavar="DIR",
     help="Keep the state, agent.toml and the socket in this directory. Excludes --config.",
 )
-def join_cluster(
+def join_cluster(  # noqa: PLR0913  # one argument for each option
+    *,
     new: bool,
     control_port: int | None,
     routes: tuple[str, ...],
     managed_routes: bool,
+    masquerade: bool,
+    offer_exit: bool,
     config: Path,
     state_dir: Path | None,
 ) -> None:
@@ -120,15 +135,76 @@ def join_cluster(
     if control_port is not None:
         join.set_control_port(config, control_port)
     join.offer_routes(config, routes, is_managed=managed_routes)
-    restart = bool(routes) or managed_routes
+    join.set_flags(config, masquerade=masquerade, offer_exit=offer_exit)
+    is_router = bool(routes) or managed_routes or offer_exit
+    restart = is_router or masquerade
     with Progress("wgmap-agent") as progress:
         for message in join.join(invitation, config, new=new, progress=progress, restart=restart):
             if not wants_json():
                 progress.stop()  # The message needs the line for itself.
                 echo(message)
                 progress.start()
+    if is_router:  # A host whose invitation is refused stays as it was.
+        message = join.enable_forwarding(config, routes, is_for_all=managed_routes or offer_exit)
+        if not wants_json():
+            echo(message)
     if wants_json():
         echo(json.dumps(join.read_identity(config)))
+
+
+@program.command("enable-forwarding")
+@click.option(
+    "--ip-version",
+    "versions",
+    type=click.Choice(("4", "6")),
+    multiple=True,
+    help="Switch on only this version. Default: both.",
+)
+@click.option(
+    "--dir",
+    "directory",
+    type=PATH,
+    default=paths.SYSCTL,
+    show_default=True,
+    metavar="DIR",
+    help="Save the settings in this directory.",
+)
+def enable_forwarding(versions: tuple[str, ...], directory: Path) -> None:
+    """Switch IP forwarding on, also after a reboot.
+
+    An uplink that takes router advertisements keeps taking them.
+    """
+    from wgmap_agent.host import forwarding  # noqa: PLC0415
+
+    is_changed = forwarding.enable(set(map(int, versions)) or {4, 6}, directory)
+    print_result({"changed": is_changed}, f"forwarding is on, and saved in {directory}")
+
+
+@program.group("exit-node")
+def exit_node() -> None:
+    """Reach the Internet through another peer."""
+
+
+@exit_node.command("use")
+@click.argument("name", help="The name of a peer or a group.")
+def use_exit_node(name: str) -> ExitCode:
+    """Send all packets for the Internet through an exit, also after a reboot.
+
+    While it does not work, this host has no Internet. The exit code is 1 if it does not work now.
+    """
+    return _query_exit_node({"op": "exit-node use", "name": name})
+
+
+@exit_node.command("off")
+def leave_exit_node() -> ExitCode:
+    """Reach the Internet directly again."""
+    return _query_exit_node({"op": "exit-node off"})
+
+
+@exit_node.command("show")
+def show_exit_node() -> ExitCode:
+    """Show the exit that this host uses. The exit code is 1 if it does not work."""
+    return _query_exit_node({"op": "exit-node"})
 
 
 @program.command("keygen")
@@ -211,12 +287,23 @@ def take_down(config: Path) -> None:
 
 def _query_agent(request: Json, format_response: Callable[[Json], str]) -> ExitCode:
     """Send a request to the running agent and print the response. "Not found" is a failure."""
+    response = _ask_agent(request)
+    echo(json.dumps(response) if wants_json() else format_response(response))
+    return ExitCode.OK if response.get("found", True) else ExitCode.FAILED
+
+
+def _query_exit_node(request: Json) -> ExitCode:
+    response = _ask_agent(request)
+    chosen = response["exit_node"]
+    print_result(response, formatting.format_exit_node(chosen))
+    return ExitCode.OK if chosen is None or chosen["state"] == "up" else ExitCode.FAILED
+
+
+def _ask_agent(request: Json) -> Json:
     socket = global_value("--socket") or paths.SOCKET
     with Progress("wgmap-agent") as progress:
         progress.say(f"waiting for the agent at {socket}")
-        response = control_client.request(socket, request)
-    echo(json.dumps(response) if wants_json() else format_response(response))
-    return ExitCode.OK if response.get("found", True) else ExitCode.FAILED
+        return control_client.request(socket, request)
 
 
 finalize(program, SOCKET_OPTION, JSON_OPTION)

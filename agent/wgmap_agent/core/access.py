@@ -11,6 +11,8 @@ from wgmap.addresses import IPNetwork
 from wgmap.protocol.grants import EVERYTHING, NOTHING, common_grants
 from wgmap_agent.core.types import Mapping, Saved
 
+REPLIES = "*,reply"  # all that the Internet may do. The exit enforces what we may open there.
+
 
 def grants_of(mapping: Mapping, prefix: IPNetwork) -> str:
     """Return the grants of one of a peer's prefixes."""
@@ -29,9 +31,10 @@ def narrowed(mapping: Mapping, limits: abc.Mapping[IPNetwork, str]) -> Mapping:
 class AccessList:
     """Follows the mappings of all tunnels, and collects the changes for the host."""
 
-    def __init__(self, saved: Saved) -> None:
+    def __init__(self, saved: Saved, internet: abc.Iterable[IPNetwork] = ()) -> None:
+        """``internet`` has the prefixes that this host reaches through an exit node."""
         self._saved = saved
-        self._grants: dict[IPNetwork, str] = {}
+        self._grants = dict.fromkeys(internet, REPLIES)
         self._restricted_peers = 0
         self._changed: set[IPNetwork] = set()
 

@@ -32,6 +32,7 @@ from wgmap_agent.core.events import (
     MoveRegistered,
     Reconnected,
 )
+from wgmap_agent.core.exit_node import ExitNode
 from wgmap_agent.core.handshake import DRAIN_S
 from wgmap_agent.core.holding import Holding
 from wgmap_agent.core.known_peers import KnownPeers
@@ -39,6 +40,7 @@ from wgmap_agent.core.lookups import Lookup, LookupFinished, Lookups, ServerList
 from wgmap_agent.core.map_requests import RequestEncoder
 from wgmap_agent.core.nonces import Nonces, Purpose, purpose_of
 from wgmap_agent.core.peer_protocol import OPENER, PeerProtocol
+from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.reconcile import Reconciler
 from wgmap_agent.core.records import MappingUpdate, RecordReader, is_confirmed
 from wgmap_agent.core.registration import Registration
@@ -55,6 +57,7 @@ from wgmap_agent.core.types import (
     Attachment,
     DeviceEntry,
     Effects,
+    ExitStatus,
     Group,
     Identity,
     Interface,
@@ -110,7 +113,7 @@ class Agent:
         self._holding: Holding | None = None
         if identity.group is not None:
             self._holding = Holding(context, identity.group, saved, attachment, self._servers)
-        self.access = AccessList(saved)
+        self.access = AccessList(saved, identity.internet if identity.exit_node else ())
         self._tunnels = Tunnels(
             context, identity, attachment, self.access, lambda: self._servers.is_alone
         )
@@ -126,6 +129,10 @@ class Agent:
             nonces=self._nonces,
         )
         self._flows = self._peers.flows
+        self._served = identity.served
+        self._exit: ExitNode | None = None
+        if choice := identity.exit_node:
+            self._exit = ExitNode(context, identity, choice, self._tunnels, self._ask_exit)
         self._reconciler = Reconciler(context.timers, context.problems)
         self._own_state = State()  # the desired entries of our data device and the control peers
         self._icmp_sent_at = deque[float](maxlen=context.settings.icmp_errors_per_s)
@@ -167,6 +174,8 @@ class Agent:
                 nonce = self._nonces.issue(now, Purpose.CONTACT)
                 self._peers.probe_with(now, tunnel, nonce, tunnel.mapping.endpoints)
         self._discovery.on_move(now)
+        if self._exit is not None:
+            self._exit.check(now)
 
     def on_packet(self, now: float, packet: bytes) -> None:
         """Process an IP packet from the TUN, whose destination has no established tunnel."""
@@ -174,23 +183,33 @@ class Agent:
         if header is None:
             self._counters["packet_dropped_malformed"] += 1
             return
-        own_prefixes = self.identity.prefixes + self.attachment.held
-        if reason := ip.drop_reason(header, own_prefixes, self.identity.overlay):
+        served = self._served + self.attachment.held
+        reason = ip.drop_reason(header, served, self.identity.overlay)
+        if reason is None:
+            self._forward(now, packet, header.destination)
+        elif reason != ip.OUTSIDE_OVERLAY or self._exit is None:
             self._counters[f"packet_dropped_{reason}"] += 1
-            return
-        tunnel = self._tunnels.by_address(header.destination)
+        elif isinstance(next_hop := self._exit.next_hop(header), Refusal):
+            self._reject(now, (packet,), next_hop)
+        else:
+            self._forward(now, packet, next_hop)
+
+    def _forward(self, now: float, packet: bytes, next_hop: IPAddress) -> None:
+        """Send or queue a packet for the peer that has an overlay address."""
+        tunnel = self._tunnels.by_address(next_hop)
         if tunnel is not None and tunnel.phase is Phase.UP:
             # The packet was in the TUN when the tunnel came up.
             self._context.effects.packets.append(packet)
         elif tunnel is not None:
             self._flows.add(tunnel, packet)
             self._tunnels.on(Event.PACKET, now, tunnel)
-        elif refusal := self._lookups.cached_refusal(header.destination):
+        elif refusal := self._lookups.cached_refusal(next_hop):
             self._reject(now, (packet,), refusal)
-        elif self._flows.add(header.destination, packet):
+        elif self._flows.add(next_hop, packet):
             nonce = self._nonces.issue(now, Purpose.CONTACT)
-            if not self._lookups.start(now, host_prefix(header.destination), nonce):
-                self._reject(now, self._flows.give_up(header.destination), Refusal.UNREACHABLE)
+            prefix = host_prefix(next_hop)
+            if not (self._lookups.start(now, prefix, nonce) or self._lookups.is_pending(prefix)):
+                self._reject(now, self._flows.give_up(next_hop), Refusal.UNREACHABLE)
 
     def on_peer_message(self, now: float, source: Endpoint, data: bytes) -> None:
         """Process a datagram on the data port that is not WireGuard's.
@@ -311,6 +330,10 @@ class Agent:
             self._saved.is_holder = False
         self._saved.group = group
 
+    def set_exit_versions(self, versions: frozenset[int]) -> None:
+        """Tell peers from now on which IP versions this host forwards to the Internet."""
+        self._tunnels.own.exit_versions = versions
+
     def set_isolated(self, now: float, *, is_isolated: bool) -> None:
         """Close all tunnels and set up none, while the host cannot enforce ``access``."""
         self._tunnels.is_isolated = is_isolated
@@ -345,6 +368,10 @@ class Agent:
         tunnel = self._tunnels.by_address(eid)
         return None if tunnel is None else tunnel.status(now)
 
+    def exit_status(self, now: float) -> ExitStatus | None:
+        """Describe the exit node, or return None if this host uses none."""
+        return None if self._exit is None else self._exit.status(now)
+
     def status(self, now: float) -> Status:
         """Describe the agent for ``wgmap-agent status``."""
         tunnels = self._tunnels.all()
@@ -355,14 +382,16 @@ class Agent:
             "now.peers_subscriptions_0": self._subscriptions.count_peers(0),
             "now.peers_subscriptions_1": self._subscriptions.count_peers(1),
         }
+        exit_problems = self._exit.problems(now) if self._exit else []
         return Status(
             self._registration.is_registered(now),
             self._servers.status(now),
             tuple(tunnel.status(now) for tunnel in tunnels),
             {**self._counters, **gauges},
-            (*self._context.problems.all(now), *self._tunnels.problems(now)),
+            (*self._context.problems.all(now), *exit_problems, *self._tunnels.problems(now)),
             {"tunnel_setup": self._tunnels.own.setups.snapshot()},
             group=self._holding.status(now) if self._holding else None,
+            exit_node=self.exit_status(now),
         )
 
     # Outputs
@@ -526,7 +555,8 @@ class Agent:
         reconciler = self._reconciler
         if not all(reconciler.has((Kind.UP, prefix), None) for prefix in tunnel.mapping.prefixes):
             return False
-        return reconciler.has((Kind.PEER, (Interface.DATA, tunnel.key)), tunnel.peer())
+        peer = self._tunnels.peer_entry(tunnel)
+        return reconciler.has((Kind.PEER, (Interface.DATA, tunnel.key)), peer)
 
     def _look_up(self, now: float, tunnel: Tunnel, purpose: Purpose) -> None:
         """Look up a peer that has a tunnel. The contact begins at once; the reply confirms it."""
@@ -538,6 +568,18 @@ class Agent:
                 self._peers.probe_with(now, tunnel, nonce, endpoints)
         elif is_sent and tunnel.mapping.expires > now:
             self._peers.on_lookup(now, tunnel, nonce)
+
+    def _ask_exit(self, now: float, address: IPAddress) -> None:
+        """Set up or probe the tunnel to the exit. A restarted agent needs a notification first."""
+        tunnel = self._tunnels.by_address(address)
+        if tunnel is not None and tunnel.phase is Phase.UP and tunnel.path.endpoint:
+            nonce = self._nonces.issue(now, Purpose.REVALIDATE)
+            self._peers.probe_with(now, tunnel, nonce, [tunnel.path.endpoint])
+        elif tunnel is None or tunnel.phase is Phase.IDLE:
+            nonce = self._nonces.issue(now, Purpose.CONTACT)
+        else:
+            return  # A pending tunnel repeats its own lookups.
+        self._lookups.start(now, host_prefix(address), nonce)
 
     def _on_lookup_finished(self, now: float, lookup: Lookup, update: MappingUpdate) -> None:
         """Apply the result of a lookup, and reject its packets if they have no tunnel."""
@@ -636,7 +678,7 @@ class Agent:
         """Carry out the actions of a tunnel, and react to the phases that it has entered."""
         if tunnel.phase is not Phase.UP and not actions.isdisjoint(Phase):
             # Answers would go into the lost session, so this cannot wait for the effects.
-            for prefix in tunnel.mapping.prefixes:
+            for prefix in (*tunnel.mapping.prefixes, *self._tunnels.internet_of(tunnel)):
                 self._context.replies.lost += self._reconciler.change((Kind.UP, prefix), None)
         if tunnel.phase is Phase.CLOSED:
             self._subscriptions.unsubscribe(tunnel.mapping.key)
@@ -664,6 +706,8 @@ class Agent:
             if len(sent_at) == sent_at.maxlen and now - sent_at[0] < 1.0:
                 self._counters["icmp_unreachable_rate_limited"] += 1
             elif error := ip.icmp_error(packet, refusal):
+                if self.identity.is_exit and is_within(error[0], self.identity.internet):
+                    continue  # The error would show the Internet a client's overlay address.
                 self._counters["icmp_unreachable_sent"] += 1
                 self._context.replies.errors.append(error)
                 sent_at.append(now)

@@ -167,6 +167,10 @@ class Lookups:
         self._add(now, prefix, nonce, [server])
         return True
 
+    def is_pending(self, prefix: IPNetwork) -> bool:
+        """Return whether the lookup of a prefix is under way."""
+        return prefix in self._by_prefix
+
     def cancel(self, prefix: IPNetwork) -> None:
         """Cancel the pending lookup of a prefix, if there is one. Its replies will be ignored."""
         lookup = self._by_prefix.get(prefix)

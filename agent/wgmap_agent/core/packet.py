@@ -22,6 +22,7 @@ from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.types import Refusal
 
 MAX_PACKET = 65_535  # bytes
+OUTSIDE_OVERLAY = "outside_overlay"  # a result of ``drop_reason``
 IPV4_HEADER_BYTES = 20  # without options
 IPV6_HEADER_BYTES = 40
 _FRAGMENT_HEADER_BYTES = 8
@@ -122,7 +123,7 @@ def drop_reason(
     if not (is_unicast(header.destination) and is_unicast(header.source)):
         return "not_unicast"
     if not is_within(header.destination, overlay):
-        return "outside_overlay"
+        return OUTSIDE_OVERLAY
     if is_within(header.destination, own):
         return "to_own_prefix"  # If that host existed, the kernel would have a route to it.
     if not is_within(header.source, own):

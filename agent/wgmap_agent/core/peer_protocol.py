@@ -25,6 +25,7 @@ OPENER = b"\xff"  # It opens our firewall or NAT, and WireGuard drops it (RFC 39
 PREFIXES_PER_UNIT = 4  # So many prefixes cost as much of a peer's share as one message.
 PROBE_BYTES_PER_UNIT = 50  # the same for the MTU probes that we send to it
 _ID_BYTES = 8
+_IP_VERSIONS = frozenset((4, 6))
 _EVENTS = {Purpose.CONTACT: Event.CONTACT, Purpose.REVALIDATE: Event.DOUBT}
 
 
@@ -44,7 +45,7 @@ class PeerProtocol:
     ) -> None:
         self._context = context
         self._settings = context.settings
-        self._own_prefixes = identity.prefixes
+        self._served = identity.served
         self._attachment = attachment
         self._tunnels = tunnels
         self._secrets = secrets
@@ -178,7 +179,8 @@ class PeerProtocol:
     def _acknowledge(self, now: float, contact: Contact, number: int, to: Endpoint) -> None:
         # Our future IDs are greater than this. Those of the last second may still be under way.
         oldest = self._nonces.sequence_at(now - self._settings.staleness_s).to_bytes(_ID_BYTES)
-        self.contacts.send(contact.seals[:1], MessageType.ACKNOWLEDGEMENT, number, oldest, [to])
+        payload = oldest + bytes(sorted(self._tunnels.own.exit_versions))
+        self.contacts.send(contact.seals[:1], MessageType.ACKNOWLEDGEMENT, number, payload, [to])
 
     # Receiving
 
@@ -238,6 +240,7 @@ class PeerProtocol:
             is_valid = self._on_packet(now, source, contact, header.number, payload)
         elif header.type == MessageType.ACKNOWLEDGEMENT:
             self.contacts.raise_newest(contact.key, int.from_bytes(payload[:_ID_BYTES]))
+            tunnel.exit_versions = _IP_VERSIONS.intersection(payload[_ID_BYTES:])
             tunnel.on_answer(now, source, self.flows.on_acknowledgement(now, tunnel, header.number))
         elif header.type == MessageType.SYNC:
             is_valid = self._on_sync(now, source, contact, payload)
@@ -278,10 +281,10 @@ class PeerProtocol:
         if mapping.confirmed is None and mapping.grants == {}:
             return False  # The filter would reject it, and our own lookup may yet bring its grants.
         header = ip.read_header(packet)
-        own_prefixes = self._own_prefixes + self._attachment.held
-        if header is None or not is_within(header.destination, own_prefixes):
+        served = self._served + self._attachment.held
+        if header is None or not is_within(header.destination, served):
             return False
-        return self._tunnels.by_address(header.source) is contact.tunnel
+        return self._tunnels.by_source(header.source) is contact.tunnel
 
     def _on_sync(self, now: float, source: Endpoint, contact: Contact, payload: bytes) -> bool:
         sync = Sync.decode(payload)

@@ -100,6 +100,7 @@ class OwnEnd:
     key: PublicKey
     is_restricted: bool  # The network allows only the map servers' port.
     mtu: int = 0  # of the data interface
+    exit_versions: frozenset[int] = frozenset()  # the IP versions that we forward as an exit
     setups: Histogram = field(default_factory=Histogram)  # the time from PENDING to UP
     pacer: RetryPacer = field(default_factory=RetryPacer)
 
@@ -126,6 +127,8 @@ class Tunnel:
         self.heard_at = -NEVER  # the last message of the peer's agent
         self.setup_s = 0.0  # how long the tunnel was last pending
         self.is_wanted = False  # This host has had packets for the peer since it was last up.
+        # The IP versions that the peer forwards as an exit, by its last acknowledgement, if any.
+        self.exit_versions: frozenset[int] | None = None
         self._actions: set[Phase | Action] = set()
         self._revalidated_at = -NEVER
         self._pause_at = NEVER  # unless more data arrives by then
@@ -154,6 +157,10 @@ class Tunnel:
     def expects_nat(self) -> bool:
         """Whether a NAT was observed at either end. Then all endpoints are tried at once."""
         return bool(self._attachment.outside or self._own.is_restricted or self.mapping.has_nat)
+
+    def may_be_exit_for(self, version: int) -> bool:
+        """Return False if the peer has said that it forwards no such packets to the Internet."""
+        return self.exit_versions is None or version in self.exit_versions
 
     def take_actions(self) -> set[Phase | Action]:
         """Return and clear the phases that were entered and the actions that are due."""

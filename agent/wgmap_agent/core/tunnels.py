@@ -6,6 +6,8 @@ or its prefixes. An authoritative message about a peer replaces that peer's mapp
 A prefix and a key each belong to one peer of a device (cryptokey routing), so one table drives
 AllowedIPs and routes. If a message is older than the table, or contradicts the mapping of another
 peer, the prefix is *disputed*: the agent asks the quorum, whose answer overrides the table.
+
+The tunnel to this host's exit node also gets the prefixes of the Internet. They are in no mapping.
 """
 
 from collections import abc
@@ -13,12 +15,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
+from wgmap.internet import DEFAULT_ROUTES
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.access import AccessList, narrowed
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.diagnosis import diagnose
-from wgmap_agent.core.prefixes import PrefixTable, overlaps
+from wgmap_agent.core.prefixes import PrefixTable, is_covered, is_within, overlaps
 from wgmap_agent.core.problems import Problem
 from wgmap_agent.core.records import Withdrawal
 from wgmap_agent.core.schedule import BoundedDict
@@ -30,6 +33,7 @@ from wgmap_agent.core.types import (
     Interface,
     Kind,
     Mapping,
+    PeerEntry,
     RouteEntry,
     State,
 )
@@ -103,6 +107,7 @@ class Tunnels:
         self._entries: dict[Tunnel, Iterable[Entry]] = {}  # each tunnel's keys in ``state``
         self._touched: dict[Tunnel, None] = {}  # Their entries may be outdated.
         self._held_back: dict[Tunnel, None] = {}  # up, but with a prefix that is not in the up set
+        self._exit: Tunnel | None = None  # as of ``update_state``
 
         # Peers that a server without authority named, and that the quorum did not confirm.
         self._refuted = BoundedDict[int, None](MAX_REFUTED)
@@ -129,6 +134,31 @@ class Tunnels:
     def by_address(self, address: IPAddress) -> Tunnel | None:
         """Return the tunnel with the longest prefix that holds an address."""
         return self._owners.longest_match(address)
+
+    def by_source(self, address: IPAddress) -> Tunnel | None:
+        """Return the tunnel whose peer may send from an address, which may be the exit's."""
+        tunnel = self.by_address(address)
+        if tunnel is None and self._identity.exit_node:
+            return self._find_exit() if is_within(address, self._identity.internet) else None
+        return tunnel
+
+    def _find_exit(self) -> Tunnel | None:
+        choice = self._identity.exit_node
+        return self.by_address(choice.address) if choice and choice.address else None
+
+    def internet_of(self, tunnel: Tunnel) -> list[IPNetwork]:
+        """Return the prefixes that a tunnel has because it leads to the exit node."""
+        if tunnel is not self._exit:
+            return []
+        internet = self._identity.internet
+        return [prefix for prefix in internet if tunnel.may_be_exit_for(prefix.version)]
+
+    def peer_entry(self, tunnel: Tunnel) -> PeerEntry | None:
+        """Return a tunnel's peer as the device should have it, or None during a reset."""
+        peer = tunnel.peer()
+        if peer is not None and (internet := self.internet_of(tunnel)):
+            return peer._replace(prefixes=(*peer.prefixes, *internet))
+        return peer
 
     def by_endpoint(self, endpoint: Endpoint) -> tuple[Tunnel, ...]:
         """Return the tunnels whose peers have registered an endpoint, or are reached at it."""
@@ -254,10 +284,11 @@ class Tunnels:
         """
         mappings = {mapping.key: mapping for mapping in known_peers if now < mapping.expires}
         for peer in device.peers.values():
-            if peer.allowed_ips and peer.endpoint:
+            owned = [each for each in peer.allowed_ips if is_covered(each, self._identity.overlay)]
+            if owned and peer.endpoint:
                 saved = mappings.get(peer.key)
                 expires = saved.expires if saved else now + self._settings.unconfirmed_s
-                prefixes = dict.fromkeys(peer.allowed_ips, 0)  # Any server's version is newer.
+                prefixes = dict.fromkeys(owned, 0)  # Any server's version is newer.
                 peer_id = saved.peer_id if saved else 0
                 name = saved.name if saved else ""
                 mapping = Mapping(
@@ -519,6 +550,9 @@ class Tunnels:
                 touched |= dict.fromkeys(self._owners.around(prefix))
         touched |= self._held_back
         self._held_back = {}
+        if (new_exit := self._find_exit()) is not self._exit:
+            touched |= dict.fromkeys(filter(None, (self._exit, new_exit)))
+            self._exit = new_exit
         changed = {entry for tunnel in touched for entry in self._entries.pop(tunnel, ())}
         for entry in changed:
             self.state.pop(entry, None)  # During a change of keys, two tunnels may share an entry.
@@ -533,12 +567,13 @@ class Tunnels:
     def _desired_entries(self, tunnel: Tunnel) -> State:
         """Return the WireGuard peer, the nftables elements and the routes of a tunnel."""
         entries = State()
-        if peer := tunnel.peer():
+        if peer := self.peer_entry(tunnel):
             entries[Kind.PEER, (Interface.DATA, tunnel.key)] = peer
         for prefix in self._direct_prefixes(tunnel):
             entries[Kind.UP, prefix] = True
         if mtu := tunnel.mtu:
-            for prefix in tunnel.mapping.prefixes:
+            defaults = DEFAULT_ROUTES if tunnel is self._exit else ()
+            for prefix in (*tunnel.mapping.prefixes, *defaults):
                 source = self._source_addresses.get(prefix.version)
                 entries[Kind.ROUTE, prefix] = RouteEntry(Interface.DATA, source, mtu)
         if relay := tunnel.path.abandoned_relay:
@@ -560,4 +595,4 @@ class Tunnels:
         ]
         if len(direct) < len(tunnel.mapping.prefixes):
             self._held_back[tunnel] = None
-        return direct
+        return [*direct, *self.internet_of(tunnel)]

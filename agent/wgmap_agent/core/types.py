@@ -7,6 +7,7 @@ from collections import abc
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import lru_cache
 from ipaddress import IPv6Address, IPv6Network
 from typing import Annotated, Any, NamedTuple, TypeAlias
 
@@ -22,6 +23,7 @@ from wgmap.config import (
     NetworkField,
 )
 from wgmap.daemon.metrics.histogram import Buckets
+from wgmap.internet import public_prefixes
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.protocol.following import Answer
@@ -31,6 +33,7 @@ from wgmap_agent.core.problems import Problem
 CONTROL_PREFIX = IPv6Network("fd77:676d:6170::/64")
 PeerId: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 64)]  # assigned by the map servers
 ClusterKeyField = Annotated[ClusterKey, PlainValidator(lambda value: ClusterKey.parse(str(value)))]
+_public_prefixes = lru_cache(1)(public_prefixes)
 
 
 class Interface(StrEnum):
@@ -57,6 +60,13 @@ class ServerInfo:
     # In the order in which they are tried.
     endpoints: Annotated[tuple[HostPortField, ...], Field(min_length=1)]
     control_address: Address6Field
+
+
+class ExitChoice(NamedTuple):
+    """The peer or group through which this host reaches the Internet."""
+
+    name: str
+    address: IPAddress | None  # in the overlay; None if the name has none
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +100,23 @@ class Identity:
     control_port: int | None = None  # of all map servers, where the network allows no other
     cluster_key: ClusterKey | None = None  # as configured; ``Servers`` has the current one
     group: Group | None = None
+    is_exit: bool = False  # This host forwards its peers' packets to the Internet.
+    exit_node: ExitChoice | None = None
+
+    @property
+    def internet(self) -> tuple[IPNetwork, ...]:
+        """The public prefixes outside the overlay. The first call takes milliseconds."""
+        return _public_prefixes(self.overlay)
+
+    @property
+    def with_group(self) -> tuple[IPNetwork, ...]:
+        """The prefixes of this host and of its group, whoever holds that."""
+        return self.prefixes + (self.group.prefixes if self.group else ())
+
+    @property
+    def served(self) -> tuple[IPNetwork, ...]:
+        """The prefixes for which this host speaks in its tunnels, besides those that it holds."""
+        return (*self.prefixes, *self.internet) if self.is_exit else self.prefixes
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,6 +306,27 @@ class PeerStatus:
     name: str | None = None
 
 
+class ExitState(StrEnum):
+    """The condition of the exit node that this host has chosen."""
+
+    UNRESOLVED = "unresolved"
+    CONNECTING = "connecting"
+    UNREACHABLE = "unreachable"
+    NO_EXIT = "not an exit"
+    UP = "up"
+
+
+@dataclass(frozen=True, slots=True)
+class ExitStatus:
+    """The exit node in ``wgmap-agent status``."""
+
+    name: str
+    address: str | None
+    peer: str | None  # the name of the host that has the address
+    state: ExitState
+    ip_versions: tuple[int, ...] | None  # that it forwards; None until it has answered
+
+
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
     """This host's group in ``wgmap-agent status``."""
@@ -315,3 +363,4 @@ class Status:
     histograms: dict[str, Buckets] = field(default_factory=dict)
     group: GroupStatus | None = None
     gateway: GatewayStatus | None = None
+    exit_node: ExitStatus | None = None

@@ -32,7 +32,7 @@ from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftrules import ACCEPT, DROP, Hook, State, new_rule
 from wgmap.net.nftsets import Element, Message, PrefixSet
 from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, Grant, Service, parse_grants
-from wgmap_agent.core.prefixes import is_inside
+from wgmap_agent.core.prefixes import is_covered, is_inside
 
 REQUIREMENTS = "Linux 5.13, and the kernel modules nft_ct and nft_reject_inet"
 MAX_UNUSED_SETS = 32  # Each costs every packet a lookup, so the tables are then written anew.
@@ -122,7 +122,7 @@ class AccessFilter:
     # Writing
 
     def write(self, grants: Mapping[IPNetwork, str], own_prefixes: Collection[IPNetwork]) -> None:
-        """Replace both tables in one transaction."""
+        """Replace both tables in one transaction. An exit's prefixes include default routes."""
         self._denied_before = self.count_denied()
         self._own_prefixes = own_prefixes
         self._chains = {}
@@ -261,6 +261,9 @@ def _matches(grant: Grant, own_prefixes: Collection[IPNetwork]) -> Iterator[byte
         if grant.source and grant.source.version != destination.version:
             continue
         match = nftrules.opened_to(destination)
+        if grant.destination:
+            for address in _unrouted_addresses(destination, own_prefixes):
+                match += nftrules.not_opened_to(address)
         if grant.source:
             match += nftrules.opened_from(grant.source)
         if service.protocol != ANY_PROTOCOL:
@@ -286,3 +289,10 @@ def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -
     if any(is_inside(part, network) for network in networks):
         return [part]
     return [network for network in networks if is_inside(network, part)]
+
+
+def _unrouted_addresses(part: IPNetwork, own_prefixes: Collection[IPNetwork]) -> list[IPNetwork]:
+    """Return an exit's own addresses in a part of the Internet, which does not include them."""
+    routed = [prefix for prefix in own_prefixes if 0 < prefix.prefixlen < prefix.max_prefixlen]
+    addresses = (prefix for prefix in own_prefixes if prefix.num_addresses == 1)
+    return [each for each in addresses if is_inside(each, part) and not is_covered(each, routed)]

@@ -83,6 +83,8 @@ class ControlSocket:
                 return await handlers[op](await self._requested_address(request))
             case "rotate":
                 return {"key": (await self._service.rotate()).public}
+            case "exit-node" | "exit-node use" | "exit-node off":
+                return await self._exit_node(request)
             case "stop":
                 self._service.stop()
                 return await asyncio.Future()  # The client waits until our exit closes the socket.
@@ -93,6 +95,15 @@ class ControlSocket:
         host = self._service.config.agent
         status = asdict(self._service.status())
         return {"name": host.name, "eids": host.prefixes, "version": __version__, **status}
+
+    async def _exit_node(self, request: Json) -> Json:
+        chooser = self._service.exit_chooser
+        if request["op"] == "exit-node use":
+            await chooser.use(str(request.get("name")))
+        elif request["op"] == "exit-node off":
+            await chooser.off()
+        status = self._service.running().agent.exit_status(now())
+        return {"exit_node": None if status is None else asdict(status)}
 
     async def _requested_address(self, request: Json) -> IPAddress:
         """Return the request's ``eid``, which is an address or the name of a peer."""

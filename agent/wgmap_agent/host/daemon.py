@@ -52,6 +52,7 @@ async def run(path: Path) -> None:
                 background = [
                     tasks.create_task(service.run_housekeeping()),
                     tasks.create_task(service.gateway.run()),
+                    tasks.create_task(service.exit_chooser.follow()),
                     tasks.create_task(collector.collect(full_every=FULL_GC_EVERY)),
                     tasks.create_task(collector.trim()),
                 ]

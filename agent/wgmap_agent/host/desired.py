@@ -9,6 +9,7 @@ import ipaddress
 import socket
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from wgmap.addresses import (
@@ -21,6 +22,7 @@ from wgmap.addresses import (
     relay_address,
     relay_prefix,
 )
+from wgmap.internet import DEFAULT_ROUTES, subtract
 from wgmap.lisp.messages import MAX_TTL_MINUTES
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
@@ -32,6 +34,7 @@ from wgmap_agent.core.prefixes import is_inside
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
     DeviceEntry,
+    ExitChoice,
     Group,
     Identity,
     Interface,
@@ -40,7 +43,7 @@ from wgmap_agent.core.types import (
     Saved,
     State,
 )
-from wgmap_agent.host import dns_listener, firewall, membership, routing
+from wgmap_agent.host import dns_listener, exit_guard, firewall, masquerade, membership, routing
 from wgmap_agent.host.kernel import Kernel
 
 MAX_ADDRESSES = 8  # underlay addresses that are registered
@@ -80,6 +83,14 @@ def identity(
     )
 
 
+def with_exit(
+    agent: Identity, config: AgentConfig, saved: Saved, choice: ExitChoice | None
+) -> Identity:
+    """Return an identity that uses the chosen exit, or is one if both its owners agree."""
+    is_exit = saved.is_exit and config.agent.offer_exit and choice is None
+    return replace(agent, is_exit=is_exit, exit_node=choice)
+
+
 def settings(config: AgentConfig) -> Settings:
     """Return the core's settings, with the configured values in place of its defaults."""
     return Settings(
@@ -101,6 +112,7 @@ class Underlay(NamedTuple):
     networks: dict[IPNetwork, str]  # directly connected, with the names of their interfaces
     mtu: int  # the largest tunnel MTU that fits the links of all addresses; 0: unknown
     has_floating_address: bool = False  # that of its group
+    all_addresses: tuple[IPAddress, ...] = ()  # of these links, usable or not
 
 
 def choose_underlay(
@@ -156,6 +168,7 @@ def choose_underlay(
         networks=networks,
         mtu=min(mtus, default=0),
         has_floating_address=any(each.interface.ip == floating for each in global_addresses),
+        all_addresses=tuple(address.interface.ip for address in global_addresses),
     )
 
 
@@ -212,6 +225,19 @@ def local_networks(config: AgentConfig, underlay: Underlay) -> dict[IPNetwork, s
     }
 
 
+def exit_destinations(agent: Identity, underlay: Underlay) -> tuple[IPNetwork, ...]:
+    """Return the part of the Internet that peers reach through this host: none, or not its own."""
+    own = (*underlay.networks, *map(host_prefix, underlay.all_addresses))
+    return subtract(agent.internet, own) if agent.is_exit else ()
+
+
+def masqueraded_networks(config: AgentConfig, agent: Identity) -> list[IPNetwork]:
+    """Return the networks that see this host's address as the source. Devices need no help."""
+    pools = agent.group.pools if agent.group else ()
+    networks = (prefix for prefix in agent.with_group if prefix.num_addresses > 1)
+    return [network for network in networks if config.agent.masquerade and network not in pools]
+
+
 async def base_state(
     config: AgentConfig,
     agent: Identity,
@@ -253,7 +279,7 @@ async def base_state(
     state |= {(Kind.ADDRESS, (Interface.DATA, host)): True for host in hosts}
     # The first host address of each IP version is the source of local traffic. A group's come last.
     sources = {host.version: host.network_address for host in reversed(hosts)}
-    for prefix in agent.overlay:
+    for prefix in (*agent.overlay, *(DEFAULT_ROUTES if agent.exit_node else ())):
         state[Kind.ROUTE, prefix] = RouteEntry(Interface.DATA, sources.get(prefix.version))
     state[Kind.REDIRECT, Interface.DATA] = True
     state[Kind.REDIRECT, Interface.TUN] = True
@@ -262,6 +288,7 @@ async def base_state(
     rules = routing.policy_rules(config, host_rules, local, relay_prefixes)
     state |= {(Kind.RULE, rule): True for rule in rules}
     exceptions = (*local, *prefixes)
+    destinations = (*prefixes, *exit_destinations(agent, underlay))
     ports = config.data.port, config.control.port
     state[Kind.FIREWALL, kernel.firewall.name] = (
         firewall.overlay_chains(
@@ -270,12 +297,34 @@ async def base_state(
             agent.overlay,
             exceptions=exceptions,
             fwmark=agent.fwmark,
+            sources=(*agent.served, *prefixes),
         )
         + firewall.source_chains(kernel.names, agent.overlay, exceptions, hosts, ports)
-        + firewall.destination_chains(config.data.interface, prefixes)
+        + firewall.destination_chains(config.data.interface, destinations)
+        + firewall.control_chain(config.control.interface)
         + firewall.tunnel_chain(kernel.names, *ports)
         + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)
     )
     if name_chains:
         state[Kind.FIREWALL, kernel.firewall.name_service.name] = name_chains
+    state |= _nat_and_exit_state(config, agent, underlay, host_rules, kernel.firewall)
     return underlay, state
+
+
+def _nat_and_exit_state(
+    config: AgentConfig,
+    agent: Identity,
+    underlay: Underlay,
+    host_rules: Collection[Rule],
+    tables: firewall.Table,
+) -> State:
+    """Return the entries of a host that masquerades, is an exit, or uses one."""
+    state = State()
+    masqueraded = masqueraded_networks(config, agent)
+    if nat_chains := masquerade.chains(config.data.interface, agent, masqueraded):
+        state[Kind.FIREWALL, tables.masquerade.name] = nat_chains
+    if agent.exit_node:
+        rules = routing.exit_rules(config, host_rules, underlay.networks)
+        state |= {(Kind.RULE, rule): True for rule in rules}
+        state[Kind.FIREWALL, tables.exit_guard.name] = exit_guard.chains(config, underlay.networks)
+    return state

@@ -6,6 +6,7 @@ from math import inf
 
 from wgmap.addresses import IPNetwork
 from wgmap.clock import now
+from wgmap.internet import DEFAULT_ROUTES
 from wgmap.net.errors import NetworkError
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.problems import Problems
@@ -71,7 +72,7 @@ class Enforcement:
     def _destinations(self) -> tuple[IPNetwork, ...]:
         """Return the host's and its group's prefixes, so that a failover needs no new filter."""
         identity = self._agent.identity
-        return identity.prefixes + (identity.group.prefixes if identity.group else ())
+        return identity.with_group + (DEFAULT_ROUTES if identity.is_exit else ())
 
     def _on_failure(self, error: NetworkError) -> None:
         self._was_enforced = None

@@ -2,8 +2,9 @@
 
 It decides which packets go to WireGuard and which to the agent, keeps the overlay's packets off
 other interfaces in both directions and the tunnels' packets out of the overlay, and limits the rate
-of messages from each sender. From the tunnels it admits only packets for this host's prefixes. It
-accepts nothing that another table drops, and tracks no connections.
+of messages from each sender. From the tunnels it admits only packets for this host's prefixes, and
+it forwards nothing into or out of the control interface. It accepts nothing that another table
+drops, and tracks no connections.
 
 Interfaces are matched by name, so a ruleset that was saved with this table loads without them.
 """
@@ -34,6 +35,7 @@ HOST_SETS = frozenset(
 )
 OTHER_RULES = "# not written by this agent"
 NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
+MASQUERADE_MODULES = "nft_ct, nft_chain_nat and nft_masq"
 NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
 # Messages from one sender to the agent's data port. A contact has 1,000 early packets at most, and
 # as many acknowledgements; the agent needs up to 70 us for each.
@@ -44,9 +46,9 @@ MAX_SENDERS = 65_535  # Only this many are tracked at a time; further senders ha
 _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours
 # After NAT and the chains of other programs, so that none of them sees or changes our mark.
-_LAST_PRIORITY = 10_000
+LAST_PRIORITY = 10_000
 # Packets to these never leave their link, even if the overlay is a default route.
-_LINK_SCOPE = tuple(
+LINK_SCOPE = tuple(
     map(
         ipaddress.ip_network,
         ("169.254.0.0/16", "224.0.0.0/4", "255.255.255.255/32", "fe80::/10", "ff00::/8"),
@@ -62,13 +64,18 @@ def overlay_chains(
     overlay: Collection[IPNetwork],
     exceptions: Collection[IPNetwork],
     fwmark: int,
+    *,
+    sources: Collection[IPNetwork],
 ) -> str:
     """Return the chains that steer the overlay's packets, with their sets.
 
-    On the interface ``data``, packets to established tunnels pass, and all others are marked for
-    the agent. On other interfaces, packets to the ``overlay`` are dropped, unless they go to one of
-    the ``exceptions`` or have the tunnels' ``fwmark``. Routes cannot ensure that: they disappear
-    with their interface, and other programs put their rules in front of ours.
+    On the interface ``data``, packets from ``sources`` to established tunnels pass. All others are
+    marked for the agent, which drops those from any other source. That check follows NAT, so
+    containers pass with the host's address.
+
+    On other interfaces, packets to the ``overlay`` are dropped, unless they go to one of the
+    ``exceptions`` or have the tunnels' ``fwmark``. Routes cannot ensure that: they disappear with
+    their interface, and other programs put their rules in front of ours.
     """
     ordered = sorted(prefix_sets, key=lambda prefix_set: (-prefix_set.prefixlen, prefix_set))
     verdicts = {Kind.UP: "accept", Kind.BLOCKED: "drop"}
@@ -80,17 +87,20 @@ def overlay_chains(
         *(prefix_set.declaration for prefix_set in ordered),
         "chain established {",
         *lookups[Kind.UP],
+        "}",
+        "chain outgoing {",
+        *address_rules("saddr", sources, "jump established"),
         f"meta mark set {TO_AGENT_MARK:#x}",
         "}",
         "chain leaks {",
         'oifname "lo" accept',
         f"meta mark {fwmark:#x} accept",
-        *address_rules("daddr", (*exceptions, *_LINK_SCOPE), "accept"),
+        *address_rules("daddr", (*exceptions, *LINK_SCOPE), "accept"),
         "drop",
         "}",
         "chain overlay {",
-        f"type filter hook postrouting priority {_LAST_PRIORITY}; policy accept;",
-        f'oifname "{data}" goto established',
+        f"type filter hook postrouting priority {LAST_PRIORITY}; policy accept;",
+        f'oifname "{data}" goto outgoing',
         *lookups[Kind.BLOCKED],
         *address_rules("daddr", overlay, "goto leaks"),
         "}",
@@ -123,7 +133,7 @@ def source_chains(
         # Later fragments have no port, and are useless without the first one.
         "ip frag-off & 0x1fff != 0 accept",
         "frag frag-off != 0 accept",
-        *address_rules("saddr", (*exceptions, *_LINK_SCOPE, _DHCP_CLIENT), "accept"),
+        *address_rules("saddr", (*exceptions, *LINK_SCOPE, _DHCP_CLIENT), "accept"),
         "drop",
         "}",
         "chain sources {",
@@ -152,6 +162,21 @@ def destination_chains(data: str, own_prefixes: Collection[IPNetwork]) -> str:
         "}",
     ]
     return "\n".join(("", *lines, ""))
+
+
+def control_chain(control: str) -> str:
+    """Return the chain that forwards nothing into or out of the interface ``control``.
+
+    A masqueraded packet would reach the map servers from our control address, which is our proof
+    of identity. Relayed packets begin and end at this host, and do not pass this hook.
+    """
+    return f"""
+        chain control {{
+            type filter hook forward priority filter; policy accept;
+            iifname "{control}" drop
+            oifname "{control}" drop
+        }}
+    """
 
 
 def address_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> list[str]:
@@ -279,6 +304,7 @@ class Table(Rules):
 
     ``name_service`` is a second table, for the chains of ``dns_listener``. A table is written as a
     whole or not at all, and a kernel that lacks their modules must not cost us all other rules.
+    For the same reason, the modules ``masquerade`` and ``exit_guard`` have a table each.
     ``access`` has the tables of the access rules.
     """
 
@@ -296,7 +322,10 @@ class Table(Rules):
             self.close = stack.pop_all().close
         super().__init__(table_name(tun), reader, "nf_tables and nft_limit")
         self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
-        self.rules_by_table = {rules.name: rules for rules in (self, self.name_service)}
+        self.masquerade = Rules(f"{self.name}_nat", reader, MASQUERADE_MODULES)
+        self.exit_guard = Rules(f"{self.name}_exit", reader, "nft_ct")
+        tables = self, self.name_service, self.masquerade, self.exit_guard
+        self.rules_by_table = {rules.name: rules for rules in tables}
 
     def is_foreign_change(self, event: netlink.Frame) -> bool:
         """Return whether an event is about our tables, and not caused by our own sockets."""

@@ -6,6 +6,7 @@ An operator's token may be stolen, so the servers get no say about the host's ot
   the host keeps its whole identity.
 - An address must not lie in a directly connected network, or be that of a map server.
 - A routed network must be one that the host offers.
+- It is an exit only if it offers that.
 - The instance changes only by a move. Any tenant can enrol a key that has become free.
 
 A refused address or network is left out, and the others are used. Nothing here does I/O.
@@ -84,6 +85,8 @@ def decide(
             refusals.append(f"it keeps its former settings: {error}")
         else:
             files = new
+    if assigned.is_exit and not config.agent.offer_exit:
+        refusals.append("it does not offer to be an exit (agent.offer_exit)")
     overrides: list[str] = []
     for key, is_harmless in _overridden(files, config, assigned, prefixes, overlay):
         text = f"{files.path} sets {key} to another value"

@@ -20,13 +20,13 @@ from functools import lru_cache, partial
 from ipaddress import IPv6Address
 from typing import Any, NoReturn, TypeVar
 
-from wgmap.addresses import Endpoint, IPNetwork, host_prefix
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.clock import now
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.messages import LISP_PORT
-from wgmap.net import udp
+from wgmap.net import resolver, udp
 from wgmap.net.errors import NetworkError
 from wgmap.net.resolver import Addresses, Resolver
 from wgmap.protocol.following import Answer
@@ -37,7 +37,7 @@ from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.types import SET_KINDS, DeviceEntry, Entry, Interface, Replies, StateChange
-from wgmap_agent.host import desired, membership, routing
+from wgmap_agent.host import desired, forwarding, membership, routing, underlay_dns
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.enforcement import Enforcement
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
@@ -52,6 +52,7 @@ SETTLE_S = 0.01  # from a kernel event until the state is read, because events c
 MIN_SCAN_INTERVAL_S = 1.0
 FULL_READ_INTERVAL_S = 60.0  # between two reads of the whole state, even without events
 DRAIN_TIMEOUT_S = 2.0  # for queued packets before a reload; a first contact takes milliseconds
+FORWARDING_CHECK_S = 1.0  # between two reads of the sysctls, at a router or an exit
 BATCH_SIZE = 64  # packets or messages that are read from one source before other work may run
 INTERFACE_GONE = {errno.ENODEV, errno.EBADFD}
 HIDDEN_PEER = "hidden peer"  # keys of problems
@@ -93,6 +94,7 @@ class Loop:
         self._config = config
         self._store = store
         self.tun = tun
+        self.is_applied = False  # The kernel has got the state with which this loop began.
         self._end: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._timer: asyncio.TimerHandle | None = None
         self._work_due = asyncio.Event()  # wakes ``_work``
@@ -101,13 +103,14 @@ class Loop:
         self._slow_work_due = asyncio.Event()  # wakes ``_work_slowly``
         self._slow_lock = asyncio.Lock()
         self._slow_changes: dict[Entry, StateChange] = {}  # in order; the newest of each entry
+        self._underlay: tuple[IPAddress, ...] = ()  # the addresses that are registered
         self._local_networks: dict[IPNetwork, str] = {}  # inside the overlay, with their interfaces
         self._connected_networks: Collection[IPNetwork] = ()  # inside the overlay or not
         self._changed = Changed.NOTHING  # by other programs, since the last scan
         self._last_scan_at = 0.0
         self._next_full_read_at = now() + FULL_READ_INTERVAL_S
         self._next_scan_at = self._next_full_read_at
-        self._resolver = Resolver(self._on_resolved)
+        self._resolver = Resolver(self._on_resolved, self._look_up)
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open devices and sockets, which ``stack`` closes, and start the core.
@@ -131,6 +134,7 @@ class Loop:
         self._saved = saved
         group = membership.still_accepted(config, saved.group)
         identity = desired.identity(config, control_key.public, data_key.public, group)
+        identity = desired.with_exit(identity, config, saved, store.exit_choice())
         self._compute_base = partial(
             desired.base_state, config, identity, control_key.public, self._kernel, saved
         )
@@ -184,6 +188,8 @@ class Loop:
         loop.set_exception_handler(self._on_exception)
         await self._apply_everything()  # The first replies need the control tunnel.
         self._tell_role()
+        self.is_applied = True
+        self._check_forwarding()
         receive = partial(self._control.recvfrom, MAX_DATAGRAM)
         readers: dict[Any, Callable[[], None]] = {
             self.tun: partial(self._read, self.tun.take, agent.on_packet),
@@ -246,6 +252,22 @@ class Loop:
         endpoints = (endpoint for server in servers for endpoint in server.candidates)
         return [*self._connected_networks, *(host_prefix(each.address) for each in endpoints)]
 
+    @property
+    def may_be_exit(self) -> bool:
+        """The servers' last word on that. The host is an exit only if it offers that too."""
+        return self._saved.is_exit
+
+    def _check_forwarding(self) -> None:
+        """Report forwarding that is off. If this host has to forward, repeat that periodically."""
+        if self._end.done():
+            return
+        identity = self.agent.identity
+        interface = self._config.data.interface
+        versions = forwarding.check(identity, interface, self._underlay, self._store.problems)
+        self.agent.set_exit_versions(versions)
+        if identity.is_exit or any(prefix.num_addresses > 1 for prefix in identity.with_group):
+            asyncio.get_running_loop().call_later(FORWARDING_CHECK_S, self._check_forwarding)
+
     def _follow_floating_address(self, underlay: desired.Underlay) -> None:
         """Call this right after each computation of the base state."""
         self.agent.on_group_address(now(), has_address=underlay.has_floating_address)
@@ -255,7 +277,7 @@ class Loop:
         group = self.agent.identity.group
         is_holder = group is not None and self._is_base_for_holder
         regains = self.agent.attachment.regains
-        role = membership.Role(self._config, group, is_holder, self._saved.is_exit, regains)
+        role = membership.Role(self._config, group, is_holder, self.agent.identity.is_exit, regains)
         if role != self._role:
             self._role = role
             self._on_role(role)
@@ -300,6 +322,12 @@ class Loop:
     def _on_early(self, at: float, received: tuple[Endpoint, bytes]) -> None:
         source, data = received
         self.agent.on_peer_message(at, source, data)
+
+    async def _look_up(self, name: str) -> Addresses:
+        identity = self.agent.identity
+        if identity.exit_node is None:
+            return await resolver.lookup(name)
+        return await underlay_dns.lookup(name, identity.fwmark)
 
     def _on_resolved(self, name: str, addresses: Addresses) -> None:
         self.agent.on_resolved(now(), name, addresses)

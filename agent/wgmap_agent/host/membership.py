@@ -24,7 +24,7 @@ class Role(NamedTuple):
     config: AgentConfig
     group: Group | None = None  # with the prefixes and pools that the host accepts
     is_holder: bool = False
-    is_exit: bool = False
+    is_exit: bool = False  # Both an operator and the host's own file say so.
     regains: int = 0  # see ``Attachment``
 
 

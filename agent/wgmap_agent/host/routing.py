@@ -6,17 +6,23 @@ The rules take four consecutive priorities (docs/adr/0017-own-routing-table.md):
     first + 1  the tunnels' own packets, and packets to this host's prefixes: go to first + 3
     first + 2  everything else: our table, which has routes only for the overlay
     first + 3  nothing; the host's own rules follow
+
+With an exit node our table has default routes too. Then all directly connected networks use the
+main table, and the link's own addresses and DHCP skip ours.
 """
 
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 
 from wgmap.addresses import IPNetwork
+from wgmap.internet import subtract
 from wgmap.net.iproute import Network
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, PROTOCOL, Action, Rule
 from wgmap.wg.device import PeerState
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_inside, is_within
+from wgmap_agent.host.exit_guard import DHCP_CLIENT_PORT
+from wgmap_agent.host.firewall import LINK_SCOPE
 
 FIRST_PRIORITY = 4343  # unless other programs have rules before ours; a map server uses 4342
 PRIORITIES = 4
@@ -73,6 +79,26 @@ def policy_rules(
             yield skip(destination=prefix)
         yield rule(priority=first + 2, table=table)
         yield rule(priority=first + 3, action=Action.NOP)
+
+
+def exit_rules(
+    config: AgentConfig, host_rules: Collection[Rule], connected: Collection[IPNetwork]
+) -> Iterator[Rule]:
+    """Yield the further rules of a host that uses an exit node, and has ``connected`` networks."""
+    for family in (4, 6):
+        first = first_priority(rule for rule in host_rules if rule.family == family)
+        rule = partial(Rule, family=family)
+        for network in _of_family(connected, family):
+            wider = network.prefixlen - 1
+            for part in subtract([network], config.agent.overlay):
+                yield rule(
+                    priority=first, destination=part, table=MAIN_TABLE, suppress_prefixlen=wider
+                )
+        skip = partial(rule, priority=first + 1, action=Action.GOTO, goto=first + 3)
+        for prefix in _of_family(LINK_SCOPE, family):
+            yield skip(destination=prefix)
+        if family == 4:  # DHCPv6 stays on the link.
+            yield skip(input_interface="lo", udp_source_port=DHCP_CLIENT_PORT)
 
 
 def _of_family(prefixes: Iterable[IPNetwork], family: int) -> list[IPNetwork]:

@@ -19,6 +19,7 @@ from wgmap.config import to_toml
 from wgmap.daemon.log import Log
 from wgmap.daemon.systemd import notify, watchdog_interval_s
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
+from wgmap.net.errors import NetworkError
 from wgmap.protocol.following import Answer, Assignment
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import Files
@@ -26,7 +27,7 @@ from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import Group, Interface, Status
 from wgmap_agent.gateway.runner import Surroundings
 from wgmap_agent.gateway.service import GatewayService
-from wgmap_agent.host import following, membership
+from wgmap_agent.host import exit_choice, following, membership
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
@@ -70,6 +71,7 @@ class Service:
         self.store = Store(self.config.agent.state_dir, self.problems)
         self.loop: Loop | None = None  # while it is running
         self.role = membership.Role(self.config)
+        self.exit_chooser = exit_choice.ExitChooser(self.store, self.running)
         self._tun: Tun | None = None  # stays open across reloads
         self._started_at = now()
         self._is_stopped = False
@@ -145,8 +147,8 @@ class Service:
         loop.agent.set_policy(now(), has_policy=assigned.has_policy)
         before = self.config
         group = self._follow(assigned, loop)
+        has_same_role = group == loop.agent.identity.group and assigned.is_exit == loop.may_be_exit
         loop.agent.set_role(group, is_exit=assigned.is_exit)
-        has_same_role = group == loop.agent.identity.group and assigned.is_exit == self.role.is_exit
         if self.config == before and has_same_role:
             loop.agent.report(now(), self._report)
         else:
@@ -197,7 +199,8 @@ class Service:
     def status(self) -> Status:
         """Return the agent's status. Until it has started, that has only its problems."""
         if self.loop is None:
-            return Status(False, (), (), {}, self.problems.all(now()))
+            exit_node = self.exit_chooser.status_while_starting()
+            return Status(False, (), (), {}, self.problems.all(now()), exit_node=exit_node)
         status = self.loop.agent.status(now())
         status.counters["packet_denied"] = self.loop.enforcement.count_denied()
         problems = (*status.problems, *self.gateway.silence())
@@ -259,6 +262,9 @@ class Service:
 
     async def _open(self, stack: AsyncExitStack) -> Loop:
         """Create and open a loop. Raises WgmapError or OSError."""
+        if self._latest_loop is None and self.store.exit_choice() is not None:
+            with suppress(NetworkError):  # The loop tries again, and reports the error.
+                await exit_choice.guard(self.config)  # The rest of a start may take long.
         # Peers reject a WireGuard handshake whose time is earlier than that of the last one.
         last_run_at = self.store.written_at(STATE)
         if last_run_at > wall_time() and now() - self._started_at < CLOCK_S:

@@ -17,7 +17,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from wgmap.addresses import Endpoint, HostPort
+from wgmap.addresses import Endpoint, HostPort, literal_address
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ConflictError, UnavailableError
@@ -26,12 +26,13 @@ from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.config import IDENTITY
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.types import Saved, ServerInfo
+from wgmap_agent.core.types import ExitChoice, Saved, ServerInfo
 
 CONTROL_KEY = "control.key"
 DATA_KEY = "data.key"
 NEXT_KEY = "data-next.key"  # exists only during a rotation
 STATE = "state.json"
+EXIT_NODE = "exit-node"  # its name and last address; apart from STATE, which may be discarded
 READER = TypeAdapter(Saved)  # validates the content of state.json
 
 log = Log("agent.store")
@@ -165,6 +166,29 @@ class Store:
         except (OSError, ValueError, KeyError, TypeError) as error:
             _move_aside(path, error)
             return "", Saved()
+
+    def exit_choice(self) -> ExitChoice | None:
+        """Return the chosen exit node. A damaged file is a choice too. Raises ConfigError."""
+        path = self._directory / EXIT_NODE
+        try:
+            name, _, address = path.read_text(errors="replace").partition("\n")
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise ConfigError(f"{path}: {error.strerror}") from error
+        return ExitChoice(name, literal_address(address.strip()))
+
+    def save_exit_choice(self, choice: ExitChoice | None) -> None:
+        """Write the chosen exit node, and wait for the disk. Raises ConfigError."""
+        path = self._directory / EXIT_NODE
+        try:
+            if choice is None:
+                path.unlink(missing_ok=True)
+            else:
+                _replace_file(path, f"{choice.name}\n{choice.address or ''}\n")
+            keyfile.sync_directory(self._directory)
+        except OSError as error:
+            raise ConfigError(f"{path}: {error.strerror}") from error
 
     def save_identity(self, text: str) -> None:
         """Replace the identity file in the background."""

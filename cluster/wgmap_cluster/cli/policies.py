@@ -109,10 +109,11 @@ def remove_policy(client: Client, instance: str | None, yes: bool) -> Report:
     "destination",
     help="Name or address, optionally with a port: db1:5432, db1:udp/53, db1:icmp, [fd66::1]:22.",
 )
+@click.option("--exit", "exit_node", metavar="NAME", help="The exit node, for a public address.")
 @instance_option
 @with_client
 def explain_connection(
-    client: Client, source: str, destination: str, instance: str | None
+    client: Client, source: str, destination: str, exit_node: str | None, instance: str | None
 ) -> Report:
     """Name the rule that allows a connection, or the nearest rules and what they lack.
 
@@ -120,7 +121,7 @@ def explain_connection(
     """
     name, service = _split_destination(destination)
     query = {"source": source, "destination": name, "service": service, "instance": instance}
-    view: WhyView = client.get(f"{_PATH}/why", given(query))
+    view: WhyView = client.get(f"{_PATH}/why", given({**query, "exit_node": exit_node}))
     verdict, *reasons = describe_decision(view)
     text = "\n  ".join([good(verdict) if view["allowed"] else bad(verdict), *reasons])
     return Report(view, text, ExitCode.OK if view["allowed"] else ExitCode.FAILED)

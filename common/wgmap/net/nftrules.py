@@ -225,6 +225,12 @@ def opened_to(prefix: IPNetwork) -> bytes:
     return _address(_DESTINATIONS, _ORIGINAL, prefix) + _compare(prefix.network_address.packed)
 
 
+def not_opened_to(prefix: IPNetwork) -> bytes:
+    """Match any destination of the prefix's family that ``opened_to`` does not."""
+    is_other = _compare(prefix.network_address.packed, _Compare.NOT_EQUAL)
+    return _address(_DESTINATIONS, _ORIGINAL, prefix) + is_other
+
+
 def opened_from_set(prefix_set: PrefixSet) -> bytes:
     """Match the source of the connection's first packet against the prefixes in a set."""
     return _in_set(prefix_set, _ORIGINAL)

@@ -230,7 +230,9 @@ def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
         assert (table.read_rules(), table.read_elements()) == (None, {})
         assert table.update_elements([StateChange(*entry, None, True) for entry in expected])
         for overlay in ([OVERLAY4], [OVERLAY4, PEER4, OVERLAY6]):
-            rules = firewall.overlay_chains("data+", table.prefix_sets, overlay, [EID4], 7)
+            rules = firewall.overlay_chains(
+                "data+", table.prefix_sets, overlay, [EID4], 7, sources=[EID4]
+            )
             table.write_rules(rules)
             assert (table.read_rules(), table.read_elements()) == (rules, expected)
         assert up_prefixes(namespace) == prefixes
@@ -244,7 +246,7 @@ def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
         assert table.read_rules() == firewall.OTHER_RULES
         namespace.run("nft", "flush ruleset")
         namespace.run("nft", f"table inet {table.name} {{ set up4_32 {{ type mark; }}; }}")
-        rules = firewall.overlay_chains("data", firewall.HOST_SETS, [OVERLAY4], [], 7)
+        rules = firewall.overlay_chains("data", firewall.HOST_SETS, [OVERLAY4], [], 7, sources=[])
         table.write_rules(rules)
         assert table.read_rules() == rules
         table.write_rules(None)

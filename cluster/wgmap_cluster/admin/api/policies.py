@@ -15,6 +15,7 @@ from typing_extensions import TypedDict
 from wgmap.clock import now
 from wgmap.config import Section
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
+from wgmap.internet import is_public
 from wgmap.protocol.grants import Service
 from wgmap_cluster.admin import policy_diff
 from wgmap_cluster.admin.api.caller import ROOT, Caller
@@ -41,6 +42,9 @@ TENANT_RATE = (0.5, 20)  # comparisons and changes per second, and burst, at eac
 MAX_SUMMARY = 256  # characters in the audit trail
 EndName: TypeAlias = Annotated[
     str, Field(max_length=63, description="The name of a peer, or an overlay address.")
+]
+ExitName: TypeAlias = Annotated[
+    str, Field(max_length=63, description="The exit node, if the destination is a public address.")
 ]
 ServiceName: TypeAlias = Annotated[
     str, Field(max_length=32, description="Such as tcp/22, udp/53 or icmp. Empty means any.")
@@ -216,6 +220,8 @@ class Policies:
         destination: EndName,
         service: ServiceName = "",
         instance: InstanceRef | None = None,
+        *,
+        exit_node: ExitName = "",
         caller: Caller = ROOT,
     ) -> WhyView:
         """Name the rules that allow a connection, or the nearest rules and what each lacks."""
@@ -226,7 +232,11 @@ class Policies:
         if instance is None and not _is_address(source):
             instance = caller.find_peer(self._machine.state, source, None).instance
         number = self._find_instance(caller, instance)
-        ends = self._find_end(number, source), self._find_end(number, destination)
+        if exit_node:
+            far_end = self._find_exit(number, exit_node, destination)
+        else:
+            far_end = self._find_end(number, destination)
+        ends = self._find_end(number, source), far_end
         document = self._document(number)
         view: WhyView = {
             "instance": number,
@@ -273,6 +283,15 @@ class Policies:
         state = self._machine.state
         row = state.policies.get(instance)
         return None if row is None else _decode(policies.content(state, instance, row.digest))
+
+    def _find_exit(self, instance: int, name: str, destination: str) -> End:
+        """Return an address of the Internet behind an exit. Raises NotFoundError or ConfigError."""
+        end = self._find_end(instance, name)
+        if not end.spec.is_exit:
+            raise ConfigError(f"{end.name} is not an exit; an operator makes it one with --exit")
+        if not (_is_address(destination) and is_public(ip_address(destination))):
+            raise ConfigError(f"an exit forwards only to public addresses, not to {destination!r}")
+        return end._replace(address=host(ip_address(destination).packed))
 
     def _find_end(self, instance: int, given: str) -> End:
         """Return the peer with a name, or the one that has an address. Raises NotFoundError."""

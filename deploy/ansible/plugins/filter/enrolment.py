@@ -11,7 +11,7 @@ name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
   - Compares agents (name, joined, instance, overlay, prefixes, allowed_endpoints, tags, policy,
-    group) with the peers and the instances of the cluster.
+    exit, group) with the peers and the instances of the cluster.
 options:
   _input:
     description: The agents.
@@ -76,7 +76,8 @@ def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -
             prefixes = _repeat_option("--prefix", agent["prefixes"])
             tags = _repeat_option("--tag", agent["tags"])
             group = ["--group", agent["group"]["name"]] if agent["group"]["name"] else []
-            invitations[f"{instance}/{name}"] = [*selection, *prefixes, *tags, *group]
+            exit_node = ["--exit"] if agent["exit"] else []
+            invitations[f"{instance}/{name}"] = [*selection, *prefixes, *tags, *group, *exit_node]
         else:
             if not agent["joined"]:  # the machine was reinstalled
                 invitations[f"{instance}/{name}"] = [*selection, "--replace"]
@@ -138,6 +139,8 @@ def _changes(agent: dict[str, Any], peer: dict[str, Any]) -> list[str]:
         arguments += _repeat_option("--allowed-endpoint", allowed) or ["--no-allowed-endpoints"]
     if set(agent["tags"]) != set(peer["tags"]):
         arguments += _repeat_option("--tag", agent["tags"]) or ["--no-tags"]
+    if agent["exit"] != peer["exit"]:
+        arguments.append("--exit" if agent["exit"] else "--no-exit")
     group = agent["group"]["name"]
     if group.lower() != (peer["group"] or "").lower():
         arguments += ["--group", group] if group else ["--no-group"]

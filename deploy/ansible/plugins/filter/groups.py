@@ -148,6 +148,12 @@ def group_routes(prefixes: list[str], has_devices: bool) -> list[str]:  # from J
     ]
 
 
+def network_versions(prefixes: list[str]) -> list[int]:
+    """Return the IP versions of those prefixes that are more than one address."""
+    networks = map(ipaddress.ip_network, prefixes)
+    return sorted({network.version for network in networks if network.num_addresses > 1})
+
+
 def new_private_key(_input: Any) -> str:
     """Return a new private key, as ``wg genkey`` prints it."""
     return base64.b64encode(os.urandom(KEY_BYTES)).decode() + "\n"
@@ -170,6 +176,7 @@ class FilterModule:
             "group_changes": group_changes,
             "resolvers": resolvers,
             "group_routes": group_routes,
+            "network_versions": network_versions,
             "new_private_key": new_private_key,
             "public_key": public_key,
         }

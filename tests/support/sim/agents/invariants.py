@@ -62,8 +62,10 @@ def _check_status(host: Host, status: Status) -> None:
     assert status.counters["now.queued_packets"] <= host.settings.max_queued_packets
     assert status.counters["now.lookups_pending"] <= host.settings.max_lookups
     reported = {peer.key: set(peer.eids) for peer in status.peers}
+    internet = set(host.agent.identity.internet if status.exit_node else ())
     configured = {
-        str(key): set(map(str, peer.allowed_ips)) for key, peer in host.data.peers.items()
+        str(key): set(map(str, set(peer.allowed_ips) - internet))
+        for key, peer in host.data.peers.items()
     }
     for peer in status.peers:
         if peer.state == "pending":  # In the middle of a reset, the device lacks the peer.
@@ -72,5 +74,5 @@ def _check_status(host: Host, status: Status) -> None:
         host.is_tampered_with = False
     assert configured == reported or host.is_tampered_with, "the device differs from the status"
     assert all(reported.values()), "a peer has no prefix"
-    up_prefixes = set(map(str, host.kernel.up_prefixes))
+    up_prefixes = set(map(str, host.kernel.up_prefixes - internet))
     assert up_prefixes <= set().union(*reported.values()), "a prefix is up without a peer"

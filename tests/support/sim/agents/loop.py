@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVarTuple
 from support.sim.agents import kernel
 from support.sim.agents.wireguard import Device
 from support.sim.agents.world import EPOCH, Timer
+from wgmap.internet import DEFAULT_ROUTES
 from wgmap.wg.device import DeviceState, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.agent import Agent
@@ -41,6 +42,8 @@ class Loop:
         self._epoch = EPOCH + host.clock_offset_s
         identity = host.identity()
         base = kernel.base_state(identity.overlay[0], host.eid)
+        for prefix in DEFAULT_ROUTES if identity.exit_node else ():
+            base[Kind.ROUTE, prefix] = base[Kind.ROUTE, identity.overlay[0]]
         base[Kind.DEVICE, Interface.CONTROL] = DeviceEntry(host.control.key, host.control.port)
         context = Context(host.settings, random.Random(host.world.rng.getrandbits(64)), self._epoch)
         # The core changes its ``Saved`` in place, but only ``Effects.save`` reaches the disk.

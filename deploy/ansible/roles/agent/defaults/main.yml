@@ -13,6 +13,12 @@ agent_overlay: "{{ common_overlay }}"
 # Endpoints that the agent may register besides those at which it has received from a server.
 agent_allowed_endpoints: []
 
+# Forward to the networks in agent_prefixes and agent_group_prefixes with this host's own address.
+agent_masquerade: false
+
+# Make this host an exit node.
+agent_exit: false
+
 # Tags of this host, each WORD or KEY=VALUE. Tags that are not listed here are removed.
 agent_tags: []
 

@@ -27,6 +27,14 @@ argument_specs:
         elements: str
         default: []
         description: Prefixes of endpoints that it may register as well as its own outer address.
+      agent_masquerade:
+        type: bool
+        default: false
+        description: Forward to its networks with its own address, for those without a route back.
+      agent_exit:
+        type: bool
+        default: false
+        description: Make it an exit node. For an exit or a router, IP forwarding is switched on.
       agent_tags:
         type: list
         elements: str

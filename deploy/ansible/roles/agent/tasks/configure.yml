@@ -12,6 +12,14 @@
     mode: "0640"
   when: agent_answers | length > 0
 
+# Nothing switches forwarding off again, because other programs may have come to need it.
+- name: Switch IP forwarding on, also after a reboot
+  ansible.builtin.command:
+    argv: ["{{ common_bin }}/wgmap-agent", enable-forwarding, --json, "--ip-version={{ item }}"]
+  loop: "{{ agent_forwarded_versions }}"
+  register: agent_forwarding
+  changed_when: agent_forwarding.rc == 0 and (agent_forwarding.stdout | from_json).changed
+
 - name: Write the systemd unit
   ansible.builtin.template:
     src: wgmap-agent.service.j2

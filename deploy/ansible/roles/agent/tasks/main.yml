@@ -44,6 +44,7 @@
       prefixes: "{{ agent_prefixes }}"
       allowed_endpoints: "{{ agent_allowed_endpoints }}"
       tags: "{{ agent_tags }}"
+      exit: "{{ agent_exit | bool }}"
       policy: "{{ agent_policy }}"
       group:
         name: "{{ agent_group }}"

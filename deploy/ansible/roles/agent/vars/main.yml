@@ -3,6 +3,11 @@ agent_records: >-
   {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_record', 'defined')
      | map(attribute='agent_record') | list }}
 agent_has_devices: "{{ agent_group != '' and agent_group_key_file != '' }}"
+agent_offers_exit: "{{ agent_exit | bool or (agent_group != '' and agent_group_exit | bool) }}"
+# An exit forwards the IP versions of the overlay, and a router those of its networks and pools.
+agent_forwarded_versions: >-
+  {{ (agent_overlay if agent_offers_exit else agent_prefixes + (agent_group_prefixes if agent_group else []))
+     | wgmap.rollout.network_versions }}
 agent_gateway_key: /etc/wgmap/gateway.key
 agent_resolvers: "{{ agent_group_prefixes | wgmap.rollout.resolvers if agent_has_devices else [] }}"
 agent_wireguard_interfaces: >-

@@ -1,0 +1,131 @@
+"""The choice of an exit node: ``wgmap-agent exit-node``, and following the chosen name.
+
+The state directory has the name and its last address, so a start needs no map server. A change of
+either is applied like a reload.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import NoReturn
+
+from wgmap.clock import now
+from wgmap.daemon.log import Log
+from wgmap.errors import ConfigError, NotFoundError, UnavailableError, WgmapError
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.core.prefixes import is_within
+from wgmap_agent.core.types import ExitChoice, ExitState, ExitStatus
+from wgmap_agent.host import desired, exit_guard
+from wgmap_agent.host.kernel import open_kernel
+from wgmap_agent.host.loop import End, Loop
+from wgmap_agent.host.store import Store
+
+POLL_S = 0.05  # while a command waits for its effect
+APPLY_TIMEOUT_S = 15.0  # A reload takes 2 s at most, and a first contact 3 s until it has failed.
+CHECK_S = 1.0  # between two looks at the exit, which send nothing
+RETRY_S = 10.0  # between two queries for the name while the exit does not work
+REFRESH_S = 300.0  # the same while it works
+
+log = Log("agent.exit")
+
+
+async def guard(config: AgentConfig) -> None:
+    """Block all other paths, unless a former run has done that. Raises NetworkError."""
+    async with open_kernel(desired.names(config), config.underlay.table) as kernel:
+        table = kernel.firewall.exit_guard
+        if table.read_rules() is None:
+            rules = await kernel.network.rules()
+            underlay = await desired.read_underlay(config, kernel.network, (), rules)
+            await asyncio.to_thread(table.write_rules, exit_guard.chains(config, underlay.networks))
+
+
+class ExitChooser:
+    """The only writer of the choice."""
+
+    def __init__(self, store: Store, running: Callable[[], Loop]) -> None:
+        """Keep ``running``, which returns the current loop or raises UnavailableError."""
+        self._store = store
+        self._running = running
+        self._lock = asyncio.Lock()
+
+    def status_while_starting(self) -> ExitStatus | None:
+        """Describe the chosen exit while no loop runs."""
+        with suppress(ConfigError):  # The start fails for the same reason, and reports it.
+            if choice := self._store.exit_choice():
+                return ExitStatus(choice.name, None, None, ExitState.CONNECTING, None)
+        return None
+
+    async def use(self, name: str) -> None:
+        """Choose a peer or a group, and wait for the result. Raises WgmapError."""
+        async with self._lock:
+            loop = self._running()
+            address = await loop.names.address(name)
+            if address is None:
+                raise NotFoundError(
+                    f"{name!r} is no peer or group that this host may reach, or it has no address;"
+                    " a group needs a service address to be an exit"
+                )
+            identity = loop.agent.identity
+            if is_within(address, identity.with_group):
+                raise ConfigError(f"{name} is this host itself, or its own group")
+            if identity.is_exit:
+                raise ConfigError("this host is an exit, and cannot use one; see agent.offer_exit")
+            await self._switch(ExitChoice(name, address))
+        await self._wait_for_contact()
+
+    async def off(self) -> None:
+        """Use no exit, and wait until the other paths are open. Raises WgmapError."""
+        async with self._lock:
+            await self._switch(None)
+
+    async def follow(self) -> NoReturn:
+        """Keep the address equal to that of the name, which an operator may give to another peer.
+
+        The name is resolved at once when another peer has the address.
+        """
+        asked_at = -inf
+        asked_about = None
+        while True:
+            await asyncio.sleep(CHECK_S)
+            with suppress(WgmapError):  # The agent is starting, or no map server answers.
+                status = self._running().agent.exit_status(now())
+                if status is None:
+                    continue
+                wait_s = REFRESH_S if status.state is ExitState.UP else RETRY_S
+                if status.peer != asked_about or now() >= asked_at + wait_s:
+                    asked_at = now()
+                    asked_about = status.peer
+                    await self._refresh()
+
+    async def _refresh(self) -> None:
+        async with self._lock:
+            choice = self._store.exit_choice()
+            if choice is not None:
+                address = await self._running().names.address(choice.name)
+                await self._switch(ExitChoice(choice.name, address))
+
+    async def _switch(self, choice: ExitChoice | None) -> None:
+        """Save a choice, and wait until a loop has put it into the kernel. Raises WgmapError."""
+        if choice != self._store.exit_choice():
+            await asyncio.to_thread(self._store.save_exit_choice, choice)
+            log.info("exit node", name=choice and choice.name, address=choice and choice.address)
+        deadline = now() + APPLY_TIMEOUT_S
+        while now() < deadline:
+            with suppress(UnavailableError):  # between two loops
+                loop = self._running()
+                if loop.agent.identity.exit_node != choice:
+                    loop.end(End.RELOADED)
+                elif loop.is_applied:
+                    return
+            await asyncio.sleep(POLL_S)
+        raise UnavailableError("the choice is saved, but not applied yet: see wgmap-agent status")
+
+    async def _wait_for_contact(self) -> None:
+        """Wait until the first contact with the exit has succeeded or failed."""
+        deadline = now() + APPLY_TIMEOUT_S / 2
+        while True:
+            status = self._running().agent.exit_status(now())
+            if status is None or status.state is not ExitState.CONNECTING or now() > deadline:
+                return
+            await asyncio.sleep(POLL_S)

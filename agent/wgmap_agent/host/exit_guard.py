@@ -1,0 +1,60 @@
+"""The nftables chains of a host that uses an exit node. They stay while the agent is stopped.
+
+Routes lead the Internet's packets into the data interface, but they disappear with it, and a
+program can bind a socket to the uplink. So these chains drop whatever would leave by another path.
+They also keep the exit from opening connections in the name of the Internet.
+"""
+
+from collections.abc import Collection
+
+from wgmap.addresses import IPNetwork
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.host.firewall import LAST_PRIORITY, LINK_SCOPE, address_rules
+
+DHCP_CLIENT_PORT = 68  # A lease is renewed at its server, which may be beyond the link.
+DHCP_SERVER_PORT = 67
+
+
+def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
+    """Return the table's chains. The ``connected`` networks stay reachable without the exit."""
+    data = f'"{config.data.interface}"'
+    own_interfaces = f'{{ "lo", {data}, "{config.control.interface}" }}'
+    mark = f"{config.underlay.fwmark:#x}"
+    overlay = config.agent.overlay
+    prefixes = config.agent.prefixes
+    own_addresses = [prefix for prefix in prefixes if prefix.num_addresses == 1]
+    lines = [
+        "chain leaks {",
+        f"type filter hook postrouting priority {LAST_PRIORITY}; policy accept;",
+        f"oifname {own_interfaces} accept",
+        *address_rules("daddr", (*connected, *prefixes, *LINK_SCOPE), "accept"),
+        # With one forged packet, a neighbour could make our next connection look like a reply.
+        *address_rules("saddr", own_addresses, "drop"),
+        f"meta mark {mark} accept",
+        "ct direction reply accept",
+        f"udp sport {DHCP_CLIENT_PORT} udp dport {DHCP_SERVER_PORT} accept",
+        "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
+        "drop",
+        "}",
+        "chain from_tunnels {",
+        *address_rules("saddr", overlay, "accept"),
+        *address_rules("saddr", connected, "drop"),
+        "ct direction reply accept",
+        "drop",
+        "}",
+        # A connection that the Internet has opened came by the underlay, and must return by it.
+        "chain by_underlay {",
+        *address_rules("daddr", overlay, "accept"),
+        f"meta mark set {mark}",
+        "}",
+        "chain arrivals {",
+        "type filter hook prerouting priority filter; policy accept;",
+        f"iifname {data} goto from_tunnels",
+        f"iifname != {own_interfaces} ct direction reply ct status dnat goto by_underlay",
+        "}",
+        "chain own_replies {",
+        "type route hook output priority filter; policy accept;",
+        f"oifname {data} ct direction reply goto by_underlay",
+        "}",
+    ]
+    return "\n".join(lines)

@@ -1,0 +1,119 @@
+"""IP forwarding, which a router and an exit need: its state, and switching it on.
+
+The agent only reads these settings. They concern all of the host's networks, so root changes them,
+with ``wgmap-agent join`` or ``wgmap-agent enable-forwarding``.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from wgmap.addresses import IPAddress
+from wgmap.clock import now
+from wgmap.errors import ConfigError
+from wgmap.net import sysctl
+from wgmap.net.errors import NetworkError
+from wgmap_agent.core.problems import Problems
+from wgmap_agent.core.types import Identity
+
+SETTINGS = {4: ("net", "ipv4", "ip_forward"), 6: ("net", "ipv6", "conf", "all", "forwarding")}
+_ROUTE_TABLES = Path("/proc/thread-self/net")
+_ACCEPT_RA_AS_HOST = "1"  # With forwarding, such an interface ignores router advertisements.
+_ACCEPT_RA_ALWAYS = 2
+
+
+def check(
+    identity: Identity, interface: str, underlay: Iterable[IPAddress], problems: Problems
+) -> frozenset[int]:
+    """Report each IP version whose forwarding is needed and off; return those that serve an exit.
+
+    ``interface`` is the data interface. An exit serves the versions that both the overlay and its
+    ``underlay`` addresses have. A member that stands by needs forwarding as its holder does.
+    """
+    overlay_versions = {prefix.version for prefix in identity.overlay}
+    uplink_versions = {address.version for address in underlay}
+    exit_versions = overlay_versions & uplink_versions if identity.is_exit else set()
+    served = set()
+    for version in SETTINGS:
+        networks = (prefix for prefix in identity.with_group if prefix.num_addresses > 1)
+        targets = [str(network) for network in networks if network.version == version]
+        if version in exit_versions:
+            targets.append("the Internet")
+        if targets and not _is_on(version, interface):
+            what = f"IPv{version} forwarding is off, so no peer reaches {targets[0]} from here"
+            fix = f"as root: wgmap-agent enable-forwarding --ip-version {version}"
+            problems.add(now(), (check, version), what, fix)
+        else:
+            problems.remove((check, version))
+            served.add(version)
+    return frozenset(served & exit_versions)
+
+
+def _is_on(version: int, interface: str) -> bool:
+    # IPv4 decides by the interface on which a packet arrives, and IPv6 only for the whole host.
+    setting = ("net", "ipv4", "conf", interface, "forwarding") if version == 4 else SETTINGS[6]
+    with suppress(NetworkError):  # If the interface is gone, another problem says so.
+        return sysctl.read(*setting) != "0"
+    return True
+
+
+def enable(versions: Collection[int], directory: Path | None) -> bool:
+    """Switch forwarding on, and return whether anything has changed.
+
+    With a ``directory`` of sysctl.d(5), it stays on after a reboot. Raises ConfigError or
+    NetworkError.
+    """
+    is_changed = False
+    for version in sorted(versions):
+        # Forwarding comes last, or Linux would delete the routes that advertisements have made.
+        settings = dict.fromkeys(_advertised_uplinks() if version == 6 else (), _ACCEPT_RA_ALWAYS)
+        settings[SETTINGS[version]] = 1
+        for setting, value in settings.items():
+            is_changed |= sysctl.read(*setting) != str(value)
+            sysctl.write(*setting, value=value)
+        if directory is not None:
+            is_changed |= _save(directory / f"70-wgmap-ipv{version}.conf", settings)
+    return is_changed
+
+
+def _advertised_uplinks() -> Iterator[tuple[str, ...]]:
+    """Yield the setting accept_ra of each uplink that takes router advertisements now.
+
+    Other interfaces are left out, because a router must not learn routes from its own networks.
+    """
+    is_router = sysctl.read(*SETTINGS[6]) != "0"
+    for interface in sorted(_uplinks()):
+        setting = "net", "ipv6", "conf", interface, "accept_ra"
+        with suppress(NetworkError):  # The interface has no IPv6.
+            value = sysctl.read(*setting)
+            if value == str(_ACCEPT_RA_ALWAYS) or (value == _ACCEPT_RA_AS_HOST and not is_router):
+                yield setting
+
+
+def _uplinks() -> set[str]:
+    """Return the interfaces that have a default route."""
+    interfaces = set()
+    for line in (_ROUTE_TABLES / "route").read_text().splitlines()[1:]:
+        interface, *_, mask, _mtu, _window, _rtt = line.split()
+        if int(mask, 16) == 0:
+            interfaces.add(interface)
+    for line in (_ROUTE_TABLES / "ipv6_route").read_text().splitlines():
+        _destination, length, *_, interface = line.split()
+        if int(length, 16) == 0:
+            interfaces.add(interface)
+    return interfaces - {"lo"}
+
+
+def _save(path: Path, settings: dict[tuple[str, ...], int]) -> bool:
+    """Write a file of sysctl.d, and return whether it has changed. Raises ConfigError."""
+    # With slashes, the name of an interface may contain dots.
+    lines = (f"{'/'.join(setting)} = {value}\n" for setting, value in settings.items())
+    text = "".join(("# Written by wgmap-agent, for a router or an exit node.\n", *lines))
+    try:
+        if path.exists() and path.read_text() == text:
+            return False
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from error
+    return True

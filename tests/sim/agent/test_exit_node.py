@@ -1,0 +1,94 @@
+"""The core of a host that uses an exit node: which peer gets the Internet, and what status says."""
+
+from dataclasses import replace
+from ipaddress import ip_address
+
+import pytest
+
+from support.sim.agents.application import PING, ip_packet
+from support.sim.agents.host import OVERLAY, Host
+from support.sim.agents.lab import DELAYS, Lab, start_lab
+from wgmap.addresses import IPAddress, host_prefix
+from wgmap_agent.core.types import ExitChoice, ExitState
+
+WEB = ip_address("198.51.100.7")
+PRIVATE = ip_address("192.168.9.9")
+SERVICE = ip_address("10.66.200.1")
+
+
+def make_exit(host: Host, versions: frozenset[int] = frozenset((4,))) -> None:
+    """Restart an agent as an exit. Its application answers for the whole Internet."""
+    identity = replace(host.identity(), is_exit=True)
+    host.identity = lambda: identity  # type: ignore[method-assign]
+    host.start()
+    host.agent.set_exit_versions(versions)
+
+
+def use_exit(host: Host, address: IPAddress | None) -> None:
+    identity = replace(host.identity(), exit_node=ExitChoice("gw", address))
+    host.identity = lambda: identity  # type: ignore[method-assign]
+    host.start()
+
+
+def state_of(host: Host) -> ExitState:
+    status = host.status().exit_node
+    assert status is not None
+    return status.state
+
+
+def is_answered(lab: Lab, host: Host, address: IPAddress) -> bool:
+    number = host.app.ping(address)
+    return lab.world.run(10, lambda: number in host.app.answered)
+
+
+@pytest.mark.parametrize("delay", DELAYS)
+def test_first_packets_reach_the_internet_and_a_restart_loses_none(delay: float) -> None:
+    lab = start_lab(delay=delay)
+    client, exit_node = lab.hosts
+    make_exit(exit_node)
+    use_exit(client, exit_node.eid)
+    client.app.ping_every(0.01, WEB, 600)
+    lab.after(3, client.start)
+    lab.run(10)
+    assert client.app.unanswered == []
+    assert state_of(client) is ExitState.UP
+    [peer] = client.data.peers.values()
+    inside = [prefix for prefix in peer.allowed_ips if prefix.overlaps(OVERLAY)]
+    assert inside == [host_prefix(exit_node.eid)]
+    assert not is_answered(lab, client, PRIVATE)
+    assert client.app.errors == 1
+
+
+@pytest.mark.parametrize("is_exit", [True, False])
+def test_only_the_exit_sends_early_packets_from_the_internet(*, is_exit: bool) -> None:
+    lab = start_lab(delay=0.02)
+    client, sender = lab.hosts
+    make_exit(sender)
+    use_exit(client, sender.eid if is_exit else SERVICE)
+    sender.route(ip_packet(WEB, client.eid, PING + bytes(4)))
+    lab.run(5)
+    assert bool(client.app.received) == is_exit
+
+
+def test_status_follows_an_exit_that_is_none_becomes_one_and_dies() -> None:
+    lab = start_lab(delay=0.02)
+    client, exit_node = lab.hosts
+    use_exit(client, exit_node.eid)
+    lab.wait_until(lambda: state_of(client) is ExitState.NO_EXIT, 2)
+    assert not is_answered(lab, client, WEB)
+    assert "the exit node gw is not an exit" in client.status().problems[0].what
+    make_exit(exit_node)
+    lab.wait_until(lambda: state_of(client) is ExitState.UP, 35)
+    assert is_answered(lab, client, WEB)
+    assert client.status().problems == ()
+    exit_node.power_off()
+    client.app.ping_every(0.5, WEB, 100)
+    lab.wait_until(lambda: state_of(client) is ExitState.UNREACHABLE, 12)
+
+
+def test_a_name_without_an_address_has_no_internet() -> None:
+    lab = start_lab(delay=0.02)
+    client, _ = lab.hosts
+    use_exit(client, None)
+    assert not is_answered(lab, client, WEB)
+    assert (state_of(client), client.app.errors) == (ExitState.UNRESOLVED, 1)
