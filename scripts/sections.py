@@ -321,11 +321,12 @@ def _moves_at_size() -> str:
 
 def _ports() -> str:
     rows = (
-        (str(DataSection().port), "hosts", "other hosts", "`data.port`"),
-        (str(MeshSection().port), "map servers", "other map servers", "`mesh.port`"),
-        (str(ControlSection().port), "map servers", "all hosts", "`control.port`"),
+        (f"UDP {DataSection().port}", "hosts", "other hosts", "`data.port`"),
+        (f"UDP {MeshSection().port}", "map servers", "other map servers", "`mesh.port`"),
+        (f"UDP {ControlSection().port}", "map servers", "all hosts", "`control.port`"),
+        ("TCP 443", "map servers, if set", "hosts without UDP", "`control.tls_port`"),
     )
-    return table(("UDP port", "open on", "for", "setting"), rows)
+    return table(("port", "open on", "for", "setting"), rows)
 
 
 def _decisions() -> str:

@@ -66,6 +66,14 @@ class ControlSection(DocumentedSection):
     """Prefix of all control addresses, a /64. It can't be changed after the cluster is created."""
     also_port: Port | None = None
     """A second UDP port, for agents whose networks block the first; 443 is often open."""
+    tls_port: Port | None = None
+    """TCP port for agents whose networks block all UDP. They connect to 443, so another value needs
+    port forwarding."""
+    tls_certificate: Path | None = None
+    """File of a certificate chain for `tls_port` (PEM); absent: a self-signed one. Agents accept
+    any, but a firewall that inspects TLS may not."""
+    tls_key: Path | None = None
+    """File of its private key (PEM)."""
     relay: bool = True
     """Relay WireGuard packets between agents whose NATs allow no direct path."""
     relay_ports: tuple[Port, ...] = Field(default=(51820,), min_length=1, max_length=64)
@@ -82,6 +90,12 @@ class ControlSection(DocumentedSection):
     def _check(self) -> Self:
         if self.prefix.prefixlen != CONTROL_PREFIX_LENGTH:
             raise ValueError("prefix must be a /64")
+        if (self.tls_certificate is None) != (self.tls_key is None):
+            raise ValueError("tls_certificate and tls_key go together")
+        if self.tls_certificate and not self.tls_port:
+            raise ValueError("tls_certificate needs tls_port")
+        if self.tls_port and self.insecure_listen:
+            raise ValueError("tls_port carries control tunnels, which insecure_listen switches off")
         return self
 
 

@@ -30,6 +30,8 @@ SERVER: dict[str, Any] = {
     "rtt_ms": float | None,
     "last_response_s": float | None,
     "preferred": bool,
+    "transport": str,
+    "tls_error": str | None,
 }
 PEER: dict[str, Any] = {
     "key": str,

@@ -113,6 +113,7 @@ def _check_agent(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding
     gateway = status.get("gateway")
     if gateway and not status["problems"]:
         yield passed("gateway", formatting.describe_gateway(gateway))
+    yield from _check_tls(status, is_connected=is_connected)
     for problem in formatting.summarize_peer_problems(status):  # A peer may be switched off.
         yield warned("peers", problem["what"], problem["fix"])
     port = config.data.port
@@ -128,6 +129,21 @@ def _check_agent(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding
         yield warned("relay", detail, f"{advice} to this host")
     if port != DEFAULT_PORT:
         yield passed("data port", f"{port}: servers relay to it if it is in control.relay_ports")
+
+
+def _check_tls(status: control_client.Json, *, is_connected: bool) -> Iterator[Finding]:
+    """Report that the agent has fallen back to TLS, and why that fails for any server."""
+    if is_connected and formatting.uses_tls(status):
+        detail = "UDP is blocked, so all traffic takes TCP port 443 and a map server's relay"
+        advice = "for faster, direct paths, ask the network's owner to allow outgoing UDP"
+        yield warned("TLS", detail, advice)
+    for server in status["servers"]:
+        if tls_error := server.get("tls_error"):
+            advice = (
+                "without UDP, the server needs control.tls_port = 443; if this network has a proxy,"
+                " set https_proxy for the agent"
+            )
+            yield warned("TLS", f"{server['name']} is not reached at {tls_error}", advice)
 
 
 def _check_servers(
@@ -153,7 +169,7 @@ def _check_servers(
         reasons = "; ".join(sorted({str(answer) for answer in answers}))
         advice = (
             "allow outgoing UDP to them in this host's firewall (nft list ruleset); log in if the"
-            " network has a login page, or ask its owner to allow it: wgmap does not work over TCP"
+            " network has a login page, or ask its owner to allow it"
         )
         _, fallback_answers = probe_all(FALLBACK_PORT)
         if any(isinstance(answer, Reflection) for answer in fallback_answers):

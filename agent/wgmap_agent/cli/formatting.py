@@ -58,7 +58,17 @@ def _format_health(status: Json) -> str:
         return format_health(state, problems[0]["what"], problems, host)
     counts = Counter(peer["state"] for peer in status["peers"])
     tunnels = ", ".join(f"{counts[state]} {state}" for state in STATE_ORDER if counts[state])
-    return format_health("healthy", f"registered; tunnels: {tunnels or 'none'}", (), host)
+    registered = "registered over TLS, as UDP is blocked" if uses_tls(status) else "registered"
+    return format_health("healthy", f"{registered}; tunnels: {tunnels or 'none'}", (), host)
+
+
+def uses_tls(status: Json) -> bool:
+    """Return whether the control tunnel to any map server runs over TLS."""
+    return any(map(_is_over_tls, status["servers"]))
+
+
+def _is_over_tls(server: Json) -> bool:
+    return server.get("transport") == "tls"  # The running agent may be of an earlier release.
 
 
 def _format_group(group: Json) -> str:
@@ -122,7 +132,8 @@ def _sort_peers(status: Json) -> list[Json]:
 
 def _server_row(server: Json) -> list[str]:
     rtt = "-" if server["rtt_ms"] is None else f"{server['rtt_ms']:.1f} ms"
-    return [server["name"], rtt, _format_age(server["last_response_s"])]
+    name = f"{server['name']} (TLS)" if _is_over_tls(server) else server["name"]
+    return [name, rtt, _format_age(server["last_response_s"])]
 
 
 def _peer_row(peer: Json) -> list[str]:
@@ -163,6 +174,7 @@ def format_full_status(status: Json) -> str:
         lines += ["", f"server: {server['name']}", f"  control: {server['control']}"]
         if server["preferred"]:
             lines.append("  preferred: yes")
+        lines += _tls_lines(server)
         if server["rtt_ms"] is not None:
             lines.append(f"  round trip: {server['rtt_ms']:.1f} ms")
         lines.append(f"  last response: {_format_age(server['last_response_s'])}")
@@ -181,6 +193,13 @@ def format_full_status(status: Json) -> str:
             lines.append(f"  transfer: {transfer}")
         lines.append(f"  state: {peer['state']}")
     return f"{_format_health(status)}\n\n{_join_with_bold_labels(lines)}"
+
+
+def _tls_lines(server: Json) -> list[str]:
+    if _is_over_tls(server):
+        return ["  transport: TLS"]
+    tls_error = server.get("tls_error")
+    return [f"  TLS fails: {tls_error}"] if tls_error else []
 
 
 def format_exit_node(chosen: Json | None) -> str:

@@ -47,8 +47,9 @@ from wgmap_agent.core.registration import Registration
 from wgmap_agent.core.reports import Reports
 from wgmap_agent.core.schedule import NEVER
 from wgmap_agent.core.server_search import ServerSearch
-from wgmap_agent.core.servers import Server, Servers, ServersChanged, ServerSilent
+from wgmap_agent.core.servers import ProbeAnswered, Server, Servers, ServersChanged, ServerSilent
 from wgmap_agent.core.subscriptions import MappingExpired, Subscriptions
+from wgmap_agent.core.tls_fallback import TlsFallback, TransportChanged
 from wgmap_agent.core.traces import Trace, Traces
 from wgmap_agent.core.tunnel import Action, Event, Phase, Tunnel
 from wgmap_agent.core.tunnels import Tunnels
@@ -106,6 +107,7 @@ class Agent:
         self._search = ServerSearch(context, saved, attachment, self._servers)
         self._traces = Traces(context, self._servers, encoder)
         self._discovery = Discovery(context, identity, attachment, self._servers)
+        self.tls_fallback = TlsFallback(context, saved, attachment, self._servers, self._discovery)
         self._registration = Registration(
             context, identity, saved, attachment, self._servers, self._discovery
         )
@@ -161,6 +163,7 @@ class Agent:
         self._keep_nat_open(now)
         self._reconciler.start(kernel_state, devices)
         self._servers.on_device_dump(now, devices[Interface.CONTROL], is_first=True)
+        self.tls_fallback.start(now, devices[Interface.CONTROL])
         known_peers = self._known_peers.all(now)
         self._tunnels.adopt(
             now, devices[Interface.DATA], known_peers, kernel_state, key_since, grants
@@ -428,6 +431,7 @@ class Agent:
                 effects.elements.append(change)
             else:
                 effects.changes.append(change)
+        effects.tls_links = self.tls_fallback.links
         effects.syncs = self._take_syncs(now)
         if self._is_save_due(now):
             self._saved_at = now
@@ -459,6 +463,7 @@ class Agent:
                     self._subscriptions.on_servers_changed(now, lost)
                     self._discovery.on_servers_changed(now)
                     self._search.on_servers_changed(now)
+                    self.tls_fallback.on_servers_changed(now)
                     if lost is None:
                         self._reports.on_server_available(now)
                 case Reconnected():  # It may be another cluster, restored from a backup.
@@ -466,6 +471,11 @@ class Agent:
                     self._reports.repeat(now)
                 case ServerSilent(server):
                     self._discovery.on_server_silent(server)
+                case ProbeAnswered(server):
+                    self.tls_fallback.on_probe_answered(now, server)
+                case TransportChanged():  # A discovery ends with a registration anyway.
+                    if not self._discovery.is_discovering:
+                        self._registration.on_endpoints_discovered(now)
                 case EndpointsDiscovered():
                     self._registration.on_endpoints_discovered(now)
                 case MoveRegistered():
@@ -517,6 +527,7 @@ class Agent:
             self._moved_at = now
         self._counters["address_changes"] += 1
         self._discovery.on_move(now)
+        self.tls_fallback.on_move(now)
         self._context.effects.wake += self._servers.peers()
         for tunnel in self._tunnels.all():
             self._tunnels.on(Event.MOVED, now, tunnel)

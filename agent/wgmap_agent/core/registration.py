@@ -166,12 +166,13 @@ class Registration:
         """Return the locator that tells the servers what they can't see, if one is needed.
 
         It has our control address and the port to relay to. With a weight, it also says that direct
-        paths are unlikely, because this host's network allows only ``control_port``.
+        paths are unlikely, because this host's network allows only ``control_port``, or no UDP.
         """
         identity = self._identity
-        if not identity.control_port and identity.data_port == DEFAULT_PORT:
+        is_restricted = identity.control_port or self._attachment.uses_tls
+        if not is_restricted and identity.data_port == DEFAULT_PORT:
             return []
-        weight = 100 if identity.control_port else 0
+        weight = 100 if is_restricted else 0
         return [
             Locator(
                 identity.control_address,

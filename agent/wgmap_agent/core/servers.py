@@ -8,7 +8,8 @@ is asked again.
 A server may have several endpoints, which are addresses or DNS names. Its *candidates* are the
 addresses that they stand for. Its control tunnel starts with the first one in a family that the
 host has. It changes to another one when that answers probes (``discovery``) and the current one
-does not. A name is resolved when it is first seen, and again at each reset of the tunnel.
+does not. A name is resolved when it is first seen, and again at each reset of the tunnel. An
+open TLS link (``tls_fallback``) takes precedence over all candidates.
 
 The list of servers comes with the cluster's key, whose number rises whenever a server is removed.
 A list with an earlier key is ignored, and so are configured servers that are not in the last list:
@@ -84,7 +85,8 @@ BLOCKED_AFTER_S = 10.0  # without any answer; then ``status`` shows a problem
 BLOCKED = "no map server answers"
 BLOCKED_FIX = (
     "log in if this network has a login page, or ask its owner to allow outgoing UDP to there;"
-    " if only port 443 is open, set control_port = 443 in [agent]; wgmap-agent doctor tests that"
+    " if only UDP port 443 is open, set control_port = 443 in [agent]; without any UDP, the servers"
+    " need control.tls_port = 443; wgmap-agent doctor tests both"
 )
 SHUT_OUT = "the map servers run, but do not let this host in: it was probably revoked or deleted"
 SHUT_OUT_FIX = (
@@ -104,6 +106,8 @@ class Server:
     tiebreak: float  # random, so that agents spread over equally good servers
     candidates: tuple[Endpoint, ...] = ()  # its endpoints, with addresses in place of names
     endpoint: Endpoint | None = None  # of its control tunnel; None until a name is resolved
+    tls_endpoint: Endpoint | None = None  # on loopback, while a TLS link carries the tunnel instead
+    tls_error: str | None = None  # why its last TLS link failed
     rtt: float | None = None  # smoothed
     ping_nonce: int | None = None  # of the last request that only tested whether it is alive
     timed_nonce: int = 0  # of the request that measures the round trip
@@ -128,6 +132,13 @@ class ServersChanged(CoreEvent):
 @dataclass(frozen=True, slots=True)
 class ServerSilent(CoreEvent):
     """It is unknown which candidates of a server work: its tunnel is silent, or some are new."""
+
+    server: Server
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeAnswered(CoreEvent):
+    """A server has answered a probe, so UDP reaches it."""
 
     server: Server
 
@@ -289,6 +300,8 @@ class Servers:
                 rtt_ms=None if server.rtt is None else server.rtt * 1e3,
                 last_response_s=None if server.heard_at is None else now - server.heard_at,
                 preferred=server is preferred,
+                transport="tls" if server.tls_endpoint else "udp",
+                tls_error=server.tls_error,
             )
             for server in sorted(self.all, key=lambda server: server.info.name)
         )
@@ -398,9 +411,23 @@ class Servers:
             key = server.info.control_key
             relay = relay_prefix(key, self._identity.instance)
             allowed_ips = host_prefix(server.info.control_address), relay
-            entry = PeerEntry(server.endpoint, allowed_ips, self._keepalive_s, server.resets)
+            endpoint = server.tls_endpoint or server.endpoint
+            entry = PeerEntry(endpoint, allowed_ips, self._keepalive_s, server.resets)
             peers[Interface.CONTROL, key] = entry
         return peers
+
+    def use_tls(self, server: Server, endpoint: Endpoint) -> None:
+        """Move a server's tunnel to the endpoint of its TLS link."""
+        server.tls_endpoint = endpoint
+        server.tls_error = None
+        server.resets += 1  # The server keeps a link only if a handshake succeeds through it.
+
+    def use_udp(self, now: float, server: Server) -> None:
+        """Move a server's tunnel from its TLS link to UDP. The session stays."""
+        server.tls_endpoint = None
+        self._context.effects.wake.append((Interface.CONTROL, server.info.control_key))
+        # The question must wait until the device has the endpoint.
+        self._timers.call_at(now + ENDPOINT_GRACE_S, self.ping_all)
 
     def on_move(self) -> None:
         """Forget which endpoints have answered, and leave those in a family that the host lacks."""
@@ -412,6 +439,7 @@ class Servers:
     def on_probe_answered(self, now: float, server: Server, endpoint: Endpoint) -> None:
         """Record that one of a server's endpoints works."""
         server.answering.add(endpoint)
+        self._context.events.append(ProbeAnswered(server))
         is_waiting = self._timers.is_set(self._leave_silent_endpoint, server)
         if server.endpoint not in server.answering and not is_waiting:
             self._timers.call_at(now + ENDPOINT_GRACE_S, self._leave_silent_endpoint, server)

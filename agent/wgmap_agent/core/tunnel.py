@@ -156,7 +156,8 @@ class Tunnel:
     @property
     def expects_nat(self) -> bool:
         """Whether a NAT was observed at either end. Then all endpoints are tried at once."""
-        return bool(self._attachment.outside or self._own.is_restricted or self.mapping.has_nat)
+        is_restricted = self._own.is_restricted or self._attachment.uses_tls
+        return bool(self._attachment.outside or is_restricted or self.mapping.has_nat)
 
     def may_be_exit_for(self, version: int) -> bool:
         """Return False if the peer has said that it forwards no such packets to the Internet."""

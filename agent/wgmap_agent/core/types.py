@@ -232,6 +232,15 @@ class OutgoingProbe(NamedTuple):
     data: bytes
 
 
+class TlsLink(NamedTuple):
+    """One attempt to carry the control tunnel to a map server over TLS."""
+
+    server: PublicKey
+    host: str  # its DNS name or address
+    address: IPAddress | None  # None if the name is not resolved, which only a proxy can then do
+    number: int  # differs between attempts
+
+
 @dataclass(slots=True)
 class Replies:
     """Urgent output, which the host sends after each input, in the order of these fields."""
@@ -262,6 +271,7 @@ class Effects:
     poll: dict[Interface, None] = field(default_factory=dict)  # the devices to dump
     resolve: set[str] = field(default_factory=set)  # DNS names to look up in the background
     answers: list[Answer] = field(default_factory=list)  # with settings for the host part to judge
+    tls_links: frozenset[TlsLink] = frozenset()  # all that should run; applied before ``changes``
 
 
 @dataclass(slots=True)
@@ -274,6 +284,7 @@ class Attachment:
     regains: int = 0
     relays: set[bytes] = field(default_factory=set)  # the /64 of each relay (``Servers``)
     held: tuple[IPNetwork, ...] = ()  # the group's prefixes, while they are ours (``Holding``)
+    uses_tls: bool = False  # because the network blocks UDP (``TlsFallback``)
 
     def is_relay(self, address: IPAddress) -> bool:
         """Return whether packets to an address are relayed by a map server."""
@@ -289,6 +300,8 @@ class ServerStatus:
     rtt_ms: float | None
     last_response_s: float | None
     preferred: bool
+    transport: str = "udp"  # of its control tunnel: udp | tls
+    tls_error: str | None = None  # why its last TLS link failed, while links are needed
 
 
 @dataclass(frozen=True, slots=True)

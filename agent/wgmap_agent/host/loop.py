@@ -36,7 +36,15 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
-from wgmap_agent.core.types import SET_KINDS, DeviceEntry, Entry, Interface, Replies, StateChange
+from wgmap_agent.core.types import (
+    SET_KINDS,
+    DeviceEntry,
+    Entry,
+    Interface,
+    Replies,
+    StateChange,
+    TlsLink,
+)
 from wgmap_agent.host import desired, forwarding, membership, routing, underlay_dns
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.enforcement import Enforcement
@@ -44,6 +52,7 @@ from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
 from wgmap_agent.host.names import Names
 from wgmap_agent.host.packets import PacketSocket, Tun, send_error
 from wgmap_agent.host.store import DATA_KEY, Store, wall_time
+from wgmap_agent.host.tls_links import TlsLinks
 from wgmap_agent.host.wireguard import WireGuard
 
 EFFECTS_DELAY_S = 0.005  # from a reply until the effects are applied
@@ -111,6 +120,7 @@ class Loop:
         self._next_full_read_at = now() + FULL_READ_INTERVAL_S
         self._next_scan_at = self._next_full_read_at
         self._resolver = Resolver(self._on_resolved, self._look_up)
+        self._tls_links = TlsLinks(config, self._on_link_opened, self._on_link_failed)
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open devices and sockets, which ``stack`` closes, and start the core.
@@ -216,6 +226,7 @@ class Loop:
             loop.set_exception_handler(tcp_listener.on_loop_exception)
             for source in readers:
                 loop.remove_reader(source)
+            await self._tls_links.close()
             if self._timer is not None:
                 self._timer.cancel()
 
@@ -331,6 +342,14 @@ class Loop:
 
     def _on_resolved(self, name: str, addresses: Addresses) -> None:
         self.agent.on_resolved(now(), name, addresses)
+        self.flush()
+
+    def _on_link_opened(self, link: TlsLink, endpoint: Endpoint) -> None:
+        self.agent.tls_fallback.on_link_opened(link, endpoint)
+        self.flush()
+
+    def _on_link_failed(self, link: TlsLink, reason: str) -> None:
+        self.agent.tls_fallback.on_link_failed(now(), link, reason)
         self.flush()
 
     def flush(self) -> None:
@@ -522,6 +541,7 @@ class Loop:
             started_at = now()
             self.enforcement.update()
             effects = self.agent.take_effects(started_at)
+            self._tls_links.update(effects.tls_links)
             self._pending_elements = {(new.kind, new.name): new for new in effects.elements}
             self._queue_slow_changes([change for change in effects.changes if change.kind in KINDS])
             failures = self._counters["change_failed"]

@@ -56,6 +56,8 @@ COUNTERS = (
     MetricSpec("server_restarted", "Restarts of a map server, which lose its subscriptions."),
     MetricSpec("server_searches", "Searches for the cluster, while no known map server answers."),
     MetricSpec("server_unreachable", "Times that a map server became unresponsive."),
+    MetricSpec("tls_link_failed", "TLS links to map servers that failed to open, or broke."),
+    MetricSpec("tls_link_opened", "TLS links to map servers, opened because UDP got no answer."),
     MetricSpec("tunnel_event_", "Events of the tunnels' state machines.", "event"),
     MetricSpec("tunnel_setup_limit_reached", "Tunnels not set up: there are too many."),
     MetricSpec("tunnel_setup_started", "Tunnel setups started."),

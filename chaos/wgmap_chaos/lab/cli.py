@@ -79,6 +79,12 @@ def lab() -> None:
 @click.option("--devices", default=0, help="Number of the group's devices, which run wg-quick.")
 @click.option("--lan", is_flag=True, help="Make the group's members the routers of a LAN.")
 @click.option("--exit", "is_exit", is_flag=True, help="Make the group an exit node.")
+@click.option(
+    "--no-udp",
+    multiple=True,
+    metavar="NAME",
+    help="Block all UDP of an agent or a host. The servers then offer TLS on port 443.",
+)
 def up(  # noqa: PLR0913  # one for each option
     *,
     servers: int,
@@ -90,6 +96,7 @@ def up(  # noqa: PLR0913  # one for each option
     devices: int,
     lan: bool,
     is_exit: bool,
+    no_udp: tuple[str, ...],
     **options: float | None,
 ) -> None:
     """Create a lab and leave it running."""
@@ -108,6 +115,7 @@ def up(  # noqa: PLR0913  # one for each option
             hosts=hosts,
             engine=engine,
             group=group,
+            no_udp=no_udp,
         )
     _print_lab(inventory, "the lab is up")
 
@@ -141,6 +149,17 @@ def move(group: str, member: str) -> None:
     """Give a group's floating address to one member, as VRRP would."""
     commands.move(_directory(), group, member)
     print_result({"group": group, "member": member}, f"{member} has the address of {group}")
+
+
+@lab.command()
+@click.argument("action", type=click.Choice(["block", "allow"]))
+@click.argument("names", nargs=-1, required=True)
+def udp(action: str, names: tuple[str, ...]) -> None:
+    """Block or allow all UDP of agents or hosts. Servers offer TLS only after `up --no-udp`."""
+    is_blocked = action == "block"
+    commands.set_udp(_directory(), names, is_blocked=is_blocked)
+    text = f"UDP is {'blocked' if is_blocked else 'allowed'} for {', '.join(names)}"
+    print_result({"names": names, "blocked": is_blocked}, text, indent=2)
 
 
 @lab.command("start-servers")

@@ -47,6 +47,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     hosts: int = 0,
     engine: Engine = Engine.EMBEDDED,
     group: GroupOptions | None = None,
+    no_udp: Sequence[str] = (),
 ) -> Inventory:
     """Create a lab and leave it running; undo everything if that fails.
 
@@ -55,6 +56,8 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     ConflictError if the directory has a lab already, and LabError.
     """
     topology = topologies.plan(directory, servers, agents, nats, hosts, engine, group=group)
+    if no_udp:
+        topology = replace(topology, no_udp=tuple(_select(_clients(topology), no_udp)))
     _require_root()
     topology.paths.directory.mkdir(parents=True, exist_ok=True)
     with locked(topology.paths.directory) as lock, interruption.interruptible():
@@ -148,6 +151,18 @@ def divert(directory: Path, source: str, target: str, extra_ms: float) -> None:
     with _running(directory) as (topology, _, lock):
         sender, receiver = _select(topology.hosts, (source, target))
         Underlay(topology, lock).divert(sender, receiver, extra_ms)
+
+
+def set_udp(directory: Path, names: Sequence[str], *, is_blocked: bool) -> None:
+    """Block or allow UDP for the named hosts (default: all). Raises NotFoundError or LabError."""
+    _require_root()
+    with _running(directory) as (topology, _, lock):
+        for host in _select(_clients(topology), names):
+            Underlay(topology, lock).set_udp(host, is_blocked=is_blocked)
+
+
+def _clients(topology: Topology) -> tuple[Host, ...]:
+    return (*topology.agents, *topology.bare)
 
 
 def start_servers(directory: Path, names: Sequence[str]) -> Inventory:

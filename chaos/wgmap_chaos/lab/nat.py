@@ -6,7 +6,7 @@ free. Only the random modes choose another port for each destination.
 
 from typing import assert_never
 
-from wgmap_chaos.lab.topology import Agent, Nat, Router
+from wgmap_chaos.lab.topology import Agent, Nat, Node, Router
 
 _CHANGED_PORTS = "30000-39999"  # the outside ports of Nat.CHANGE
 
@@ -36,6 +36,25 @@ def firewall_rules(agent: Agent) -> str:
   chain in {{
     type filter hook input priority filter
     {_replies_only(agent.port.host)}
+  }}
+}}
+"""
+
+
+def udp_rules(node: Node, *, is_blocked: bool) -> str:
+    """Return the commands that block or allow a host's UDP on the underlay, both ways."""
+    # Declaring a table first makes its deletion succeed even if it does not exist.
+    removal = "table inet no_udp\ndelete table inet no_udp\n"
+    if not is_blocked:
+        return removal
+    return f"""{removal}table inet no_udp {{
+  chain in {{
+    type filter hook prerouting priority raw
+    iifname "{node.port.host}" meta l4proto udp drop
+  }}
+  chain out {{
+    type filter hook postrouting priority filter
+    oifname "{node.port.host}" meta l4proto udp drop
   }}
 }}
 """

@@ -8,6 +8,7 @@ from wgmap_chaos.lab.topology import CONTROL_PREFIX, LAN, OVERLAY, Agent, Server
 
 # As etcd's operators must, but soon enough that every run of chaos meets compactions.
 ETCD_FLAGS = ("--auto-compaction-retention=1m",)
+TLS_PORT = 443
 
 
 def etcd_cluster(topology: Topology) -> EtcdCluster | None:
@@ -28,6 +29,7 @@ def server_settings(topology: Topology, server: Server) -> dict[str, Any]:
     """Return the configuration of a server."""
     etcd = etcd_cluster(topology)
     engine = {"etcd": etcd.settings()} if etcd else {"mesh": {"interface": server.mesh_interface}}
+    tls = {"tls_port": TLS_PORT} if topology.no_udp else {}
     return {
         "server": {
             "name": server.name,
@@ -35,7 +37,7 @@ def server_settings(topology: Topology, server: Server) -> dict[str, Any]:
             "endpoints": [str(interface.ip) for interface in server.underlay],
             "admin_socket": str(topology.paths.socket(server.name)),
         },
-        "control": {"interface": server.control_interface, "prefix": str(CONTROL_PREFIX)},
+        "control": {"interface": server.control_interface, "prefix": str(CONTROL_PREFIX), **tls},
         **engine,
         "overlay": {"prefixes": [str(prefix) for prefix in OVERLAY]},
     }

@@ -289,6 +289,7 @@ class Topology:
     bare: tuple[Agent, ...]  # hosts that have not joined: no EIDs
     etcd: Node | None  # the host of etcd's members
     group: Group | None = None
+    no_udp: tuple[Host, ...] = ()  # hosts that start without UDP; with any, the servers offer TLS
 
     @property
     def engine(self) -> Engine:

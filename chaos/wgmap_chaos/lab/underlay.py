@@ -153,6 +153,12 @@ class Underlay:
                 self._rules(node.netns, nat.router_rules(node))
             elif isinstance(node, Agent) and node.nat is Nat.FIREWALL:
                 self._rules(node.netns, nat.firewall_rules(node))
+        for host in topology.no_udp:
+            self.set_udp(host, is_blocked=True)
+
+    def set_udp(self, host: Host, *, is_blocked: bool) -> None:
+        """Block all UDP of a host on the underlay, or allow it again. Raises LabError."""
+        self._rules(host.netns, nat.udp_rules(host, is_blocked=is_blocked))
 
     def quality(self) -> Quality:
         """Return delay and loss as they are now."""

@@ -1,14 +1,17 @@
-"""Opens the responder's sockets, and maintains the control interface to which they are bound."""
+"""Opens the children's sockets, and maintains the control interface to which they are bound."""
 
 import asyncio
 import errno
 import socket
 from collections.abc import Iterable
 from contextlib import suppress
+from ipaddress import IPv6Address
 
+from wgmap.addresses import Endpoint
+from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.lisp.messages import LISP_PORT
-from wgmap.net.errors import NetworkError
+from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.iproute import ChangeListener, Network
 from wgmap.net.rawport import open_raw
 from wgmap.net.socket_filter import bind_to_interface
@@ -31,6 +34,7 @@ from wgmap_cluster.interfaces.setup import (
 MIN_CHECK_INTERVAL_S = 3.0
 MAX_CHECK_INTERVAL_S = 60.0
 PROBE_BUFFER_BYTES = 1 << 20
+TLS_BACKLOG = 4096  # connections; all hosts on TLS come back at once after a restart
 _LOG = Log("supervisor.port")
 
 
@@ -78,6 +82,14 @@ def open_probe_sockets(control: TunnelSpec) -> list[socket.socket]:
             if error.errno != errno.EAFNOSUPPORT:
                 raise NetworkError("raw socket for probes", error.errno or errno.EIO) from error
     return sockets
+
+
+def open_tls_socket(port: int) -> socket.socket:
+    """Listen on a TCP port of all addresses. Raises NetworkError."""
+    with named_errors(f"TCP port {port} (control.tls_port)"):
+        listener = tcp_listener.bind(Endpoint(IPv6Address("::"), port), is_dual=True)
+        listener.listen(TLS_BACKLOG)
+    return listener
 
 
 async def maintain_interface(

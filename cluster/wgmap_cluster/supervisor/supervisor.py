@@ -1,6 +1,6 @@
 """The commands ``wgmap-server run`` and ``wgmap-server reload``.
 
-``run`` opens the sockets and supervises the three child processes. ``reload`` sends SIGHUP to a
+``run`` opens the sockets and supervises the child processes. ``reload`` sends SIGHUP to a
 running supervisor, which restarts its children if their files have changed, and writes the result
 to the state directory.
 """
@@ -35,7 +35,9 @@ from wgmap_cluster.supervisor.sockets import (
     open_dns_sockets,
     open_lisp_socket,
     open_probe_sockets,
+    open_tls_socket,
 )
+from wgmap_cluster.tls import certificate
 
 PIDS_FILE = "pids.json"  # in the state directory
 RELOAD_RESULT_FILE = "reload.txt"  # in the state directory; an error message, or one of these:
@@ -99,12 +101,15 @@ async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, rep
 
 
 class Supervisor:
-    """Supervises the replica, the responder and the admin process, and reports to systemd."""
+    """Supervises the processes of a server, and reports to systemd."""
 
     def __init__(
         self, path: Path, config: ServerConfig, sockets: Iterable[socket.socket], replica: str
     ) -> None:
-        """Prepare children that read the file at ``path``. The responder inherits ``sockets``."""
+        """Prepare children that read the file at ``path``. The responder inherits ``sockets``.
+
+        Raises NetworkError if ``control.tls_port`` is taken.
+        """
         self._path = path
         self._config = config
         self._digests = _file_digests(path, config)  # of the files that the children have read
@@ -117,7 +122,13 @@ class Supervisor:
             "responder", "wgmap_cluster.responder", *responder_arguments, descriptors=descriptors
         )
         self._admin = Child("admin", "wgmap_cluster.admin", *arguments)
-        self._children = (self._replica, self._responder, self._admin)
+        self._children = [self._replica, self._responder, self._admin]
+        self._tls: Child | None = None
+        if config.control.tls_port:
+            descriptor = open_tls_socket(config.control.tls_port).detach()  # open until the exit
+            tls_arguments = [*arguments, "--socket-fd", str(descriptor)]
+            self._tls = Child("tls", "wgmap_cluster.tls", *tls_arguments, descriptors=[descriptor])
+            self._children.append(self._tls)
 
     async def run(self, *background: Coroutine[Any, Any, None]) -> None:
         """Run the children and the ``background`` coroutines until cancelled.
@@ -191,6 +202,9 @@ class Supervisor:
                 await self._replica.stop()
                 # The admin process is ready only once it has the new replica's state.
                 await self._admin.restart()
+                # A restart interrupts relayed traffic, and only a certificate can have changed.
+                if self._tls and self._config.control.tls_certificate:
+                    await self._tls.restart()
         except (WgmapError, TimeoutError) as error:
             failure = str(error) or "the new processes are not ready in time: see the server's log"
             _LOG.error("reload failed", reason=failure)
@@ -203,7 +217,9 @@ class Supervisor:
 def _file_digests(path: Path, config: ServerConfig) -> list[bytes]:
     """Hash the files that the children read only at their start. Unreadable files are left out."""
     digests = []
-    for file in filter(None, (path, config.admin.certificate, config.admin.key)):
+    admin_files = config.admin.certificate, config.admin.key
+    tls_files = config.control.tls_certificate, config.control.tls_key
+    for file in filter(None, (path, *admin_files, *tls_files)):
         with contextlib.suppress(OSError):  # The child that needs the file reports this.
             digests.append(hashlib.sha256(file.read_bytes()).digest())
     return digests
@@ -226,6 +242,8 @@ def check_reload(path: Path, running: ServerConfig) -> ServerConfig:
     control_tunnel(new)
     if new.admin.listen is not None:
         new.admin.tls()
+    if new.control.tls_certificate is not None:
+        certificate.make_context(new.control)
     return new
 
 

@@ -5,14 +5,16 @@ one of two hosts that use the same key at the same time gets an answer. The serv
 quick succession, so a dead server causes almost no delay. If a server has several endpoints,
 each attempt uses the next one to which this host has a route. If no server answers, they may all
 have been replaced, so the cluster is searched for at their endpoints (``wgmap.protocol.search``).
+If that gets no answer either, UDP may be blocked, and a host's further attempts also try TLS.
 """
 
 import asyncio
+import dataclasses
 import random
 import socket
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from ipaddress import ip_interface
 from itertools import chain, cycle
@@ -40,7 +42,7 @@ from wgmap.protocol.joining import (
 from wgmap.protocol.search import ForkError
 from wgmap.protocol.search_client import find_cluster
 from wgmap.wg import probe
-from wgmap.wg.device import DeviceConfig, PeerConfig
+from wgmap.wg.device import Device, DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PublicKey
 
 PORT = 4342
@@ -86,6 +88,7 @@ async def ask(
     invitation = _at_port(invitation, port)
     resolved = await _resolve_servers(invitation)
     answer = None
+    tries_tls = False
     async with Network() as network:
         for attempt, timeout_s in enumerate(ATTEMPT_TIMEOUTS_S):
             if attempt == ATTEMPTS_BEFORE_SEARCH and answer is None:
@@ -93,22 +96,60 @@ async def ask(
                 if current := await _with_current_servers(invitation, endpoints):
                     invitation = _at_port(current, port)
                     resolved = await _resolve_servers(invitation)
+                # A map server needs UDP for its mesh anyway.
+                tries_tls = current is None and isinstance(join_request, Request)
             key = random.choice(invitation.private_keys())  # noqa: S311  # the choice is no secret
             peers = tuple(_server_peers(invitation, resolved, attempt))
-            try:
+            async with AsyncExitStack() as stack:
+                stack.push_async_callback(backend.remove, interface)
                 device = await backend.open(interface)
+                stack.push_async_callback(device.close)
                 await device.configure(DeviceConfig(key, peers=peers))
-                await device.close()
                 await network.up(interface)
                 address = control_address(invitation.network, key.public)
                 await network.add_address(interface, ip_interface((address, 64)))
+                if tries_tls:
+                    await stack.enter_async_context(_tls_links(device, peers, resolved))
                 with closing(open_socket(address, 0, interface)) as udp:
                     answer = await _exchange(udp, invitation, request, now() + timeout_s) or answer
-            finally:
-                await backend.remove(interface)
             if answer is not None and answer.status is not Status.UNAVAILABLE:
                 return answer
     raise UnavailableError(_no_answer_message(invitation) if answer is None else NO_QUORUM)
+
+
+@asynccontextmanager
+async def _tls_links(
+    device: Device, peers: Iterable[PeerConfig], resolved: Resolved
+) -> AsyncIterator[None]:
+    """Try a TLS link to each of the device's peers during the block, and use those that open."""
+    from wgmap.net import tls_link  # noqa: PLC0415  # Most joins do not need aiohttp.
+
+    device_port = (await device.read()).listen_port
+    hosts = {endpoint: host.host for host in resolved for endpoint in resolved[host]}
+
+    async def move_peer(peer: PeerConfig, endpoint: Endpoint) -> None:
+        # Without the removal, WireGuard would wait 5 s with its next initiation.
+        changes = PeerConfig(peer.key, remove=True), dataclasses.replace(peer, endpoint=endpoint)
+        with suppress(DeviceError):  # The attempt then fails like any other.
+            await device.configure(DeviceConfig(peers=changes))
+
+    async def run_link(peer: PeerConfig) -> None:
+        assert peer.endpoint is not None, "a server without an address is no peer"
+        with suppress(UnavailableError):
+            await tls_link.run(
+                hosts[peer.endpoint],
+                peer.endpoint.address,
+                device_port,
+                lambda endpoint: tasks.append(asyncio.create_task(move_peer(peer, endpoint))),
+            )
+
+    tasks = [asyncio.create_task(run_link(peer)) for peer in peers]
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _at_port(invitation: Invitation, port: int | None) -> Invitation:

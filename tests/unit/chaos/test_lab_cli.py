@@ -61,7 +61,15 @@ def test_up_has_the_defaults_of_the_contract_and_takes_nats(
     assert main(["lab", "up", "--nat", "a1=keep", "--nat", "a2,a3=cgnat"]) == 0
     nats = (NatGroup(Nat.KEEP, ("a1",)), NatGroup(Nat.CGNAT, ("a2", "a3")))
     up.assert_called_once_with(
-        Path(".lab"), 3, 4, Quality(), nats=nats, hosts=0, engine=Engine.EMBEDDED, group=None
+        Path(".lab"),
+        3,
+        4,
+        Quality(),
+        nats=nats,
+        hosts=0,
+        engine=Engine.EMBEDDED,
+        group=None,
+        no_udp=(),
     )
 
 

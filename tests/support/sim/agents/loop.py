@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVarTuple
 
 from support.sim.agents import kernel
+from support.sim.agents.tls import TlsLinks
 from support.sim.agents.wireguard import Device
 from support.sim.agents.world import EPOCH, Timer
 from wgmap.internet import DEFAULT_ROUTES
@@ -39,6 +40,7 @@ class Loop:
         self._devices = {Interface.DATA: host.data, Interface.CONTROL: host.control}
         self._timer = Timer(host.world, self._on_timer)
         self._is_running = True
+        self._tls_links = TlsLinks(host)
         self._epoch = EPOCH + host.clock_offset_s
         identity = host.identity()
         base = kernel.base_state(identity.overlay[0], host.eid)
@@ -57,6 +59,7 @@ class Loop:
 
     def stop(self) -> None:
         self._is_running = False
+        self._tls_links.update(frozenset())
 
     def call(self, method: Callable[[float, *Arguments], object], *arguments: *Arguments) -> None:
         """Call a method of the agent with the current time, and carry out the agent's output."""
@@ -102,6 +105,7 @@ class Loop:
 
     def _apply(self, effects: Effects) -> None:
         host = self._host
+        self._tls_links.update(effects.tls_links)
         for change in effects.changes:
             self._apply_change(change)
         for packet in effects.packets:

@@ -204,8 +204,11 @@ class MapServer(ServerHost):
             return record.locators
         address = relay_address(self.info.control_key, mapping.owner)
         key = record.locators[0].key
-        relay = Locator(address, DATA_PORT, key, priority=RELAY_PRIORITY, weight=0)
-        return (*record.locators, relay)
+        # A locator with the owner's control address gives the relay its weight.
+        direct = [locator for locator in record.locators if locator.address != mapping.owner]
+        weight = sum(locator.weight for locator in record.locators if locator not in direct)
+        relay = Locator(address, DATA_PORT, key, priority=RELAY_PRIORITY, weight=weight)
+        return (*direct, relay)
 
     def _on_register(self, agent: IPv6Address, register: MapRegister) -> None:
         self._register_xtrs[agent] = register.xtr

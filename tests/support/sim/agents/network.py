@@ -103,6 +103,7 @@ class Network:
         self.mtu = 1500
         self.faults: list[Fault] = []
         self.gateways: dict[IPAddress, Nat] = {}
+        self.tls_listeners: dict[IPAddress | None, Any] = {}  # map servers, by address
         self._machines: dict[IPAddress, Machine] = {}
         self._delays: dict[tuple[Machine, Machine | None], float] = {}
         self._mtus: dict[tuple[Machine, Machine | None], int] = {}
@@ -254,6 +255,7 @@ class Machine(ABC):
         self.name = name
         self.addresses = addresses
         self.is_connected = True
+        self.tls_connections: dict[Endpoint, Any] = {}  # of ``tls``, by their endpoint on loopback
         for address in addresses:
             network.attach(address, self)
 
@@ -271,6 +273,10 @@ class Machine(ABC):
         source: IPAddress | None = None,
     ) -> None:
         """Send a datagram from a port, and from ``source`` if the machine still has that."""
+        if destination.address.is_loopback:
+            if connection := self.tls_connections.get(destination):
+                connection.carry(self, kind, content, length)
+            return
         if source is None or source not in self.addresses:
             version = destination.address.version
             source = next((own for own in self.addresses if own.version == version), None)

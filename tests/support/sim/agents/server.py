@@ -67,6 +67,10 @@ class ServerHost(Machine):
     def revive(self) -> None:
         self.device.is_dead = False
 
+    def offer_tls(self) -> None:
+        """Accept TLS links at all addresses."""
+        self.network.tls_listeners |= dict.fromkeys(self.addresses, self)
+
     def admit(self, host: Host) -> None:
         """Accept the control tunnel of a host."""
         relay = relay_address(self.info.control_key, host.control_address)

@@ -24,6 +24,7 @@ map_server_mesh_port: 51821
 map_server_control_port: 51822
 map_server_raft_port: 4343
 map_server_also_port: 0
+map_server_tls_port: 0
 map_server_relay: true
 map_server_relay_ports: [51820]
 map_server_mesh_interface: wgm-mesh

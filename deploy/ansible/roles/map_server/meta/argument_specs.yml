@@ -62,6 +62,10 @@ argument_specs:
         type: int
         default: 0
         description: A second UDP port of the control tunnels, such as 443; 0 for none.
+      map_server_tls_port:
+        type: int
+        default: 0
+        description: TCP port for agents whose networks block all UDP, normally 443; 0 for none.
       map_server_relay:
         type: bool
         default: true

@@ -1,0 +1,75 @@
+"""Runs the TLS links that the core wants (``core.tls_fallback``), and reports what they do."""
+
+import asyncio
+import importlib
+from collections.abc import Callable
+from functools import partial
+
+from wgmap.addresses import Endpoint
+from wgmap.daemon.log import Log
+from wgmap.errors import UnavailableError
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.core.types import TlsLink
+
+log = Log("agent")
+
+
+class TlsLinks:
+    """One task for each link."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        on_opened: Callable[[TlsLink, Endpoint], None],
+        on_failed: Callable[[TlsLink, str], None],
+    ) -> None:
+        """``on_opened`` gets a link's endpoint on loopback, and ``on_failed`` why it has ended."""
+        self._config = config
+        self._on_opened = on_opened
+        self._on_failed = on_failed
+        self._tasks: dict[TlsLink, asyncio.Task[None]] = {}
+
+    def update(self, links: frozenset[TlsLink]) -> None:
+        """Start and end tasks, so that exactly these links run.
+
+        Call this before a tunnel gets another endpoint. A late message from its link would make
+        WireGuard roam back.
+        """
+        for link in self._tasks.keys() - links:
+            self._tasks.pop(link).cancel()
+        for link in links - self._tasks.keys():
+            self._tasks[link] = asyncio.create_task(self._run(link))
+            self._tasks[link].add_done_callback(_raise_bug)
+
+    async def close(self) -> None:
+        """End all links."""
+        tasks = list(self._tasks.values())
+        self.update(frozenset())
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _run(self, link: TlsLink) -> None:
+        # Few hosts ever need aiohttp, and its import would stop the loop for too long.
+        await asyncio.to_thread(importlib.import_module, "wgmap.net.tls_link")
+        from wgmap.net import tls_link  # noqa: PLC0415
+
+        try:
+            await tls_link.run(
+                link.host,
+                link.address,
+                self._config.control.port,
+                partial(self._report_open, link),
+                fwmark=self._config.underlay.fwmark,
+            )
+        except UnavailableError as error:
+            log.debug("TLS link failed", reason=error)
+            self._on_failed(link, str(error))
+
+    def _report_open(self, link: TlsLink, endpoint: Endpoint) -> None:
+        log.info("UDP gets no answer, so a control tunnel uses TLS", server=link.host)
+        self._on_opened(link, endpoint)
+
+
+def _raise_bug(task: asyncio.Task[None]) -> None:
+    """Pass an unexpected exception to the event loop's handler, which ends the agent."""
+    if not task.cancelled():
+        task.result()

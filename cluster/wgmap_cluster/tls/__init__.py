@@ -1,0 +1,8 @@
+"""The TLS listener: a fourth process of a server, for agents whose networks block UDP (ADR 27).
+
+It runs only with ``control.tls_port``, and knows no key and no table.
+
+- ``listener`` accepts TLS links, and passes their messages to this server's control port.
+- ``connections`` has the limits on connections and on their work.
+- ``certificate`` loads or makes the certificate.
+"""

@@ -1,0 +1,124 @@
+"""Accepts TLS links (``wgmap.net.tls_link``), and passes their messages to the control port.
+
+A client cannot choose another destination. Its messages come from loopback, which gives it no
+right: only WireGuard's own types pass, so it gets no answer to a NAT probe, and no cookie with
+which it could register an endpoint. What leaves the tunnel meets the control interface's firewall.
+"""
+
+import asyncio
+import logging
+import os
+import socket
+from contextlib import closing
+from functools import partial
+from hashlib import blake2s
+from ipaddress import IPv4Address, IPv4Network
+from ssl import SSLContext
+from typing import NoReturn
+
+from aiohttp import web
+
+from wgmap.clock import now
+from wgmap.daemon.log import Log
+from wgmap.net import tls_link
+from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.tls.connections import Connection, Connections, source_of
+
+# WireGuard limits handshakes by address, so each source gets an address of its own in this network.
+SOURCE_NETWORK = IPv4Network("127.128.0.0/10")
+MESSAGE_RATE = (5000.0, 5000)  # of one source: per second, and burst; beyond that, TCP slows down
+HANDSHAKE_COST = 50  # in messages, because WireGuard computes several Diffie-Hellman functions
+EXPIRY_INTERVAL_S = 1.0
+ACCEPT_RETRY_S = 1.0
+_LOG = Log("tls")
+# aiohttp would log each malformed request, which anybody can send.
+_HTTP_LOG = logging.Logger("wgmap.tls.http", logging.CRITICAL)  # noqa: LOG001  # not configurable
+
+
+class Listener:
+    """Serves the TLS links of one map server."""
+
+    def __init__(self, tls: SSLContext, control_port: int) -> None:
+        """``control_port`` is the UDP port of this server's control interface."""
+        self._tls = tls
+        self._control_port = control_port
+        self._connections = Connections()
+        self._message_limit = RateLimiter(*MESSAGE_RATE)
+        self._address_key = os.urandom(blake2s.MAX_KEY_SIZE)
+
+    async def serve(self, listening: socket.socket) -> NoReturn:
+        """Accept connections on a listening TCP socket until cancelled."""
+        loop = asyncio.get_running_loop()
+        listening.setblocking(False)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._expire_connections())
+            while True:
+                try:
+                    accepted, (address, *_) = await loop.sock_accept(listening)
+                except OSError as error:
+                    _LOG.warning("a client cannot be accepted", reason=error.strerror or error)
+                    await asyncio.sleep(ACCEPT_RETRY_S)  # Descriptors may become free.
+                    continue
+                if connection := self._connections.accept(now(), accepted, source_of(address)):
+                    tasks.create_task(self._start_tls(connection))
+                # sock_accept does not yield while clients wait, so a flood would stop all links.
+                await asyncio.sleep(0)
+
+    async def _expire_connections(self) -> NoReturn:
+        while True:
+            await asyncio.sleep(EXPIRY_INTERVAL_S)
+            self._connections.expire(now())
+
+    async def _start_tls(self, connection: Connection) -> None:
+        handler = partial(self._serve_request, connection)
+        http = web.Server(handler, logger=_HTTP_LOG, access_log=None, auto_decompress=False)
+        loop = asyncio.get_running_loop()
+        try:
+            await loop.connect_accepted_socket(http, connection, ssl=self._tls)
+        except OSError as error:  # TLS errors too
+            _LOG.debug("TLS handshake failed", reason=error)
+
+    async def _serve_request(
+        self, connection: Connection, request: web.BaseRequest
+    ) -> web.StreamResponse:
+        websocket = web.WebSocketResponse(
+            max_msg_size=2 * tls_link.MAX_MESSAGE_BYTES, compress=False
+        )
+        if request.path != tls_link.PATH or not websocket.can_prepare(request):
+            refusal = web.Response(status=web.HTTPNotFound.status_code)
+            refusal.force_close()
+            return refusal
+        await websocket.prepare(request)
+        if request.transport is not None:
+            request.transport.set_write_buffer_limits(tls_link.MAX_UNSENT_BYTES)
+        address = self._loopback_address(connection.source)
+        try:
+            with closing(tls_link.open_device_socket(address, self._control_port)) as udp:
+                await tls_link.carry(
+                    websocket,
+                    udp,
+                    before_delivery=partial(self._on_client_message, connection),
+                    before_sending=partial(self._on_device_message, connection),
+                )
+        except OSError as error:
+            _LOG.warning("a link cannot be served", reason=error.strerror or error)
+        finally:
+            connection.abort()  # A polite end would wait for the client.
+        return websocket
+
+    def _loopback_address(self, source: bytes) -> IPv4Address:
+        """Return the address of a source. The secret key keeps others from aiming at it."""
+        digest = blake2s(source, key=self._address_key).digest()
+        return SOURCE_NETWORK[int.from_bytes(digest) % SOURCE_NETWORK.num_addresses]
+
+    async def _on_client_message(self, connection: Connection, message: bytes) -> None:
+        self._connections.on_client_message(connection, len(message))
+        cost = 1 if message.startswith(tls_link.DATA) else HANDSHAKE_COST
+        self._message_limit.charge(connection.source, now(), cost)
+        if debt_s := self._message_limit.debt_s(connection.source, now()):
+            await asyncio.sleep(debt_s)  # The unread messages make TCP slow the client down.
+
+    async def _on_device_message(self, connection: Connection, message: bytes) -> None:
+        # A stranger can get a cookie reply, or an initiation for the port's former user.
+        if message.startswith((tls_link.RESPONSE, tls_link.DATA)):
+            self._connections.on_wireguard_answer(now(), connection)

@@ -1,0 +1,99 @@
+"""Which connections of the TLS listener may stay, when there are too many or they are silent."""
+
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from wgmap_cluster.tls.connections import (
+    ADMISSION_TIMEOUT_S,
+    CONNECTION_RATE,
+    SILENCE_TIMEOUT_S,
+    Connection,
+    Connections,
+    source_of,
+)
+
+POOL_SIZE = 4
+
+
+class Clients:
+    """Makes connections in two small pools."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.limits = Connections(POOL_SIZE, POOL_SIZE)
+        self._stack = stack
+
+    def try_connect(self, source: bytes, now: float = 0.0) -> Connection | None:
+        connection = self.limits.accept(now, socket.socket(), source)
+        return None if connection is None else self._stack.enter_context(connection)
+
+    def anonymous(self, source: bytes) -> Connection:
+        connection = self.try_connect(source)
+        assert connection is not None
+        return connection
+
+    def with_key(self, source: bytes) -> Connection:
+        connection = self.anonymous(source)
+        self.limits.on_wireguard_answer(0.0, connection)
+        return connection
+
+
+@pytest.fixture
+def clients() -> Iterator[Clients]:
+    with ExitStack() as stack:
+        yield Clients(stack)
+
+
+def are_open(*connections: Connection) -> list[bool]:
+    return [connection.credit_bytes > 0 for connection in connections]
+
+
+def test_a_flood_displaces_only_its_own_connections(clients: Clients) -> None:
+    admitted = clients.with_key(b"flood")
+    newcomer = clients.anonymous(b"other")
+    flood = [clients.anonymous(b"flood") for _ in range(20)]
+    assert are_open(admitted, newcomer) == [True, True]
+    assert are_open(*flood) == [False] * 17 + [True] * 3
+
+
+def test_a_peer_with_many_links_gives_way_down_to_a_fair_share(clients: Clients) -> None:
+    greedy = [clients.with_key(b"greedy") for _ in range(POOL_SIZE + 1)]
+    assert are_open(*greedy) == [True, True, True, True, False]
+    others = [clients.with_key(source) for source in (b"a", b"b", b"c", b"d")]
+    assert are_open(*greedy) == [False, False, False, True, False]
+    assert are_open(*others) == [True, True, True, False]
+
+
+def test_a_closed_connection_frees_its_place(clients: Clients) -> None:
+    first, *_ = (clients.with_key(bytes([number])) for number in range(POOL_SIZE))
+    assert are_open(clients.with_key(b"late")) == [False]
+    first.close()
+    assert are_open(clients.with_key(b"late")) == [True]
+
+
+def test_connections_end_unless_wireguard_answers_through_them(clients: Clients) -> None:
+    connections = clients.anonymous(b"a"), clients.with_key(b"a"), clients.with_key(b"a")
+    clients.limits.expire(ADMISSION_TIMEOUT_S - 1)
+    assert are_open(*connections) == [True, True, True]
+    clients.limits.expire(ADMISSION_TIMEOUT_S)
+    assert are_open(*connections) == [False, True, True]
+    for connection in (connections[0], connections[2]):
+        clients.limits.on_wireguard_answer(100.0, connection)
+    clients.limits.expire(SILENCE_TIMEOUT_S)
+    assert are_open(*connections) == [False, False, True]
+
+
+def test_a_source_that_connects_too_often_is_refused_before_tls(clients: Clients) -> None:
+    _, burst = CONNECTION_RATE
+    accepted = [clients.try_connect(b"flood") is not None for _ in range(burst + 10)]
+    assert burst - 1 <= sum(accepted) <= burst
+    assert clients.try_connect(b"other") is not None
+    assert clients.try_connect(b"flood", now=1.0) is not None
+
+
+def test_a_source_is_an_ipv4_address_or_a_customers_ipv6_prefix() -> None:
+    assert source_of("::ffff:192.0.2.1") == source_of("192.0.2.1") != source_of("::ffff:192.0.2.2")
+    assert source_of("2001:db8:0:1::1") == source_of("2001:db8:0:ff::2")
+    assert source_of("2001:db8:0:1::1") != source_of("2001:db8:0:100::1")

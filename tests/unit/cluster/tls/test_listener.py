@@ -1,0 +1,256 @@
+"""The TLS listener and its client, on loopback. Plain UDP sockets stand for the two devices."""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from support.builders import tls
+from support.waiting import TIMEOUT_S
+from wgmap.addresses import Endpoint
+from wgmap.errors import ConfigError, UnavailableError
+from wgmap.net import tls_link
+from wgmap.protocol import nat_probe, search
+from wgmap_cluster.config import ControlSection
+from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.tls import certificate, connections
+from wgmap_cluster.tls.listener import SOURCE_NETWORK, Listener
+
+INITIATION = tls_link.INITIATION.ljust(148, b"i")
+RESPONSE = tls_link.RESPONSE.ljust(92, b"r")
+COOKIE_REPLY = tls_link.COOKIE_REPLY.ljust(64, b"c")
+DATA = tls_link.DATA.ljust(1452, b"d")
+
+
+class Site:
+    """A listener, and the socket of the control port behind it."""
+
+    def __init__(self, stack: AsyncExitStack) -> None:
+        self.stack = stack
+        self.control = self.open_udp()
+        listening = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self.port: int = listening.getsockname()[1]
+        context = certificate.make_context(ControlSection())
+        self.listener = Listener(context, self.control.getsockname()[1])
+        self.start(self.listener.serve(listening))
+
+    def open_udp(self) -> socket.socket:
+        udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        udp.bind(("127.0.0.1", 0))
+        return self.stack.enter_context(udp)
+
+    def start(self, coroutine: Any) -> None:
+        task = asyncio.create_task(coroutine)
+        self.stack.push_async_callback(asyncio.wait, [task])
+        self.stack.callback(task.cancel)
+
+    async def connect(self, source: str = "127.0.0.1", path: str = tls_link.PATH) -> Any:
+        connector = aiohttp.TCPConnector(ssl=False, local_addr=(source, 0))
+        session = await self.stack.enter_async_context(aiohttp.ClientSession(connector=connector))
+        url = f"https://127.0.0.1:{self.port}{path}"
+        return await self.stack.enter_async_context(session.ws_connect(url))
+
+    async def connect_and_get(self, answer: bytes) -> Any:
+        """Open a link, and have the control port answer its initiation."""
+        websocket = await self.connect()
+        await websocket.send_bytes(INITIATION)
+        _, sender = await receive(self.control)
+        self.control.sendto(answer, sender)
+        assert await websocket.receive_bytes(timeout=TIMEOUT_S) == answer
+        return websocket
+
+    async def count_passing(self, websocket: Any, count: int) -> int:
+        """Send full-size messages one by one; return how many arrive before the link ends."""
+        end = asyncio.create_task(websocket.receive())
+        for passed in range(count):
+            with suppress(OSError):
+                await websocket.send_bytes(DATA)
+            arrival = asyncio.create_task(receive(self.control))
+            await asyncio.wait((arrival, end), return_when=asyncio.FIRST_COMPLETED)
+            if end.done():
+                arrival.cancel()
+                return passed
+        end.cancel()
+        return count
+
+
+async def receive(udp: socket.socket) -> tuple[bytes, Any]:
+    async with asyncio.timeout(TIMEOUT_S):
+        return await asyncio.get_running_loop().sock_recvfrom(udp, 65535)
+
+
+async def has_ended(websocket: Any) -> bool:
+    return (await websocket.receive(TIMEOUT_S)).type is not aiohttp.WSMsgType.BINARY
+
+
+@pytest.fixture
+async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    monkeypatch.setattr(connections, "ADMISSION_TIMEOUT_S", 10 * TIMEOUT_S)
+    for name in ("https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    async with AsyncExitStack() as stack:
+        yield Site(stack)
+    await asyncio.sleep(0.05)  # The listener's side of each connection closes in later turns.
+
+
+async def assert_link_works(site: Site, host: str, address: Any) -> None:
+    device = site.open_udp()
+    opened = asyncio.Queue[Endpoint]()
+    site.start(
+        tls_link.run(host, address, device.getsockname()[1], opened.put_nowait, port=site.port)
+    )
+    endpoint = await asyncio.wait_for(opened.get(), TIMEOUT_S)
+    destination = str(endpoint.address), endpoint.port
+    site.open_udp().sendto(DATA, destination)  # Another local program cannot use the link.
+    device.sendto(INITIATION, destination)
+    message, sender = await receive(site.control)
+    assert message == INITIATION
+    site.control.sendto(RESPONSE, sender)
+    assert await receive(device) == (RESPONSE, destination)
+
+
+async def test_a_link_carries_the_devices_messages_both_ways(site: Site) -> None:
+    await assert_link_works(site, "ms1.example", tls_link.LOOPBACK)
+
+
+async def test_a_proxy_gets_the_name_and_its_password_appears_in_no_error(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests = []
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError):
+            while data := await reader.read(65536):
+                writer.write(data)
+        writer.close()
+
+    async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        head = await reader.readuntil(b"\r\n\r\n")
+        requests.append(head.split(b" HTTP")[0].decode())
+        if b"dXNlcjpyaWdodA==" not in head:  # user:right
+            writer.write(b"HTTP/1.1 407 Who\r\nContent-Length: 0\r\n\r\n")
+            writer.close()
+            return
+        server_reader, server_writer = await asyncio.open_connection("127.0.0.1", site.port)
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        await asyncio.gather(copy(reader, server_writer), copy(server_reader, writer))
+
+    server = await asyncio.start_server(proxy, "127.0.0.1", 0)
+    site.stack.callback(server.close)
+    place = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    monkeypatch.setenv("https_proxy", f"http://user:wrong@{place}")
+    with pytest.raises(UnavailableError) as failure:
+        await tls_link.run("ms1.example", None, 1, print)
+    reason = "the proxy answers with HTTP status 407"
+    assert str(failure.value) == f"ms1.example:443 through https_proxy: {reason}"
+    monkeypatch.setenv("https_proxy", f"user:right@{place}")
+    await assert_link_works(site, "ms1.example", None)
+    assert requests == ["CONNECT ms1.example:443", f"CONNECT ms1.example:{site.port}"]
+
+
+async def test_a_failed_link_says_why(site: Site) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        port = closed.getsockname()[1]
+        with pytest.raises(UnavailableError, match=f"^127.0.0.1:{port}: Connection refused$"):
+            await tls_link.run("ms1.example", tls_link.LOOPBACK, 1, print, port=port)
+    with pytest.raises(UnavailableError, match=r"ms1\.example cannot be resolved"):
+        await tls_link.run("ms1.example", None, 1, print, port=site.port)
+
+
+async def test_the_redirect_of_a_login_page_is_not_followed(site: Site) -> None:
+    async def redirect(_: web.BaseRequest) -> web.Response:
+        raise web.HTTPFound(f"https://127.0.0.1:{site.port}{tls_link.PATH}")
+
+    context = certificate.make_context(ControlSection())
+    loop = asyncio.get_running_loop()
+    portal = await loop.create_server(web.Server(redirect), "127.0.0.1", 0, ssl=context)
+    site.stack.callback(portal.close)
+    port = portal.sockets[0].getsockname()[1]
+    async with asyncio.timeout(TIMEOUT_S):
+        with pytest.raises(UnavailableError, match="another service answers, with HTTP status 302"):
+            await tls_link.run("ms1.example", tls_link.LOOPBACK, 1, print, port=port)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        nat_probe.probe(bytes(32), bytes(nat_probe.NONCE_BYTES)),  # It would prove an endpoint.
+        bytes([search.QUERY]).ljust(search.QUERY_BYTES, b"\0"),
+        b"",
+        tls_link.DATA.ljust(tls_link.MAX_MESSAGE_BYTES + 1, b"d"),
+    ],
+    ids=["probe", "search", "empty", "long"],
+)
+async def test_only_wireguard_reaches_the_control_port(site: Site, message: bytes) -> None:
+    websocket = await site.connect_and_get(RESPONSE)
+    await websocket.send_bytes(message)
+    assert await has_ended(websocket)
+    with pytest.raises(BlockingIOError):
+        site.control.recv(65535)
+
+
+async def test_other_paths_are_refused(site: Site) -> None:
+    with pytest.raises(aiohttp.WSServerHandshakeError, match="404"):
+        await site.connect(path="/v1/status")
+
+
+async def test_each_source_has_its_own_address_at_the_control_port(site: Site) -> None:
+    seen = []
+    for source in ("127.0.0.2", "127.0.0.2", "127.0.0.3"):
+        await (await site.connect(source)).send_bytes(INITIATION)
+        _, (address, _) = await receive(site.control)
+        assert Endpoint.parse(f"{address}:1").address in SOURCE_NETWORK
+        seen.append(address)
+    assert seen[0] == seen[1] != seen[2]
+
+
+async def test_only_a_client_with_a_key_may_send_much(site: Site) -> None:
+    """A stranger can get a cookie reply. 1,000 messages are more than any credit."""
+    assert await site.count_passing(await site.connect_and_get(COOKIE_REPLY), 1000) <= 12
+    assert await site.count_passing(await site.connect_and_get(RESPONSE), 1000) == 1000
+
+
+async def test_frames_without_messages_use_up_the_credit(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "ADMITTED_CREDIT_BYTES", 20_000)
+    websocket = await site.connect_and_get(RESPONSE)
+    assert await site.count_passing(websocket, 100) == 100
+    with suppress(OSError):
+        for _ in range(1000):
+            await websocket.pong(bytes(100))
+            await asyncio.sleep(0)  # The listener runs in this loop too.
+    assert await has_ended(websocket)
+
+
+async def test_a_source_over_its_rate_waits_and_another_does_not(site: Site) -> None:
+    site.listener._message_limit = RateLimiter(1.0, 2)
+    flooder = await site.connect("127.0.0.2")
+    await flooder.send_bytes(INITIATION)  # This costs more than the burst.
+    await (await site.connect("127.0.0.3")).send_bytes(DATA)
+    first, _ = await receive(site.control)
+    assert first == DATA
+
+
+def test_an_operators_certificate_is_served_and_a_wrong_one_is_named(tmp_path: Path) -> None:
+    files = tls.make(tmp_path)
+    control = ControlSection(tls_port=443, tls_certificate=files.certificate, tls_key=files.key)
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    server = certificate.make_context(control).wrap_bio(to_server, to_client, server_side=True)
+    client = files.trusting().wrap_bio(to_client, to_server, server_hostname="localhost")
+    for side in (client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    client.do_handshake()
+    files.key.write_text("no key")
+    with pytest.raises(ConfigError, match=r"control\.tls_certificate and control\.tls_key"):
+        certificate.make_context(control)
