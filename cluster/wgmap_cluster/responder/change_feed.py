@@ -16,7 +16,7 @@ from wgmap_cluster.state.rows import Mapping, Peer, Policy
 
 
 class _Change(NamedTuple):
-    index: int  # of the log
+    log_index: int
     prefix: bytes
 
 
@@ -30,7 +30,7 @@ class _History:
     def add(self, index: int, prefixes: Iterable[bytes]) -> None:
         self.changes.extend(_Change(index, prefix) for prefix in prefixes)
         while len(self.changes) > MAX_CHANGED_PREFIXES:
-            self.start = self.changes.popleft().index
+            self.start = self.changes.popleft().log_index
 
 
 class ChangeFeed:
@@ -48,10 +48,10 @@ class ChangeFeed:
         if instance not in self._histories:
             self._histories[instance] = _History(self._tables.index)
         history = self._histories[instance]
-        newest = history.changes[-1].index if history.changes else history.start
+        newest = history.changes[-1].log_index if history.changes else history.start
         if position < history.start:
             return newest, None
-        later = takewhile(lambda change: change.index > position, reversed(history.changes))
+        later = takewhile(lambda change: change.log_index > position, reversed(history.changes))
         return max(position, newest), tuple({change.prefix for change in later})
 
     def record(self, index: int, old: object, new: object) -> None:
