@@ -116,6 +116,7 @@ class PackageTree:
         self._render("nftables.conf.j2", f"{UNITS}/nftables.service.d/20-{name}.conf")
         self._render("sysusers.conf.j2", f"usr/lib/sysusers.d/{name}.conf")
         if self._package.role == "agent":
+            self._render("guard.service.j2", f"{UNITS}/{name}-guard.service")
             self._render("polkit.rules.j2", f"usr/share/polkit-1/rules.d/50-{name}.rules")
         else:
             self._render("mesh.conf.j2", f"{UNITS}/{name}-wg@wgm-mesh.service.d/30-package.conf")

@@ -83,8 +83,11 @@ class Site:
 
         wait_until(lambda: current().get("state") == state, lambda: str(current()), COMMAND_S)
 
+    def router_status(self) -> Any:
+        return agent_status(load(self.router_config).agent.socket)
+
     def router_problems(self) -> str:
-        status = agent_status(load(self.router_config).agent.socket)
+        status = self.router_status()
         return str(status["problems"]) if status else "no answer"
 
     def leaks(self) -> int:
@@ -295,6 +298,24 @@ def test_a_lan_without_a_route_back_is_masqueraded(site: Site) -> None:
     assert source_seen(site.client, site.office, PRINTER) == "10.66.50.1"
 
 
+def test_a_lan_enters_the_overlay_only_from_its_offered_network(site: Site) -> None:
+    """The client would refuse the other source too, so the router's counter is the evidence."""
+    foreign = "192.168.77.2"
+    target = str(site.agent.eids[0])
+    site.router.run("sysctl", "-qw", "net.ipv4.conf.all.rp_filter=2")
+    site.office.ip("address", "add", foreign, "dev", "lo")
+    site.office.ip("route", "add", target, "via", "10.66.50.1")
+    try:
+        assert source_seen(site.office, site.client, target) == PRINTER
+        with open_socket(site.office.name, target, "udp") as sock:
+            sock.bind((foreign, 0))
+            sock.sendto(b"?", (target, PORT))
+        counter = "packet_dropped_foreign_source"
+        wait_until(lambda: site.router_status()["counters"].get(counter), "the router drops it")
+    finally:
+        site.office.ip("route", "del", target)
+
+
 def test_a_lan_reaches_no_map_server_as_its_router(site: Site) -> None:
     """An operator's own rule masquerades everything, as on most routers."""
     config = load(site.router_config)
@@ -364,6 +385,14 @@ def test_nothing_leaks_while_the_agent_is_killed_or_starts(site: Site) -> None:
     assert source_seen(site.client, site.internet, WEB[0]) == ROUTER_UPLINK[0]
     before = site.leaks()
     site.client.ip("link", "set", site.agent.data_interface, "down")  # Its routes go with it.
+    assert try_to_leak(site) == 0
+    assert site.leaks() == before
+
+    site.client.run("nft", "flush ruleset")  # as after a reboot
+    assert try_to_leak(site) == 4
+    guard = program("wgmap-agent"), "exit-node", "guard", "--config", str(site.agent.config)
+    site.client.run(*guard, timeout_s=COMMAND_S)
+    before = site.leaks()
     assert try_to_leak(site) == 0
     site.lab.start_agents(site.agent.name)
     assert try_to_leak(site) == 0

@@ -11,7 +11,8 @@ from support.sim.agents.cluster import Cluster
 from support.sim.agents.host import Host
 from support.sim.agents.network import Fault
 from wgmap.protocol.holding import Claim, Heartbeat, encode
-from wgmap_agent.core.types import Group
+from wgmap_agent.core.prefixes import is_within
+from wgmap_agent.core.types import ExitChoice, Group
 from wgmap_cluster.responder.holders import CLAIM_RATE
 from wgmap_cluster.state.commands import Done, Hold, decode
 from wgmap_cluster.state.peer_spec import GroupSpec
@@ -208,3 +209,30 @@ def test_hostile_members_cause_a_limited_rate_of_writes() -> None:
             lab.run(0.01)
     rate, burst = CLAIM_RATE
     assert burst < lab.writes <= 2 * (burst + 5 * rate) < 100
+
+
+def test_the_internet_follows_the_holder_of_an_exit() -> None:
+    lab = Pair(has_address=True)
+    web = ip_address("198.51.100.7")
+    for member in (lab.first, lab.second):
+        member.is_exit = True
+        member.start()
+    lab.set_address(lab.first, has_address=True)
+    lab.client.exit_node = ExitChoice("lan", PRINTER)
+    lab.client.start()
+    lab.run(5)
+
+    def assert_exit_is(member: Host) -> None:
+        ping = lab.client.app.ping(web)
+        lab.time_answer(lab.client, [ping], 0.5)
+        assert ping in member.app.received
+        lab.run(1)
+        peers = lab.client.data.peers.values()
+        exits = [peer.key for peer in peers if is_within(web, peer.allowed_ips)]
+        assert exits == [member.data_key]
+
+    assert_exit_is(lab.first)
+    lab.first.power_off()
+    lab.set_address(lab.second, has_address=True)
+    lab.run(0.5)
+    assert_exit_is(lab.second)

@@ -207,6 +207,23 @@ def show_exit_node() -> ExitCode:
     return _query_exit_node({"op": "exit-node"})
 
 
+@exit_node.command("guard")
+@config_option
+def guard_exit_node(config: Path) -> None:
+    """Block the paths around the chosen exit, before the agent runs.
+
+    The unit wgmap-agent-guard.service runs this during a boot.
+    """
+    import asyncio  # noqa: PLC0415
+
+    from wgmap_agent.config import load  # noqa: PLC0415
+    from wgmap_agent.host import exit_choice  # noqa: PLC0415
+
+    is_blocked = asyncio.run(exit_choice.guard(load(config)))
+    text = "only the exit leads to the Internet" if is_blocked else "this host uses no exit"
+    print_result({"blocked": is_blocked}, text)
+
+
 @program.command("keygen")
 @click.option(
     "--dir", "state_dir", type=PATH, required=True, metavar="DIR", help="The state directory."

@@ -19,7 +19,7 @@ from wgmap_agent.core.types import ExitChoice, ExitState, ExitStatus
 from wgmap_agent.host import desired, exit_guard
 from wgmap_agent.host.kernel import open_kernel
 from wgmap_agent.host.loop import End, Loop
-from wgmap_agent.host.store import Store
+from wgmap_agent.host.store import EXIT_NODE, Store
 
 POLL_S = 0.05  # while a command waits for its effect
 APPLY_TIMEOUT_S = 15.0  # A reload takes 2 s at most, and a first contact 3 s until it has failed.
@@ -30,14 +30,19 @@ REFRESH_S = 300.0  # the same while it works
 log = Log("agent.exit")
 
 
-async def guard(config: AgentConfig) -> None:
-    """Block all other paths, unless a former run has done that. Raises NetworkError."""
+async def guard(config: AgentConfig) -> bool:
+    """Block all other paths if an exit is chosen, and return whether one is. Raises WgmapError.
+
+    This needs no interface, key or map server, so it can precede the network and the agent.
+    """
+    if not (config.agent.state_dir / EXIT_NODE).exists():
+        return False
     async with open_kernel(desired.names(config), config.underlay.table) as kernel:
-        table = kernel.firewall.exit_guard
-        if table.read_rules() is None:
-            rules = await kernel.network.rules()
-            underlay = await desired.read_underlay(config, kernel.network, (), rules)
-            await asyncio.to_thread(table.write_rules, exit_guard.chains(config, underlay.networks))
+        rules = await kernel.network.rules()
+        underlay = await desired.read_underlay(config, kernel.network, (), rules)
+        chains = exit_guard.chains(config, underlay.networks)
+        await asyncio.to_thread(kernel.firewall.exit_guard.write_rules, chains)
+    return True
 
 
 class ExitChooser:

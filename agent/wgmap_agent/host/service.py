@@ -262,7 +262,7 @@ class Service:
 
     async def _open(self, stack: AsyncExitStack) -> Loop:
         """Create and open a loop. Raises WgmapError or OSError."""
-        if self._latest_loop is None and self.store.exit_choice() is not None:
+        if self._latest_loop is None:
             with suppress(NetworkError):  # The loop tries again, and reports the error.
                 await exit_choice.guard(self.config)  # The rest of a start may take long.
         # Peers reject a WireGuard handshake whose time is earlier than that of the last one.

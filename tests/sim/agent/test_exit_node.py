@@ -1,6 +1,5 @@
 """The core of a host that uses an exit node: which peer gets the Internet, and what status says."""
 
-from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
@@ -16,17 +15,13 @@ PRIVATE = ip_address("192.168.9.9")
 SERVICE = ip_address("10.66.200.1")
 
 
-def make_exit(host: Host, versions: frozenset[int] = frozenset((4,))) -> None:
-    """Restart an agent as an exit. Its application answers for the whole Internet."""
-    identity = replace(host.identity(), is_exit=True)
-    host.identity = lambda: identity  # type: ignore[method-assign]
+def make_exit(host: Host) -> None:
+    host.is_exit = True
     host.start()
-    host.agent.set_exit_versions(versions)
 
 
 def use_exit(host: Host, address: IPAddress | None) -> None:
-    identity = replace(host.identity(), exit_node=ExitChoice("gw", address))
-    host.identity = lambda: identity  # type: ignore[method-assign]
+    host.exit_node = ExitChoice("gw", address)
     host.start()
 
 

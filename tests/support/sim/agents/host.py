@@ -17,7 +17,15 @@ from wgmap.wg.keys import PublicKey
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.types import Identity, Interface, PeerStatus, Saved, ServerInfo, Status
+from wgmap_agent.core.types import (
+    ExitChoice,
+    Identity,
+    Interface,
+    PeerStatus,
+    Saved,
+    ServerInfo,
+    Status,
+)
 
 DATA_PORT = 51820
 CONTROL_PORT = 51822
@@ -75,6 +83,8 @@ class Host(Machine):
         self.servers = servers
         self.cluster_key = cluster_key
         self.settings = settings
+        self.is_exit = False  # Then its application answers for all of IPv4's Internet.
+        self.exit_node: ExitChoice | None = None
         self.saved = Saved()
         self.data_secret = key_of(number)
         self.data_secret_written_at = 0.0
@@ -122,6 +132,8 @@ class Host(Machine):
             servers=self.servers,
             ttl_minutes=TTL_MINUTES,
             cluster_key=self.cluster_key,
+            is_exit=self.is_exit,
+            exit_node=self.exit_node,
             group=self.saved.group,
         )
 

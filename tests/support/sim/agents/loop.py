@@ -50,6 +50,7 @@ class Loop:
         context = Context(host.settings, random.Random(host.world.rng.getrandbits(64)), self._epoch)
         # The core changes its ``Saved`` in place, but only ``Effects.save`` reaches the disk.
         self.agent = Agent(context, identity, host.data_secret, replace(host.saved), base)
+        self.agent.set_exit_versions(frozenset([4] if host.is_exit else []))
 
     def start(self) -> None:
         host = self._host

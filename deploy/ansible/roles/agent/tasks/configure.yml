@@ -28,6 +28,14 @@
     group: root
     mode: "0644"
 
+- name: Write the unit that guards the use of an exit node during a boot
+  ansible.builtin.template:
+    src: guard.service.j2
+    dest: /etc/systemd/system/wgmap-agent-guard.service
+    owner: root
+    group: root
+    mode: "0644"
+
 # The directory in /etc exists only with polkitd, which may be installed later.
 - name: Let the agent configure systemd-resolved
   ansible.builtin.template:

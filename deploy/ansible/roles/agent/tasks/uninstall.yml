@@ -20,11 +20,14 @@
     argv: ["{{ common_bin }}/wgmap-agent", down, --config, "{{ agent_config }}"]
     removes: "{{ agent_state_dir }}/identity.toml"
 
-- name: Remove the agent's right to configure systemd-resolved, and the gateway key
+- name: Remove the agent's right to configure systemd-resolved, its guard and the gateway key
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop: [/usr/share/polkit-1/rules.d/50-wgmap-agent.rules, "{{ agent_gateway_key }}"]
+  loop:
+    - /usr/share/polkit-1/rules.d/50-wgmap-agent.rules
+    - /etc/systemd/system/wgmap-agent-guard.service
+    - "{{ agent_gateway_key }}"
 
 - name: Uninstall the service
   ansible.builtin.include_role:
