@@ -114,7 +114,7 @@ class GatewayService:
             await runner.open(stack)
             if self._restart_due.is_set() or self._settings is None:
                 return
-            log.info("gateway started", group=settings.group, port=settings.port)
+            log.info("gateway started", group=settings.group)
             self._problems.remove(self)
             await self._supervise(runner, self._settings)
 

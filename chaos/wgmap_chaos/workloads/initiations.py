@@ -52,7 +52,7 @@ class Kind(StrEnum):
 
     WRONG_MAC = "wrong-mac"
     NO_CONTENT = "no-content"  # the right MAC over random bytes
-    UNKNOWN_KEY = "unknown-key"  # It names a new key each time, which must be looked up.
+    UNKNOWN_KEY = "unknown-key"  # It names a new key each time, and fails only at its timestamp.
 
 
 @dataclass

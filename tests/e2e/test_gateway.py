@@ -1,0 +1,494 @@
+"""Stock devices behind a NAT, with wg-quick and the printed file, and a pair of gateways.
+
+a1 and a2 are the members of an exit group with a LAN, and a3 is a host. Each test leaves a1 as the
+holder. Controls stop a member's agent, so that it cannot repair the chains that they empty.
+"""
+
+import asyncio
+import json
+import re
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from ipaddress import IPv4Address, ip_address
+from typing import Any
+
+import pytest
+
+from support.connections import never_limit_icmp, open_socket
+from support.lab import Lab, program, running_lab
+from support.waiting import TIME_SCALE, TIMEOUT_S, wait_until
+from wgmap.protocol.devices import GATEWAY_PORT
+from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.gateway import table
+from wgmap_agent.host.firewall import table_name
+from wgmap_agent.host.store import wall_time
+from wgmap_chaos.faults import processes
+from wgmap_chaos.lab.devices import StockDevice
+from wgmap_chaos.lab.namespace import Namespace
+from wgmap_chaos.lab.ping import REPLY, first_reply_ms, ping
+from wgmap_chaos.lab.topology import FLOATING, PRINTER, PUBLIC, RESOLVERS
+from wgmap_chaos.workloads import initiations, noise
+from wgmap_chaos.workloads.initiations import Kind
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600 * TIME_SCALE)]
+OPTIONS = "--servers=1", "--agents=3", "--group=access=a1,a2", "--devices=2", "--lan", "--exit"
+SILENCE_S = 0.3  # the window in which a forbidden packet must not arrive
+PROBE_PORT = 9
+PROBES = f"udp dport {PROBE_PORT}"
+INITIATIONS = "meta l4proto udp @th,64,32 0x01000000"
+Count = Callable[[], int]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    with running_lab(tmp_path_factory.mktemp("gateway"), *OPTIONS) as lab:
+        never_limit_icmp(lab.netns("a1"))
+        yield lab
+
+
+@pytest.fixture
+def phone(site: Lab) -> StockDevice:
+    """A device that is connected, and known to the standby."""
+    device = site.devices[0]
+    wait_for_reply(device.netns, site.agent("a3").eids[0])
+    wait_until(lambda: device.key in endpoints(site, "a2"), "the standby knows the device")
+    return device
+
+
+def gateway(lab: Lab, name: str) -> Any:
+    return (lab.agent_status(lab.agent(name)) or {}).get("gateway") or {}
+
+
+def problems(lab: Lab, name: str) -> str:
+    return json.dumps(lab.agent_status(lab.agent(name))["problems"])
+
+
+def interface(lab: Lab, name: str) -> str:
+    return str(lab.agent(name).gateway_interface)
+
+
+def endpoints(lab: Lab, name: str) -> dict[PublicKey, str]:
+    output = lab.run(lab.netns(name), "wg", "show", interface(lab, name), "endpoints", check=False)
+    return {PublicKey.parse(key): where for key, where in re.findall(r"(\S{44})\t(\S+)", output)}
+
+
+def wait_for_reply(netns: str, address: object) -> None:
+    wait_until(lambda: first_reply_ms(netns, str(address), 0.5), f"{netns} reaches {address}")
+
+
+def set_peer(lab: Lab, device: StockDevice, *settings: str) -> None:
+    lab.run(device.netns, "wg", "set", device.entry.interface, "peer", lab.group.key, *settings)
+
+
+def reconnect(device: StockDevice) -> None:
+    device.down()
+    device.up()
+
+
+def forget(lab: Lab, device: StockDevice) -> None:
+    """Switch a device off, and make both members forget it."""
+    device.down()
+    lab.wgmap("peer", "suspend", device.name)
+    for name in ("a1", "a2"):
+        wait_until(lambda name=name: device.key not in endpoints(lab, name))  # type: ignore[misc]
+    lab.wgmap("peer", "resume", device.name)
+
+
+def move(lab: Lab, name: str) -> None:
+    lab.floating.move(name)
+    wait_until(lambda: gateway(lab, name)["is_active"], f"{name} holds the group")
+
+
+def send(
+    netns: str, address: object, port: int = PROBE_PORT, data: bytes = b"x", source: str = ""
+) -> None:
+    with open_socket(netns, str(address), "udp") as sock:
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+        sock.bind((source, 0))
+        sock.sendto(data, (str(address), port))
+
+
+def initiation(lab: Lab, device: StockDevice) -> bytes:
+    return noise.Handshake(device.private_key, PublicKey.parse(lab.group.key), wall_time()).message
+
+
+@contextmanager
+def counting(netns: str, hook: str, match: str, verdict: str = "") -> Iterator[Count]:
+    """Count the packets that have passed all other chains of a hook."""
+    host = Namespace(netns)
+    chain = f"type filter hook {hook} priority 20000; {match} counter {verdict};"
+    name = f"inet test_{hook}"
+    host.run("nft", f"table {name} {{ chain watch {{ {chain} }}; }}")
+    try:
+        yield lambda: int(re.findall(r"packets (\d+)", host.run("nft", f"list table {name}"))[0])
+    finally:
+        host.run("nft", f"delete table {name}")
+
+
+@contextmanager
+def without(lab: Lab, name: str, *chains: str) -> Iterator[None]:
+    """Empty chains of a member's gateway table, or with ``agent/`` of its agent's table."""
+    member = lab.agent(name)
+    main = table_name(member.tun)
+    places = [
+        f"{main} {chain.removeprefix('agent/')}" if "/" in chain else f"{main}_gateway {chain}"
+        for chain in chains
+    ]
+
+    def rules() -> list[str]:
+        return [lab.run(member.netns, "nft", f"list chain inet {place}") for place in places]
+
+    before = rules()
+    processes.send([member.pids["agent"]], signal.SIGSTOP)
+    try:
+        lab.run(member.netns, "nft", "; ".join(f"flush chain inet {place}" for place in places))
+        yield
+    finally:
+        processes.send([member.pids["agent"]], signal.SIGCONT)
+    wait_until(lambda: rules() == before, "the agent repairs its rules")
+
+
+def assert_stopped_by(
+    lab: Lab, chains: list[str], attack: Callable[[], object], count: Count, member: str = "a1"
+) -> None:
+    """Assert that an attack fails, and that it succeeds without these chains of a member."""
+    for _ in range(3):
+        attack()
+        time.sleep(SILENCE_S / 3)
+    assert count() == 0
+
+    def succeeds() -> bool:
+        attack()
+        return count() > 0
+
+    with without(lab, member, *chains):
+        wait_until(succeeds, f"the attack succeeds without {chains}")
+
+
+@contextmanager
+def routing(lab: Lab, device: StockDevice, address: object) -> Iterator[None]:
+    """Make a device send one more address into its tunnel."""
+    set_peer(lab, device, "allowed-ips", "0.0.0.0/0,::/0")
+    route = str(address), "dev", device.entry.interface
+    Namespace(device.netns).ip("route", "add", *route)
+    try:
+        yield
+    finally:
+        Namespace(device.netns).ip("route", "delete", *route)
+
+
+# Reaching
+
+
+def test_a_device_and_the_overlay_reach_each_other(site: Lab, phone: StockDevice) -> None:
+    hosts = [eid for agent in site.file.agents for eid in agent.eids]
+    for address in (*hosts, *RESOLVERS, PRINTER):
+        assert phone.ping(address) is not None, address
+    for agent in site.file.agents:
+        for address in phone.addresses:
+            assert first_reply_ms(agent.netns, str(address), TIMEOUT_S), (agent.name, address)
+    assert phone.ping("a3") is not None
+    full_size = "-s1392", "-Mdo"
+    assert first_reply_ms(site.netns("a3"), str(phone.addresses[0]), TIMEOUT_S, *full_size)
+    member = site.agent("a1")
+    status = site.run(member.netns, program("wgmap-agent"), "status", f"--socket={member.socket}")
+    assert "gateway: active for access" in status
+    assert "healthy" in status
+
+
+def test_two_devices_reach_each_other_without_redirects(site: Lab, phone: StockDevice) -> None:
+    other = site.devices[1]
+    wait_for_reply(other.netns, RESOLVERS[0])
+    with counting(phone.netns, "prerouting", "icmp type redirect") as redirects:
+        assert all(phone.ping(address) is not None for address in other.addresses)
+        assert_stopped_by(site, ["output"], lambda: phone.ping(other.addresses[0]), redirects)
+
+
+def test_a_packet_to_an_absent_device_gets_an_error(site: Lab, phone: StockDevice) -> None:
+    for resolver in RESOLVERS:
+        for netns in (site.netns("a3"), phone.netns):
+            output = site.run(netns, "ping", "-nc1", "-W20", str(resolver + 999), check=False)
+            assert "unreachable" in output.lower()
+
+
+@pytest.mark.parametrize("delay_ms", [0, 20])
+def test_the_first_initiation_is_answered_without_a_write(site: Lab, delay_ms: int) -> None:
+    device = site.devices[1]
+    forget(site, device)
+    index = site.status()["servers"][0]["applied_index"]
+    with (
+        site.underlay(delay_ms=delay_ms),
+        counting(site.group.home_netns, "forward", INITIATIONS) as sent,
+    ):
+        device.up()
+        assert device.ping(RESOLVERS[0]) is not None
+        assert sent() == 1
+    assert site.status()["servers"][0]["applied_index"] == index
+
+
+def test_an_exit_forwards_to_the_internet(site: Lab, phone: StockDevice) -> None:
+    for address in PUBLIC:
+        with routing(site, phone, address):
+            assert phone.ping(address) is not None
+
+
+# Attacks
+
+
+def test_a_device_reaches_no_other_network_of_the_gateway(site: Lab, phone: StockDevice) -> None:
+    member = site.plan.agents[0]
+    private = "10.9.0.9"
+    Namespace(member.netns).ip("route", "add", private, "via", str(PRINTER))
+    server = site.server("ms1")
+    for address, hook, chains in (
+        (private, "postrouting", ["destinations", "from_devices"]),
+        (site.addresses("a3")[0], "postrouting", ["from_devices"]),
+        (site.addresses("a1")[0], "input", ["for_host"]),
+        (server.control, "postrouting", ["destinations", "from_devices", "agent/control"]),
+    ):
+        with routing(site, phone, address), counting(member.netns, hook, PROBES) as passed:
+            assert_stopped_by(site, chains, lambda to=address: send(phone.netns, to), passed)  # type: ignore[misc]
+
+
+def test_nobody_else_has_the_address_of_a_device(site: Lab, phone: StockDevice) -> None:
+    internet = site.group.internet_netns
+    stolen = str(site.devices[1].addresses[0])
+    Namespace(internet).ip("route", "add", "10.66.0.0/16", "via", str(FLOATING))
+
+    def forge() -> None:
+        send(phone.netns, PRINTER, source=stolen)
+        send(internet, PRINTER, source=stolen)
+
+    with counting(str(site.group.lan_netns), "input", PROBES) as arrived:
+        assert_stopped_by(site, ["pool_sources"], forge, arrived)
+    with counting(site.netns("a1"), "postrouting", PROBES) as arrived:
+        address = phone.addresses[0]
+        assert_stopped_by(site, ["to_devices"], lambda: send(internet, address), arrived)
+
+
+def test_no_tunnel_runs_inside_a_tunnel(site: Lab, phone: StockDevice) -> None:
+    inner = site.devices[1]
+    wait_for_reply(inner.netns, RESOLVERS[0])
+    inner.down()
+
+    def initiate() -> None:
+        send(phone.netns, RESOLVERS[0], site.group.port, initiation(site, inner))
+
+    def is_inside() -> bool:
+        return endpoints(site, "a1")[inner.key].startswith(f"{phone.addresses[0]}:")
+
+    assert_stopped_by(site, ["port"], initiate, is_inside)
+    # The endpoint is now in the pool, as if the device had forged its source.
+    looping = f"oifname {interface(site, 'a1')} udp sport {site.group.port}"
+    with counting(site.netns("a1"), "postrouting", looping, "drop") as looped:
+
+        def provoke() -> None:
+            send(site.netns("a1"), "127.0.0.1", site.group.port, initiation(site, inner))
+            where = f"{phone.addresses[0]}:9"
+            site.run(
+                site.netns("a1"),
+                "wg",
+                "set",
+                interface(site, "a1"),
+                "peer",
+                str(inner.key),
+                "endpoint",
+                where,
+            )
+            send(site.netns("a1"), inner.addresses[0])
+
+        assert_stopped_by(site, ["loops"], provoke, looped)
+    inner.up()
+
+
+async def test_a_flood_costs_a_connected_device_nothing(site: Lab, phone: StockDevice) -> None:
+    home = site.addresses("home")[0]
+    ours = f"ip saddr {home} {INITIATIONS}"
+    for source, limit in (
+        (IPv4Address("198.18.0.1"), table.HANDSHAKES_PER_SOURCE),
+        (None, table.NEW_HANDSHAKES),
+    ):
+        started = time.monotonic()
+        before = gateway(site, "a1")["counters"].get("initiations_invalid", 0)
+        with (
+            counting(site.netns("a1"), "prerouting", ours) as sent,
+            counting(site.netns("a1"), "input", ours) as passed,
+        ):
+            async with initiations.flood(site.group, Kind.UNKNOWN_KEY, 5000, source) as report:
+                pings = await asyncio.to_thread(
+                    phone.run, "ping", "-qc100", "-i0.01", "-W20", str(RESOLVERS[0])
+                )
+                set_peer(site, phone, "remove")
+                endpoint = f"{FLOATING}:{site.group.port}"
+                set_peer(site, phone, "endpoint", endpoint, "allowed-ips", "0.0.0.0/0,::/0")
+                assert await asyncio.to_thread(phone.ping, RESOLVERS[0]) is not None
+            assert passed() == sent() > 0
+        assert " 100 received" in pings
+        read = gateway(site, "a1")["counters"]["initiations_invalid"] - before
+        assert 0 < read <= limit * (time.monotonic() - started + 2)
+        assert read < report.sent
+
+
+# Failovers
+
+
+@pytest.mark.parametrize("delay_ms", [0, 20])
+def test_the_new_holder_calls_an_idle_device_and_refuses_replays(site: Lab, delay_ms: int) -> None:
+    device = site.devices[0]
+    forget(site, device)
+    with initiations.recording(site.group) as recording:
+        device.up()
+        recorded = next(recording)
+    wait_until(lambda: endpoints(site, "a2").get(device.key, "").startswith("192.0.2."))
+    home = endpoints(site, "a1")[device.key]
+    own_initiations = f"ip daddr {FLOATING} {INITIATIONS}"
+    with (
+        site.underlay(delay_ms=delay_ms),
+        counting(site.group.home_netns, "forward", own_initiations, "drop"),
+    ):
+        for name in ("a2", "a1"):
+            move(site, name)
+            wait_for_reply(site.netns("a3"), device.addresses[0])
+            assert initiations.exchange(site.group, recorded, SILENCE_S) is None
+            assert endpoints(site, name)[device.key] == home
+
+
+def test_without_hints_the_device_is_lost_and_a_replay_is_answered(site: Lab) -> None:
+    """This is the control of the test above."""
+    device = site.devices[0]
+    forget(site, device)
+    hints = f"udp dport {GATEWAY_PORT} udp length > 200"
+    with counting(site.netns("a2"), "input", hints, "drop") as dropped:
+        with initiations.recording(site.group) as recording:
+            device.up()
+            recorded = next(recording)
+        wait_until(dropped, "a hint")
+        device.down()
+        move(site, "a2")
+        assert device.key not in endpoints(site, "a2")
+        assert wait_until(lambda: initiations.exchange(site.group, recorded))
+    move(site, "a1")
+    device.up()
+
+
+def test_only_the_holder_sends_and_from_the_groups_address(site: Lab, phone: StockDevice) -> None:
+    def send_keepalive(name: str) -> None:
+        peer = "wg", "set", interface(site, name), "peer", str(phone.key)
+        # Setting the endpoint makes WireGuard forget its own address.
+        site.run(site.netns(name), *peer, "endpoint", home, "persistent-keepalive", "25")
+        site.run(site.netns(name), *peer, "persistent-keepalive", "0")
+
+    home = endpoints(site, "a1")[phone.key]
+    strangers = f"udp sport {site.group.port} ip saddr != {FLOATING}"
+    with counting(site.group.home_netns, "prerouting", strangers, "drop") as arrived:
+        assert_stopped_by(site, ["to_endpoints"], lambda: send_keepalive("a1"), arrived)
+    with counting(site.netns("a2"), "postrouting", f"ip daddr {home.partition(':')[0]}") as sent:
+        assert_stopped_by(site, ["to_endpoints"], lambda: send_keepalive("a2"), sent, member="a2")
+
+
+def test_a_split_brain_heals(site: Lab, phone: StockDevice) -> None:
+    """The second member takes the session, and the first one keeps the address."""
+    own_initiations = f"ip daddr {FLOATING} {INITIATIONS}"
+    with counting(site.group.home_netns, "forward", own_initiations, "drop"):
+        calls = gateway(site, "a1")["counters"].get("calls", 0)
+        site.floating.add("a2")
+        wait_until(lambda: gateway(site, "a2")["connected"], "a2 has the session")
+        wait_until(lambda: "both this host and" in problems(site, "a1"), "a1 sees the split")
+        site.floating.move("a1")
+        wait_for_reply(phone.netns, site.agent("a3").eids[0])
+        assert gateway(site, "a1")["counters"].get("calls", 0) > calls
+
+
+# The life cycle
+
+
+def test_a_restart_of_the_agent_loses_no_packet(site: Lab, phone: StockDevice) -> None:
+    host = str(site.agent("a3").eids[0])
+    with ping(phone.netns, host, "-i0.05") as lines:
+        replies = (int(reply["sequence"]) for line in lines if (reply := REPLY.search(line)))
+        received = [next(replies)]
+        started = time.monotonic()
+        asyncio.run(processes.kill([site.agent("a1").pids["agent"] or 0]))
+        site.start_agents("a1")
+        wait_until(lambda: gateway(site, "a1").get("counters", {}).get("hints_sent"))
+        received += [next(replies) for _ in range(int((time.monotonic() - started) / 0.05))]
+    assert received == list(range(1, len(received) + 1))
+
+
+def test_a_deleted_interface_and_table_come_back(site: Lab, phone: StockDevice) -> None:
+    member = site.agent("a1")
+    site.run(member.netns, "nft", f"delete table inet {table_name(member.tun)}_gateway")
+    Namespace(member.netns).ip("link", "delete", interface(site, "a1"))
+    reconnect(phone)
+    wait_for_reply(phone.netns, site.agent("a3").eids[1])
+    assert "present4_32" in site.run(member.netns, "nft", "list sets")
+
+
+@pytest.mark.parametrize("address", ["198.51.100.100", "2001:db8:9::100"])
+def test_the_address_may_be_on_lo_and_of_either_family(site: Lab, address: str) -> None:
+    device = site.devices[1]
+    member = Namespace(site.netns("a1"))
+    next_hop = site.addresses("a1")[ip_address(address).version == 6]
+    Namespace(site.group.internet_netns).ip("route", "add", address, "via", str(next_hop))
+    member.ip("address", "add", address, "dev", "lo")
+    site.wgmap("group", "set", "access", f"--address={address}")
+    try:
+        wait_until(lambda: f"saddr set {address}" in member.run("nft", "list ruleset"))
+        forget(site, device)
+        with open_socket(site.group.internet_netns, address, "udp") as sock:
+            sock.settimeout(TIMEOUT_S)
+            sock.connect((address, site.group.port))
+            sock.send(initiation(site, device))
+            assert sock.recv(2048)[0] == 2
+    finally:
+        site.wgmap("group", "set", "access", f"--address={FLOATING}")
+        member.ip("address", "delete", address, "dev", "lo")
+    device.up()
+
+
+def test_a_revoked_device_is_cut_off_for_good(site: Lab) -> None:
+    device = site.devices[1]
+    wait_for_reply(device.netns, RESOLVERS[0])
+    site.wgmap("peer", "revoke", device.name)
+    for name in ("a1", "a2"):
+        wait_until(lambda name=name: device.key not in endpoints(site, name))  # type: ignore[misc]
+    unknown = gateway(site, "a1")["counters"].get("initiations_unknown", 0)
+    reconnect(device)
+    wait_until(lambda: gateway(site, "a1")["counters"].get("initiations_unknown", 0) > unknown)
+    assert device.ping(RESOLVERS[0], SILENCE_S) is None
+
+
+def test_status_names_what_stops_a_gateway_and_leaving_removes_it(site: Lab) -> None:
+    member = site.agent("a2")
+    host = Namespace(member.netns)
+    key_file = site.paths.gateway_key
+    key = key_file.read_text()
+
+    def exists() -> bool:
+        return interface(site, "a2") in host.ip("link") or "_gateway" in host.run(
+            "nft", "list tables"
+        )
+
+    key_file.write_text(PrivateKey.generate().encode())
+    host.ip("link", "delete", interface(site, "a2"))
+    wait_until(lambda: "is not the key of access" in problems(site, "a2"))
+    assert not exists()
+    key_file.unlink()
+    wait_until(lambda: "No such file" in problems(site, "a2"))
+    with open_socket(member.netns, "0.0.0.0", "udp") as squatter:
+        squatter.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        squatter.bind(("", site.group.port))
+        key_file.touch(mode=0o600)
+        key_file.write_text(key)
+        wait_until(lambda: "end the program that has the port" in problems(site, "a2"))
+    wait_until(lambda: "devices cannot connect" not in problems(site, "a2"))
+    site.wgmap("peer", "set", "a2", "--group=")
+    wait_until(lambda: not exists(), "a2 has removed its gateway")
+    site.run(
+        site.netns("a1"), program("wgmap-agent"), "down", f"--config={site.agent('a1').config}"
+    )
+    assert interface(site, "a1") not in Namespace(site.netns("a1")).ip("link")
+    assert "_gateway" not in site.run(site.netns("a1"), "nft", "list tables")
