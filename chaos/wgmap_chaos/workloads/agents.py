@@ -77,6 +77,8 @@ class Contacts:
         self._rng = rng
         self._record = record
         busy = {frozenset((pair.source, pair.target)) for pair in pairs(lab.agent_names)}
+        for group in lab.file.groups:  # The flows of devices pass through any member.
+            busy |= {frozenset((lab.agent_names[0], member)) for member in group.members}
         all_pairs = itertools.permutations(lab.agent_names, 2)
         self._pairs = [pair for pair in all_pairs if frozenset(pair) not in busy]
         self._stopped = asyncio.Event()
