@@ -54,6 +54,7 @@ OUTSIDE = {"WGMAP_LAB", "WGMAP_ROLLOUT"}
 # group shares a lab, and the other creates its own hosts. All other tests have a lower priority.
 _GROUPS = {  # The first matching prefix wins.
     **dict.fromkeys((f"tests/e2e/{name}/" for name in ("interfaces", "net", "wg")), ""),
+    "tests/e2e/host/test_pair_filter": "",  # Like those, it starts no daemon and times nothing.
     **dict.fromkeys(
         (f"tests/e2e/{name}" for name in ("agent/", "test_chaos", "test_log", "test_documents")),
         "hosts",

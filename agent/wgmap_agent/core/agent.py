@@ -366,6 +366,11 @@ class Agent:
         """Return the map servers, the preferred one first."""
         return self._servers.order(now)
 
+    def mapping_at(self, address: IPAddress) -> Mapping | None:
+        """Return the mapping of the peer of an overlay address, or None if it has no tunnel."""
+        tunnel = self._tunnels.by_address(address)
+        return tunnel.mapping if tunnel else None
+
     def peer_status(self, now: float, eid: IPAddress) -> PeerStatus | None:
         """Describe the peer of an overlay address, or return None if it has no tunnel."""
         tunnel = self._tunnels.by_address(eid)

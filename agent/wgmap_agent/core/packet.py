@@ -32,6 +32,7 @@ _IPV6_FRAGMENT_OFFSET_MASK = 0xFFF8
 _PROTOCOL_ICMP = 1
 _PROTOCOL_FRAGMENT = 44
 _PROTOCOL_ICMPV6 = 58
+_CHECKSUM_OFFSETS = {6: 16, 17: 6}  # in the headers of TCP and UDP, by protocol
 _IPV6_EXTENSION_HEADERS = frozenset((0, 43, _PROTOCOL_FRAGMENT, 60, 135, 139, 140))
 _ICMPV6_REDIRECT = 137
 # The types of messages that are neither errors nor redirects, by protocol.
@@ -94,6 +95,39 @@ def read_header(packet: bytes) -> Header | None:
         if IPV6_HEADER_BYTES + payload_length <= size:
             return Header(IPv6Address(packet[8:24]), IPv6Address(packet[24:40]))
     return None
+
+
+def read_addresses(head: bytes) -> Header:
+    """Return the addresses in a valid IP header. The rest of the packet may be missing."""
+    if _version(head) == 4:
+        return Header(IPv4Address(head[12:16]), IPv4Address(head[16:20]))
+    return Header(IPv6Address(head[8:24]), IPv6Address(head[24:40]))
+
+
+def with_checksum(packet: bytes) -> bytes:
+    """Return a complete packet with the checksum of TCP or UDP, which Linux leaves to the device.
+
+    Other packets, and those with IPv6 extension headers, are returned as they are.
+    """
+    if _version(packet) == 4:
+        protocol = packet[9]
+        addresses = packet[12:20]
+        start = _ipv4_header_length(packet)
+    else:
+        protocol = packet[6]
+        addresses = packet[8:40]
+        start = IPV6_HEADER_BYTES
+    if protocol not in _CHECKSUM_OFFSETS:
+        return packet
+    position = start + _CHECKSUM_OFFSETS[protocol]
+    if len(packet) < position + 2:
+        return packet
+    before = packet[:position]
+    after = packet[position + 2 :]
+    pseudo_header = addresses + protocol.to_bytes(2) + (len(packet) - start).to_bytes(2)
+    # To UDP, a zero means that there is no checksum (RFC 768).
+    checksum = _internet_checksum(pseudo_header + before[start:] + after) or 0xFFFF
+    return before + checksum.to_bytes(2) + after
 
 
 def _version(packet: bytes) -> int:

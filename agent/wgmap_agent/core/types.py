@@ -362,6 +362,7 @@ class GatewayStatus:
     connected: int  # devices that have a session with this member
     known: int  # devices that are WireGuard peers; a standby has those of the holder
     counters: dict[str, int]
+    pairs: int = 0  # of addresses, whose rights the filter knows
 
 
 @dataclass(frozen=True, slots=True)

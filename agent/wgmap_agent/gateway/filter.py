@@ -27,24 +27,3 @@ class AccessFilter(Protocol):
     def is_ready(self) -> bool:
         """Return whether the kernel enforces the last changes. If not, no device gets in."""
         ...
-
-
-class WithoutPolicy:
-    """A filter that enforces nothing, and so admits devices only while there is no policy."""
-
-    def __init__(self, *_: object) -> None:
-        self._has_policy = True
-
-    def on_changes(self, _now: float, changes: ChangeSet, /) -> None:
-        """See ``AccessFilter.on_changes``."""
-        self._has_policy = changes.has_policy
-
-    def on_adopted(self, _key: PublicKey, _prefixes: tuple[IPNetwork, ...], /) -> None:
-        """See ``AccessFilter.on_adopted``."""
-
-    def on_device(self, _now: float, _key: PublicKey, _device: Device | None, /) -> None:
-        """See ``AccessFilter.on_device``."""
-
-    def is_ready(self) -> bool:
-        """See ``AccessFilter.is_ready``."""
-        return not self._has_policy

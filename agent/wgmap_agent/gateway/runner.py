@@ -15,7 +15,7 @@ from ipaddress import IPv6Address
 from socket import socket
 from typing import NamedTuple, NoReturn
 
-from wgmap.addresses import IPNetwork
+from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.clock import now
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import rawport, sysctl, udp
@@ -26,9 +26,13 @@ from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg import probe
 from wgmap.wg.device import DeviceConfig, DeviceState
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.core.schedule import NEVER
+from wgmap_agent.core.problems import Problems
+from wgmap_agent.core.schedule import NEVER, Timers
+from wgmap_agent.core.types import Mapping
+from wgmap_agent.gateway.client import ServerClient
 from wgmap_agent.gateway.core import Effects, Gateway
-from wgmap_agent.gateway.filter import WithoutPolicy
+from wgmap_agent.gateway.pair_filter import PairFilter, layout_of
+from wgmap_agent.gateway.pairs import NOBODY, Owner, Pairs
 from wgmap_agent.gateway.port import DevicePort
 from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.gateway.table import Table
@@ -44,6 +48,8 @@ class Surroundings(NamedTuple):
 
     servers: Callable[[], Sequence[IPv6Address]]  # their control addresses, the best first
     local_networks: Callable[[], Collection[IPNetwork]]  # of the underlay
+    mapping_at: Callable[[IPAddress], Mapping | None]  # of a peer that has a tunnel
+    has_policy: Callable[[], bool]
 
 
 class Runner:
@@ -55,11 +61,13 @@ class Runner:
         secret: PrivateKey,
         surroundings: Surroundings,
         counters: Counter[str],
+        problems: Problems,
     ) -> None:
         self.settings = settings
         self._secret = secret
         self._surroundings = surroundings
         self._counters = counters
+        self._problems = problems
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
         self._effects_due = asyncio.Event()
@@ -83,7 +91,10 @@ class Runner:
         # The port comes before the rules, which would disturb another program that has it.
         await self._repair_device(state)
         rng = random.SystemRandom()
-        self.core = Gateway(self._secret, self._servers, WithoutPolicy, self._counters, rng)
+        self.core = Gateway(self._secret, self._servers, self._make_filter, self._counters, rng)
+        stack.callback(self._cancel_timer)
+        stack.callback(self.filter.close)
+        await self.filter.start(self._network, has_policy=self._surroundings.has_policy())
         self.core.start(now(), settings.pools, state.peers.values(), is_holder=settings.is_holder)
         await self._repair_table()
         await self._repair_link()
@@ -97,14 +108,13 @@ class Runner:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._apply_forever())
+                tasks.create_task(self.filter.maintain(self._network))
                 self.flush()
                 await self._scan_forever()
         finally:
             self._control.stop()
             for listener in self._port.listeners:
                 loop.remove_reader(listener)
-            if self._timer is not None:
-                self._timer.cancel()
         raise AssertionError
 
     def follow(self, settings: Settings, surroundings: Surroundings) -> None:
@@ -124,20 +134,40 @@ class Runner:
     def _servers(self) -> Sequence[IPv6Address]:
         return self._surroundings.servers()
 
+    def _make_filter(self, client: ServerClient, timers: Timers) -> PairFilter:
+        settings = self.settings
+        pairs = Pairs(client, timers, self._counters, settings.overlay, self._host_at)
+        layout = layout_of(settings.interface, settings.overlay, settings.pools)
+        self.filter = PairFilter(layout, pairs, self._problems, self._counters, self.flush)
+        return self.filter
+
+    def _host_at(self, address: IPAddress) -> Owner:
+        """Return the address or LAN of this host that has an address, or else the peer."""
+        for prefix in self.settings.own_prefixes:
+            if address in prefix and prefix not in self.settings.pools:
+                return Owner(prefix, (prefix,))
+        if mapping := self._surroundings.mapping_at(address):
+            return Owner(mapping.peer_id or mapping.key, tuple(mapping.prefixes))
+        return NOBODY
+
     # Events
 
     def flush(self) -> None:
         """Send the core's datagrams, and schedule its effects and timers. Call after each event."""
+        self.filter.apply()
         for address, data in self.core.client.take_datagrams():
             self._control.send(data, (str(address), LISP_PORT))
         if self.core.has_effects():
             self._effects_due.set()
         deadline = self.core.timers.deadline()
         if deadline < self._timer_at:
-            if self._timer is not None:
-                self._timer.cancel()
+            self._cancel_timer()
             self._timer_at = deadline
             self._timer = asyncio.get_running_loop().call_later(deadline - now(), self._on_timer)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _on_timer(self) -> None:
         self._timer_at = NEVER

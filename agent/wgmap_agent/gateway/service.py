@@ -18,6 +18,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.problems import Problem, Problems
 from wgmap_agent.core.types import GatewayStatus
+from wgmap_agent.gateway.pair_filter import remove_tables
 from wgmap_agent.gateway.runner import Runner, Surroundings
 from wgmap_agent.gateway.settings import Settings, gateway_table, make_settings
 from wgmap_agent.gateway.table import Table
@@ -41,7 +42,7 @@ class GatewayService:
     def __init__(self, config: AgentConfig, problems: Problems) -> None:
         """Nothing is changed before the first call of ``follow``."""
         self._config = config  # Only the names are used, which a reload cannot change.
-        self._surroundings = Surroundings(tuple, tuple)
+        self._surroundings = Surroundings(tuple, tuple, lambda _: None, bool)
         self._problems = problems
         self._settings: Settings | None = None
         self._restart_due = asyncio.Event()
@@ -68,6 +69,8 @@ class GatewayService:
         if self._settings is None:
             return None
         core = self._runner.core if self._runner else None
+        if self._runner is not None:
+            self._runner.filter.update_counters()
         return GatewayStatus(
             group=self._settings.group,
             interface=self._settings.interface,
@@ -76,6 +79,7 @@ class GatewayService:
             connected=core.count_connected() if core else 0,
             known=len(core.peers) if core else 0,
             counters=dict(self._counters),
+            pairs=self._runner.filter.count_pairs() if self._runner else 0,
         )
 
     def silence(self) -> tuple[Problem, ...]:
@@ -110,7 +114,7 @@ class GatewayService:
             await remove(self._config)
             raise
         async with AsyncExitStack() as stack:
-            runner = Runner(settings, secret, self._surroundings, self._counters)
+            runner = Runner(settings, secret, self._surroundings, self._counters, self._problems)
             await runner.open(stack)
             if self._restart_due.is_set() or self._settings is None:
                 return
@@ -172,6 +176,7 @@ async def remove(config: AgentConfig) -> None:
     with closing(Table(gateway_table(config))) as nftables:
         if nftables.rules.read_rules() is not None:
             await asyncio.to_thread(nftables.rules.write_rules, None)
+    remove_tables(interface)
 
 
 async def _disconnect(device: Device) -> None:

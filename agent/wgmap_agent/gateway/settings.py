@@ -33,7 +33,7 @@ class Settings(NamedTuple):
 
     def needs_restart(self, new: "Settings") -> bool:
         """Return whether a running gateway cannot change to other settings."""
-        fixed = "key", "key_file", "interface", "port", "pools"
+        fixed = "key", "key_file", "interface", "port", "pools", "overlay"
         return any(getattr(self, name) != getattr(new, name) for name in fixed)
 
     def source(self, version: int) -> IPAddress | None:

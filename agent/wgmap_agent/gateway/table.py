@@ -17,6 +17,7 @@ from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftsets import Element, PrefixSet
 from wgmap_agent.core.prefixes import is_covered
+from wgmap_agent.gateway.pair_tables import LAST_PRIORITY
 from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.host.firewall import Rules, address_rules
 
@@ -31,6 +32,7 @@ MAX_SOURCES = 65_535  # Only this many are tracked at a time; further ones have 
 _TRANSPORT_DATA = 4  # the type of WireGuard's messages that are no handshake
 _GROUP = "present"  # of the sets with the devices' prefixes
 _HOST_SETS = PrefixSet(_GROUP, 4, 32), PrefixSet(_GROUP, 6, 128)
+_AFTER_ACCESS_RULES = LAST_PRIORITY + 1  # Only who may reach a device learns that it is absent.
 _FAMILIES = {4: "ip", 6: "ip6"}
 
 
@@ -105,7 +107,6 @@ def forward_chains(settings: Settings, local_networks: Collection[IPNetwork]) ->
             f"oifname {devices} jump to_devices",
             f"iifname {devices} {clamp_mss}",
             f"oifname {devices} {clamp_mss}",
-            f"oifname {devices} goto presence",
         )
     )
 
@@ -122,8 +123,13 @@ def presence_chains(settings: Settings, prefix_sets: Collection[PrefixSet]) -> s
             "reject with icmpx type host-unreachable",
         )
         + _chain(
+            "forwarded",
+            f"type filter hook forward priority {_AFTER_ACCESS_RULES}; policy accept;",
+            f"oifname {devices} goto presence",
+        )
+        + _chain(
             "output",
-            "type filter hook output priority filter; policy accept;",
+            f"type filter hook output priority {_AFTER_ACCESS_RULES}; policy accept;",
             # Packets between two devices leave by the interface on which they came.
             f"oifname {devices} icmp type redirect drop",
             f"oifname {devices} icmpv6 type nd-redirect drop",

@@ -13,35 +13,34 @@ Replies need grants because a peer can turn a connection around. Conntrack forge
 timeout, or a reset that we have dropped, and takes our server's next packet for a new one of ours.
 For the same reason only a SYN opens a TCP connection of ours.
 
-The rules are in two equal tables. One is *owned* by our socket, so no flush removes it, but it ends
-with the agent. The other one is *lasting*, and guards the tunnels while no agent runs. Each of its
-rules has its grant as a comment, from which the next run learns the grants of the peers it adopts.
+The rules are in ``TwinTables``. Each has its grant as a comment, from which the next run learns the
+grants of the peers it adopts.
 """
 
 import errno
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack, closing
 from hashlib import sha256
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
 from wgmap.net import nftrules, nftsets
-from wgmap.net.errors import NetworkError, named_errors
-from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.errors import NetworkError
 from wgmap.net.nftrules import ACCEPT, DROP, Hook, State, new_rule
 from wgmap.net.nftsets import Element, Message, PrefixSet
 from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, Grant, Service, parse_grants
 from wgmap_agent.core.prefixes import is_covered, is_inside
+from wgmap_agent.host.twin_tables import COUNT_DENIED, TwinTables
 
 REQUIREMENTS = "Linux 5.13, and the kernel modules nft_ct and nft_reject_inet"
 MAX_UNUSED_SETS = 32  # Each costs every packet a lookup, so the tables are then written anew.
-SEND_BUFFER_BYTES = 16 << 20  # A transaction is one datagram.
-_BEFORE_DNAT = -110  # Connections are tracked at -200, and their destinations change at -100.
+# The label of a device's connection that a gateway has taken over from another. The gateway's own
+# filter judges those, and knows which end is the client.
+PICKED_UP = 120
+BEFORE_DNAT = -110  # Connections are tracked at -200, and their destinations change at -100.
 _SOURCES = "sources"
 _RESPONDERS = "responders"
 _REPLIES = "_replies"  # the suffix of the chain with the grants to reply
-_COUNTER = "denied"
 
 
 class Listing(NamedTuple):
@@ -51,33 +50,18 @@ class Listing(NamedTuple):
     chains: dict[IPNetwork, str]  # the chain of each source prefix
 
 
-class AccessFilter:
-    """The two tables, in the calling thread's network namespace. Methods raise NetworkError.
-
-    Attributes:
-        name: The name of the lasting table.
-        owned_name: That of the owned one.
-        port: The netlink port from which our changes come.
-    """
+class AccessFilter(TwinTables):
+    """The filter of the data interface. Methods raise NetworkError."""
 
     def __init__(self, name: str, interface: str) -> None:
         """Open the sockets. ``interface`` is the data interface. No table is changed yet."""
-        self.name = name
-        self.owned_name = f"{name}_owned"
+        super().__init__(name)
         self._interface = interface
-        with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
-            self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
-            # Reading has its own socket, because it runs in a thread.
-            self._reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
-            self.close = stack.pop_all().close
-        self._writer.set_send_buffer(SEND_BUFFER_BYTES)
-        self.port = self._writer.port
+        self._is_gateway = False
         self._own_prefixes: Collection[IPNetwork] = ()
-        self._is_written = False  # The tables have what the next two fields say.
         self._chains: dict[IPNetwork, str] = {}  # by source prefix
         self._sets: dict[PrefixSet, int] = {}  # with the number of their elements
         self._recent: set[IPNetwork] = set()  # changed since ``is_intact`` began
-        self._denied_before = 0  # in tables that were replaced since
 
     # Reading
 
@@ -100,12 +84,6 @@ class AccessFilter:
         owned_rules = list(nftrules.list_rules(self._reader, self.owned_name))
         return differences <= set(self._recent) and sorted(rules) == sorted(owned_rules)
 
-    def count_denied(self) -> int:
-        """Return the number of packets that were denied since this object was made."""
-        if not self._is_written:
-            return self._denied_before
-        return self._denied_before + nftrules.read_counter(self._writer, self.owned_name)
-
     def _list(self, table: str) -> Listing:
         try:
             chains = {
@@ -121,13 +99,19 @@ class AccessFilter:
 
     # Writing
 
-    def write(self, grants: Mapping[IPNetwork, str], own_prefixes: Collection[IPNetwork]) -> None:
+    def write(
+        self,
+        grants: Mapping[IPNetwork, str],
+        own_prefixes: Collection[IPNetwork],
+        *,
+        is_gateway: bool = False,
+    ) -> None:
         """Replace both tables in one transaction. An exit's prefixes include default routes."""
-        self._denied_before = self.count_denied()
+        self._is_gateway = is_gateway
         self._own_prefixes = own_prefixes
         self._chains = {}
         self._sets = {}
-        self._commit([*self._layout(), *self._changes(grants, grants)], is_new=True)
+        self._replace([*self._layout(), *self._changes(grants, grants)], self._hooks)
 
     def update(self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]) -> None:
         """Apply the entries of some prefixes to the tables that ``write`` has made."""
@@ -135,50 +119,26 @@ class AccessFilter:
         if not messages:
             return
         try:
-            self._commit(messages, is_new=False)
+            self._change(messages)
             is_due = list(self._sets.values()).count(0) > MAX_UNUSED_SETS
         except NetworkError:  # Another program has removed or changed the lasting table.
             is_due = True
         if is_due:
-            self.write(grants, self._own_prefixes)
+            self.write(grants, self._own_prefixes, is_gateway=self._is_gateway)
 
-    def remove(self) -> None:
-        """Remove the tables, if there are any."""
-        self._denied_before = self.count_denied()
-        tables = {self.name: nftrules.delete_table()}
-        if self._is_written:
-            tables[self.owned_name] = nftrules.delete_table(is_owned=True)
-        nftsets.commit(self._writer, tables)
-        self._is_written = False
-
-    def _commit(self, messages: list[Message], *, is_new: bool) -> None:
-        tables = {}
-        for name, is_owned in ((self.name, False), (self.owned_name, True)):
-            replacement = (
-                [
-                    *nftrules.delete_table(is_owned=is_owned),
-                    nftrules.new_table(is_owned=is_owned),
-                    # The owned table comes first, so its counter sees every denied packet.
-                    *self._hooks(_BEFORE_DNAT - is_owned),
-                ]
-                if is_new
-                else []
-            )
-            tables[name] = replacement + messages
-        nftsets.commit(self._writer, tables)
-        self._is_written = True
-
-    def _hooks(self, priority: int) -> Iterator[Message]:
+    def _hooks(self, offset: int) -> Iterator[Message]:
         for hook, chain in ((Hook.PREROUTING, "inbound"), (Hook.POSTROUTING, "outbound")):
             base = hook.name.lower()
-            yield nftrules.new_chain(chain)
-            yield nftrules.new_base_chain(base, hook, priority)
+            yield nftrules.new_base_chain(base, hook, BEFORE_DNAT + offset)
             yield new_rule(
                 base, nftrules.on_interface(hook, self._interface) + nftrules.goto(chain)
             )
 
     def _layout(self) -> Iterator[Message]:
-        yield nftrules.new_counter(_COUNTER)
+        for chain in ("inbound", "outbound"):
+            yield nftrules.new_chain(chain)
+            if self._is_gateway:
+                yield new_rule(chain, nftrules.has_label(PICKED_UP) + ACCEPT)
         yield nftrules.new_chain(_SOURCES)
         yield nftrules.new_chain(_RESPONDERS)
         yield new_rule("inbound", nftrules.IS_ORIGINAL + nftrules.jump(_SOURCES))
@@ -191,7 +151,7 @@ class AccessFilter:
             for protocol in (ICMP, ICMPV6):
                 is_error = nftrules.has_state(State.RELATED) + nftrules.has_protocol(protocol)
                 yield new_rule(chain, is_error + ACCEPT)
-            yield new_rule(chain, nftrules.count(_COUNTER))
+            yield new_rule(chain, COUNT_DENIED)
         is_tracked = nftrules.has_state(State.NEW | State.ESTABLISHED)
         yield new_rule("inbound", is_tracked + nftrules.PROHIBIT)
         yield new_rule("inbound", DROP)

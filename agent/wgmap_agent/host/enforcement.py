@@ -47,7 +47,9 @@ class Enforcement:
             elif self._was_enforced:
                 self._tables.update(access.grants, changed)
             else:
-                self._tables.write(access.grants, self._destinations())
+                group = self._agent.identity.group
+                is_gateway = group is not None and bool(group.pools)
+                self._tables.write(access.grants, self._destinations(), is_gateway=is_gateway)
         except NetworkError as error:
             self._on_failure(error)
             return False

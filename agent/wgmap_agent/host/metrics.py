@@ -98,6 +98,9 @@ GATEWAY_COUNTERS = (
     MetricSpec("initiations_invalid", "Initiations that were not authentic."),
     MetricSpec("initiations_unknown", "Initiations of keys that are no device of the group."),
     MetricSpec("messages_invalid", "Messages that were malformed, or not from a map server."),
+    MetricSpec("packet_denied", "Packets of devices' connections that the access rules denied."),
+    MetricSpec("pair_packets_dropped", "First packets of pairs of addresses that the agent lost."),
+    MetricSpec("pairs_evicted", "Pairs of addresses that were forgotten to make room."),
     MetricSpec("queries", "Queries about devices and pairs of addresses, with repetitions."),
     MetricSpec("queries_refused", "Queries not sent: too many are pending."),
     MetricSpec("queries_unanswered", "Queries that no map server answered."),
@@ -174,6 +177,7 @@ def gateway_page(gateway: GatewayStatus) -> Iterator[Metric]:
         ("active", "1 if the gateway runs and holds its group.", gateway.is_active),
         ("connected_devices", "Devices that have a session with this member.", gateway.connected),
         ("known_devices", "Devices that are WireGuard peers, also at a standby.", gateway.known),
+        ("pairs", "Pairs of addresses whose rights the filter knows.", gateway.pairs),
     ):
         yield gauge(f"{prefix}_{name}", text, float(value))
     yield from from_counters(prefix, GATEWAY_COUNTERS, gateway.counters)

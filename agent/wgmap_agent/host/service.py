@@ -194,7 +194,13 @@ class Service:
             log.info("holding" if role.is_holder else "standing by", group=role.group.name)
         self.role = role
         loop = self.running()
-        self.gateway.follow(role, Surroundings(loop.control_addresses, loop.underlay_networks))
+        surroundings = Surroundings(
+            servers=loop.control_addresses,
+            local_networks=loop.underlay_networks,
+            mapping_at=loop.agent.mapping_at,
+            has_policy=lambda: loop.agent.access.is_enforced,
+        )
+        self.gateway.follow(role, surroundings)
 
     def status(self) -> Status:
         """Return the agent's status. Until it has started, that has only its problems."""

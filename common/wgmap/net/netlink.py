@@ -120,6 +120,13 @@ def parse_attributes(data: bytes, offset: int = 0) -> Attributes:
     return Attributes(iter_attributes(data, offset))
 
 
+def nested(data: bytes, *path: int) -> bytes:
+    """Return the value at a path of attribute types; empty if it is absent. Raises FormatError."""
+    for kind in path:
+        data = parse_attributes(data).get(kind, b"")
+    return data
+
+
 def attribute(kind: int, value: bytes) -> bytes:
     """Encode an attribute, with its padding."""
     length = _ATTRIBUTE_HEADER.size + len(value)

@@ -2,13 +2,14 @@
 
 The program nft needs milliseconds for a change, cannot own a table beyond its own exit, and is too
 slow for a first packet. An expression is bytes, and a rule is the sum of its expressions. All of
-them use register 1. Numbers are those of linux/netfilter/nf_tables.h.
+them begin at register 1. Numbers are those of linux/netfilter/nf_tables.h.
 """
 
 import socket
 import struct
-from collections.abc import Iterator
-from enum import IntEnum
+import sys
+from collections.abc import Iterator, Sequence
+from enum import Enum, IntEnum
 from typing import NamedTuple, TypeAlias
 
 from wgmap.addresses import IPNetwork
@@ -17,22 +18,31 @@ from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, string_attribute
 from wgmap.net.nftsets import Message, PrefixSet, dump
 
 _Value: TypeAlias = "bytes | str | int | dict[int, _Value]"
-_REGISTER = 1
-_VERDICT_REGISTER = 0
+Fields: TypeAlias = dict[int, _Value]
+REGISTER = 1
+VERDICT_REGISTER = 0
+_FIRST_WORD_REGISTER = 8  # NFT_REG32_00, the first four bytes of register 1
 _TABLE_OWNER = 2  # NFT_TABLE_F_OWNER, since Linux 5.13
 _OBJECT_COUNTER = 1
 _COMMENT = 0  # NFTNL_UDATA_RULE_COMMENT
 _ORIGINAL = b"\0"  # IP_CT_DIR_ORIGINAL
 _REPLY = b"\1"
 _INTERFACE_NAME_BYTES = 16
+_NETWORK_HEADER = 1  # NFT_PAYLOAD_NETWORK_HEADER
+_SOURCE_OFFSETS = {4: 12, 6: 8}  # in that header, by IP version
 _TRANSPORT_HEADER = 2  # NFT_PAYLOAD_TRANSPORT_HEADER
 _TCP_FLAGS_OFFSET = 13
 _SYN = b"\2"
 _REJECT_ICMPX = 2
 _ICMPX_ADMIN_PROHIBITED = b"\3"
+_LABEL_BYTES = 16
+_FIB_INTERFACE_NAME = 2  # NFT_FIB_RESULT_OIFNAME
+_FIB_BY_DESTINATION = 2  # NFTA_FIB_F_DADDR
 _RULE_CHAIN = 2  # attributes of a rule
 _RULE_EXPRESSIONS = 4
 _RULE_USERDATA = 7
+ADDRESS_BYTES = {4: 4, 6: 16}  # by IP version
+JUMP = -3  # NFT_JUMP
 
 
 class _Type(IntEnum):
@@ -50,7 +60,16 @@ class Hook(IntEnum):
     """The places in the kernel's path of a packet."""
 
     PREROUTING = 0
+    FORWARD = 2
+    OUTPUT = 3
     POSTROUTING = 4
+
+
+class End(Enum):
+    """The two ends of a connection's first packet, before any NAT."""
+
+    SOURCE = "source"
+    DESTINATION = "destination"
 
 
 class State(IntEnum):
@@ -62,6 +81,7 @@ class State(IntEnum):
 
 
 class _Meta(IntEnum):
+    PRIORITY = 2
     INPUT_NAME = 6
     OUTPUT_NAME = 7
     FAMILY = 15
@@ -73,6 +93,7 @@ class _Conntrack(IntEnum):
     DIRECTION = 1
     SOURCE_PORT = 11
     DESTINATION_PORT = 12
+    LABELS = 13
     SOURCE_4 = 19
     DESTINATION_4 = 20
     SOURCE_6 = 21
@@ -88,15 +109,17 @@ class _Compare(IntEnum):
 
 _SOURCES = {4: _Conntrack.SOURCE_4, 6: _Conntrack.SOURCE_6}
 _DESTINATIONS = {4: _Conntrack.DESTINATION_4, 6: _Conntrack.DESTINATION_6}
+_ADDRESSES = {End.SOURCE: _SOURCES, End.DESTINATION: _DESTINATIONS}
+_PORTS = {End.SOURCE: _Conntrack.SOURCE_PORT, End.DESTINATION: _Conntrack.DESTINATION_PORT}
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 
-def _encode(fields: "dict[int, _Value]") -> bytes:
+def encode(fields: Fields) -> bytes:
     """Encode attributes by their types. Numbers have 32 bits, and a dictionary is nested."""
     parts = []
     for kind, value in fields.items():
         if isinstance(value, dict):
-            parts.append(attribute(kind | NLA_F_NESTED, _encode(value)))
+            parts.append(attribute(kind | NLA_F_NESTED, encode(value)))
         elif isinstance(value, str):
             parts.append(string_attribute(kind, value))
         elif isinstance(value, int):
@@ -109,43 +132,67 @@ def _encode(fields: "dict[int, _Value]") -> bytes:
 # Expressions. The keys of each dictionary are the attributes NFTA_<EXPRESSION>_*, in their order.
 
 
-def _expression(name: str, fields: "dict[int, _Value]") -> bytes:
-    return _encode({1: {1: name, 2: fields}})
+def expression(name: str, fields: Fields) -> bytes:
+    """Encode one expression of a rule."""
+    return encode({1: {1: name, 2: fields}})
 
 
 def _compare(data: bytes, operator: _Compare = _Compare.EQUAL) -> bytes:
-    return _expression("cmp", {1: _REGISTER, 2: operator, 3: {1: data}})
+    return expression("cmp", {1: REGISTER, 2: operator, 3: {1: data}})
 
 
 def _mask(mask: bytes) -> bytes:
     no_xor = bytes(len(mask))
-    fields: dict[int, _Value] = {1: _REGISTER, 2: _REGISTER, 3: len(mask)}
-    return _expression("bitwise", fields | {4: {1: mask}, 5: {1: no_xor}})
+    fields: Fields = {1: REGISTER, 2: REGISTER, 3: len(mask)}
+    return expression("bitwise", fields | {4: {1: mask}, 5: {1: no_xor}})
 
 
 def _meta(key: _Meta) -> bytes:
-    return _expression("meta", {1: _REGISTER, 2: key})
+    return expression("meta", {1: REGISTER, 2: key})
 
 
 def _conntrack(key: _Conntrack) -> bytes:
-    return _expression("ct", {1: _REGISTER, 2: key})
+    return expression("ct", {1: REGISTER, 2: key})
 
 
-def _tuple(key: _Conntrack, direction: bytes) -> bytes:
-    return _expression("ct", {1: _REGISTER, 2: key, 3: direction})
+def _tuple(key: _Conntrack, direction: bytes, register: int = REGISTER) -> bytes:
+    return expression("ct", {1: register, 2: key, 3: direction})
+
+
+def _constant(data: bytes) -> bytes:
+    return expression("immediate", {1: REGISTER, 2: {1: data}})
+
+
+def _has_version(version: int) -> bytes:
+    # Older kernels read an address of the other family as zeros, instead of ending the rule.
+    return _meta(_Meta.FAMILY) + _compare(bytes((_FAMILIES[version],)))
+
+
+def _is_interface(name: str) -> bytes:
+    return _compare(name.encode().ljust(_INTERFACE_NAME_BYTES, b"\0"))
+
+
+def _label_mask(label: int) -> bytes:
+    return (1 << label).to_bytes(_LABEL_BYTES, sys.byteorder)
+
+
+def _cut_to(prefix: IPNetwork) -> bytes:
+    return b"" if prefix.prefixlen == prefix.max_prefixlen else _mask(prefix.netmask.packed)
+
+
+def _has_syn(operator: _Compare) -> bytes:
+    flags = expression("payload", {1: REGISTER, 2: _TRANSPORT_HEADER, 3: _TCP_FLAGS_OFFSET, 4: 1})
+    return has_protocol(socket.IPPROTO_TCP) + flags + _mask(_SYN) + _compare(bytes(1), operator)
 
 
 def _verdict(code: int, chain: str = "") -> bytes:
-    verdict: dict[int, _Value] = {1: code, 2: chain} if chain else {1: code}
-    return _expression("immediate", {1: _VERDICT_REGISTER, 2: {2: verdict}})
+    verdict: Fields = {1: code, 2: chain} if chain else {1: code}
+    return expression("immediate", {1: VERDICT_REGISTER, 2: {2: verdict}})
 
 
 def _address(keys: dict[int, _Conntrack], direction: bytes, prefix: IPNetwork) -> bytes:
     """Load an address of one direction of the connection, cut to the length of a prefix."""
-    # Older kernels read an address of the other family as zeros, instead of ending the rule.
-    family = _meta(_Meta.FAMILY) + _compare(bytes((_FAMILIES[prefix.version],)))
-    mask = b"" if prefix.prefixlen == prefix.max_prefixlen else _mask(prefix.netmask.packed)
-    return family + _tuple(keys[prefix.version], direction) + mask
+    return _has_version(prefix.version) + _tuple(keys[prefix.version], direction) + _cut_to(prefix)
 
 
 def _in_range(low: int, high: int) -> bytes:
@@ -156,20 +203,24 @@ def _in_range(low: int, high: int) -> bytes:
 
 
 def _in_set(prefix_set: PrefixSet, direction: bytes) -> bytes:
-    lookup = _expression("lookup", {1: prefix_set.name, 2: _REGISTER})
+    lookup = expression("lookup", {1: prefix_set.name, 2: REGISTER})
     return _address(_SOURCES, direction, prefix_set.first_prefix) + lookup
 
 
 DROP = _verdict(0)
 ACCEPT = _verdict(1)
-PROHIBIT = _expression("reject", {1: _REJECT_ICMPX, 2: _ICMPX_ADMIN_PROHIBITED})
+RETURN = _verdict(-5)
+PROHIBIT = expression("reject", {1: _REJECT_ICMPX, 2: _ICMPX_ADMIN_PROHIBITED})
 IS_ORIGINAL = _conntrack(_Conntrack.DIRECTION) + _compare(_ORIGINAL)
 IS_REPLY = _conntrack(_Conntrack.DIRECTION) + _compare(_REPLY)
+LOAD_PRIORITY = _meta(_Meta.PRIORITY)
+STORE_PRIORITY = expression("meta", {2: _Meta.PRIORITY, 3: REGISTER})
+CLEAR_PRIORITY = _constant(bytes(4)) + STORE_PRIORITY
 
 
 def jump(chain: str) -> bytes:
     """Continue in another chain, and return from it."""
-    return _verdict(-3, chain)
+    return _verdict(JUMP, chain)
 
 
 def goto(chain: str) -> bytes:
@@ -179,13 +230,13 @@ def goto(chain: str) -> bytes:
 
 def count(counter: str) -> bytes:
     """Add the packet to a named counter."""
-    return _expression("objref", {1: _OBJECT_COUNTER, 2: counter})
+    return expression("objref", {1: _OBJECT_COUNTER, 2: counter})
 
 
 def on_interface(hook: Hook, name: str) -> bytes:
     """Match the interface on which a packet arrives or leaves."""
     key = _Meta.INPUT_NAME if hook is Hook.PREROUTING else _Meta.OUTPUT_NAME
-    return _meta(key) + _compare(name.encode().ljust(_INTERFACE_NAME_BYTES, b"\0"))
+    return _meta(key) + _is_interface(name)
 
 
 def has_state(states: int) -> bytes:
@@ -201,13 +252,71 @@ def has_protocol(number: int) -> bytes:
 
 def is_tcp_without_syn() -> bytes:
     """Match a TCP segment that cannot open a connection."""
-    flags = _expression("payload", {1: _REGISTER, 2: _TRANSPORT_HEADER, 3: _TCP_FLAGS_OFFSET, 4: 1})
-    return has_protocol(socket.IPPROTO_TCP) + flags + _mask(_SYN) + _compare(bytes(1))
+    return _has_syn(_Compare.EQUAL)
+
+
+def is_tcp_with_syn() -> bytes:
+    """Match the first two segments of TCP's handshake."""
+    return _has_syn(_Compare.NOT_EQUAL)
+
+
+def has_label(label: int, *, is_set: bool = True) -> bytes:
+    """Match a bit of the connection's labels, from 0 to 127."""
+    operator = _Compare.NOT_EQUAL if is_set else _Compare.EQUAL
+    masked = _conntrack(_Conntrack.LABELS) + _mask(_label_mask(label))
+    return masked + _compare(bytes(_LABEL_BYTES), operator)
+
+
+def set_label(label: int) -> bytes:
+    """Add a label to the connection."""
+    return _constant(_label_mask(label)) + expression("ct", {2: _Conntrack.LABELS, 4: REGISTER})
+
+
+def log(group: int, prefix: str) -> bytes:
+    """Send a copy of the packet to the reader of a group (``wgmap.net.nflog``)."""
+    return expression("log", {1: group.to_bytes(2), 2: prefix})
+
+
+def load_source(version: int) -> bytes:
+    """Match an IP version, and load the packet's source address."""
+    place: Fields = {2: _NETWORK_HEADER, 3: _SOURCE_OFFSETS[version], 4: ADDRESS_BYTES[version]}
+    return _has_version(version) + expression("payload", {1: REGISTER} | place)
+
+
+def load_ends(version: int, ends: Sequence[End]) -> bytes:
+    """Match an IP version, and load the addresses of some ends of the connection as one key."""
+    words = ADDRESS_BYTES[version] // 4
+    loads = (
+        _tuple(_ADDRESSES[end][version], _ORIGINAL, _FIRST_WORD_REGISTER + position * words)
+        for position, end in enumerate(ends)
+    )
+    return _has_version(version) + b"".join(loads)
+
+
+def sent_from(prefix: IPNetwork) -> bytes:
+    """Match the packet's source address."""
+    return load_source(prefix.version) + _cut_to(prefix) + _compare(prefix.network_address.packed)
+
+
+def routed_to(interface: str) -> bytes:
+    """Match the interface of the route to the packet's destination."""
+    route = expression("fib", {1: REGISTER, 2: _FIB_INTERFACE_NAME, 3: _FIB_BY_DESTINATION})
+    return route + _is_interface(interface)
+
+
+def end_has_port(end: End, low: int, high: int) -> bytes:
+    """Match the port of one end of the connection."""
+    return _tuple(_PORTS[end], _ORIGINAL) + _in_range(low, high)
+
+
+def end_is_in(end: End, prefix: IPNetwork) -> bytes:
+    """Match the address of one end of the connection."""
+    return _address(_ADDRESSES[end], _ORIGINAL, prefix) + _compare(prefix.network_address.packed)
 
 
 def opened_to_ports(low: int, high: int) -> bytes:
     """Match the destination port of the connection's first packet."""
-    return _tuple(_Conntrack.DESTINATION_PORT, _ORIGINAL) + _in_range(low, high)
+    return end_has_port(End.DESTINATION, low, high)
 
 
 def answered_from_ports(low: int, high: int) -> bytes:
@@ -217,12 +326,12 @@ def answered_from_ports(low: int, high: int) -> bytes:
 
 def opened_from(prefix: IPNetwork) -> bytes:
     """Match the source of the connection's first packet."""
-    return _address(_SOURCES, _ORIGINAL, prefix) + _compare(prefix.network_address.packed)
+    return end_is_in(End.SOURCE, prefix)
 
 
 def opened_to(prefix: IPNetwork) -> bytes:
     """Match the destination of the connection's first packet, before any NAT."""
-    return _address(_DESTINATIONS, _ORIGINAL, prefix) + _compare(prefix.network_address.packed)
+    return end_is_in(End.DESTINATION, prefix)
 
 
 def not_opened_to(prefix: IPNetwork) -> bytes:
@@ -246,7 +355,7 @@ def answered_from_set(prefix_set: PrefixSet) -> bytes:
 
 def new_table(*, is_owned: bool = False) -> Message:
     """Create a table if it is missing. An owned one is out of reach of all other sockets."""
-    return Message(_Type.NEW_TABLE, _encode({2: _TABLE_OWNER if is_owned else 0}))
+    return Message(_Type.NEW_TABLE, encode({2: _TABLE_OWNER if is_owned else 0}))
 
 
 def delete_table(*, is_owned: bool = False) -> list[Message]:
@@ -256,27 +365,27 @@ def delete_table(*, is_owned: bool = False) -> list[Message]:
 
 def new_counter(name: str) -> Message:
     """Create a named counter."""
-    return Message(_Type.NEW_OBJECT, _encode({2: name, 3: _OBJECT_COUNTER, 4: {}}))
+    return Message(_Type.NEW_OBJECT, encode({2: name, 3: _OBJECT_COUNTER, 4: {}}))
 
 
 def new_chain(name: str) -> Message:
     """Create a chain that other chains lead to."""
-    return Message(_Type.NEW_CHAIN, _encode({3: name}))
+    return Message(_Type.NEW_CHAIN, encode({3: name}))
 
 
 def new_base_chain(name: str, hook: Hook, priority: int) -> Message:
     """Create a chain that sees all packets at a hook, and accepts them by default."""
-    return Message(_Type.NEW_CHAIN, _encode({3: name, 4: {1: hook, 2: priority}, 7: "filter"}))
+    return Message(_Type.NEW_CHAIN, encode({3: name, 4: {1: hook, 2: priority}, 7: "filter"}))
 
 
 def flush_chain(name: str) -> Message:
     """Delete all rules of a chain."""
-    return Message(_Type.DELETE_RULE, _encode({_RULE_CHAIN: name}), flags=0)
+    return Message(_Type.DELETE_RULE, encode({_RULE_CHAIN: name}), flags=0)
 
 
 def new_rule(chain: str, expressions: bytes, comment: str = "") -> Message:
     """Append a rule to a chain. The comment has at most 127 characters."""
-    body = _encode({_RULE_CHAIN: chain, _RULE_EXPRESSIONS | NLA_F_NESTED: expressions})
+    body = encode({_RULE_CHAIN: chain, _RULE_EXPRESSIONS | NLA_F_NESTED: expressions})
     if comment:
         text = comment.encode() + b"\0"
         body += attribute(_RULE_USERDATA, bytes((_COMMENT, len(text))) + text)

@@ -22,11 +22,11 @@ _NFNL_MSG_BATCH_BEGIN = 16
 _NFNL_MSG_BATCH_END = 17
 _NFNL_SUBSYS_NFTABLES = 10
 _NFT_MSG_NEWTABLE = 0
-_NFT_MSG_NEWSET = 9
+NEW_SET = 9  # NFT_MSG_NEWSET
 _NFT_MSG_GETSET = 10
-_NFT_MSG_NEWSETELEM = 12
-_NFT_MSG_GETSETELEM = 13
-_NFT_MSG_DELSETELEM = 14
+NEW_ELEMENTS = 12  # NFT_MSG_NEWSETELEM
+GET_ELEMENTS = 13  # NFT_MSG_GETSETELEM
+DELETE_ELEMENTS = 14  # NFT_MSG_DELSETELEM
 _NFTA_TABLE = 1  # the table's name, in each of these messages
 _NFTA_SET_NAME = 2  # also in messages about elements
 _NFTA_SET_KEY_TYPE = 4
@@ -38,7 +38,7 @@ _NFTA_SET_ELEM_KEY = 1
 _NFTA_DATA_VALUE = 1
 _NFPROTO_INET = 1
 _NFGENMSG = struct.Struct("!BBH")  # family, version, resource ID
-_KEY_TYPES = {4: 7, 6: 8}  # nft's numbers for ipv4_addr and ipv6_addr
+KEY_TYPES = {4: 7, 6: 8}  # nft's numbers for ipv4_addr and ipv6_addr
 _KEY_BYTES = {4: 4, 6: 16}
 _SET_NAME = re.compile(r"([a-z0-9]+)([46])_(\d{1,3})")
 
@@ -133,11 +133,11 @@ def new_set(prefix_set: PrefixSet, number: int) -> Message:
     """Create a set if it is missing. ``number`` must be unique among a table's new sets."""
     attributes = (
         string_attribute(_NFTA_SET_NAME, prefix_set.name),
-        attribute(_NFTA_SET_KEY_TYPE, _KEY_TYPES[prefix_set.version].to_bytes(4)),
+        attribute(_NFTA_SET_KEY_TYPE, KEY_TYPES[prefix_set.version].to_bytes(4)),
         attribute(_NFTA_SET_KEY_LEN, _KEY_BYTES[prefix_set.version].to_bytes(4)),
         attribute(_NFTA_SET_ID, number.to_bytes(4)),
     )
-    return Message(_NFT_MSG_NEWSET, b"".join(attributes))
+    return Message(NEW_SET, b"".join(attributes))
 
 
 def change_elements(elements: Iterable[Element]) -> Iterator[Message]:
@@ -150,9 +150,9 @@ def change_elements(elements: Iterable[Element]) -> Iterator[Message]:
         for start in range(0, len(members), MAX_BATCH):  # An attribute has at most 64 KiB.
             batch = members[start : start + MAX_BATCH]
             # Deleting a missing element would abort the transaction, so those are added first too.
-            yield Message(_NFT_MSG_NEWSETELEM, name + _encode_elements(batch))
+            yield Message(NEW_ELEMENTS, name + _encode_elements(batch))
             if absent := [element for element in batch if not element.is_present]:
-                yield Message(_NFT_MSG_DELSETELEM, name + _encode_elements(absent))
+                yield Message(DELETE_ELEMENTS, name + _encode_elements(absent))
 
 
 def _encode_elements(elements: Iterable[Element]) -> bytes:
@@ -179,7 +179,7 @@ def list_sets(connection: Netlink, table: str) -> list[PrefixSet]:
 def list_prefixes(connection: Netlink, table: str, prefix_set: PrefixSet) -> Iterator[IPNetwork]:
     """Yield the prefixes in a set. Raises NetworkError, with ENOENT if there is no such set."""
     name = string_attribute(_NFTA_SET_NAME, prefix_set.name)
-    for reply in dump(connection, _NFT_MSG_GETSETELEM, table, name):
+    for reply in dump(connection, GET_ELEMENTS, table, name):
         elements = netlink.parse_attributes(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"")
         for _, element in netlink.iter_attributes(elements):
             key = netlink.parse_attributes(element).get(_NFTA_SET_ELEM_KEY, b"")

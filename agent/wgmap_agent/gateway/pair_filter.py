@@ -1,0 +1,278 @@
+"""The gateway's ``AccessFilter``: the I/O between ``Pairs`` and the kernel. It fails closed.
+
+The kernel copies a packet of an unknown pair to us, and drops it. Once the pair is in the tables,
+the copy is sent again where the filter judges it: a device's packet through a TUN, whose packets
+arrive on the device interface, and a packet for a device through a raw socket.
+"""
+
+import asyncio
+import errno
+import socket
+import zlib
+from collections import Counter
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, closing, suppress
+from math import inf
+from typing import NoReturn, TypeVar
+
+from wgmap.addresses import IPNetwork, prefix_from_bytes
+from wgmap.clock import now
+from wgmap.errors import UnavailableError
+from wgmap.net import sysctl
+from wgmap.net.errors import NetworkError
+from wgmap.net.iproute import Network
+from wgmap.net.nflog import Logged, PacketLog
+from wgmap.net.nftrules import Hook
+from wgmap.net.routes import Redirect
+from wgmap.net.udp import FAMILIES
+from wgmap.protocol.devices import Device
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.packet import read_addresses, read_header, with_checksum
+from wgmap_agent.core.problems import Problems
+from wgmap_agent.gateway.client import ChangeSet
+from wgmap_agent.gateway.pair_tables import FROM_SERVER, Layout, PairTables
+from wgmap_agent.gateway.pairs import Packet, Pairs
+from wgmap_agent.host.firewall import table_name
+from wgmap_agent.host.packets import Tun
+from wgmap_agent.host.twin_tables import TwinTables
+
+MAX_PACKET_BYTES = 2_048  # A longer packet starts the lookup, but is lost.
+BATCH_SIZE = 64  # packets that are read before other work may run
+RETRY_S = 1.0
+CHECK_INTERVAL_S = 5.0  # between two comparisons of the tables
+EXPIRY_INTERVAL_S = 300.0  # A pair goes after one or two of these without a packet.
+NO_FILTER = "the access rules cannot be enforced, so this gateway admits no device"
+NO_FILTER_FIX = (
+    "they need Linux 5.13, and the kernel modules nfnetlink_log, nft_ct, nft_fib_inet, nft_limit,"
+    " nft_log and nft_reject_inet; the agent keeps trying"
+)
+T = TypeVar("T")
+
+
+def layout_of(
+    interface: str, overlay: Collection[IPNetwork], pools: Collection[IPNetwork]
+) -> Layout:
+    """Return the layout for a device interface. Its names differ from those of other agents."""
+    digest = zlib.crc32(interface.encode())
+    return Layout(interface, f"wgm-p{digest:08x}", digest & 0xFFFF, overlay, pools)
+
+
+def remove_tables(interface: str) -> None:
+    """Remove the filter that a former run has left at a device interface. Raises NetworkError."""
+    with closing(TwinTables(_table_name(interface))) as tables:
+        tables.remove()
+
+
+def _table_name(interface: str) -> str:
+    return f"{table_name(interface)}_pairs"
+
+
+class PairFilter:
+    """The only writer of the device interface's filter while the agent runs."""
+
+    def __init__(
+        self,
+        layout: Layout,
+        pairs: Pairs,
+        problems: Problems,
+        counters: Counter[str],
+        flush: Callable[[], None],
+    ) -> None:
+        """``flush`` sends the client's queries, and calls ``apply``. Raises NetworkError."""
+        self._layout = layout
+        self._pairs = pairs
+        self._problems = problems
+        self._counters = counters
+        self._denied_before = counters["packet_denied"]  # by former filters
+        self._flush = flush
+        self._tables = PairTables(_table_name(layout.interface), layout)
+        self._has_policy = False
+        self._is_current = False  # The tables are as ``_has_policy`` demands.
+        self._retry_at = -inf
+        self._reader_lock = asyncio.Lock()
+        self._resources = ExitStack()
+        self._tun: Tun | None = None  # None: The path through the agent is closed.
+        self._path_error: NetworkError | UnavailableError | None = None
+
+    async def start(self, network: Network, *, has_policy: bool) -> None:
+        """Take over the tables of a former run. Raises NetworkError.
+
+        ``has_policy`` is the host's last knowledge, which counts until a server answers.
+        """
+        grants = self._tables.read_grants()
+        self._has_policy = has_policy or grants is not None
+        self._pairs.adopt(grants or {})
+        await self._repair_path(network)
+        self.apply()
+
+    def close(self) -> None:
+        """Close the sockets. The lasting table stays."""
+        self._resources.close()
+        self._tables.close()
+        self._problems.remove(NO_FILTER)
+
+    async def maintain(self, network: Network) -> NoReturn:
+        """Repair what other programs have changed, and let unused pairs expire."""
+        expire_at = now() + EXPIRY_INTERVAL_S
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)  # The owned table protects us meanwhile.
+            await self._repair_path(network)
+            with suppress(NetworkError):  # The next round tries again.
+                if not await self._read_tables(self._tables.is_intact):
+                    self._is_current = False
+                if now() >= expire_at:
+                    await self.expire()
+                    expire_at = now() + EXPIRY_INTERVAL_S
+            self._flush()
+
+    async def expire(self) -> None:
+        """Forget the pairs that no packet has used since the last call. Raises NetworkError."""
+        self._pairs.expire(await self._read_tables(self._tables.read_matches))
+
+    async def _read_tables(self, read: Callable[[], T]) -> T:
+        async with self._reader_lock:
+            return await asyncio.to_thread(read)
+
+    def update_counters(self) -> None:
+        """Copy the kernel's count of denied packets into the counters."""
+        with suppress(NetworkError):
+            self._counters["packet_denied"] = self._denied_before + self._tables.count_denied()
+
+    def count_pairs(self) -> int:
+        """Return the number of known pairs."""
+        return len(self._pairs.grants)
+
+    # The protocol ``AccessFilter``
+
+    def on_changes(self, now: float, changes: ChangeSet) -> None:
+        """See ``AccessFilter.on_changes``."""
+        if changes.has_policy != self._has_policy:
+            self._has_policy = changes.has_policy
+            self._is_current = False
+            self._pairs.clear()
+        self._pairs.on_changes(now, changes.prefixes)
+        self.apply()
+
+    def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...]) -> None:
+        """See ``AccessFilter.on_adopted``."""
+        self._pairs.adopt_device(key, prefixes)
+
+    def on_device(self, now: float, key: PublicKey, device: Device | None) -> None:  # noqa: ARG002
+        """See ``AccessFilter.on_device``."""
+        if device is None:
+            self._pairs.remove_device(key)
+        else:
+            prefixes = tuple(map(prefix_from_bytes, device.prefixes))
+            self._pairs.set_device(key, prefixes, device.exit_grants)
+        self.apply()
+
+    def is_ready(self) -> bool:
+        """See ``AccessFilter.is_ready``."""
+        return not self._has_policy or (self._is_current and self._path_error is None)
+
+    def apply(self) -> None:
+        """Write the changed pairs, and then send their packets. A later call retries a failure."""
+        changed, muted, packets = self._pairs.take_output()
+        if muted is not None:
+            self._tables.mute(muted)
+        if now() < self._retry_at:
+            return
+        try:
+            if not self._has_policy:
+                self._remove_tables()
+            elif self._is_current:
+                self._tables.update(self._pairs.grants, changed)
+            else:
+                self._write_tables()
+        except NetworkError as error:
+            self._is_current = False
+            self._retry_at = now() + RETRY_S
+            self._report(error)
+            return
+        self._is_current = True
+        self._report(self._path_error)
+        for packet in packets:
+            self._send_again(packet)
+
+    def _remove_tables(self) -> None:
+        if not self._is_current:
+            self._tables.remove()
+
+    def _write_tables(self) -> None:
+        self._tables.write(self._pairs.grants)
+        # A member that takes over a second time still tracks the connections of its first turn,
+        # and would find their sequence numbers invalid. A container may not change this setting.
+        with suppress(NetworkError):
+            sysctl.write("net", "netfilter", "nf_conntrack_tcp_be_liberal", value=1)
+
+    def _report(self, error: Exception | None) -> None:
+        if error is not None and self._has_policy:
+            self._problems.add(now(), NO_FILTER, f"{NO_FILTER}: {error}", NO_FILTER_FIX)
+        else:
+            self._problems.remove(NO_FILTER)
+
+    # The path of a first packet
+
+    async def _repair_path(self, network: Network) -> None:
+        redirect = Redirect(self._layout.tun, self._layout.interface, is_ingress=True)
+        try:
+            if self._tun is None:
+                self._open_path()
+            if not await network.has_redirect(redirect):
+                sysctl.allow_ipv6(self._layout.tun)
+                await network.up(self._layout.tun)
+                await network.set_redirect(redirect)
+        except (NetworkError, UnavailableError) as error:
+            self._path_error = error
+            self._resources.close()
+            self._tun = None
+        else:
+            self._path_error = None
+
+    def _open_path(self) -> None:
+        log = self._resources.enter_context(PacketLog(self._layout.log_group, MAX_PACKET_BYTES))
+        self._tun = self._resources.enter_context(Tun(self._layout.tun, persistent=False))
+        loop = asyncio.get_running_loop()
+        loop.add_reader(log, self._read, log)
+        self._resources.callback(loop.remove_reader, log)
+
+    def _read(self, log: PacketLog) -> None:
+        try:
+            for _ in range(BATCH_SIZE):
+                for logged in log.take():
+                    self._on_packet(logged)
+        except OSError as error:
+            # After an overflow the socket goes on. Any other error means that it is empty.
+            self._counters["pair_packets_dropped"] += error.errno == errno.ENOBUFS
+        self._flush()
+
+    def _on_packet(self, logged: Logged) -> None:
+        if not self._has_policy or not logged.packet:
+            return
+        source, destination = read_addresses(logged.packet)
+        is_reply = logged.prefix == FROM_SERVER
+        is_from_device = logged.hook == Hook.PREROUTING
+        packet = Packet(source, destination, is_reply, is_from_device, logged.packet)
+        self._pairs.on_packet(now(), packet)
+
+    def _send_again(self, packet: Packet) -> None:
+        if self._tun is None or read_header(packet.data) is None:  # It was cut short.
+            self._counters["pair_packets_dropped"] += 1
+            return
+        data = with_checksum(packet.data)
+        try:
+            if packet.is_from_device:
+                self._tun.write(data)
+            else:
+                _send_raw(packet, data)
+        except PermissionError:
+            pass  # The filter has denied it, and has told the sender.
+        except OSError:
+            self._counters["pair_packets_dropped"] += 1
+
+
+def _send_raw(packet: Packet, data: bytes) -> None:
+    """Send a packet with its own IP header, without blocking. Raises OSError."""
+    family = FAMILIES[packet.destination.version]
+    with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_RAW) as raw:
+        raw.sendto(data, (str(packet.destination), 0))

@@ -1,0 +1,335 @@
+"""The packet filter of the device interface (ADR 26). It exists only under a policy.
+
+Every packet that enters or leaves by that interface is judged by the first addresses and port of
+its connection, like those of peers in ``host.access_filter``. An ICMP error passes if the pair of
+the connection that it quotes has any right. No rule accepts a packet for being "established"::
+
+    judge:     pick a TCP connection up;  goto straight, or turned
+    straight:  DNS passes;  (client . server) in @pairs, or outside the overlay client in @exits:
+               goto known;  otherwise goto straight_unknown
+    known:     jump to the chain of the pair's grants;  reject
+    *_unknown: unless the sender is muted or too fast, copy the packet to the agent;  drop
+
+The maps hold the number of a chain, not a verdict: the kernel would check all elements of a verdict
+map for loops whenever one is added.
+
+After a failover the kernel meets TCP connections midway, and takes the sender of the first segment
+for the client. That is wrong half of the time, and a hostile client can provoke it to keep a
+connection that was cut (ADR 25). So the ports decide: the client is the end with an ephemeral port.
+An attacker chooses its own port, but not that of the victim's service. If the first segment is the
+server's, the connection is labelled as *turned*, and judged with its ends swapped. No SYN passes in
+a connection that was picked up, so none can be opened this way.
+"""
+
+import errno
+import socket
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from wgmap.addresses import IPNetwork, host_prefix
+from wgmap.net import nftrules
+from wgmap.net.errors import NetworkError
+from wgmap.net.nftmaps import AddressMap, ChainMap, Meter
+from wgmap.net.nftrules import ACCEPT, DROP, End, Hook, State, goto, jump, new_chain, new_rule
+from wgmap.net.nftsets import Message
+from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, MAX_PORT, Grant, parse_grants
+from wgmap_agent.core.prefixes import is_covered
+from wgmap_agent.gateway.pairs import PACKET_BURST, PACKETS_PER_S, Pair
+from wgmap_agent.host.access_filter import BEFORE_DNAT, PICKED_UP
+from wgmap_agent.host.twin_tables import COUNT_DENIED, TwinTables
+
+# The lowest port that Linux and Android give to clients. Apple and Windows begin at 49152.
+FIRST_EPHEMERAL_PORT = 32_768
+MAX_UNUSED_CHAINS = 256  # Then the tables are written anew.
+FROM_CLIENT = "client"  # the prefixes of logged packets
+FROM_SERVER = "server"
+_TURNED = PICKED_UP + 1  # a label
+_DNS_PORT = 53
+# The host's filter must find the label PICKED_UP. It has two tables, and so two priorities.
+_FIRST_PRIORITY = BEFORE_DNAT - 2
+# The agent sends an outgoing packet again as its own, so all other chains must have accepted it.
+LAST_PRIORITY = 10_000
+_VERSIONS = (4, 6)
+_PAIRS = {version: AddressMap(f"pairs{version}", version, 2) for version in _VERSIONS}
+_EXITS = {version: AddressMap(f"exits{version}", version, 1) for version in _VERSIONS}
+_MAPS_BY_KEY_BYTES = {4: _EXITS[4], 8: _PAIRS[4], 16: _EXITS[6], 32: _PAIRS[6]}
+_CHAINS = ChainMap("chains")
+_METERS = [Meter(f"senders{version}", version, size=65_535, timeout_s=5) for version in _VERSIONS]
+_IS_MIDWAY = nftrules.has_state(State.NEW) + nftrules.is_tcp_without_syn()
+_IS_TRACKED = nftrules.has_state(State.NEW | State.ESTABLISHED)
+_IS_ERROR = [
+    nftrules.has_state(State.RELATED) + nftrules.has_protocol(each) for each in (ICMP, ICMPV6)
+]
+
+
+class _Orientation(NamedTuple):
+    """The ends of a tracked connection at which its client and its server are."""
+
+    name: str
+    match: bytes
+    client: End
+    server: End
+
+
+_STRAIGHT = _Orientation(
+    "straight", nftrules.has_label(_TURNED, is_set=False), End.SOURCE, End.DESTINATION
+)
+_BACKWARDS = _Orientation("turned", nftrules.has_label(_TURNED), End.DESTINATION, End.SOURCE)
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The places that the rules name."""
+
+    interface: str  # of the devices
+    tun: str  # through which the agent sends their packets again
+    log_group: int
+    overlay: Collection[IPNetwork]
+    pools: Collection[IPNetwork]
+
+
+class PairTables(TwinTables):
+    """The filter of the device interface. Methods raise NetworkError."""
+
+    def __init__(self, name: str, layout: Layout) -> None:
+        """Open the sockets. No table is changed yet."""
+        super().__init__(name)
+        self._layout = layout
+        self._chains: dict[str, int] = {}  # the number of the chain for each text of grants
+        self._used_chains = 0  # at the last ``write``
+        self._numbers: dict[Pair, int] = {}
+        self._muted: Collection[IPNetwork] = ()
+        self._has_muted_changed = False
+
+    # Reading. These methods may run in another thread.
+
+    def read_grants(self) -> dict[Pair, str] | None:
+        """Return the pairs in the table that a former run has left, or None if there is none."""
+        words = defaultdict[str, set[str]](set)
+        for rule in nftrules.list_rules(self._reader, self.name):
+            words[rule.chain].update(rule.comment.split())
+        if not words:
+            return None
+        texts = {chain: " ".join(sorted(grants)) for chain, grants in words.items()}
+        entries = self._read_entries(self.name)
+        return {pair: texts.get(_chain_name(number), "") for pair, number, _ in entries}
+
+    def read_matches(self) -> dict[Pair, int]:
+        """Return the number of packets of each pair, since its element was written."""
+        return {pair: packets for pair, _, packets in self._read_entries(self.owned_name)}
+
+    def is_intact(self) -> bool:
+        """Return whether both tables have the same rules, or neither exists."""
+        return self._read_rules(self.name) == self._read_rules(self.owned_name)
+
+    def _read_rules(self, table: str) -> list[nftrules.ListedRule]:
+        # A hostile sender could time its muting to fall between the two dumps.
+        rules = nftrules.list_rules(self._reader, table)
+        return sorted(rule for rule in rules if rule.chain != "muted")
+
+    def _read_entries(self, table: str) -> Iterator[tuple[Pair, int, int]]:
+        try:
+            for address_map in _MAPS_BY_KEY_BYTES.values():
+                size = nftrules.ADDRESS_BYTES[address_map.version]
+                for key, number, packets in address_map.read(self._reader, table):
+                    yield Pair(key[:size], key[size:]), number, packets
+        except NetworkError as error:
+            if error.errno != errno.ENOENT:  # The table is missing, or was deleted meanwhile.
+                raise
+
+    # Writing
+
+    def write(self, grants: Mapping[Pair, str]) -> None:
+        """Replace both tables in one transaction."""
+        self._chains = {}
+        self._numbers = {}
+        content = [*self._skeleton(), *self._muting(), *self._changes(grants, grants)]
+        self._used_chains = len(self._chains)
+        self._replace(content, self._hooks)
+
+    def mute(self, sources: Collection[IPNetwork]) -> None:
+        """Keep the packets from these sources away from the agent, from the next change on."""
+        self._muted = sources
+        self._has_muted_changed = True
+
+    def update(self, grants: Mapping[Pair, str], changed: Iterable[Pair]) -> None:
+        """Apply the entries of some pairs to the tables that ``write`` has made."""
+        messages = list(self._changes(grants, changed))
+        if self._has_muted_changed:
+            messages += self._muting()
+        if not messages:
+            return
+        try:
+            self._change(messages)
+            is_due = len(self._chains) > 2 * self._used_chains + MAX_UNUSED_CHAINS
+        except NetworkError:  # Another program has removed or changed the lasting table.
+            is_due = True
+        if is_due:
+            self.write(grants)
+
+    def _changes(self, grants: Mapping[Pair, str], changed: Iterable[Pair]) -> Iterator[Message]:
+        """Record the new numbers of some pairs, and yield the messages that set them."""
+        deleted = defaultdict[AddressMap, list[bytes]](list)
+        added = defaultdict[AddressMap, dict[bytes, int]](dict)
+        for pair in changed:
+            key = pair.source + pair.destination
+            address_map = _MAPS_BY_KEY_BYTES[len(key)]
+            old = self._numbers.pop(pair, None)
+            new = None
+            if (text := grants.get(pair)) is not None:
+                if text not in self._chains:
+                    yield from self._add_chain(text)
+                new = self._chains[text]
+                self._numbers[pair] = new
+                added[address_map][key] = new
+            if old not in (None, new):
+                deleted[address_map].append(key)
+        for address_map, keys in deleted.items():
+            yield from address_map.delete(keys)
+        for address_map, numbers in added.items():
+            yield from address_map.add(numbers)
+
+    def _add_chain(self, text: str) -> Iterator[Message]:
+        number = len(self._chains) + 1
+        self._chains[text] = number
+        chain = _chain_name(number)
+        yield new_chain(chain)
+        yield new_rule(chain, nftrules.CLEAR_PRIORITY)
+        for orientation in (_STRAIGHT, _BACKWARDS):
+            for grant in parse_grants(text):
+                for match in _matches(grant, orientation):
+                    yield new_rule(chain, match + ACCEPT, comment=str(grant))
+        for match in _IS_ERROR if text else ():
+            yield new_rule(chain, match + ACCEPT)
+        yield from _CHAINS.add(number, chain)
+
+    def _muting(self) -> Iterator[Message]:
+        self._has_muted_changed = False
+        yield nftrules.flush_chain("muted")
+        # A router's network may surround the pools, and must not take the devices with it.
+        from_device = nftrules.on_interface(Hook.PREROUTING, self._layout.interface)
+        for prefix in self._muted:
+            if is_covered(prefix, self._layout.pools):
+                yield new_rule("muted", nftrules.sent_from(prefix) + DROP)
+        yield new_rule("muted", from_device + nftrules.RETURN)
+        for prefix in self._muted:
+            if not is_covered(prefix, self._layout.pools):
+                yield new_rule("muted", nftrules.sent_from(prefix) + DROP)
+
+    def _hooks(self, offset: int) -> Iterator[Message]:
+        interface = self._layout.interface
+        yield nftrules.new_base_chain("prerouting", Hook.PREROUTING, _FIRST_PRIORITY + offset)
+        # Packets stay on the TUN only if another program has removed its redirect.
+        yield new_rule(
+            "prerouting", nftrules.on_interface(Hook.PREROUTING, self._layout.tun) + DROP
+        )
+        is_for_device = _IS_MIDWAY + nftrules.routed_to(interface)
+        yield new_rule("prerouting", is_for_device + nftrules.set_label(PICKED_UP))
+        yield nftrules.new_base_chain("forward", Hook.FORWARD, LAST_PRIORITY + offset)
+        yield nftrules.new_base_chain("output", Hook.OUTPUT, LAST_PRIORITY + offset)
+        for match in _IS_ERROR:  # Our own errors include those about denied packets.
+            yield new_rule("output", match + ACCEPT)
+        for hook in (Hook.PREROUTING, Hook.FORWARD, Hook.OUTPUT):
+            is_ours = nftrules.on_interface(hook, interface)
+            yield new_rule(hook.name.lower(), is_ours + goto("judge"))
+
+    def _skeleton(self) -> Iterator[Message]:
+        yield from map(AddressMap.create, _MAPS_BY_KEY_BYTES.values())
+        yield from map(Meter.create, _METERS)
+        yield _CHAINS.create()
+        yield new_chain("muted")
+        yield from _chain("deny", COUNT_DENIED, _IS_TRACKED + nftrules.PROHIBIT, DROP)
+        yield from _chain("known", _CHAINS.jump(), goto("deny"))
+        yield from _chain("throttle", jump("muted"), *map(_drop_flood, _METERS))
+        yield from self._lookup_chains(_STRAIGHT)
+        yield from self._lookup_chains(_BACKWARDS)
+        is_tcp = nftrules.has_protocol(socket.IPPROTO_TCP)  # nft needs it to print a port.
+        is_from_client = nftrules.end_has_port(End.SOURCE, FIRST_EPHEMERAL_PORT, MAX_PORT)
+        has_no_client = nftrules.end_has_port(End.DESTINATION, 0, FIRST_EPHEMERAL_PORT - 1)
+        yield from _chain(
+            "pick_up",
+            nftrules.set_label(PICKED_UP),
+            is_tcp + is_from_client + nftrules.RETURN,
+            is_tcp + has_no_client + goto("deny"),
+            nftrules.set_label(_TURNED),
+        )
+        yield from _chain(
+            "judge",
+            _IS_MIDWAY + jump("pick_up"),
+            nftrules.has_label(PICKED_UP) + nftrules.is_tcp_with_syn() + goto("deny"),
+            _BACKWARDS.match + goto(_BACKWARDS.name),
+            *(match + ACCEPT for match in self._dns_matches()),
+            nftrules.has_state(State.NEW | State.ESTABLISHED | State.RELATED)
+            + goto(_STRAIGHT.name),
+            goto("deny"),
+        )
+
+    def _dns_matches(self) -> Iterator[bytes]:
+        port = nftrules.opened_to_ports(_DNS_PORT, _DNS_PORT)
+        for pool in self._layout.pools:
+            resolver = host_prefix(pool.network_address + 1)
+            for protocol in (socket.IPPROTO_UDP, socket.IPPROTO_TCP):
+                yield nftrules.opened_to(resolver) + nftrules.has_protocol(protocol) + port
+
+    def _lookup_chains(self, orientation: _Orientation) -> Iterator[Message]:
+        """Yield the chains that find a connection's pair, or pass its packet to the agent."""
+        name, _, client, server = orientation
+        inside = f"{name}_inside"
+        unknown = f"{name}_unknown"
+        from_source = FROM_CLIENT if client is End.SOURCE else FROM_SERVER
+        from_destination = FROM_SERVER if client is End.SOURCE else FROM_CLIENT
+        group = self._layout.log_group
+        yield from _chain(
+            unknown,
+            jump("throttle"),
+            _IS_TRACKED + nftrules.IS_ORIGINAL + nftrules.log(group, from_source),
+            _IS_TRACKED + nftrules.IS_REPLY + nftrules.log(group, from_destination),
+            DROP,
+        )
+        yield from _chain(inside, *_lookups(_PAIRS, client, server), goto(unknown))
+        yield from _chain(
+            name,
+            *(nftrules.end_is_in(server, each) + goto(inside) for each in self._layout.overlay),
+            *_lookups(_EXITS, client),
+            goto(unknown),
+        )
+
+
+def _chain(name: str, *rules: bytes) -> Iterator[Message]:
+    yield new_chain(name)
+    for rule in rules:
+        yield new_rule(name, rule)
+
+
+def _chain_name(number: int) -> str:
+    return f"grants{number}"
+
+
+def _drop_flood(meter: Meter) -> bytes:
+    is_too_fast = meter.is_over(PACKETS_PER_S // 2, PACKET_BURST // 2)
+    return nftrules.load_source(meter.version) + is_too_fast + DROP
+
+
+def _lookups(maps: Mapping[int, AddressMap], *ends: End) -> Iterator[bytes]:
+    for version, address_map in maps.items():
+        yield nftrules.load_ends(version, ends) + address_map.look_up() + goto("known")
+
+
+def _matches(grant: Grant, orientation: _Orientation) -> Iterator[bytes]:
+    """Yield the expressions that match a grant's connections."""
+    service = grant.service
+    can_be_turned = service.protocol in (ANY_PROTOCOL, socket.IPPROTO_TCP)
+    if grant.is_reply or (orientation is _BACKWARDS and not can_be_turned):
+        return
+    match = orientation.match
+    if grant.source:
+        match += nftrules.end_is_in(orientation.client, grant.source)
+    if grant.destination:
+        match += nftrules.end_is_in(orientation.server, grant.destination)
+    ports = b""
+    if service.has_ports:
+        ports = nftrules.end_has_port(orientation.server, service.low, service.high)
+    for protocol in (ICMP, ICMPV6) if service.protocol == ICMP else (service.protocol,):
+        yield match if protocol == ANY_PROTOCOL else match + nftrules.has_protocol(protocol) + ports

@@ -1,0 +1,80 @@
+"""The packets that nftables' statement ``log group`` copies to a program.
+
+Constants have the names of linux/netfilter/nfnetlink_log.h.
+"""
+
+import socket
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from wgmap.net import netlink
+from wgmap.net.buffers import set_receive_buffer
+from wgmap.net.errors import NetworkError, named_errors
+from wgmap.net.netlink import NETLINK_NETFILTER, RECEIVE_BYTES, attribute
+
+RECEIVE_BUFFER_BYTES = 8 << 20
+_NFULNL_MSG_PACKET = 4 << 8  # The subsystem is the upper byte of a message's type.
+_NFULNL_MSG_CONFIG = _NFULNL_MSG_PACKET + 1
+_NFULA_CFG_CMD = 1
+_NFULA_CFG_MODE = 2
+_NFULA_CFG_QTHRESH = 5
+_NFULNL_CFG_CMD_BIND = b"\1"
+_NFULNL_COPY_PACKET = 2
+_NFULA_PACKET_HDR = 1
+_NFULA_PAYLOAD = 9
+_NFULA_PREFIX = 10
+_NFGENMSG = struct.Struct("!BBH")  # family, version, group
+_MODE = struct.Struct("!IBx")  # bytes to copy, mode
+_PACKET_HEADER = struct.Struct("!2xBx")  # hook
+
+
+class Logged(NamedTuple):
+    """A packet, and the rule that has copied it."""
+
+    hook: int
+    prefix: str  # of the rule
+    packet: bytes  # from the IP header on; a checksum that was left to the device is incomplete
+
+
+class PacketLog(socket.socket):
+    """The only reader of a group, in the calling thread's network namespace."""
+
+    def __init__(self, group: int, max_bytes: int) -> None:
+        """Bind to a group. Packets are cut to ``max_bytes``. Raises NetworkError."""
+        operation = f"log group {group}, which needs the kernel module nfnetlink_log"
+        with named_errors(operation):
+            super().__init__(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
+            set_receive_buffer(self, RECEIVE_BUFFER_BYTES)
+            self.send(_bind_request(group, max_bytes))
+            code = None
+            while code is None:  # Packets can precede the acknowledgement.
+                *_, last = netlink.parse_frames(self.recv(RECEIVE_BYTES))
+                code = last.error_code()
+        if code:
+            self.close()
+            raise NetworkError(operation, code)
+        self.setblocking(False)
+
+    def take(self) -> Iterator[Logged]:
+        """Yield the packets of one datagram.
+
+        Raises BlockingIOError if there is none, and OSError with ENOBUFS after an overflow.
+        """
+        for frame in netlink.parse_frames(self.recv(RECEIVE_BYTES)):
+            if frame.kind == _NFULNL_MSG_PACKET:
+                attributes = netlink.parse_attributes(frame.body, _NFGENMSG.size)
+                (hook,) = _PACKET_HEADER.unpack(attributes[_NFULA_PACKET_HDR])
+                prefix = attributes.get(_NFULA_PREFIX, b"").rstrip(b"\0").decode(errors="replace")
+                yield Logged(hook, prefix, attributes.get(_NFULA_PAYLOAD, b""))
+
+
+def _bind_request(group: int, max_bytes: int) -> bytes:
+    parts = (
+        _NFGENMSG.pack(socket.AF_UNSPEC, 0, group),
+        attribute(_NFULA_CFG_CMD, _NFULNL_CFG_CMD_BIND),
+        attribute(_NFULA_CFG_MODE, _MODE.pack(max_bytes, _NFULNL_COPY_PACKET)),
+        # By default the kernel collects packets for up to a second.
+        attribute(_NFULA_CFG_QTHRESH, (1).to_bytes(4)),
+    )
+    return netlink.request(_NFULNL_MSG_CONFIG, netlink.NLM_F_ACK, b"".join(parts))

@@ -1,0 +1,163 @@
+"""Maps and meters of nftables, as netlink messages and expressions for ``nftrules``.
+
+Each expression here takes the key that the one before it has loaded. The keys of the dictionaries
+are the attributes NFTA_SET_*, NFTA_SET_ELEM_* and NFTA_<EXPRESSION>_* of nf_tables.h.
+"""
+
+import struct
+import sys
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from wgmap.net import netlink
+from wgmap.net.netlink import NLA_F_NESTED, Netlink
+from wgmap.net.nftrules import (
+    ADDRESS_BYTES,
+    JUMP,
+    LOAD_PRIORITY,
+    REGISTER,
+    STORE_PRIORITY,
+    VERDICT_REGISTER,
+    Fields,
+    encode,
+    expression,
+)
+from wgmap.net.nftsets import (
+    DELETE_ELEMENTS,
+    GET_ELEMENTS,
+    KEY_TYPES,
+    NEW_ELEMENTS,
+    NEW_SET,
+    Message,
+    dump,
+)
+
+MAX_ELEMENTS = 500  # in one message, whose attribute has at most 64 KiB
+_IS_MAP = 0x08  # flags of a set
+_HAS_TIMEOUT = 0x10
+_IS_DYNAMIC = 0x20
+_PRIORITY_TYPE = 23  # nft's number for classid
+_VERDICT_TYPE = (0xFFFFFF00).to_bytes(4)
+_TYPE_BITS = 6  # for each part of a concatenated type
+_NUMBER_BYTES = 4
+# Notes for nft (NFTNL_UDATA_SET_*BYTEORDER), which would otherwise print numbers reversed.
+_KEY_IN_HOST_ORDER = struct.pack("=BBI", 0, 4, 1)
+_DATA_IN_HOST_ORDER = struct.pack("=BBI", 1, 4, 1)
+_UPDATE = 1  # NFT_DYNSET_OP_UPDATE
+_OVER = 1  # NFT_LIMIT_F_INV
+_ELEMENTS = 3  # NFTA_SET_ELEM_LIST_ELEMENTS
+
+
+class Entry(NamedTuple):
+    """An element of an ``AddressMap``."""
+
+    key: bytes
+    number: int
+    packets: int  # that have matched it
+
+
+class AddressMap(NamedTuple):
+    """A map from one address, or from several in a row, to a number.
+
+    The number travels in the packet's priority, since nft cannot print a lookup whose result is
+    looked up again.
+    """
+
+    name: str
+    version: int
+    addresses: int  # in a key
+
+    def create(self) -> Message:
+        """Create the map. Each element gets a counter."""
+        key_type = 0
+        for _ in range(self.addresses):
+            key_type = key_type << _TYPE_BITS | KEY_TYPES[self.version]
+        key_bytes = self.addresses * ADDRESS_BYTES[self.version]
+        types: Fields = {4: key_type, 5: key_bytes, 6: _PRIORITY_TYPE, 7: _NUMBER_BYTES}
+        options: Fields = {3: _IS_MAP, 13: _DATA_IN_HOST_ORDER, 17: {1: "counter"}}
+        return _new_set(self.name, options | types)
+
+    def look_up(self) -> bytes:
+        """Match a key of the map, and make its number the packet's priority."""
+        return expression("lookup", {1: self.name, 2: REGISTER, 3: REGISTER}) + STORE_PRIORITY
+
+    def add(self, numbers: Mapping[bytes, int]) -> Iterator[Message]:
+        """Add elements. A key that exists must have the same number."""
+        elements: list[Fields] = [
+            {1: {1: key}, 2: {1: _pack(number)}} for key, number in numbers.items()
+        ]
+        return _change_elements(NEW_ELEMENTS, self.name, elements)
+
+    def delete(self, keys: Sequence[bytes]) -> Iterator[Message]:
+        """Delete elements, which must exist."""
+        return _change_elements(DELETE_ELEMENTS, self.name, [{1: {1: key}} for key in keys])
+
+    def read(self, connection: Netlink, table: str) -> Iterator[Entry]:
+        """Yield the elements. Raises NetworkError, with ENOENT if there is no such map."""
+        for reply in dump(connection, GET_ELEMENTS, table, encode({2: self.name})):
+            for _, element in netlink.iter_attributes(netlink.nested(reply, _ELEMENTS)):
+                number = int.from_bytes(netlink.nested(element, 2, 1), sys.byteorder)
+                packets = int.from_bytes(netlink.nested(element, 7, 2, 2))
+                yield Entry(netlink.nested(element, 1, 1), number, packets)
+
+
+class ChainMap(NamedTuple):
+    """A verdict map from the numbers of an ``AddressMap`` to chains."""
+
+    name: str
+
+    def create(self) -> Message:
+        """Create the map."""
+        types: Fields = {4: _PRIORITY_TYPE, 5: _NUMBER_BYTES, 6: _VERDICT_TYPE}
+        options: Fields = {3: _IS_MAP, 13: _KEY_IN_HOST_ORDER}
+        return _new_set(self.name, options | types)
+
+    def jump(self) -> bytes:
+        """Jump to the chain for the packet's priority."""
+        lookup = expression("lookup", {1: self.name, 2: REGISTER, 3: VERDICT_REGISTER})
+        return LOAD_PRIORITY + lookup
+
+    def add(self, number: int, chain: str) -> Iterator[Message]:
+        """Add an element."""
+        element: Fields = {1: {1: _pack(number)}, 2: {2: {1: JUMP, 2: chain}}}
+        return _change_elements(NEW_ELEMENTS, self.name, [element])
+
+
+class Meter(NamedTuple):
+    """A token bucket for each address. Beyond ``size`` addresses, further ones have no limit."""
+
+    name: str
+    version: int
+    size: int
+    timeout_s: int  # after which an unused bucket goes
+
+    def create(self) -> Message:
+        """Create the set of the buckets."""
+        key: Fields = {4: KEY_TYPES[self.version], 5: ADDRESS_BYTES[self.version]}
+        limits: Fields = {9: {1: self.size}, 11: (1000 * self.timeout_s).to_bytes(8)}
+        return _new_set(self.name, {3: _HAS_TIMEOUT | _IS_DYNAMIC} | key | limits)
+
+    def is_over(self, packets_per_s: int, burst: int) -> bytes:
+        """Match the packets for which an address's bucket has no token."""
+        second = (1).to_bytes(8)
+        limit: Fields = {1: packets_per_s.to_bytes(8), 2: second, 3: burst, 5: _OVER}
+        fields: Fields = {1: self.name, 3: _UPDATE, 4: REGISTER, 7: {1: "limit", 2: limit}}
+        return expression("dynset", fields)
+
+
+def _pack(number: int) -> bytes:
+    return number.to_bytes(_NUMBER_BYTES, sys.byteorder)
+
+
+def _new_set(name: str, fields: Fields) -> Message:
+    # The kernel demands an ID, although our rules refer to sets by name.
+    identifier = zlib.crc32(name.encode()).to_bytes(4)
+    return Message(NEW_SET, encode({2: name, 10: identifier}) + encode(fields))
+
+
+def _change_elements(kind: int, name: str, elements: Sequence[Fields]) -> Iterator[Message]:
+    for start in range(0, len(elements), MAX_ELEMENTS):
+        batch = elements[start : start + MAX_ELEMENTS]
+        encoded = b"".join(encode({1: element}) for element in batch)
+        yield Message(kind, encode({2: name, _ELEMENTS | NLA_F_NESTED: encoded}))

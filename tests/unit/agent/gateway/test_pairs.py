@@ -1,0 +1,258 @@
+"""The gateway's table of pairs, with its real client and a fake server, in virtual time."""
+
+from collections import Counter
+from ipaddress import ip_address, ip_network
+
+import pytest
+
+from support.fakes.pair_server import PairServer
+from wgmap.addresses import IPAddress
+from wgmap.protocol.devices import Hinted
+from wgmap_agent.core.schedule import Timers
+from wgmap_agent.gateway import pairs as limits
+from wgmap_agent.gateway.client import POLL_INTERVAL_S, ChangeSet
+from wgmap_agent.gateway.pairs import NOBODY, OUTSIDE, Owner, Packet, Pair, Pairs
+
+PHONE = "10.66.128.10"
+TABLET = "10.66.128.11"
+HOST = "10.66.0.2"
+ROUTED = ip_network("10.66.64.0/18")  # behind HOST
+INTERNET = "198.51.100.1"
+EXIT_GRANTS = "tcp/443,to=0.0.0.0/0"
+
+
+def pair(source: str, destination: str = "") -> Pair:
+    return Pair(
+        ip_address(source).packed, ip_address(destination).packed if destination else OUTSIDE
+    )
+
+
+def numbered(offset: int) -> str:
+    return str(ROUTED[offset])
+
+
+def host_at(address: IPAddress) -> Owner:
+    prefixes = ip_network(HOST), ROUTED
+    return Owner(1, prefixes) if any(address in prefix for prefix in prefixes) else NOBODY
+
+
+class Gateway:
+    """``kernel`` follows only the output, so it shows a change that was not reported."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.server = PairServer()
+        self.timers = Timers()
+        self.client = self.server.client(self.timers, self)
+        overlay = [ip_network("10.66.0.0/16")]
+        self.pairs = Pairs(self.client, self.timers, Counter(), overlay, host_at)
+        self.kernel: dict[Pair, str] = {}
+        self.muted: set[str] = set()
+        self.sent: list[Packet] = []
+        self.pairs.set_device(b"phone", (ip_network(PHONE),), EXIT_GRANTS)
+        self.pairs.set_device(b"tablet", (ip_network(TABLET),), "")
+        self.client.start(self.now)
+        self.run()
+
+    def on_changes(self, now: float, changes: ChangeSet) -> None:
+        self.pairs.on_changes(now, changes.prefixes)
+
+    def on_hinted(self, now: float, hinted: Hinted) -> None:
+        raise AssertionError(now, hinted)
+
+    on_outdated_hint = on_hinted
+
+    def send(self, source: str, destination: str, *, is_reply: bool = False) -> Packet:
+        packet = Packet(ip_address(source), ip_address(destination), is_reply, True, b"")
+        self.pairs.on_packet(self.now, packet)
+        return packet
+
+    def learn(self, source: str, *destinations: str) -> None:
+        for destination in destinations:
+            self.send(source, destination)
+            self.run(1 / limits.PACKETS_PER_S)
+
+    def run(self, seconds: float = 0.0) -> None:
+        end = self.now + seconds
+        while True:
+            self.server.serve(self.now, self.client)
+            self._apply()
+            self.now = min(self.timers.deadline(), end)
+            if not self.timers.run_next(self.now):
+                return
+
+    def _apply(self) -> None:
+        changed, muted, packets = self.pairs.take_output()
+        for each in changed:
+            self.kernel.pop(each, None)
+            if each in self.pairs.grants:
+                self.kernel[each] = self.pairs.grants[each]
+        self.muted = self.muted if muted is None else set(map(str, muted))
+        self.sent += packets
+
+
+@pytest.fixture
+def gateway() -> Gateway:
+    return Gateway()
+
+
+def test_packets_wait_for_one_lookup_and_keep_their_order(gateway: Gateway) -> None:
+    gateway.server.services[PHONE, HOST] = "tcp/22"
+    packets = [gateway.send(PHONE, HOST), gateway.send(HOST, PHONE, is_reply=True)]
+    assert gateway.pairs.take_output().packets == []
+    gateway.run()
+    assert gateway.server.queries == [(PHONE, HOST)]
+    assert gateway.kernel == {pair(PHONE, HOST): "tcp/22"}
+    assert gateway.sent == packets
+
+
+def test_without_servers_known_pairs_stay_and_no_new_one_is_allowed(gateway: Gateway) -> None:
+    gateway.server.default = "*"
+    gateway.learn(PHONE, HOST)
+    gateway.server.is_up = False
+    gateway.pairs.on_changes(gateway.now, None)
+    gateway.sent.clear()
+    gateway.send(TABLET, HOST)
+    gateway.run(60)
+    assert gateway.kernel == {pair(PHONE, HOST): "*"}
+
+    gateway.server.default = "tcp/22"
+    gateway.server.is_up = True
+    gateway.run(1)
+    assert gateway.kernel == {pair(PHONE, HOST): "tcp/22"}
+    assert gateway.sent == []
+
+
+def test_a_change_asks_about_its_allowed_pairs_and_forgets_the_denied(gateway: Gateway) -> None:
+    allowed = [(PHONE, HOST), (HOST, PHONE), (TABLET, HOST)]
+    gateway.server.services = dict.fromkeys(allowed, "*")
+    for source, destination in [*allowed, (PHONE, TABLET), (HOST, TABLET)]:
+        gateway.learn(source, destination)
+    gateway.server.services = dict.fromkeys(allowed, "icmp")
+    gateway.server.queries.clear()
+    gateway.server.change(PHONE)
+    gateway.run(2 * POLL_INTERVAL_S)
+    assert sorted(gateway.server.queries) == [(HOST, PHONE), (PHONE, HOST)]
+    assert gateway.kernel == {
+        pair(PHONE, HOST): "icmp",
+        pair(HOST, PHONE): "icmp",
+        pair(TABLET, HOST): "*",
+        pair(HOST, TABLET): "",
+    }
+
+
+@pytest.mark.parametrize("prefix", [None, "10.66.128.0/18"])
+def test_many_pairs_of_one_sender_do_not_delay_the_review_of_another(
+    gateway: Gateway, prefix: str | None
+) -> None:
+    gateway.server.default = "*"
+    gateway.learn(PHONE, *map(numbered, range(100)))
+    gateway.learn(TABLET, HOST)
+    gateway.server.queries.clear()
+    gateway.server.change(prefix)
+    gateway.run(2 * POLL_INTERVAL_S)
+    assert len(gateway.server.queries) == 101
+    assert gateway.server.queries.index((TABLET, HOST)) < 2
+
+
+def test_exit_grants_follow_the_device_without_a_lookup(gateway: Gateway) -> None:
+    gateway.learn(PHONE, INTERNET)
+    gateway.learn(HOST, INTERNET)
+    assert gateway.kernel == {pair(PHONE): EXIT_GRANTS}
+    assert len(gateway.sent) == 1
+    gateway.server.change()
+    gateway.pairs.set_device(b"phone", (ip_network(PHONE),), "icmp,to=::/0")
+    gateway.run(1)
+    assert gateway.kernel == {pair(PHONE): "icmp,to=::/0"}
+    assert gateway.server.queries == []
+
+
+@pytest.mark.parametrize("event", ["removed", "renumbered", "succeeded"])
+def test_an_address_loses_its_pairs_with_its_device(gateway: Gateway, event: str) -> None:
+    gateway.server.default = "*"
+    gateway.learn(PHONE, HOST, INTERNET)
+    gateway.learn(HOST, PHONE, TABLET)
+    gateway.sent.clear()
+    gateway.send(PHONE, TABLET)  # Its answer comes after the event.
+    if event == "removed":
+        gateway.pairs.remove_device(b"phone")
+    elif event == "renumbered":
+        gateway.pairs.set_device(b"phone", (ip_network("10.66.128.12"),), EXIT_GRANTS)
+    else:
+        gateway.pairs.set_device(b"successor", (ip_network(PHONE),), "")
+    gateway.run(1)
+    assert gateway.kernel == {pair(HOST, TABLET): "*"}
+    assert gateway.sent == []
+
+
+def test_adopted_pairs_stay_until_their_answers(gateway: Gateway) -> None:
+    laptop = "10.66.128.20"
+    grants = {pair(laptop, HOST): "*", pair(laptop): EXIT_GRANTS}
+    gateway.pairs.adopt(grants)
+    gateway.pairs.adopt_device(b"laptop", (ip_network(laptop),))
+    gateway.pairs.set_device(b"laptop", (ip_network(laptop),), EXIT_GRANTS)
+    gateway.run()
+    assert gateway.kernel == grants
+    gateway.server.change()
+    gateway.run(1)
+    assert gateway.kernel == grants | {pair(laptop, HOST): ""}
+
+
+def test_a_pair_expires_when_its_counter_stands_still(gateway: Gateway) -> None:
+    gateway.learn(PHONE, HOST, TABLET)
+    for count in (1, 2):
+        gateway.pairs.expire({pair(PHONE, HOST): count, pair(PHONE, TABLET): 1})
+    gateway.run()
+    assert list(gateway.kernel) == [pair(PHONE, HOST)]
+
+
+def test_a_scan_gets_few_packets_queued_and_takes_turns(gateway: Gateway) -> None:
+    for offset in range(limits.PACKET_BURST):
+        gateway.send(numbered(offset), PHONE)
+    gateway.send(TABLET, HOST)
+    gateway.run(1)
+    assert len(gateway.server.queries) == limits.MAX_PACKETS + 1
+    assert gateway.server.queries.index((TABLET, HOST)) <= limits.QUERY_BURST + 1
+    assert gateway.muted == set()
+
+
+def test_a_sender_that_floods_from_many_addresses_is_muted_for_a_while(gateway: Gateway) -> None:
+    for offset in range(limits.PACKET_BURST + 1):
+        gateway.send(numbered(offset), PHONE)
+    gateway.run()
+    assert gateway.muted == {f"{HOST}/32", str(ROUTED)}
+    gateway.run(limits.MUTE_S)
+    assert gateway.muted == set()
+
+
+def test_a_full_queue_has_room_for_each_sender(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "MAX_ALL_PACKETS", 10)
+    for source in (PHONE, TABLET):
+        for _ in range(20):
+            gateway.send(source, HOST)
+    gateway.run()
+    sources = Counter(str(packet.source) for packet in gateway.sent)
+    assert sources == {PHONE: 10, TABLET: limits.RESERVED_PACKETS}
+
+
+def test_a_scan_evicts_only_its_own_denied_pairs(gateway: Gateway) -> None:
+    gateway.server.services[PHONE, HOST] = "*"
+    gateway.learn(TABLET, HOST)
+    gateway.learn(PHONE, HOST, *map(numbered, range(2 * limits.MAX_DENIED_PAIRS)))
+    assert len(gateway.kernel) == limits.MAX_DENIED_PAIRS + 2
+    assert {pair(TABLET, HOST), pair(PHONE, HOST)} < gateway.kernel.keys()
+
+
+@pytest.mark.parametrize("limit", ["MAX_PAIRS", "MAX_ALLOWED_PAIRS"])
+def test_the_largest_sender_makes_room(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(limits, limit, 20)
+    gateway.server.default = "*"
+    gateway.learn(TABLET, HOST)
+    gateway.learn(PHONE, *map(numbered, range(100)))
+    assert len(gateway.kernel) <= 21
+    gateway.learn(TABLET, *map(numbered, range(5)))
+    assert sum(each.source == pair(TABLET).source for each in gateway.kernel) == 6
