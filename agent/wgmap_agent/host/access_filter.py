@@ -57,7 +57,7 @@ class AccessFilter(TwinTables):
         """Open the sockets. ``interface`` is the data interface. No table is changed yet."""
         super().__init__(name)
         self._interface = interface
-        self._is_gateway = False
+        self._pools: Collection[IPNetwork] = ()
         self._own_prefixes: Collection[IPNetwork] = ()
         self._chains: dict[IPNetwork, str] = {}  # by source prefix
         self._sets: dict[PrefixSet, int] = {}  # with the number of their elements
@@ -103,11 +103,13 @@ class AccessFilter(TwinTables):
         self,
         grants: Mapping[IPNetwork, str],
         own_prefixes: Collection[IPNetwork],
-        *,
-        is_gateway: bool = False,
+        pools: Collection[IPNetwork] = (),
     ) -> None:
-        """Replace both tables in one transaction. An exit's prefixes include default routes."""
-        self._is_gateway = is_gateway
+        """Replace both tables in one transaction. An exit's prefixes include default routes.
+
+        ``pools`` are those of ``own_prefixes`` in which a gateway has its devices.
+        """
+        self._pools = pools
         self._own_prefixes = own_prefixes
         self._chains = {}
         self._sets = {}
@@ -124,7 +126,7 @@ class AccessFilter(TwinTables):
         except NetworkError:  # Another program has removed or changed the lasting table.
             is_due = True
         if is_due:
-            self.write(grants, self._own_prefixes, is_gateway=self._is_gateway)
+            self.write(grants, self._own_prefixes, self._pools)
 
     def _hooks(self, offset: int) -> Iterator[Message]:
         for hook, chain in ((Hook.PREROUTING, "inbound"), (Hook.POSTROUTING, "outbound")):
@@ -137,7 +139,7 @@ class AccessFilter(TwinTables):
     def _layout(self) -> Iterator[Message]:
         for chain in ("inbound", "outbound"):
             yield nftrules.new_chain(chain)
-            if self._is_gateway:
+            if self._pools:
                 yield new_rule(chain, nftrules.has_label(PICKED_UP) + ACCEPT)
         yield nftrules.new_chain(_SOURCES)
         yield nftrules.new_chain(_RESPONDERS)
@@ -194,7 +196,7 @@ class AccessFilter(TwinTables):
                     for match in _reply_matches(grant.service):
                         yield new_rule(chain + _REPLIES, match + ACCEPT, comment=str(grant))
                 else:
-                    for match in _matches(grant, self._own_prefixes):
+                    for match in _matches(grant, self._own_prefixes, self._pools):
                         yield new_rule(chain, match + ACCEPT, comment=str(grant))
         self._sets[prefix_set] = 0
         yield nftsets.new_set(prefix_set, len(self._sets))
@@ -214,7 +216,9 @@ def _chain_name(grants: str) -> str:
     return f"g{sha256(grants.encode()).hexdigest()[:24]}"
 
 
-def _matches(grant: Grant, own_prefixes: Collection[IPNetwork]) -> Iterator[bytes]:
+def _matches(
+    grant: Grant, own_prefixes: Collection[IPNetwork], pools: Collection[IPNetwork]
+) -> Iterator[bytes]:
     """Yield the expressions that match a grant's connections, for each of its destinations."""
     service = grant.service
     for destination in _destinations(grant.destination, own_prefixes):
@@ -222,7 +226,7 @@ def _matches(grant: Grant, own_prefixes: Collection[IPNetwork]) -> Iterator[byte
             continue
         match = nftrules.opened_to(destination)
         if grant.destination:
-            for address in _unrouted_addresses(destination, own_prefixes):
+            for address in _unrouted_addresses(destination, own_prefixes, pools):
                 match += nftrules.not_opened_to(address)
         if grant.source:
             match += nftrules.opened_from(grant.source)
@@ -251,8 +255,11 @@ def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -
     return [network for network in networks if is_inside(network, part)]
 
 
-def _unrouted_addresses(part: IPNetwork, own_prefixes: Collection[IPNetwork]) -> list[IPNetwork]:
-    """Return an exit's own addresses in a part of the Internet, which does not include them."""
-    routed = [prefix for prefix in own_prefixes if 0 < prefix.prefixlen < prefix.max_prefixlen]
+def _unrouted_addresses(
+    part: IPNetwork, own_prefixes: Collection[IPNetwork], pools: Collection[IPNetwork]
+) -> list[IPNetwork]:
+    """Return our own addresses that a grant for a pool or the Internet must not open."""
+    networks = (prefix for prefix in own_prefixes if 0 < prefix.prefixlen < prefix.max_prefixlen)
+    routed = [network for network in networks if network not in pools]
     addresses = (prefix for prefix in own_prefixes if prefix.num_addresses == 1)
     return [each for each in addresses if is_inside(each, part) and not is_covered(each, routed)]

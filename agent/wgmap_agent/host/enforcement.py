@@ -48,8 +48,9 @@ class Enforcement:
                 self._tables.update(access.grants, changed)
             else:
                 group = self._agent.identity.group
-                is_gateway = group is not None and bool(group.pools)
-                self._tables.write(access.grants, self._destinations(), is_gateway=is_gateway)
+                self._tables.write(
+                    access.grants, self._destinations(), group.pools if group else ()
+                )
         except NetworkError as error:
             self._on_failure(error)
             return False

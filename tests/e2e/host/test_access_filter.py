@@ -144,6 +144,16 @@ def test_only_the_longest_prefix_counts(link: Link) -> None:
     assert_arrivals(link, {"10.66.0.2 10.66.0.1 53", "10.66.0.3 10.66.0.1 52"})
 
 
+def test_a_grant_for_a_pool_opens_no_address_of_the_gateway(link: Link) -> None:
+    network = ip_network("10.77.1.0/24")
+    own_prefixes = [network, ip_network("10.77.1.2/32")]
+    grants = {SOURCE: f"udp/53,to={network}"}
+    link.tables.write(grants, own_prefixes)  # A router's address is a part of its LAN.
+    assert_arrivals(link, {"10.66.0.2 10.77.1.2 53", "10.66.0.2 10.77.1.200 53"})
+    link.tables.write(grants, own_prefixes, pools=[network])
+    assert_arrivals(link, {"10.66.0.2 10.77.1.200 53"})
+
+
 @pytest.mark.parametrize(
     "damage",
     [

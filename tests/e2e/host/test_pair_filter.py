@@ -241,7 +241,7 @@ def network() -> Iterator[Site]:
         with gateway.namespace.entered():
             access = stack.enter_context(closing(AccessFilter("wgmap_test_access", data)))
         anybody = ip_network("0.0.0.0/0"), ip_network("::/0")
-        access.write(dict.fromkeys(anybody, EVERYTHING), POOLS, is_gateway=True)
+        access.write(dict.fromkeys(anybody, EVERYTHING), POOLS, POOLS)
         yield Site(gateway, phone, tablet, host, interface, PairServer())
 
 
