@@ -202,9 +202,14 @@ def test_a_device_and_the_overlay_reach_each_other(site: Lab, phone: StockDevice
 def test_two_devices_reach_each_other_without_redirects(site: Lab, phone: StockDevice) -> None:
     other = site.devices[1]
     wait_for_reply(other.netns, RESOLVERS[0])
-    with counting(phone.netns, "prerouting", "icmp type redirect") as redirects:
-        assert all(phone.ping(address) is not None for address in other.addresses)
-        assert_stopped_by(site, ["output"], lambda: phone.ping(other.addresses[0]), redirects)
+    assert all(phone.ping(address) is not None for address in other.addresses)
+    target = str(other.addresses[0]), PROBE_PORT
+    # All packets are of one flow, because NAT drops a redirect for the first packet of any.
+    with (
+        open_socket(phone.netns, target[0], "udp") as flow,
+        counting(phone.netns, "prerouting", "icmp type redirect") as redirects,
+    ):
+        assert_stopped_by(site, ["output"], lambda: flow.sendto(b"x", target), redirects)
 
 
 def test_a_packet_to_an_absent_device_gets_an_error(site: Lab, phone: StockDevice) -> None:
