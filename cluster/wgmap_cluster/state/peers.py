@@ -185,9 +185,7 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
     check_conflicts(state, new)
     if new.instance != old.instance:
         return Applied((*rows, *_move(state, old, new, command.origin)))
-    rows += [*withdraw(state, [*_lost_mappings(state, old, new), *_displaced_by(state, new)]), new]
-    for model in holding.group_mappings(state, old)[:1]:
-        rows += holding.copies_for_group(state, new, model)
+    rows += _with_mappings(state, old, new)
     rows += _forget_spare_floors(state, old, new)
     if has_new_key and old.number in state.registrations:
         rows.append(tombstone(state.registrations[old.number]))
@@ -201,6 +199,17 @@ def _with_control_key(state: State, peer: Peer, key: bytes) -> Peer:
     if not (peer.control_key and key):
         raise RefusedError(Reason.INVALID, "a peer enrolled by its address has no key")
     return replace(peer, control_key=key, control_address=derive_address(state, key), report=None)
+
+
+def _with_mappings(state: State, old: Peer, new: Peer) -> list[Row]:
+    """Return a peer's changed row, and the changes of mappings that follow from it."""
+    ended = [*_lost_mappings(state, old, new), *_displaced_by(state, new)]
+    held = holding.group_mappings(state, old)
+    if not held:
+        return [*withdraw(state, ended), new]
+    # The copies replace these. One that equals the present row is not written, so that must stay.
+    ended = [mapping for mapping in ended if mapping.prefix not in new.spec.prefixes]
+    return [*withdraw(state, ended), new, *holding.copies_for_group(state, new, held[0])]
 
 
 def _lost_mappings(state: State, old: Peer, new: Peer) -> list[Mapping]:

@@ -234,6 +234,22 @@ def test_the_mappings_follow_the_holder_and_the_group(driver: Driver) -> None:
     assert holders(driver) == dict.fromkeys(GROUP_PREFIXES, 2)
 
 
+@pytest.mark.parametrize("added", ["10.66.9.0/28", "10.66.10.0/28"])
+def test_a_group_that_grows_inside_its_holders_network_keeps_all_mappings(
+    driver: Driver, added: str
+) -> None:
+    """The first network surrounds a prefix of the group. The holder has registered the second."""
+    machine = driver.machine
+    own = "10.66.1.1/32", "10.66.8.0/21"
+    before = *POOLS, "10.66.9.9/32"
+    driver.done(set_peer(machine, "a1", prefixes=tuple(map(prefix, own))))
+    driver.done(set_peer(machine, "gw", prefixes=tuple(map(prefix, before))))
+    driver.done(register(1, 6, *own, "10.66.10.0/28"))
+    driver.done(hold(machine.state, "a1"))
+    driver.done(set_peer(machine, "gw", prefixes=tuple(map(prefix, (*before, added)))))
+    assert prefixes_of(driver, "gw") <= holders(driver).keys()
+
+
 @pytest.mark.parametrize("end", ["group", "suspend", "revoke", "leave", "expire", "withdraw"])
 def test_the_mappings_end_with_the_holder_or_the_group(driver: Driver, end: str) -> None:
     driver.done(hold(driver.machine.state, "a1"))
