@@ -29,7 +29,7 @@ def group_of(state: State, peer: Peer) -> Peer | None:
     """Return the group for which a peer speaks: a member's, or the group itself."""
     if peer.spec.as_group is not None:
         return peer
-    return None if peer.spec.is_device else state.peers.get(peer.spec.group)
+    return None if peer.spec.is_device else state.group_of(peer)
 
 
 def announced_spec(state: State, peer: Peer) -> PeerSpec:

@@ -49,7 +49,7 @@ class Devices:
 
     def serve(self, member: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
         """Serve a datagram of an active peer. Raises RefusedError."""
-        group = self._follower.tables.peers.get(member.spec.group)
+        group = self._follower.tables.group_of(member)
         if group is None or not group.spec.pools:
             raise RefusedError("no_gateway", member.name)
         try:

@@ -265,6 +265,18 @@ def test_a_member_has_the_tags_of_its_group() -> None:
     assert grants(network.ask("a3", "10.66.0.1/32"))[LAN] == "tcp/22,reply"
 
 
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_group_that_a_restore_has_revoked_gives_no_tags(*, is_revoked: bool) -> None:
+    network = Network(
+        replace(group(tags="office"), revoked=is_revoked),
+        *host("a1", of=50),
+        *host("a3", "web"),
+        *policy_rows(rule("office", "office", "web", "tcp/22")),
+    )
+    is_allowed = any(grants(network.ask("a3", "10.66.0.1/32")).values())
+    assert is_allowed != is_revoked
+
+
 def test_a_device_may_use_only_an_exit() -> None:
     network = start(device("d11", "guest"), device("d12", "phone", "10.66.129.0/28"))
 
