@@ -154,7 +154,11 @@ def variables(package: Package) -> dict[str, Any]:
     defaults = yaml.safe_load((role / "defaults/main.yml").read_text())
     if package.role == "agent":  # Ansible derives these; a packaged host starts without a group.
         interfaces = [defaults["agent_control_interface"], defaults["agent_data_interface"]]
-        defaults |= {"agent_wireguard_interfaces": interfaces, "agent_resolvers": []}
+        defaults |= {
+            "agent_wireguard_interfaces": interfaces,
+            "agent_has_devices": False,
+            "agent_resolvers": [],
+        }
     tasks = yaml.safe_load((role / "tasks/configure.yml").read_text())
     [common_arguments] = [task["vars"] for task in tasks if "common_open" in task.get("vars", {})]
     evaluate = NativeEnvironment(undefined=StrictUndefined).from_string

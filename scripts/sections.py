@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
+from wgmap.protocol.devices import DEVICE_PORT
 from wgmap_agent.config import DataSection
 from wgmap_cluster.config import ControlSection, MeshSection
 
@@ -324,6 +325,7 @@ def _ports() -> str:
         (f"UDP {DataSection().port}", "hosts", "other hosts", "`data.port`"),
         (f"UDP {MeshSection().port}", "map servers", "other map servers", "`mesh.port`"),
         (f"UDP {ControlSection().port}", "map servers", "all hosts", "`control.port`"),
+        (f"UDP {DEVICE_PORT}", "members of a gateway", "devices", "`wgmap group set --port`"),
         ("TCP 443", "map servers, if set", "hosts without UDP", "`control.tls_port`"),
     )
     return table(("port", "open on", "for", "setting"), rows)

@@ -1,0 +1,26 @@
+"""The units and scripts of the Debian packages, rendered without building a package."""
+
+import runpy
+from pathlib import Path
+
+import pytest
+
+SCRIPT = Path(__file__).parents[2] / "scripts/package.py"
+
+
+def render(directory: Path, package: str, template: str, **values: object) -> str:
+    script = runpy.run_path(str(SCRIPT))
+    [chosen] = (each for each in script["PACKAGES"] if each.name == package)
+    tree = script["PackageTree"](chosen, directory)
+    return str(tree._render(template, "file", **values).read_text())
+
+
+@pytest.mark.parametrize("package", ["wgmap-agent", "wgmap-server"])
+def test_only_removing_the_agent_stops_the_gateways_interface(tmp_path: Path, package: str) -> None:
+    assert ("wgm-gateway" in render(tmp_path, package, "prerm.j2")) == (package == "wgmap-agent")
+
+
+def test_a_gateways_unit_sets_the_sysctl_that_its_sandbox_protects(tmp_path: Path) -> None:
+    unit = tmp_path, "wgmap-agent", "wgmap-agent.service.j2"
+    assert "tcp_be_liberal" in render(*unit, agent_has_devices=True)
+    assert "tcp_be_liberal" not in render(*unit)
