@@ -20,6 +20,8 @@ import pytest
 from support.connections import never_limit_icmp, open_socket
 from support.lab import Lab, program, running_lab
 from support.waiting import TIME_SCALE, TIMEOUT_S, wait_until
+from wgmap.addresses import Endpoint
+from wgmap.net.rawport import build_packet
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import table
@@ -27,7 +29,7 @@ from wgmap_agent.host.firewall import table_name
 from wgmap_agent.host.store import wall_time
 from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.devices import StockDevice
-from wgmap_chaos.lab.namespace import Namespace
+from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.lab.ping import REPLY, first_reply_ms, ping
 from wgmap_chaos.lab.topology import FLOATING, PRINTER, PUBLIC, RESOLVERS
 from wgmap_chaos.workloads import initiations, noise
@@ -335,6 +337,62 @@ async def test_a_flood_costs_a_connected_device_nothing(site: Lab, phone: StockD
         read = gateway(site, "a1")["counters"]["initiations_invalid"] - before
         assert 0 < read <= limit * (time.monotonic() - started + 2)
         assert read < report.sent
+
+
+@pytest.mark.parametrize("unused", ["10.66.64.0", "fd66::7:0:0"])
+def test_a_scan_leaves_the_lookups_to_other_devices(
+    site: Lab, phone: StockDevice, unused: str
+) -> None:
+    other = site.devices[1]
+    wait_for_reply(other.netns, RESOLVERS[0])
+    first = ip_address(unused)
+    probes = 2 * table.FIRST_PACKET_BURST
+    # The test drops the packets, which would keep the agent busy.
+    with counting(site.netns("a1"), "postrouting", PROBES, "drop") as passed:
+        started = time.monotonic()
+        with open_socket(phone.netns, unused, "udp") as sock:
+            for number in range(probes):
+                sock.sendto(b"x", (str(first + number), PROBE_PORT))
+        wait_for_reply(phone.netns, RESOLVERS[0])  # The tunnel keeps the order.
+        scanned = passed()
+        refill = table.FIRST_PACKETS_PER_S * (time.monotonic() - started)
+        assert 0 < scanned <= table.FIRST_PACKET_BURST + refill
+        send(other.netns, unused)
+        wait_until(lambda: passed() > scanned, "the packet of the other device")
+
+
+def test_a_neighbour_cannot_use_up_the_handshakes_of_a_device(
+    site: Lab, phone: StockDevice
+) -> None:
+    """The other device shares the phone's address, and the gateway has answered both flows."""
+    other = site.devices[1]
+    wait_for_reply(other.netns, RESOLVERS[0])
+    home, _, port = endpoints(site, "a1")[phone.key].partition(":")
+    _, _, other_port = endpoints(site, "a1")[other.key].partition(":")
+    table_of_a1 = f"inet {table_name(site.agent('a1').tun)}_gateway"
+    wait_until(
+        lambda: f"{home} . {port}" in site.run(site.netns("a1"), "nft", f"list table {table_of_a1}")
+    )
+    junk = b"\2junk"
+    is_junk = "@th,64,40 0x" + junk.hex()
+    gateway_port = Endpoint(FLOATING, site.group.port)
+    flood, probe = (
+        build_packet(Endpoint.parse(f"{home}:{each}"), gateway_port, junk)
+        for each in (other_port, port)
+    )
+    probes = 5
+    raw = socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW
+    with (
+        socket_in(site.group.internet_netns, *raw) as sock,
+        counting(site.netns("a1"), "input", f"udp sport {port} {is_junk}") as passed,
+    ):
+        for packet in probes * (*[flood] * 10 * table.HANDSHAKES_PER_SOURCE, probe):
+            sock.sendto(packet, (str(FLOATING), 0))
+        wait_until(lambda: passed() == probes, "all messages from the phone's endpoint")
+        # The control: its own flood does meet a limit.
+        for _ in range(10 * table.HANDSHAKES_PER_SOURCE):
+            sock.sendto(probe, (str(FLOATING), 0))
+        assert passed() < 5 * table.HANDSHAKES_PER_SOURCE
 
 
 # Failovers

@@ -251,7 +251,9 @@ class Runner:
     async def _repair_table(self) -> None:
         self._table.expect(self.core.owners)
         await self._repair_rules()
+        endpoints = [peer.endpoint for peer in self.core.peers.values() if peer.endpoint]
         async with self._rules_lock:  # It also guards the socket for reading.
+            await asyncio.to_thread(self._table.set_endpoints, endpoints)
             present = await asyncio.to_thread(self._table.read_present)
         wanted = set(self.core.owners)
         self._table.set_present({prefix: prefix in wanted for prefix in present ^ wanted})

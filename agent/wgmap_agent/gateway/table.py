@@ -1,8 +1,8 @@
 """A gateway's nftables table, which stays in place while the agent is stopped.
 
-Inside the tunnels it confines devices to the overlay and, at an exit, the Internet. Outside it
-limits handshakes, and gives WireGuard's packets the group's address. Access rules have their own
-table, and the masquerade of an exit is in the agent's.
+Inside the tunnels it confines devices to the overlay and, at an exit, the Internet, and limits the
+lookups that each can cause. Outside it limits handshakes, and gives WireGuard's packets the group's
+address. Access rules have their own table, and the masquerade of an exit is in the agent's.
 """
 
 import errno
@@ -10,29 +10,39 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import ExitStack, closing
 from ipaddress import IPv4Address
 
-from wgmap.addresses import IPNetwork
+from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.internet import NON_PUBLIC
 from wgmap.net import nftsets
 from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.nftmaps import EndpointSet
 from wgmap.net.nftsets import Element, PrefixSet
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway.pair_tables import LAST_PRIORITY
 from wgmap_agent.gateway.settings import Settings
-from wgmap_agent.host.firewall import Rules, address_rules
+from wgmap_agent.host import firewall
+from wgmap_agent.host.firewall import TO_AGENT_MARK, Rules, address_rules
 
 MODULES = "nf_tables, nft_ct, nft_limit and nft_reject_inet"
 FEEDER = IPv4Address("127.0.0.1")  # the source and destination of fed initiations
-# Handshake messages a second. A flow is established once we have answered it, which a false
-# initiation never achieves. The limit of those flows has room for the answers to our calls.
+# Handshake messages a second. The endpoints of devices have limits of their own, with room for the
+# answers to our calls. Conntrack cannot tell who is connected: with one key and forged sources, a
+# device gets any number of flows answered.
 HANDSHAKES_PER_SOURCE = 20
 NEW_HANDSHAKES = 1_000
-ESTABLISHED_HANDSHAKES = 2_000
+HANDSHAKES_PER_ENDPOINT = 2
+KNOWN_HANDSHAKES = 2_000
 MAX_SOURCES = 65_535  # Only this many are tracked at a time; further ones have the common limit.
+# Packets of one device to hosts without a tunnel. Each can cost the agent one of its lookups, which
+# are 1,000 a second for all devices.
+FIRST_PACKETS_PER_S = 50
+FIRST_PACKET_BURST = 200
 _TRANSPORT_DATA = 4  # the type of WireGuard's messages that are no handshake
 _GROUP = "present"  # of the sets with the devices' prefixes
 _HOST_SETS = PrefixSet(_GROUP, 4, 32), PrefixSet(_GROUP, 6, 128)
+_ENDPOINT_SETS = EndpointSet("endpoints4", 4), EndpointSet("endpoints6", 6)
 _AFTER_ACCESS_RULES = LAST_PRIORITY + 1  # Only who may reach a device learns that it is absent.
+_AFTER_MARKING = firewall.LAST_PRIORITY + 1
 _FAMILIES = {4: "ip", 6: "ip6"}
 
 
@@ -138,21 +148,38 @@ def presence_chains(settings: Settings, prefix_sets: Collection[PrefixSet]) -> s
     )
 
 
+def first_packet_chains(prefix_sets: Collection[PrefixSet]) -> str:
+    """Return the chains that limit the packets which each prefix of a device sends to the agent."""
+    too_fast = _over(FIRST_PACKETS_PER_S, FIRST_PACKET_BURST)
+    limits = (
+        f"{each.source_match} update @senders_ipv{each.version}"
+        f" {{ {each.key('saddr')} {too_fast} }} drop"
+        for each in sorted(prefix_sets)
+    )
+    return (
+        _meters("senders", timeout_s=FIRST_PACKET_BURST // FIRST_PACKETS_PER_S)
+        + _chain("first_packets", *limits)
+        + _chain(
+            "to_agent",
+            f"type filter hook postrouting priority {_AFTER_MARKING}; policy accept;",
+            f"meta mark {TO_AGENT_MARK:#x} goto first_packets",
+        )
+    )
+
+
 def input_chains(settings: Settings) -> str:
     """Return the chains for packets to this host: from devices, and for the gateway's port."""
     port = settings.port
     tunnels = _names(settings.interface, settings.data_interface, settings.control_interface)
     agent_ports = ", ".join(map(str, settings.agent_ports))
     return (
-        _limit_chain("new", NEW_HANDSHAKES)
-        + _limit_chain("established", ESTABLISHED_HANDSHAKES)
+        _handshake_chains()
         + _chain(
             "port",
             'iifname "lo" accept',
             f"iifname {tunnels} drop" if settings.is_holder else "drop",
             f"@th,64,8 {_TRANSPORT_DATA} accept",
-            "ct state established goto established_flows",
-            "goto new_flows",
+            "goto handshakes",
         )
         + _chain(
             "for_host",
@@ -170,19 +197,49 @@ def input_chains(settings: Settings) -> str:
     )
 
 
-def _limit_chain(flows: str, per_second: int) -> str:
-    """Return a chain that limits handshakes for each IPv4 address and IPv6 /64, and in all."""
-    options = f"size {MAX_SOURCES}; flags dynamic, timeout; timeout 3s"
-    rate = HANDSHAKES_PER_SOURCE
-    too_fast = f"limit rate over {rate}/second burst {2 * rate} packets"
+def _meters(name: str, timeout_s: int, *, has_ports: bool = False) -> str:
+    """Return a set for each IP version, in which rules keep a rate limit for each sender."""
+    options = f"size {MAX_SOURCES}; flags dynamic, timeout; timeout {timeout_s}s"
+    port = " . inet_service" if has_ports else ""
+    return "".join(
+        f"set {name}_ipv{version} {{ type ipv{version}_addr{port}; {options}; }}\n"
+        for version in _FAMILIES
+    )
+
+
+def _over(per_second: int, burst: int) -> str:
+    return f"limit rate over {per_second}/second burst {burst} packets"
+
+
+def _handshake_chains() -> str:
+    """Return the chains that limit handshakes: for each sender, and for all of its kind."""
+    source_too_fast = _over(HANDSHAKES_PER_SOURCE, 2 * HANDSHAKES_PER_SOURCE)
+    endpoint_too_fast = _over(HANDSHAKES_PER_ENDPOINT, 10 * HANDSHAKES_PER_ENDPOINT)
     return (
-        f"set {flows}_ipv4 {{ type ipv4_addr; {options}; }}\n"
-        f"set {flows}_ipv6 {{ type ipv6_addr; {options}; }}\n"
-    ) + _chain(
-        f"{flows}_flows",
-        f"update @{flows}_ipv4 {{ ip saddr {too_fast} }} drop",
-        f"update @{flows}_ipv6 {{ ip6 saddr & ffff:ffff:ffff:ffff:: {too_fast} }} drop",
-        f"limit rate over {per_second}/second burst {per_second // 10} packets drop",
+        "".join(f"{each.declaration}\n" for each in _ENDPOINT_SETS)
+        + _meters("strangers", timeout_s=3)
+        + _meters("known", timeout_s=10, has_ports=True)
+        + _chain(
+            "from_strangers",
+            f"update @strangers_ipv4 {{ ip saddr {source_too_fast} }} drop",
+            "update @strangers_ipv6"
+            f" {{ ip6 saddr & ffff:ffff:ffff:ffff:: {source_too_fast} }} drop",
+            f"{_over(NEW_HANDSHAKES, NEW_HANDSHAKES // 10)} drop",
+        )
+        + _chain(
+            "from_endpoints",
+            f"update @known_ipv4 {{ ip saddr . udp sport {endpoint_too_fast} }} drop",
+            f"update @known_ipv6 {{ ip6 saddr . udp sport {endpoint_too_fast} }} drop",
+            f"{_over(KNOWN_HANDSHAKES, KNOWN_HANDSHAKES // 10)} drop",
+        )
+        + _chain(
+            "handshakes",
+            *(
+                f"{_FAMILIES[version]} saddr . udp sport @{name} goto from_endpoints"
+                for name, version in _ENDPOINT_SETS
+            ),
+            "goto from_strangers",
+        )
     )
 
 
@@ -233,6 +290,7 @@ class Table:
         return (
             arrival_chains(settings)
             + presence_chains(settings, self._prefix_sets)
+            + first_packet_chains(self._prefix_sets)
             + forward_chains(settings, local_networks)
             + input_chains(settings)
             + outer_chains(settings)
@@ -258,6 +316,15 @@ class Table:
             if error.errno != errno.ENOENT:  # The table is missing, or was deleted meanwhile.
                 raise
         return set()
+
+    def set_endpoints(self, endpoints: Collection[Endpoint]) -> None:
+        """Replace the endpoints of the devices. This uses the socket for reading."""
+        try:
+            for endpoint_set in _ENDPOINT_SETS:
+                endpoint_set.replace(self._reader, self.rules.name, endpoints)
+        except NetworkError as error:
+            if error.errno != errno.ENOENT:  # The table was deleted meanwhile.
+                raise
 
     def set_present(self, changes: Mapping[IPNetwork, bool]) -> None:
         """Add and delete the prefixes of devices."""

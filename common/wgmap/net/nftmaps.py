@@ -1,4 +1,4 @@
-"""Maps and meters of nftables, as netlink messages and expressions for ``nftrules``.
+"""Maps, meters and sets of endpoints in nftables, as netlink messages and expressions.
 
 Each expression here takes the key that the one before it has loaded. The keys of the dictionaries
 are the attributes NFTA_SET_*, NFTA_SET_ELEM_* and NFTA_<EXPRESSION>_* of nf_tables.h.
@@ -7,9 +7,10 @@ are the attributes NFTA_SET_*, NFTA_SET_ELEM_* and NFTA_<EXPRESSION>_* of nf_tab
 import struct
 import sys
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from wgmap.addresses import Endpoint
 from wgmap.net import netlink
 from wgmap.net.netlink import NLA_F_NESTED, Netlink
 from wgmap.net.nftrules import (
@@ -30,6 +31,7 @@ from wgmap.net.nftsets import (
     NEW_ELEMENTS,
     NEW_SET,
     Message,
+    commit,
     dump,
 )
 
@@ -41,6 +43,7 @@ _PRIORITY_TYPE = 23  # nft's number for classid
 _VERDICT_TYPE = (0xFFFFFF00).to_bytes(4)
 _TYPE_BITS = 6  # for each part of a concatenated type
 _NUMBER_BYTES = 4
+_PORT = struct.Struct("!H2x")  # Each part of a key is padded to four bytes.
 # Notes for nft (NFTNL_UDATA_SET_*BYTEORDER), which would otherwise print numbers reversed.
 _KEY_IN_HOST_ORDER = struct.pack("=BBI", 0, 4, 1)
 _DATA_IN_HOST_ORDER = struct.pack("=BBI", 1, 4, 1)
@@ -100,6 +103,34 @@ class AddressMap(NamedTuple):
                 number = int.from_bytes(netlink.nested(element, 2, 1), sys.byteorder)
                 packets = int.from_bytes(netlink.nested(element, 7, 2, 2))
                 yield Entry(netlink.nested(element, 1, 1), number, packets)
+
+
+class EndpointSet(NamedTuple):
+    """A set of addresses with UDP ports, for rules that the program nft writes."""
+
+    name: str
+    version: int
+
+    @property
+    def declaration(self) -> str:
+        """The definition of the set, in nft's syntax."""
+        return f"set {self.name} {{ type ipv{self.version}_addr . inet_service; }}"
+
+    def replace(self, connection: Netlink, table: str, endpoints: Collection[Endpoint]) -> None:
+        """Make the endpoints of its IP version the elements. Raises NetworkError."""
+        wanted = {
+            address.packed + _PORT.pack(port)
+            for address, port in endpoints
+            if address.version == self.version
+        }
+        found = {
+            netlink.nested(element, 1, 1)
+            for reply in dump(connection, GET_ELEMENTS, table, encode({2: self.name}))
+            for _, element in netlink.iter_attributes(netlink.nested(reply, _ELEMENTS))
+        }
+        for kind, keys in (DELETE_ELEMENTS, found - wanted), (NEW_ELEMENTS, wanted - found):
+            for message in _change_elements(kind, self.name, [{1: {1: key}} for key in keys]):
+                commit(connection, {table: [message]})
 
 
 class ChainMap(NamedTuple):

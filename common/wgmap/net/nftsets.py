@@ -73,10 +73,19 @@ class PrefixSet(NamedTuple):
     @property
     def destination_match(self) -> str:
         """The expression that matches packets to the set's prefixes, in nft's syntax."""
-        field = "ip daddr" if self.version == 4 else "ip6 daddr"
+        return f"{self.key('daddr')} @{self.name}"
+
+    @property
+    def source_match(self) -> str:
+        """The expression that matches packets from the set's prefixes, in nft's syntax."""
+        return f"{self.key('saddr')} @{self.name}"
+
+    def key(self, field: str) -> str:
+        """Return the expression for a packet's "saddr" or "daddr", cut to the set's length."""
+        protocol = "ip" if self.version == 4 else "ip6"
         network = self.first_prefix
         mask = "" if network.num_addresses == 1 else f" & {network.netmask}"
-        return f"{field}{mask} @{self.name}"
+        return f"{protocol} {field}{mask}"
 
 
 class Element(NamedTuple):
