@@ -276,6 +276,16 @@ def test_nobody_else_has_the_address_of_a_device(site: Lab, phone: StockDevice) 
         assert_stopped_by(site, ["to_devices"], lambda: send(internet, address), arrived)
 
 
+def test_packets_to_devices_never_follow_another_route(site: Lab) -> None:
+    """A holder whose gateway cannot start has only such routes."""
+    member = Namespace(site.netns("a1"))
+    route = str(RESOLVERS[0] + 998), "via", str(site.addresses("a3")[0])
+    member.ip("route", "add", *route)
+    with counting(member.name, "postrouting", PROBES, "drop") as leaked:
+        assert_stopped_by(site, ["agent/pools"], lambda: send(site.netns("a3"), route[0]), leaked)
+    member.ip("route", "delete", *route)
+
+
 def test_no_tunnel_runs_inside_a_tunnel(site: Lab, phone: StockDevice) -> None:
     inner = site.devices[1]
     wait_for_reply(inner.netns, RESOLVERS[0])

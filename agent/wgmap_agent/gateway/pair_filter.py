@@ -17,6 +17,7 @@ from typing import NoReturn, TypeVar
 
 from wgmap.addresses import IPNetwork, prefix_from_bytes
 from wgmap.clock import now
+from wgmap.daemon.log import Log
 from wgmap.errors import UnavailableError
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
@@ -47,6 +48,8 @@ NO_FILTER_FIX = (
     " nft_log and nft_reject_inet; the agent keeps trying"
 )
 T = TypeVar("T")
+
+log = Log("agent.gateway")
 
 
 def layout_of(
@@ -202,8 +205,10 @@ class PairFilter:
         self._tables.write(self._pairs.grants)
         # A member that takes over a second time still tracks the connections of its first turn,
         # and would find their sequence numbers invalid. A container may not change this setting.
-        with suppress(NetworkError):
+        try:
             sysctl.write("net", "netfilter", "nf_conntrack_tcp_be_liberal", value=1)
+        except NetworkError as error:
+            log.warning("connections may stall when the group returns here", reason=error)
 
     def _report(self, error: Exception | None) -> None:
         if error is not None and self._has_policy:

@@ -30,7 +30,7 @@ from wgmap.net.routes import MIN_MTU, SCOPE_UNIVERSE, Address, Link, Rule
 from wgmap.net.udp import FAMILIES
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
-from wgmap_agent.core.prefixes import is_inside
+from wgmap_agent.core.prefixes import is_covered, is_inside
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
     DeviceEntry,
@@ -301,6 +301,7 @@ async def base_state(
         )
         + firewall.source_chains(kernel.names, agent.overlay, exceptions, hosts, ports)
         + firewall.destination_chains(config.data.interface, destinations)
+        + _pool_chain(config, agent)
         + firewall.control_chain(config.control.interface)
         + firewall.tunnel_chain(kernel.names, *ports)
         + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)
@@ -309,6 +310,14 @@ async def base_state(
         state[Kind.FIREWALL, kernel.firewall.name_service.name] = name_chains
     state |= _nat_and_exit_state(config, agent, underlay, host_rules, kernel.firewall)
     return underlay, state
+
+
+def _pool_chain(config: AgentConfig, agent: Identity) -> str:
+    pools = agent.group.pools if agent.group else ()
+    lans = [each for each in agent.with_group if each not in pools and each.num_addresses > 1]
+    inner_lans = [lan for lan in lans if is_covered(lan, pools)]
+    tunnels = config.data.interface, config.gateway.interface
+    return firewall.pool_chain(tunnels, pools, inner_lans, agent.fwmark)
 
 
 def _nat_and_exit_state(

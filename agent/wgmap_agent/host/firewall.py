@@ -144,6 +144,27 @@ def source_chains(
     return "\n".join(("", *lines, ""))
 
 
+def pool_chain(
+    tunnels: tuple[str, str], pools: Collection[IPNetwork], lans: Collection[IPNetwork], fwmark: int
+) -> str:
+    """Return the chain that lets packets to devices leave only by the interfaces ``tunnels``.
+
+    A holder's pools are its own prefixes, so without a running gateway their packets would follow
+    the default route. ``lans`` are the host's other networks inside of the pools.
+    """
+    data, gateway = tunnels
+    lines = [
+        "chain pools {",
+        f"type filter hook postrouting priority {LAST_PRIORITY}; policy accept;",
+        f'oifname {{ "lo", "{data}", "{gateway}" }} accept',
+        f"meta mark {fwmark:#x} accept",
+        *address_rules("daddr", lans, "accept"),
+        *address_rules("daddr", pools, "drop"),
+        "}",
+    ]
+    return "\n".join(("", *lines, "")) if pools else ""
+
+
 def destination_chains(data: str, own_prefixes: Collection[IPNetwork]) -> str:
     """Return the chains that drop packets from the tunnels unless they are for ``own_prefixes``.
 

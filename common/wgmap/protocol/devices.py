@@ -13,12 +13,14 @@ array, between the LISP port of a server and GATEWAY_PORT of a member, in the co
 Prefixes are bytes as ``wgmap.addresses.prefix_to_bytes`` writes them, and addresses are packed.
 """
 
-from typing import Annotated, TypeAlias, TypeVar
+from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import Meta, Struct
 
-MESSAGE = (15 << 12 | 1903).to_bytes(2)  # the type and sub-type, which start each message
+from wgmap.protocol import extension
+
+MESSAGE = extension.header(1903)  # the type and sub-type, which start each message
 DEVICE_PORT = 51824  # the default UDP port at which devices reach their gateway
 GATEWAY_PORT = 4344
 MAX_QUERY_BYTES = 256
@@ -112,7 +114,6 @@ class Hinted(Struct, frozen=True, array_like=True, tag=8):
 
 ToServer: TypeAlias = DeviceQuery | PairQuery | ChangeQuery | Hint
 ToGateway: TypeAlias = DeviceAnswer | PairAnswer | Changes | Hinted
-MessageT = TypeVar("MessageT")
 _TO_SERVER: msgspec.msgpack.Decoder[ToServer] = msgspec.msgpack.Decoder(ToServer)
 _TO_GATEWAY: msgspec.msgpack.Decoder[ToGateway] = msgspec.msgpack.Decoder(ToGateway)
 
@@ -126,16 +127,9 @@ def decode_to_server(data: bytes) -> ToServer:
     """Decode a gateway's datagram that starts with MESSAGE. Raises ValueError."""
     if len(data) > MAX_QUERY_BYTES:
         raise ValueError("too long")
-    return _decode(_TO_SERVER, data)
+    return extension.decode(_TO_SERVER, data)
 
 
 def decode_to_gateway(data: bytes) -> ToGateway:
     """Decode a server's datagram that starts with MESSAGE. Raises ValueError."""
-    return _decode(_TO_GATEWAY, data)
-
-
-def _decode(decoder: "msgspec.msgpack.Decoder[MessageT]", data: bytes) -> MessageT:
-    try:
-        return decoder.decode(data[len(MESSAGE) :])
-    except RecursionError as error:  # An unknown field is skipped, but can be deeply nested.
-        raise ValueError("nested too deeply") from error
+    return extension.decode(_TO_GATEWAY, data)

@@ -9,14 +9,15 @@ msgpack array. Prefixes are bytes as ``wgmap.addresses.prefix_to_bytes`` writes 
 """
 
 from hashlib import sha256
-from typing import Annotated, TypeAlias, TypeVar
+from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import Meta, Struct
 
+from wgmap.protocol import extension
 from wgmap.protocol.devices import DEVICE_PORT
 
-MESSAGE = (15 << 12 | 1902).to_bytes(2)  # the type and sub-type, which start each message
+MESSAGE = extension.header(1902)  # the type and sub-type, which start each message
 MAX_ROUTES = 16  # that a host offers
 MAX_REFUSAL = 300  # characters
 DIGEST_BYTES = 16
@@ -83,7 +84,6 @@ class Notice(Struct, frozen=True, array_like=True, tag=3):
 
 
 ToAgent: TypeAlias = Answer | Notice
-MessageT = TypeVar("MessageT")
 _REPORT = msgspec.msgpack.Decoder(Report)
 _TO_AGENT: msgspec.msgpack.Decoder[ToAgent] = msgspec.msgpack.Decoder(ToAgent)
 
@@ -95,16 +95,9 @@ def encode(message: Report | ToAgent) -> bytes:
 
 def decode_report(data: bytes) -> Report:
     """Decode an agent's datagram that starts with MESSAGE. Raises ValueError."""
-    return _decode(_REPORT, data)
+    return extension.decode(_REPORT, data)
 
 
 def decode_to_agent(data: bytes) -> ToAgent:
     """Decode a server's datagram that starts with MESSAGE. Raises ValueError."""
-    return _decode(_TO_AGENT, data)
-
-
-def _decode(decoder: "msgspec.msgpack.Decoder[MessageT]", data: bytes) -> MessageT:
-    try:
-        return decoder.decode(data[len(MESSAGE) :])
-    except RecursionError as error:  # An unknown field is skipped, but can be deeply nested.
-        raise ValueError("nested too deeply") from error
+    return extension.decode(_TO_AGENT, data)

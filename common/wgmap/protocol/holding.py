@@ -14,7 +14,9 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-MESSAGE = (15 << 12 | 1904).to_bytes(2)  # the type and sub-type, which start each message
+from wgmap.protocol import extension
+
+MESSAGE = extension.header(1904)  # the type and sub-type, which start each message
 HEARTBEAT_S = 1.0
 RECENT_S = 2.5 * HEARTBEAT_S  # A message counts for so long, which allows for the loss of the next.
 SILENCE_S = 3.0  # Then a holder's prefixes are free. With the next heartbeat, a takeover takes 4 s.
@@ -63,11 +65,11 @@ def decode_heartbeat(data: bytes) -> Heartbeat:
     """Decode a member's datagram that starts with MESSAGE. Raises ValueError."""
     if len(data) > MAX_HEARTBEAT_BYTES:
         raise ValueError("too long")
-    return _HEARTBEAT.decode(data[len(MESSAGE) :])
+    return extension.decode(_HEARTBEAT, data)
 
 
 def decode_standing(data: bytes) -> Standing:
     """Decode a server's datagram that starts with MESSAGE. Raises ValueError."""
     if len(data) > MAX_STANDING_BYTES:
         raise ValueError("too long")
-    return _STANDING.decode(data[len(MESSAGE) :])
+    return extension.decode(_STANDING, data)

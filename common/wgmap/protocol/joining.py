@@ -22,14 +22,13 @@ import msgspec
 from msgspec import Meta, Struct
 
 from wgmap.addresses import MAX_CANDIDATES, MAX_ENDPOINTS, HostPort, parse_host
+from wgmap.protocol import extension
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 START = "wgmap1"
 MAX_SERVERS = 3  # in an invitation, so that a host can join while two are down
-_TYPE_SHARED_EXTENSION = 15  # 4 bits
-_SUBTYPE = 1901  # 12 bits
-MESSAGE = (_TYPE_SHARED_EXTENSION << 12 | _SUBTYPE).to_bytes(2)  # starts requests and answers
+MESSAGE = extension.header(1901)  # starts requests and answers
 MAX_HOST = 63  # characters of a host's name
 _CHECKSUM_BYTES = 3
 _LABEL = b"wgmap invitation"
@@ -169,7 +168,4 @@ def decode(data: bytes, kind: type[MessageT]) -> MessageT:
     """Decode a message of the given type. Raises ValueError."""
     if data[: len(MESSAGE)] != MESSAGE:
         raise ValueError("not a join message")
-    try:
-        return msgspec.msgpack.decode(data[len(MESSAGE) :], type=kind)
-    except RecursionError as error:  # An unknown field is skipped, but can be deeply nested.
-        raise ValueError("nested too deeply") from error
+    return extension.decode(msgspec.msgpack.Decoder(kind), data)
