@@ -299,7 +299,8 @@ def test_no_tunnel_runs_inside_a_tunnel(site: Lab, phone: StockDevice) -> None:
 
     assert_stopped_by(site, ["port"], initiate, is_inside)
     # The endpoint is now in the pool, as if the device had forged its source.
-    looping = f"oifname {interface(site, 'a1')} udp sport {site.group.port}"
+    device_interface = interface(site, "a1")
+    looping = f'oifname "{device_interface}" udp sport {site.group.port}'
     with counting(site.netns("a1"), "postrouting", looping, "drop") as looped:
 
         def provoke() -> None:
