@@ -10,6 +10,7 @@ import socket
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from functools import partial
 from ipaddress import IPv6Address, ip_address, ip_network
 from pathlib import Path
 from typing import NamedTuple
@@ -21,7 +22,7 @@ from support.builders import groups, state_machine
 from support.builders.admin_cluster import serving, wgmap
 from support.builders.tables import Network, give, sent
 from support.netns import Namespace, netbed
-from support.waiting import TIME_SCALE, TIMEOUT_S, eventually
+from support.waiting import TIME_SCALE, TIMEOUT_S, eventually, wait_until
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import udp
 from wgmap.protocol import devices
@@ -33,6 +34,7 @@ from wgmap_agent.gateway.runner import Runner, Surroundings
 from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.host.store import wall_time
 from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.workloads import noise
 from wgmap_cluster.state.state import State
 
@@ -122,8 +124,9 @@ async def running(settings: Settings) -> AsyncIterator[Runner]:
 
 
 async def ping(namespace: Namespace, address: str) -> None:
-    argv = "ping", "-nc1", "-i0.2", f"-w{TIMEOUT_S:.0f}", address
-    await asyncio.to_thread(namespace.run, *argv, timeout_s=2 * TIMEOUT_S)
+    """Wait for a reply. A failover may cost the first packets."""
+    send = partial(first_reply_ms, namespace.name, address, 1.0)
+    await asyncio.to_thread(wait_until, send, f"{address} answers")
 
 
 async def is_answered(namespace: Namespace, initiation: bytes, wait_s: float) -> bool:
