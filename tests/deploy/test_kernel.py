@@ -42,7 +42,10 @@ def play(directory: Path, wireguard: str, modprobe: int) -> Done:
         "hosts": "all",
         "gather_facts": False,
         "environment": {"PATH": f"{directory}/bin:/usr/bin:/bin:/usr/sbin:/sbin"},
-        "vars_files": [f"{ROLES}/{role}/defaults/main.yml" for role in ("agent", "map_server")],
+        "vars_files": [
+            f"{ROLES}/{part}/main.yml"
+            for part in ("agent/defaults", "agent/vars", "map_server/defaults")
+        ],
         "vars": {
             "common_wireguard": wireguard,
             "common_wheelhouse": "dist/wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar",
