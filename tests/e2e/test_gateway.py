@@ -224,16 +224,21 @@ def test_a_packet_to_an_absent_device_gets_an_error(site: Lab, phone: StockDevic
 @pytest.mark.parametrize("delay_ms", [0, 20])
 def test_the_first_initiation_is_answered_without_a_write(site: Lab, delay_ms: int) -> None:
     device = site.devices[1]
-    forget(site, device)
-    index = site.status()["servers"][0]["applied_index"]
-    with (
-        site.underlay(delay_ms=delay_ms),
-        counting(site.group.home_netns, "forward", INITIATIONS) as sent,
-    ):
-        device.up()
-        assert device.ping(RESOLVERS[0]) is not None
-        assert sent() == 1
-    assert site.status()["servers"][0]["applied_index"] == index
+
+    def count_writes() -> int:
+        forget(site, device)
+        index = site.status()["servers"][0]["applied_index"]
+        with (
+            site.underlay(delay_ms=delay_ms),
+            counting(site.group.home_netns, "forward", INITIATIONS) as sent,
+        ):
+            device.up()
+            assert device.ping(RESOLVERS[0]) is not None
+            assert sent() == 1
+        return int(site.status()["servers"][0]["applied_index"] - index)
+
+    # The leader writes its clock now and then. A write for the device would be in every round.
+    assert any(count_writes() == 0 for _ in range(5))
 
 
 def test_an_exit_forwards_to_the_internet(site: Lab, phone: StockDevice) -> None:
