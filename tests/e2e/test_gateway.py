@@ -34,6 +34,7 @@ from wgmap_chaos.lab.ping import REPLY, first_reply_ms, ping
 from wgmap_chaos.lab.topology import FLOATING, PRINTER, PUBLIC, RESOLVERS
 from wgmap_chaos.workloads import initiations, noise
 from wgmap_chaos.workloads.initiations import Kind
+from wgmap_cluster.replica.expiry import TICK_S
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600 * TIME_SCALE)]
 OPTIONS = "--servers=1", "--agents=3", "--group=access=a1,a2", "--devices=2", "--lan", "--exit"
@@ -225,8 +226,9 @@ def test_a_packet_to_an_absent_device_gets_an_error(site: Lab, phone: StockDevic
 def test_the_first_initiation_is_answered_without_a_write(site: Lab, delay_ms: int) -> None:
     device = site.devices[1]
 
-    def count_writes() -> int:
+    def is_written() -> bool:
         forget(site, device)
+        started = time.monotonic()
         index = site.status()["servers"][0]["applied_index"]
         with (
             site.underlay(delay_ms=delay_ms),
@@ -235,10 +237,11 @@ def test_the_first_initiation_is_answered_without_a_write(site: Lab, delay_ms: i
             device.up()
             assert device.ping(RESOLVERS[0]) is not None
             assert sent() == 1
-        return int(site.status()["servers"][0]["applied_index"] - index)
+        writes = site.status()["servers"][0]["applied_index"] - index
+        return bool(writes > (time.monotonic() - started) // TICK_S)
 
-    # The leader writes its clock now and then. A write for the device would be in every round.
-    assert any(count_writes() == 0 for _ in range(5))
+    # A round may see one more tick of the leader's clock, but a device's write would be in all.
+    assert not all(is_written() for _ in range(30))
 
 
 def test_an_exit_forwards_to_the_internet(site: Lab, phone: StockDevice) -> None:
