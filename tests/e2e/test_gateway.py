@@ -160,7 +160,7 @@ def assert_stopped_by(
     """Assert that an attack fails, and that it succeeds without these chains of a member."""
     for _ in range(3):
         attack()
-        time.sleep(SILENCE_S / 3)
+        time.sleep(SILENCE_S / 3)  # No packet may arrive in this window.
     assert count() == 0
 
     def succeeds() -> bool:

@@ -115,7 +115,7 @@ class PairFilter:
         self._problems.remove(NO_FILTER)
 
     async def maintain(self, network: Network) -> NoReturn:
-        """Repair what other programs have changed, and let unused pairs expire."""
+        """Repair the tables and the path through the agent, and let unused pairs expire."""
         expire_at = now() + EXPIRY_INTERVAL_S
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)  # The owned table protects us meanwhile.

@@ -179,7 +179,7 @@ class Site:
         return self.gateway.namespace.run("nft", *arguments, text=text)
 
     def forget_connections(self) -> None:
-        """Do what ``conntrack -F`` does."""
+        """Empty the table of tracked connections, like ``conntrack -F``."""
         with self.gateway.namespace.entered(), closing(Netlink(NETLINK_NETFILTER)) as kernel:
             kernel.ask(netlink.request(DELETE_CONNECTIONS, netlink.NLM_F_ACK, bytes(4)))
 

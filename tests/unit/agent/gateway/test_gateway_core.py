@@ -158,7 +158,9 @@ class World:
         return message
 
     def fail_over(self) -> None:
-        self.holder, self.standby = self.standby, self.holder
+        former_holder = self.holder
+        self.holder = self.standby
+        self.standby = former_holder
         self.standby.core.step_back()
         self.holder.core.take_over(self.now)
 
