@@ -48,6 +48,7 @@ class Fleet:
         self.servers = [name for name in servers if name != SPARE]
         self.agents = list(AGENTS)  # the enrolled agents
         self.variables: dict[str, Any] = {}  # further ones, for all hosts
+        self.agent_variables = dict(VARIABLES)
         self.recaps: list[Recap] = []
         for number, name in enumerate(servers, FIRST_SERVER):
             site.add(name, number)
@@ -76,7 +77,9 @@ class Fleet:
                     },
                     "monitoring": {"hosts": {SPARE: self._host(SPARE)}},
                     "agents": {
-                        "hosts": {name: self._host(name) | VARIABLES[name] for name in AGENTS},
+                        "hosts": {
+                            name: self._host(name) | self.agent_variables[name] for name in AGENTS
+                        },
                         "vars": {"agent_metrics": "{{ ansible_host }}:9343"},
                     },
                 },

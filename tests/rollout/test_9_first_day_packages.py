@@ -1,12 +1,9 @@
 """An operator's first day with the packages, by the commands of the guides.
 
-A tenant gets the hosts a1 and a2, the router and gateway a3, and a phone on the spare machine.
 These tests have machines of their own, so this file also runs alone.
 """
 
-import logging
 import re
-import shlex
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,26 +12,25 @@ import pytest
 
 from rollout import suites
 from rollout.commands import run
-from rollout.fleet import SPARE, Fleet
+from rollout.first_day import (
+    LIBERAL,
+    PHONE,
+    POLICY,
+    PRINTER,
+    check_gateway,
+    connect_lan,
+    connect_phone,
+    passes,
+    ping,
+    policy_taking_effect,
+    type_in,
+    wait_for,
+)
+from rollout.fleet import Fleet
 from rollout.site import REPOSITORY, Site
 from wgmap_agent.gateway.runner import RECEIVE_BUFFER_BYTES
 
-LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
-PHONE = SPARE
-PRINTER = "172.16.50.9"
-LIBERAL = "net.netfilter.nf_conntrack_tcp_be_liberal"
-POLICY = """
-[rules.database]
-from = ["web"]
-to = ["db"]
-ports = ["tcp/22"]
-
-[rules.staff]
-from = ["staff"]
-to = ["web", "router 172.16.50.0/24"]
-ports = ["icmp"]
-"""
 
 
 @pytest.fixture(scope="module")
@@ -52,15 +48,6 @@ def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
         yield fleet
 
 
-def type_in(fleet: Fleet, machine: str, command: str, stdin: str | None = None) -> str:
-    """Run a command, and log what an operator would see."""
-    LOG.info("%s# %s", machine, command)
-    pipe = "" if stdin is None else f"echo {shlex.quote(stdin)} | "
-    printed = fleet.on(machine, pipe + command)
-    LOG.info("%s", printed)
-    return printed
-
-
 def install(fleet: Fleet, machine: str, package: str, packages: Path) -> None:
     [file] = packages.glob(f"{package}_*.deb")
     shutil.copy(file, fleet.site.machines[machine].root / "mnt")
@@ -74,31 +61,6 @@ def reboot(fleet: Fleet, machine: str) -> None:
     run(*inside, "nft", "flush", "ruleset")
     run(*inside, "sysctl", "net.ipv4.ip_forward=0", f"{LIBERAL}=0")
     fleet.site.boot([machine])
-
-
-def passes(fleet: Fleet, machine: str, probe: str) -> bool:
-    return fleet.on(machine, f"{probe} > /dev/null && echo yes", check=False) == "yes"
-
-
-def wait_for(fleet: Fleet, machine: str, probe: str) -> None:
-    fleet.until(lambda: passes(fleet, machine, probe), f"{machine}# {probe}")
-
-
-def ping(target: str) -> str:
-    return f"ping -nc1 -W2 {target}"
-
-
-def connect(target: str) -> str:
-    return f"timeout 5 bash -c ': < /dev/tcp/{target}/22'"
-
-
-def check_gateway(fleet: Fleet) -> None:
-    wait_for(fleet, PHONE, ping("a1.wgmap"))
-    # The gateway's own resolver stands in for the Internet's.
-    fleet.on("a3", "echo 192.0.2.80 www.example.org >> /etc/hosts")
-    wait_for(fleet, PHONE, "resolvectl query --cache=no --type=A www.example.org")
-    assert fleet.on("a3", f"sysctl -n {LIBERAL}") == "1"
-    assert fleet.on("a3", "systemctl list-units --failed --no-legend 'wgmap*'") == ""
 
 
 def test_one_command_founds_a_cluster(fleet: Fleet, packages: Path) -> None:
@@ -120,13 +82,7 @@ def test_two_hosts_of_a_tenant_reach_each_other_by_name(fleet: Fleet, packages: 
 
 
 def test_a_router_connects_its_network(fleet: Fleet, packages: Path) -> None:
-    fleet.on(
-        "a3",
-        "ip netns add lan && ip link add eth1 up type veth peer name eth0 netns lan"
-        " && ip address add 172.16.50.1/24 dev eth1 && ip -n lan link set eth0 up"
-        f" && ip -n lan address add {PRINTER}/24 dev eth0"
-        " && ip -n lan route add default via 172.16.50.1",
-    )
+    connect_lan(fleet)
     install(fleet, "a3", "wgmap-agent", packages)
     invitation = fleet.on("ms1", "wgmap invite --instance acme --tag router")
     type_in(fleet, "a3", "wgmap-agent join --route 172.16.50.0/24 --exit", invitation)
@@ -145,9 +101,7 @@ def test_a_phone_finds_peers_and_the_internets_names(fleet: Fleet) -> None:
     type_in(fleet, "ms1", "wgmap peer set a3 --group access")
     type_in(fleet, "a3", "wgmap-agent enable-gateway", key)
     type_in(fleet, "ms1", "wgmap group show access")
-    file = fleet.on("ms1", "wgmap device add phone1 --instance acme --tag staff")
-    type_in(fleet, PHONE, "(umask 077; cat > /etc/wireguard/phone1.conf)", file)
-    fleet.on(PHONE, "systemctl start wg-quick@phone1")
+    connect_phone(fleet)
     check_gateway(fleet)
     type_in(fleet, "a3", "wgmap-agent doctor")
 
@@ -164,15 +118,8 @@ def test_the_sandbox_lets_a_gateway_enlarge_the_buffers_of_wireguard_go(fleet: F
 
 
 def test_a_policy_leaves_only_what_it_allows(fleet: Fleet) -> None:
-    allowed = (("a1", connect("a2.wgmap")), (PHONE, ping("a1.wgmap")), (PHONE, ping(PRINTER)))
-    denied = (("a1", ping("a2.wgmap")), ("a1", ping(PRINTER)), (PHONE, connect("a1.wgmap")))
-    for machine, probe in (*allowed, *denied):
-        wait_for(fleet, machine, probe)
-    type_in(fleet, "ms1", "wgmap policy apply - --instance acme", POLICY)
-    for machine, probe in denied:
-        wait_for(fleet, machine, f"! {probe}")
-    for machine, probe in allowed:
-        wait_for(fleet, machine, probe)
+    with policy_taking_effect(fleet):
+        type_in(fleet, "ms1", "wgmap policy apply - --instance acme", POLICY)
 
 
 def test_the_gateway_returns_after_a_reboot(fleet: Fleet) -> None:
