@@ -1,8 +1,9 @@
 """Limits how long one source of input keeps the event loop from all other work."""
 
+import asyncio
 from collections.abc import Callable, Iterator
 from time import thread_time
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 MAX_ITEMS = 64  # packets or messages
 # A count alone is no limit: a peer decides the size of the notifications about it, and the largest
@@ -24,3 +25,50 @@ def read_batch(receive: Callable[[], T | None]) -> Iterator[T]:
         yield item
         if thread_time() >= end:
             return
+
+
+class Source(Protocol):
+    """A socket or device that the event loop can watch."""
+
+    def fileno(self) -> int:
+        """Return the file descriptor."""
+
+
+class Readers:
+    """Calls a function whenever its source has input, and leaves a task half of the time.
+
+    In each turn of the event loop a busy source gets a whole batch, but a task gets only one step.
+    A task of a hundred short steps would wait for a hundred batches. So while it is at work, a
+    source rests after each batch for as long as the batch took.
+    """
+
+    def __init__(self, is_task_at_work: Callable[[], bool]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._is_task_at_work = is_task_at_work
+        self._reads: dict[Source, Callable[[], None]] = {}
+
+    def add(self, source: Source, read: Callable[[], None]) -> None:
+        """Watch a source. ``read`` handles one batch."""
+        self._reads[source] = read
+        self._watch(source)
+
+    def remove(self, source: Source) -> None:
+        """Stop watching a source, also if it is resting."""
+        del self._reads[source]
+        self._loop.remove_reader(source)
+
+    def close(self) -> None:
+        """Stop watching all sources."""
+        for source in tuple(self._reads):
+            self.remove(source)
+
+    def _watch(self, source: Source) -> None:
+        if source in self._reads:
+            self._loop.add_reader(source, self._on_input, source)
+
+    def _on_input(self, source: Source) -> None:
+        started_at = self._loop.time()
+        self._reads[source]()
+        if self._is_task_at_work():
+            self._loop.remove_reader(source)
+            self._loop.call_later(self._loop.time() - started_at, self._watch, source)

@@ -48,7 +48,7 @@ from wgmap_agent.core.types import (
     TlsLink,
 )
 from wgmap_agent.host import desired, forwarding, membership, routing, underlay_dns
-from wgmap_agent.host.batches import read_batch
+from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.enforcement import Enforcement
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
@@ -114,6 +114,7 @@ class Loop:
         self._pending_elements: dict[Entry, StateChange] = {}  # to add after the devices
         self._slow_work_due = asyncio.Event()  # wakes ``_work_slowly``
         self._slow_lock = asyncio.Lock()
+        self._readers = Readers(self._slow_lock.locked)  # A move or a failover waits for that work.
         self._slow_changes: dict[Entry, StateChange] = {}  # in order; the newest of each entry
         self._tunnel_routes: dict[Entry, StateChange] = {}  # likewise
         self._underlay: tuple[IPAddress, ...] = ()  # the addresses that are registered
@@ -199,15 +200,13 @@ class Loop:
         self.is_applied = True
         self._check_forwarding()
         receive = partial(self._control.recvfrom, MAX_DATAGRAM)
-        readers: dict[Any, Callable[[], None]] = {
-            self.tun: partial(self._read, self.tun.take, agent.on_packet),
-            self._control: partial(self._read, receive, self._on_datagram, is_remote=True),
-            **dict.fromkeys(self._kernel.events, self._on_kernel_event),
-        }
+        read_remote = partial(self._read, is_remote=True)
+        self._readers.add(self.tun, partial(self._read, self.tun.take, agent.on_packet))
+        self._readers.add(self._control, partial(read_remote, receive, self._on_datagram))
         for port in self._data_ports.values():
-            readers[port.socket] = partial(self._read, port.receive, self._on_early, is_remote=True)
-        for source, read in readers.items():
-            loop.add_reader(source, read)
+            self._readers.add(port.socket, partial(read_remote, port.receive, self._on_early))
+        for events in self._kernel.events:
+            self._readers.add(events, self._on_kernel_event)
         try:
             async with asyncio.TaskGroup() as tasks:
                 jobs = (self._work(), self._work_slowly(), self._resolver.run())
@@ -222,8 +221,7 @@ class Loop:
             return self._end.result()
         finally:
             loop.set_exception_handler(tcp_listener.on_loop_exception)
-            for source in readers:
-                loop.remove_reader(source)
+            self._readers.close()
             await self._tls_links.close()
             if self._timer is not None:
                 self._timer.cancel()
@@ -235,7 +233,7 @@ class Loop:
 
     async def _drain_queued_packets(self) -> None:
         """Stop reading the TUN, and wait until the core has sent the packets that it queued."""
-        asyncio.get_running_loop().remove_reader(self.tun)
+        self._readers.remove(self.tun)
         for _ in range(int(DRAIN_TIMEOUT_S / SETTLE_S)):
             if not self.agent.status(now()).counters["now.queued_packets"]:
                 break
