@@ -9,6 +9,7 @@ MAX_ITEMS = 64  # packets or messages
 # A count alone is no limit: a peer decides the size of the notifications about it, and the largest
 # cost as much as a hundred packets. Processor time does not depend on the host's other load.
 MAX_PROCESSOR_S = 0.01
+MAX_REST_S = 0.25  # A batch takes any time if the process is stopped meanwhile.
 T = TypeVar("T")
 
 
@@ -38,22 +39,23 @@ class Readers:
     """Calls a function whenever its source has input, and leaves a task half of the time.
 
     In each turn of the event loop a busy source gets a whole batch, but a task gets only one step.
-    A task of a hundred short steps would wait for a hundred batches. So while it is at work, a
-    source rests after each batch for as long as the batch took.
+    A task of a hundred short steps would wait for a hundred batches. So while it is at work, all
+    sources rest after each turn, for as long as their batches took.
     """
 
     def __init__(self, is_task_at_work: Callable[[], bool]) -> None:
         self._loop = asyncio.get_running_loop()
         self._is_task_at_work = is_task_at_work
         self._reads: dict[Source, Callable[[], None]] = {}
+        self._first_batch_at: float | None = None  # of this turn, if a rest follows it
 
     def add(self, source: Source, read: Callable[[], None]) -> None:
         """Watch a source. ``read`` handles one batch."""
         self._reads[source] = read
-        self._watch(source)
+        self._loop.add_reader(source, self._on_input, read)
 
     def remove(self, source: Source) -> None:
-        """Stop watching a source, also if it is resting."""
+        """Stop watching a source, also during a rest."""
         del self._reads[source]
         self._loop.remove_reader(source)
 
@@ -62,13 +64,20 @@ class Readers:
         for source in tuple(self._reads):
             self.remove(source)
 
-    def _watch(self, source: Source) -> None:
-        if source in self._reads:
-            self._loop.add_reader(source, self._on_input, source)
+    def _on_input(self, read: Callable[[], None]) -> None:
+        if self._first_batch_at is None and self._is_task_at_work():
+            self._first_batch_at = self._loop.time()
+            self._loop.call_soon(self._rest)  # The other sources get this turn's batch first.
+        read()
 
-    def _on_input(self, source: Source) -> None:
-        started_at = self._loop.time()
-        self._reads[source]()
-        if self._is_task_at_work():
+    def _rest(self) -> None:
+        assert self._first_batch_at is not None
+        rest_s = min(self._loop.time() - self._first_batch_at, MAX_REST_S)
+        self._first_batch_at = None
+        for source in self._reads:
             self._loop.remove_reader(source)
-            self._loop.call_later(self._loop.time() - started_at, self._watch, source)
+        self._loop.call_later(rest_s, self._resume)
+
+    def _resume(self) -> None:
+        for source, read in self._reads.items():
+            self._loop.add_reader(source, self._on_input, read)

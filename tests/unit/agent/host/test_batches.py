@@ -3,7 +3,7 @@
 import asyncio
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import partial
 
@@ -37,46 +37,53 @@ def test_a_batch_ends_at_its_first_limit_and_loses_nothing(
 
 
 @pytest.fixture
-def busy_source() -> Iterator[socket.socket]:
-    """Return a socket that always has input, because nobody takes its one datagram."""
-    source, sender = socket.socketpair()
-    with source, sender:
-        sender.send(b"x")
-        yield source
+def busy_sources() -> Iterator[tuple[socket.socket, socket.socket]]:
+    """Return two sockets that always have input, because nobody takes their one byte."""
+    first, second = socket.socketpair()
+    with first, second:
+        first.send(b"x")
+        second.send(b"x")
+        yield first, second
 
 
-async def count_batches_beside_a_task(source: socket.socket, *, is_at_work: bool) -> int:
-    batches_read = []
+async def count_batches(sources: Sequence[socket.socket], *, is_task_at_work: bool) -> list[int]:
+    """Return how many batches each source gets during the steps of a task."""
+    counts = dict.fromkeys(sources, 0)
 
-    def read() -> None:
-        time.sleep(MAX_PROCESSOR_S)  # The work of a full batch.
-        batches_read.append(source)
+    def read(source: socket.socket) -> None:
+        time.sleep(MAX_PROCESSOR_S / 2)  # The work of a batch.
+        counts[source] += 1
 
-    with closing(Readers(lambda: is_at_work)) as readers:
-        readers.add(source, read)
+    with closing(Readers(lambda: is_task_at_work)) as readers:
+        for source in sources:
+            readers.add(source, partial(read, source))
         for _ in range(STEPS):
             await asyncio.sleep(0)  # One step.
-    return len(batches_read)
+    return list(counts.values())
 
 
-def test_a_busy_source_does_not_delay_each_step_of_the_task(busy_source: socket.socket) -> None:
-    assert 0 < asyncio.run(count_batches_beside_a_task(busy_source, is_at_work=True)) < STEPS / 2
+def test_busy_sources_do_not_delay_each_step_of_the_task(
+    busy_sources: Sequence[socket.socket],
+) -> None:
+    first, second = asyncio.run(count_batches(busy_sources, is_task_at_work=True))
+    assert 0 < first == second < STEPS / 5
 
 
-def test_a_source_does_not_rest_without_the_task(busy_source: socket.socket) -> None:
-    assert asyncio.run(count_batches_beside_a_task(busy_source, is_at_work=False)) >= STEPS - 1
+def test_sources_do_not_rest_without_the_task(busy_sources: Sequence[socket.socket]) -> None:
+    assert min(asyncio.run(count_batches(busy_sources, is_task_at_work=False))) >= STEPS - 1
 
 
-def test_a_source_returns_from_its_rest_unless_it_was_removed(busy_source: socket.socket) -> None:
+def test_a_source_returns_from_a_rest_unless_it_was_removed(
+    busy_sources: Sequence[socket.socket],
+) -> None:
     async def run() -> None:
-        reads = asyncio.Queue[None]()
-        readers = Readers(lambda: True)
-        readers.add(busy_source, partial(reads.put_nowait, None))
-        for _ in range(3):
-            await reads.get()
-        readers.remove(busy_source)
-        count = reads.qsize()
-        await asyncio.sleep(0.05)  # Timers run in their order, and the rest is shorter.
-        assert reads.qsize() == count
+        removed, kept = busy_sources
+        reads = asyncio.Queue[socket.socket]()
+        with closing(Readers(lambda: True)) as readers:
+            for source in busy_sources:
+                readers.add(source, partial(reads.put_nowait, source))
+            assert {await reads.get(), await reads.get()} == {removed, kept}
+            readers.remove(removed)
+            assert [await reads.get() for _ in range(3)] == [kept, kept, kept]
 
     asyncio.run(run())
