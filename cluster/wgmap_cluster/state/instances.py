@@ -72,8 +72,9 @@ def _add_again(existing: Instance, command: commands.SetInstance) -> Applied:
 def _merge(old: Instance, command: commands.SetInstance) -> Instance:
     given = {name: value for name in _SETTINGS if (value := getattr(command, name)) is not None}
     new = replace(old, **given)
+    # The order decides where addresses come from.
     return replace(
-        new, overlay=tuple(sorted(set(new.overlay))), pool=tuple(dict.fromkeys(new.pool))
+        new, overlay=tuple(dict.fromkeys(new.overlay)), pool=tuple(dict.fromkeys(new.pool))
     )
 
 

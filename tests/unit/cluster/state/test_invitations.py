@@ -239,6 +239,13 @@ def test_the_ranges_of_a_pool_are_used_in_their_order(driver: Driver) -> None:
     assert pool.count_used(peer(driver, "n5").spec.prefixes) == 1
 
 
+def test_without_a_pool_addresses_come_from_the_overlays_first_prefix(driver: Driver) -> None:
+    driver.done(set_instance(0, "172.16.1.0/24", "10.1.0.0/16"))
+    driver.done(invite("n{n}"))
+    driver.done(join(1))
+    assert texts(peer(driver, "n1")) == ["172.16.1.1/32"]
+
+
 def test_a_prefix_over_one_range_of_a_pool_leaves_the_next_whole(driver: Driver) -> None:
     driver.done(set_instance(0, pool=(prefix("10.66.8.0/29"), prefix("10.66.9.0/29"))))
     driver.done(enrol("router", 90, "10.66.8.0/24"))
