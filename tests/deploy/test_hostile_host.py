@@ -21,8 +21,10 @@ echo "$*" >> {asked}
 case "$*" in
 *"server list") echo '{{"servers": []}}' ;;
 *"peer list"*) echo '{peers}' ;;
+*"instance list") echo '{instances}' ;;
 esac
 """
+INSTANCE = {"instance": 0, "name": "default", "overlay": ["10.66.0.0/16"], "domain": None}
 
 
 def write_script(path: Path, text: str) -> str:
@@ -40,7 +42,8 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
     peer = {"instance": 0, "revoked": False, "prefixes": [], "allowed_endpoints": [], "tags": []}
     peer |= {"group": None, "exit": False}
     peers = json.dumps([peer | {"name": "liar"}, peer | {"name": "victim"}])
-    write_script(directory / "root/current/bin/wgmap", WGMAP.format(asked=asked, peers=peers))
+    script = WGMAP.format(asked=asked, peers=peers, instances=json.dumps([INSTANCE]))
+    write_script(directory / "root/current/bin/wgmap", script)
     facts = {
         "agent_name": "victim",
         "agent_prefixes": ["10.66.0.0/16"],

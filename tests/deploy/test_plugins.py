@@ -96,6 +96,7 @@ AGENT = {
     "joined": True,
     "instance": 0,
     "overlay": ["10.66.0.0/16"],
+    "domain": "wgmap",
     "prefixes": ["10.66.1.1/32", "fd66::1/128"],
     "allowed_endpoints": ["192.0.2.0/24"],
     "tags": [],
@@ -104,7 +105,12 @@ AGENT = {
     "group": {"name": ""},
 }
 PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False, "group": None}
-INSTANCES = json.dumps([{"instance": 0, "name": "default"}, {"instance": 7, "name": "acme"}])
+INSTANCES = json.dumps(
+    [
+        {"instance": number, "name": name, "overlay": ["10.66.0.0/16"], "domain": None}
+        for number, name in ((0, "default"), (7, "acme"))
+    ]
+)
 
 
 @pytest.mark.parametrize(
@@ -238,7 +244,8 @@ def test_a_new_host_has_its_tags_from_its_invitation() -> None:
 
 
 def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:
-    found = ENROLMENT.enrolment([AGENT | {"joined": False, "prefixes": []}], json.dumps([PEER]))
+    agent = AGENT | {"joined": False, "prefixes": []}
+    found = ENROLMENT.enrolment([agent], json.dumps([PEER]), INSTANCES)
     assert found["invitations"] == {"0/a1": ["--instance", "0", "--replace"]}
     assert found["instances"] == found["changed"] == found["refused"] == []
 
@@ -260,6 +267,26 @@ def test_missing_instances_are_made_once_and_have_their_own_names() -> None:
     overlay = ["--overlay", "10.66.0.0/16"]
     assert found["instances"] == [["add", "blue", *overlay], ["set", "9", *overlay]]
     assert list(found["invitations"]) == ["acme/a1", "blue/a1", "9/a1", "blue/a2"]
+
+
+@pytest.mark.parametrize(
+    ("change", "options"),
+    [
+        ({"overlay": ["10.66.0.0/16", "::/0"]}, ["--overlay", "10.66.0.0/16", "--overlay", "::/0"]),
+        ({"domain": "acme.example"}, ["--domain", "acme.example"]),
+    ],
+)
+def test_an_instance_follows_the_inventory_if_its_hosts_agree(
+    change: dict[str, Any], options: list[str]
+) -> None:
+    changed = AGENT | {"instance": "acme"} | change
+    found = ENROLMENT.enrolment([changed], "[]", INSTANCES)
+    assert found["instances"] == [["set", "acme", *options]]
+    assert found["refused"] == []
+
+    unchanged = AGENT | {"instance": 7, "name": "a2"}
+    [refusal] = ENROLMENT.enrolment([changed, unchanged], "[]", INSTANCES)["refused"]
+    assert refusal.startswith(f"a2: agent_{next(iter(change))}: differs from that of a1")
 
 
 def test_an_instance_has_one_policy_file_by_name_or_number() -> None:
@@ -378,7 +405,7 @@ WRONG: dict[str, list[Any]] = {
     "agent_prefixes": ["10.66.1.1/32", ["10.66.1.1"], ["10.67.0.1/32"], ["fd67::/64"]],
     "agent_overlay": [["10.66.0.0/33"]],
     "agent_allowed_endpoints": ["192.0.2.0/24", ["192.0.2.1/24"]],
-    "agent_policy": ["/no/such/policy.toml"],
+    "agent_policy": ["/no/such/policy.toml", "pyproject.toml"],
     "agent_tags": ["web", ["a b"], [7], ["env=a", "env=b"], [f"t{n}" for n in range(33)]],
     "agent_domain": ["", "Wgmap", "wgmap.", "-a"],
     "agent_metrics": ["no"],

@@ -5,6 +5,7 @@ These tests have machines of their own, so this file also runs alone.
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -36,7 +37,11 @@ def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
             "a2": {"agent_tags": ["db"]},
             "a3": {
                 "agent_tags": ["router"],
-                "agent_prefixes": ["172.16.3.1/32", "172.16.50.0/24"],
+                # Without the router, the first host would get this address.
+                "agent_prefixes": [
+                    "172.16.0.1/32",
+                    "172.16.50.0/24",
+                ],
                 "agent_group": "access",
                 "agent_group_prefixes": ["172.16.128.0/18"],
                 "agent_group_address": site.machines["a3"].address,
@@ -59,12 +64,28 @@ def test_a_phone_finds_peers_and_the_internets_names(fleet: Fleet) -> None:
     check_gateway(fleet)
 
 
-def test_a_policy_leaves_only_what_it_allows(fleet: Fleet) -> None:
+def test_a_second_deployment_adds_a_policy_and_a_range(fleet: Fleet) -> None:
     file = fleet.site.directory / "acme.toml"
     file.write_text(POLICY)
     fleet.variables["agent_policy"] = str(file)
+    fleet.variables["agent_overlay"] += ["192.168.1.0/24"]
     with policy_taking_effect(fleet):
         fleet.play("deploy")
+    assert "192.168.1.0/24" in type_in(fleet, "ms1", "wgmap instance list")
+
+
+def test_an_overlay_that_would_strand_a_host_changes_nothing(fleet: Fleet) -> None:
+    refused = fleet.try_play("enrol", "--limit", "a1", "-e", '{"agent_overlay": ["10.9.0.0/16"]}')
+    assert "would be outside the overlay" in refused.output, refused.output
+    assert "10.9.0.0" not in fleet.on("a1", "cat /etc/wgmap/agent.toml")
+
+
+def test_the_address_of_a_living_server_is_refused_for_another(fleet: Fleet) -> None:
+    machines = fleet.site.machines
+    with patch.object(machines["ms3"], "address", machines["ms2"].address):
+        refused = fleet.try_play("replace_server", "-e", "server=ms3")
+    assert "has the server ms2, not ms3" in refused.output, refused.output
+    fleet.settle()
 
 
 def test_an_empty_machine_at_another_address_replaces_a_lost_server(fleet: Fleet) -> None:

@@ -31,6 +31,13 @@
         apply: {tags: [agents, enrol]}
       tags: [agents, enrol]
 
+    - name: Set up the instances
+      ansible.builtin.include_role:
+        name: wgmap.rollout.agent
+        tasks_from: instances
+        apply: {tags: [agents, enrol]}
+      tags: [agents, enrol]
+
     - name: Configure
       ansible.builtin.include_role:
         name: wgmap.rollout.agent

@@ -33,6 +33,11 @@
   gather_facts: false
   ignore_unreachable: true
   tasks:
+    - name: Check the machine
+      ansible.builtin.include_role:
+        name: wgmap.rollout.map_server
+        tasks_from: own_machine
+
     - name: Uninstall the server with its state
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server

@@ -1,9 +1,6 @@
 ---
 # Replaces a server whose disk or machine was lost, under the same name: -e server=NAME.
 # The others need only a quorum; on etcd, one of them is enough.
-- name: Set the common facts
-  import_playbook: facts.yml
-
 - name: Validate the server's name
   hosts: localhost
   connection: local
@@ -16,6 +13,9 @@
           server: say -e server=NAME, one of {{ groups.map_servers | default([]) | join(', ') }}
         quiet: true
 
+- name: Validate the inventory
+  import_playbook: validate.yml
+
 # The cluster refuses a removal that would cost it the quorum, so the state is deleted only then.
 - name: Remove the lost server
   hosts: "{{ server | default('unnamed') }}"
@@ -23,6 +23,11 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
+    - name: Check the machine
+      ansible.builtin.include_role:
+        name: wgmap.rollout.map_server
+        tasks_from: own_machine
+
     - name: Remove the server from the cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server

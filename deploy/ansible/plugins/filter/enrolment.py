@@ -10,8 +10,8 @@ DOCUMENTATION = """
 name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
-  - Compares agents (name, joined, instance, overlay, prefixes, allowed_endpoints, tags, policy,
-    exit, group) with the peers and the instances of the cluster.
+  - Compares agents (name, joined, instance, overlay, domain, prefixes, allowed_endpoints, tags,
+    policy, exit, group) with the peers and the instances of the cluster.
 options:
   _input:
     description: The agents.
@@ -35,7 +35,7 @@ todo: "{{ agents | wgmap.rollout.enrolment(peers.stdout, instances.stdout) }}"
 RETURN = """
 _value:
   description:
-    - C(instances) lists the arguments of C(wgmap instance) for each missing instance,
+    - C(instances) lists the arguments of C(wgmap instance) for each missing or changed one,
       C(invitations) maps INSTANCE/NAME of each host that must join to the options of
       C(wgmap invite), C(changed) lists the options of C(wgmap peer set) for peers that differ
       from the inventory, C(policies) has C(instance), C(file) and C(is_new) for each instance with
@@ -44,21 +44,23 @@ _value:
   type: dict
 """
 
+DEFAULT_DOMAIN = "wgmap"
+
 
 def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -> dict[str, Any]:
-    """Return the missing instances and invitations, changed peers, policies and refused hosts.
+    """Return the changes of instances and peers, the invitations, policies and refused hosts.
 
     ``known`` is the output of ``wgmap --json peer list``, and ``instances`` that of
     ``wgmap --json instance list``. An agent gives its instance by name or by number.
     """
     numbers = {"0": 0}
-    for row in json.loads(instances):
+    rows = {row["instance"]: row for row in json.loads(instances)}
+    for row in rows.values():
         for label in filter(None, (str(row["instance"]), row["name"])):
             numbers[label] = row["instance"]
     namesakes: dict[str, dict[int, dict[str, Any]]] = {}  # by name and instance
     for row in json.loads(known):
         namesakes.setdefault(row["name"].lower(), {})[row["instance"]] = row
-    missing: dict[str, list[str]] = {}
     invitations = {}
     changed = []
     refused = []
@@ -71,8 +73,6 @@ def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -
         if reason := _refusal(agent, peer, list(peers)):
             refused.append(f"{name}: {reason}")
         elif peer is None:
-            if instance not in numbers:
-                missing.setdefault(instance, _creation(instance, agent["overlay"]))
             prefixes = _repeat_option("--prefix", agent["prefixes"])
             tags = _repeat_option("--tag", agent["tags"])
             group = ["--group", agent["group"]["name"]] if agent["group"]["name"] else []
@@ -83,15 +83,53 @@ def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -
                 invitations[f"{instance}/{name}"] = [*selection, "--replace"]
             if arguments := _changes(agent, peer):
                 changed.append({"name": name, "arguments": [*selection, *arguments]})
+    commands, disagreements = _instances(agents, numbers, rows)
     policies, conflicts = _policies(agents, numbers)
     return {
-        "instances": list(missing.values()),
+        "instances": commands,
         "invitations": invitations,
         "changed": changed,
         "policies": policies,
         "has_groups": any(agent["group"]["name"] for agent in agents),
-        "refused": refused + conflicts,
+        "refused": refused + disagreements + conflicts,
     }
+
+
+def _instances(
+    agents: list[dict[str, Any]], numbers: dict[str, int], rows: dict[int, dict[str, Any]]
+) -> tuple[list[list[str]], list[str]]:
+    """Return the arguments of ``wgmap instance``, and a sentence for each host that disagrees."""
+    firsts: dict[int | str, dict[str, Any]] = {}  # by number, or by name for a new instance
+    disagreements = []
+    for agent in agents:
+        instance = str(agent["instance"])
+        first = firsts.setdefault(numbers.get(instance, instance), agent)
+        disagreements += [
+            f"{agent['name']}: agent_{setting}: differs from that of {first['name']};"
+            f" set it once for all hosts of instance {instance}"
+            for setting in _differences(agent, first)
+        ]
+    commands = []
+    for key, agent in firsts.items():
+        instance = str(agent["instance"])
+        options = {
+            "overlay": _repeat_option("--overlay", agent["overlay"]),
+            "domain": ["--domain", agent["domain"]],
+        }
+        if settings := _differences(agent, rows.get(key, {"overlay": [], "domain": None})):
+            verb = "set" if instance in numbers or instance.isdecimal() else "add"
+            arguments = [word for setting in settings for word in options[setting]]
+            commands.append([verb, instance, *arguments])
+    return commands, disagreements
+
+
+def _differences(agent: dict[str, Any], other: dict[str, Any]) -> list[str]:
+    """Return the settings of an agent's instance in which another agent or an instance differs."""
+    is_equal = {
+        "overlay": _networks(agent["overlay"]) == _networks(other["overlay"]),
+        "domain": agent["domain"] == (other["domain"] or DEFAULT_DOMAIN),
+    }
+    return [setting for setting in is_equal if not is_equal[setting]]
 
 
 def _policies(
@@ -120,12 +158,6 @@ def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[int
         advice = "move it with wgmap peer set --move-to"
         return f"agent_instance: is enrolled in instance {homes[0]}; {advice}"
     return ""
-
-
-def _creation(instance: str, overlay: list[str]) -> list[str]:
-    """Return the arguments of ``wgmap instance`` that make an instance of this name or number."""
-    verb = "set" if instance.isdecimal() else "add"
-    return [verb, instance, *_repeat_option("--overlay", overlay)]
 
 
 def _changes(agent: dict[str, Any], peer: dict[str, Any]) -> list[str]:

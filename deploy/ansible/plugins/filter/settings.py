@@ -179,8 +179,10 @@ def _etcd_prefix(value: Any) -> str | None:
 
 
 def _optional_file(value: Any) -> str | None:
-    is_valid = value == "" or Path(str(value)).expanduser().is_file()
-    return None if is_valid else f"there is no file {value} on the control host"
+    path = Path(str(value)).expanduser()
+    # Ansible would look for a relative path in the collection, not in the working directory.
+    is_valid = value == "" or (path.is_absolute() and path.is_file())
+    return None if is_valid else f"{value} is not an absolute path of a file on the control host"
 
 
 def _missing_credentials(settings: dict[str, Any]) -> list[str]:

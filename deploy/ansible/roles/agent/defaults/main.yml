@@ -1,13 +1,13 @@
 ---
 agent_name: "{{ inventory_hostname }}"
 
-# The name or number of its instance. A missing one is made, with agent_overlay as its overlay.
+# The name or number of its instance. A missing one is made.
 agent_instance: 0
 
 # Overlay prefixes of this host. If the list is empty, the host gets the next free addresses.
 agent_prefixes: []
 
-# The prefixes that are routed through tunnels.
+# The overlay of its instance: the prefixes that are routed through tunnels.
 agent_overlay: "{{ common_overlay }}"
 
 # Endpoints that the agent may register besides those at which it has received from a server.
@@ -62,7 +62,7 @@ agent_gateway_interface: wgm-gateway
 
 agent_idle_timeout_s: 900
 
-# Domain of the names of peers on this host.
+# Domain of the names of the peers in its instance.
 agent_domain: wgmap
 
 # The metrics listener: ADDRESS:PORT, a socket's path, or empty to disable it.

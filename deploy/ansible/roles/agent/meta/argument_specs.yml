@@ -12,7 +12,7 @@ argument_specs:
       agent_instance:
         type: raw
         default: 0
-        description: The name or number of its instance. A missing one is made, with O(agent_overlay) as its overlay.
+        description: The name or number of its instance. A missing one is made.
       agent_prefixes:
         type: list
         elements: str
@@ -21,7 +21,7 @@ argument_specs:
       agent_overlay:
         type: list
         elements: str
-        description: What goes through tunnels; the default is the cluster's overlay.
+        description: The overlay of its instance, which goes through tunnels. Hosts get their addresses from the first prefix.
       agent_allowed_endpoints:
         type: list
         elements: str
@@ -138,7 +138,7 @@ argument_specs:
       agent_domain:
         type: str
         default: wgmap
-        description: Domain of the names of peers on this host.
+        description: Domain of the names of the peers in its instance.
       agent_metrics:
         type: str
         default: ""

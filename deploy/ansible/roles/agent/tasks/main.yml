@@ -41,6 +41,7 @@
       joined: "{{ agent_identity.stat.exists }}"
       instance: "{{ agent_instance }}"
       overlay: "{{ agent_overlay }}"
+      domain: "{{ agent_domain }}"
       prefixes: "{{ agent_prefixes }}"
       allowed_endpoints: "{{ agent_allowed_endpoints }}"
       tags: "{{ agent_tags }}"

@@ -1,4 +1,7 @@
 ---
+- name: Check the machine
+  ansible.builtin.import_tasks: own_machine.yml
+
 - name: Make the directory of the configuration
   ansible.builtin.file:
     path: /etc/wgmap

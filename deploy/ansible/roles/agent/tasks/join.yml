@@ -1,0 +1,41 @@
+---
+# Each host has its own invitation, so it can only get the name and prefixes of the inventory.
+- name: Let a new or reinstalled host join
+  block:
+    - name: Create an invitation
+      ansible.builtin.command:
+        argv: "{{ [common_bin ~ '/wgmap', 'invite', agent_name] + agent_todo.invitations[agent_path] }}"
+      delegate_to: "{{ agent_enroller }}"
+      throttle: 8  # sshd allows 10 sessions on a connection
+      register: agent_invitation
+      changed_when: true
+      no_log: true
+
+    - name: Join with the invitation
+      ansible.builtin.command:
+        argv: ["{{ common_bin }}/wgmap-agent", join, --json, --config, "{{ agent_config }}"]
+        stdin: "{{ agent_invitation.stdout }}"
+      register: agent_joined
+      changed_when: true
+      failed_when: agent_joined.rc != 0 or (agent_joined.stdout | from_json).name != agent_name
+      no_log: true
+  rescue:
+    # no_log hides the whole result. Standard error never contains the invitation.
+    - name: Report why the host did not join
+      ansible.builtin.fail:
+        msg: >-
+          {{ inventory_hostname }} did not join as {{ agent_name }}:
+          {{ agent_result.stderr | default('') or agent_result.msg | default('')
+             or 'it has joined under another name; restore agent_name, or run wgmap-agent join --new' }}
+      vars:
+        agent_result: "{{ agent_joined | default(agent_invitation) }}"
+
+- name: Set the allowed endpoints of a host that has just joined
+  ansible.builtin.command:
+    argv: >-
+      {{ [common_bin ~ '/wgmap', 'peer', 'set', agent_name, '--instance=' ~ agent_instance]
+         + agent_allowed_endpoints | map('regex_replace', '^', '--allowed-endpoint=') | list }}
+  delegate_to: "{{ agent_enroller }}"
+  throttle: 8
+  changed_when: true
+  when: agent_allowed_endpoints | length > 0
