@@ -56,7 +56,7 @@ def inventory(directory: Path, **agents: dict[str, Any]) -> dict[str, Any]:
         "common_release_dir": "",
         "common_userspace": True,
         "common_wheelhouse": "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar",
-        "common_overlay": ["10.66.0.0/16"],
+        "common_overlay": ["10.66.0.0/16", "fd66::/64"],  # as in the cluster
     }
     shared = {
         "ansible_python_interpreter": str(directory / "python"),
