@@ -160,6 +160,7 @@ def variables(package: Package) -> dict[str, Any]:
     if package.role == "agent":  # Ansible derives these; a packaged host starts without a group.
         interfaces = [defaults["agent_control_interface"], defaults["agent_data_interface"]]
         defaults |= {
+            "agent_has_devices": False,
             "agent_wireguard_interfaces": interfaces,
             "agent_companion": {"config": "/etc/wgmap/dnsmasq.conf"},
         }

@@ -32,3 +32,9 @@ def test_a_gateways_unit_sets_the_sysctl_that_its_sandbox_protects(tmp_path: Pat
         (tmp_path / "toml").write_text(f"{section}\n")
         subprocess.run(shlex.split(command), cwd=tmp_path, check=True)
         assert setting.exists() == is_set
+
+
+def test_only_a_gateway_may_take_the_descriptors_of_another_process(tmp_path: Path) -> None:
+    sandbox = tmp_path, "wgmap-agent", "hardening.conf.j2"
+    assert "pidfd_getfd" not in render(*sandbox)
+    assert "pidfd_getfd" in render(*sandbox, agent_has_devices=True)

@@ -5,11 +5,15 @@ machine.
 """
 
 import logging
+import re
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from rollout.fleet import SPARE, Fleet
+from wgmap_agent.gateway.runner import RECEIVE_BUFFER_BYTES
 
 LOG = logging.getLogger(__name__)
 PHONE = SPARE
@@ -60,6 +64,17 @@ def check_gateway(fleet: Fleet) -> None:
     wait_for(fleet, PHONE, "resolvectl query --cache=no --type=A www.example.org")
     assert fleet.on("a3", f"sysctl -n {LIBERAL}") == "1"
     assert fleet.on("a3", "systemctl list-units --failed --no-legend 'wgmap*'") == ""
+
+
+def check_buffers(fleet: Fleet) -> None:
+    if fleet.on("a3", "sysctl -n kernel.yama.ptrace_scope", check=False) not in ("", "0"):
+        pytest.skip("Yama forbids it")
+
+    def sizes() -> list[int]:
+        sockets = fleet.on("a3", "ss -uamn sport = :51824")
+        return [int(size) for size in re.findall(r"\brb(\d+)", sockets)]
+
+    fleet.until(lambda: min(sizes()) >= RECEIVE_BUFFER_BYTES, "the buffers are large")
 
 
 def connect_lan(fleet: Fleet) -> None:

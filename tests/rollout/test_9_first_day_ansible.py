@@ -13,6 +13,7 @@ from rollout.first_day import (
     PHONE,
     POLICY,
     PRINTER,
+    check_buffers,
     check_gateway,
     connect_lan,
     connect_phone,
@@ -62,6 +63,10 @@ def test_one_playbook_connects_a_tenants_hosts_and_its_routers_network(fleet: Fl
 def test_a_phone_finds_peers_and_the_internets_names(fleet: Fleet) -> None:
     connect_phone(fleet)
     check_gateway(fleet)
+
+
+def test_the_sandbox_lets_a_gateway_enlarge_the_buffers_of_wireguard_go(fleet: Fleet) -> None:
+    check_buffers(fleet)
 
 
 def test_a_second_deployment_adds_a_policy_and_a_range(fleet: Fleet) -> None:

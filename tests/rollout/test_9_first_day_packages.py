@@ -17,6 +17,7 @@ from rollout.first_day import (
     PHONE,
     POLICY,
     PRINTER,
+    check_buffers,
     check_gateway,
     connect_lan,
     connect_phone,
@@ -28,7 +29,6 @@ from rollout.first_day import (
 )
 from rollout.fleet import Fleet
 from rollout.site import REPOSITORY, Site
-from wgmap_agent.gateway.runner import RECEIVE_BUFFER_BYTES
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 
@@ -107,14 +107,7 @@ def test_a_phone_finds_peers_and_the_internets_names(fleet: Fleet) -> None:
 
 
 def test_the_sandbox_lets_a_gateway_enlarge_the_buffers_of_wireguard_go(fleet: Fleet) -> None:
-    if fleet.on("a3", "sysctl -n kernel.yama.ptrace_scope", check=False) not in ("", "0"):
-        pytest.skip("Yama forbids it")
-
-    def sizes() -> list[int]:
-        sockets = fleet.on("a3", "ss -uamn sport = :51824")
-        return [int(size) for size in re.findall(r"\brb(\d+)", sockets)]
-
-    fleet.until(lambda: min(sizes()) >= RECEIVE_BUFFER_BYTES, "the buffers are large")
+    check_buffers(fleet)
 
 
 def test_a_policy_leaves_only_what_it_allows(fleet: Fleet) -> None:

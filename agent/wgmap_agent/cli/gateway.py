@@ -26,6 +26,13 @@ from wgmap_agent.host.control_client import Json
 RESOLVER_UNIT = "wgmap-agent-dns.service"
 KEY_FILE = "gateway.key"  # next to the configuration file
 RESOLVER_FILE = "dnsmasq.conf"  # likewise
+DROP_IN_FILE = Path(f"/etc/systemd/system/{UNIT}.d/30-gateway.conf")
+DROP_IN = """\
+# Written by wgmap-agent enable-gateway.
+[Service]
+# A gateway enlarges the socket buffers of its wireguard-go, which runs as the same user.
+SystemCallFilter=pidfd_getfd
+"""
 
 
 def enable(path: Path, key_text: str) -> Json:
@@ -49,15 +56,12 @@ def enable(path: Path, key_text: str) -> Json:
         raise ConfigError(f"{key_file}: {error.strerror}") from error
     set_option(path, "key_file", str(key_file), section="gateway")
     forwarding.enable({prefix.version for prefix in settings.agent.overlay}, paths.SYSCTL)
+    _write_public(DROP_IN_FILE, DROP_IN)
+    unit.systemctl("daemon-reload")
     unit.restart(UNIT)
 
     gateway = _wait_for_gateway(settings)
-    resolver_file = path.with_name(RESOLVER_FILE)
-    try:
-        resolver_file.write_text(resolver_settings(settings, gateway["pools"]))
-        resolver_file.chmod(0o644)  # dnsmasq runs as a user of its own.
-    except OSError as error:
-        raise ConfigError(f"{resolver_file}: {error.strerror}") from error
+    _write_public(path.with_name(RESOLVER_FILE), resolver_settings(settings, gateway["pools"]))
     unit.systemctl("restart", RESOLVER_UNIT)
     return gateway
 
@@ -101,6 +105,16 @@ def _save_key(path: Path, key: PrivateKey, owner: os.stat_result) -> None:
     os.chown(temporary, owner.st_uid, owner.st_gid, follow_symlinks=False)
     temporary.replace(path)
     keyfile.sync_directory(path.parent)
+
+
+def _write_public(path: Path, text: str) -> None:
+    """Write a file that all users, such as dnsmasq's, may read. Raises ConfigError."""
+    try:
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text)
+        path.chmod(0o644)
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from error
 
 
 def _status(settings: AgentConfig) -> Json:

@@ -51,6 +51,7 @@ class Host:
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     made = Host(tmp_path)
     fakes = {
+        "DROP_IN_FILE": tmp_path / "unit.d/gateway.conf",
         "unit.is_installed": lambda *_: True,
         "unit.restart": made.restart,
         "unit.systemctl": lambda *_: "",
@@ -68,6 +69,11 @@ def test_the_resolver_forwards_none_of_the_instances_names(host: Host) -> None:
     lines = set(host.path.with_name("dnsmasq.conf").read_text().splitlines())
     assert {"local=/acme.internal/", "rev-server=172.16.0.0/12"} <= lines
     assert [line for line in lines if "listen" in line] == ["listen-address=172.16.128.1"]
+
+
+def test_the_sandbox_is_opened_for_the_gateway(host: Host) -> None:
+    gateway.enable(host.path, KEY.encode())
+    assert "SystemCallFilter=pidfd_getfd" in gateway.DROP_IN_FILE.read_text().splitlines()
 
 
 def test_a_wrong_key_does_not_replace_the_right_one(host: Host) -> None:
