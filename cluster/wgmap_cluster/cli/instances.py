@@ -100,7 +100,7 @@ def list_instances(client: Client) -> Report:
 @click.option("--name", metavar="NEW", help="Rename the instance.")
 @settings
 @click.option("--no-overlay", is_flag=True, help="Use the cluster's overlay again.")
-@click.option("--no-pool", is_flag=True, help="Use the whole overlay as the pool.")
+@click.option("--no-pool", is_flag=True, help="Take addresses from the overlay again.")
 @click.option(
     "--if-match",
     "etag",
