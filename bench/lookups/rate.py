@@ -53,11 +53,15 @@ def measure_size(run: Run, programs: Path, mappings: int, *, with_keys: bool) ->
     """Start the three servers with this many mappings, and ask them in turns."""
     seconds = run.size(1.0, short=0.3)
     condition = f"{'with' if with_keys else 'without'} keys/{mappings:,} mappings"
-    with run.directory() as directory, ExitStack() as stack:
+    with (
+        run.directory() as directory,
+        ExitStack() as stack,
+        ExitStack() as replica,  # It ends first, because it fails without its responder.
+    ):
         records = directory / "records"
         tables.write_records(records, mappings, with_keys=with_keys)
         rows = tables.rows(mappings, with_keys=with_keys)
-        stack.enter_context(forked(fake_replica.serve, directory, rows, State()))
+        replica.enter_context(forked(fake_replica.serve, directory, rows, State()))
         servers = {
             "C": stack.enter_context(start_c_server(programs / "plain", records)),
             "echo": stack.enter_context(start_c_server(programs / "echo")),
