@@ -289,6 +289,23 @@ def test_an_instance_follows_the_inventory_if_its_hosts_agree(
     assert refusal.startswith(f"a2: agent_{next(iter(change))}: differs from that of a1")
 
 
+@pytest.mark.parametrize(
+    ("overlay", "is_changed"),
+    [
+        (["fd66::/64", "10.66.0.0/16", "10.67.0.0/16"], False),
+        (["10.67.0.0/16", "10.66.0.0/16", "fd66::/64"], True),
+    ],
+)
+def test_the_order_of_an_overlay_counts_within_a_family(
+    overlay: list[str], is_changed: bool
+) -> None:
+    """The first prefix of each family is the pool."""
+    present = ["10.66.0.0/16", "10.67.0.0/16", "fd66::/64"]
+    instances = json.dumps([{"instance": 0, "name": None, "overlay": present, "domain": None}])
+    found = ENROLMENT.enrolment([AGENT | {"overlay": overlay}], "[]", instances)
+    assert bool(found["instances"]) == is_changed
+
+
 def test_an_instance_has_one_policy_file_by_name_or_number() -> None:
     files = [(0, ""), ("acme", "a.toml"), (7, "a.toml"), (7, ""), ("blue", "b.toml"), (7, "c.toml")]
     new = AGENT | {"joined": False}

@@ -49,6 +49,26 @@ def test_a_revocation_asks_a_server_that_lives(tmp_path: Path, inventory: dict[s
     assert "peer revoke a3 --yes --instance=acme" in (tmp_path / "asked").read_text().splitlines()
 
 
+@pytest.mark.parametrize(
+    ("server", "message"),
+    [
+        pytest.param("ms2", "has the server ms3, not ms2", id="it has another server"),
+        pytest.param("ms1", "UNREACHABLE", id="it does not answer"),
+    ],
+)
+def test_a_removal_uninstalls_only_a_machine_that_has_passed_the_check(
+    tmp_path: Path, inventory: dict[str, Any], server: str, message: str
+) -> None:
+    config = tmp_path / "server.toml"
+    config.write_text('[server]\nname = "ms3"\n')
+    control = ControlHost(tmp_path)
+    control.make()
+    variables = f"server={server} map_server_config={config}"
+    played = control.play(inventory, "remove_server", "--check", "-e", variables)
+    assert message in played.output
+    assert "Uninstall the service" not in played.output
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="it writes to /run, as root")
 def test_a_backup_is_where_it_was_to_be(tmp_path: Path, inventory: dict[str, Any]) -> None:
     control = ControlHost(tmp_path)

@@ -42,3 +42,5 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: uninstall
+      # A machine that only now becomes reachable was not checked.
+      when: map_server_name_in_use is reachable

@@ -126,7 +126,7 @@ def _instances(
 def _differences(agent: dict[str, Any], other: dict[str, Any]) -> list[str]:
     """Return the settings of an agent's instance in which another agent or an instance differs."""
     is_equal = {
-        "overlay": _networks(agent["overlay"]) == _networks(other["overlay"]),
+        "overlay": _by_family(agent["overlay"]) == _by_family(other["overlay"]),
         "domain": agent["domain"] == (other["domain"] or DEFAULT_DOMAIN),
     }
     return [setting for setting in is_equal if not is_equal[setting]]
@@ -185,6 +185,12 @@ def _repeat_option(option: str, values: list[str]) -> list[str]:
 
 def _networks(prefixes: list[str]) -> set[Any]:
     return {ipaddress.ip_network(prefix) for prefix in prefixes}
+
+
+def _by_family(prefixes: list[str]) -> list[Any]:
+    """Return the distinct prefixes in their order within each family, whose first is the pool."""
+    networks = dict.fromkeys(map(ipaddress.ip_network, prefixes))
+    return sorted(networks, key=lambda network: network.version)
 
 
 class FilterModule:
