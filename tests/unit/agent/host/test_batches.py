@@ -69,6 +69,13 @@ def test_busy_sources_do_not_delay_each_step_of_the_task(
     assert 0 < first == second < STEPS / 5
 
 
+def test_a_rest_ends_at_its_limit(
+    monkeypatch: pytest.MonkeyPatch, busy_sources: Sequence[socket.socket]
+) -> None:
+    monkeypatch.setattr(batches, "MAX_REST_S", 0.0)
+    assert min(asyncio.run(count_batches(busy_sources, is_task_at_work=True))) > STEPS / 5
+
+
 def test_sources_do_not_rest_without_the_task(busy_sources: Sequence[socket.socket]) -> None:
     assert min(asyncio.run(count_batches(busy_sources, is_task_at_work=False))) >= STEPS - 1
 
