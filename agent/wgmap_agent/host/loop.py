@@ -17,7 +17,7 @@ import random
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from enum import Enum
-from functools import lru_cache, partial
+from functools import partial
 from ipaddress import IPv6Address
 from typing import Any, NoReturn, TypeVar
 
@@ -25,7 +25,6 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.clock import now
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
-from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import resolver, udp
 from wgmap.net.errors import NetworkError, suppress_errno
@@ -51,6 +50,7 @@ from wgmap_agent.host import desired, forwarding, membership, routing, underlay_
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.enforcement import Enforcement
+from wgmap_agent.host.inbox import Inbox, Message
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
 from wgmap_agent.host.names import Names
 from wgmap_agent.host.packets import PacketSocket, Tun, send_error
@@ -69,7 +69,6 @@ ROUTE_BATCH = 8  # routes of tunnels that are changed before other slow work may
 INTERFACE_GONE = {errno.ENODEV, errno.EBADFD}
 HIDDEN_PEER = "hidden peer"  # keys of problems
 DIVERTED = "diverted overlay"
-_parse_address = lru_cache(64)(IPv6Address)  # Cached, because a first packet waits for it.
 T = TypeVar("T")
 
 log = Log("agent")
@@ -161,11 +160,11 @@ class Loop:
         self._servers = saved.servers, saved.resolved
         # A former server sees enough nonces in one search to predict an ordinary generator.
         rng = random.SystemRandom()
-        settings = desired.settings(config)
         epoch = wall_time() - now()  # the wall time at which ``now`` was 0
-        context = Context(settings, rng, epoch, store.problems)
+        context = Context(desired.settings(config), rng, epoch, store.problems)
         self.agent = Agent(context, identity, data_key, saved, self._base)
         self._counters = context.counters
+        self._inbox = stack.enter_context(closing(Inbox(self._control, self._counters)))
 
         devices = {name: await device.read() for name, device in self._wireguard.devices.items()}
         key_since = store.written_at(DATA_KEY)
@@ -199,10 +198,9 @@ class Loop:
         self._tell_role()
         self.is_applied = True
         self._check_forwarding()
-        receive = partial(self._control.recvfrom, MAX_DATAGRAM)
         read_remote = partial(self._read, is_remote=True)
         self._readers.add(self.tun, partial(self._read, self.tun.take, agent.on_packet))
-        self._readers.add(self._control, partial(read_remote, receive, self._on_datagram))
+        self._readers.add(self._inbox, partial(read_remote, self._inbox.take, self._on_message))
         for port in self._data_ports.values():
             self._readers.add(port.socket, partial(read_remote, port.receive, self._on_early))
         for events in self._kernel.events:
@@ -317,14 +315,8 @@ class Loop:
                 self.end(End.LOST)
         self._set_timer(EFFECTS_DELAY_S if is_reply_awaited else 0.0)
 
-    def _on_datagram(self, at: float, received: tuple[bytes, tuple[Any, ...]]) -> None:
-        """Pass a LISP message to the core if it comes from the LISP port.
-
-        Other programs on a map server's host share its address, but cannot send from that port.
-        """
-        data, (address, port, *_) = received
-        if port == LISP_PORT:
-            self.agent.on_server_message(at, _parse_address(address), data)
+    def _on_message(self, at: float, message: Message) -> None:
+        self.agent.on_server_message(at, message.source, message.data)
 
     def _on_early(self, at: float, received: tuple[Endpoint, bytes]) -> None:
         source, data = received

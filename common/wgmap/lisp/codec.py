@@ -8,6 +8,7 @@ that the values do not record: reserved bits, host bits of a prefix, and RTRs in
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeAlias, assert_never
 
 from wgmap.lisp import fastpath, wire
@@ -75,6 +76,23 @@ def decode(data: bytes) -> Message:
     message = read(reader, word)
     reader.finish()
     return message
+
+
+def read_subject(data: bytes) -> int:
+    """Return the peer ID in the first record of a Map-Reply or a Map-Notify, or else 0.
+
+    The rest of the message is neither decoded nor checked.
+    """
+    reader = Reader(data)
+    with suppress(CodecError):
+        word = reader.unsigned(4)
+        kind = word >> _TYPE_SHIFT
+        if kind in (TYPE_MAP_REPLY, TYPE_MAP_NOTIFY) and word & _RECORD_COUNT_MASK:
+            reader.take(8)  # the nonce
+            if kind == TYPE_MAP_NOTIFY:
+                _read_authentication(reader)
+            return read_record(reader).peer_id
+    return 0
 
 
 def encode(message: Message) -> bytes:
