@@ -261,6 +261,7 @@ class Servers:
         if token is not None:
             if server.incarnation not in {UNKNOWN, token.incarnation}:
                 self._counters["server_restarted"] += 1
+                self._context.replies.restarted.append(server.info.control_address)
                 self._context.events.append(ServersChanged(lost=server))
             server.incarnation = token.incarnation
             self._records.on_sync_token(token)

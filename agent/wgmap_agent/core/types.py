@@ -268,6 +268,8 @@ class Replies:
     datagrams: list[tuple[IPv6Address, bytes]] = field(default_factory=list)  # to map servers
     probes: list[OutgoingProbe] = field(default_factory=list)
     errors: list[tuple[IPAddress, bytes]] = field(default_factory=list)  # recipient, ICMP packet
+    # Map servers that have restarted. Their unread messages from before must be dropped.
+    restarted: list[IPv6Address] = field(default_factory=list)
 
 
 @dataclass(slots=True)

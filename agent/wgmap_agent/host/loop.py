@@ -36,6 +36,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
+from wgmap_agent.core.fair_queues import Message
 from wgmap_agent.core.types import (
     SET_KINDS,
     DeviceEntry,
@@ -50,7 +51,7 @@ from wgmap_agent.host import desired, forwarding, membership, routing, underlay_
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.enforcement import Enforcement
-from wgmap_agent.host.inbox import Inbox, Message
+from wgmap_agent.host.inbox import Inbox
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
 from wgmap_agent.host.names import Names
 from wgmap_agent.host.packets import PacketSocket, Tun, send_error
@@ -377,6 +378,8 @@ class Loop:
                 self._try_send("probes", port.send_from, *nat_probe)
         for error in replies.errors:
             self._try_send("icmp_errors", send_error, *error)
+        for address in replies.restarted:
+            self._inbox.queues.drop_overtaken(address)
         self.enforcement.update()  # Our own first packet need not wait for this.
         return bool(replies.early or replies.deliver or replies.datagrams or replies.errors)
 

@@ -16,7 +16,7 @@ PEER_STATES = ("idle", "pending", "up", "silent")
 COUNTERS = (
     MetricSpec("address_changes", "Changes of this host's own underlay addresses."),
     MetricSpec("change_failed", "Changes that the kernel or a WireGuard device refused."),
-    MetricSpec("datagram_dropped", "Messages about one peer that came too fast to be read."),
+    MetricSpec("datagram_dropped", "Messages from map servers that were dropped unread."),
     MetricSpec("datagram_repeated", "Messages from map servers whose copy was still waiting."),
     MetricSpec("datagram_malformed", "Malformed datagrams from map servers."),
     MetricSpec("datagram_unexpected_type", "Messages of an unexpected type from map servers."),

@@ -81,15 +81,17 @@ def decode(data: bytes) -> Message:
 def read_subject(data: bytes) -> int:
     """Return the peer ID in the first record of a Map-Reply or a Map-Notify, or else 0.
 
-    The rest of the message is neither decoded nor checked.
+    The rest of the message is neither decoded nor checked. A Map-Notify with a sync token has no
+    subject: it lists the revocations of any peers, or answers a Map-Register.
     """
     reader = Reader(data)
     with suppress(CodecError):
         word = reader.unsigned(4)
         kind = word >> _TYPE_SHIFT
-        if kind in (TYPE_MAP_REPLY, TYPE_MAP_NOTIFY) and word & _RECORD_COUNT_MASK:
+        is_notification = kind == TYPE_MAP_NOTIFY and not word & REGISTER_I
+        if (is_notification or kind == TYPE_MAP_REPLY) and word & _RECORD_COUNT_MASK:
             reader.take(8)  # the nonce
-            if kind == TYPE_MAP_NOTIFY:
+            if is_notification:
                 _read_authentication(reader)
             return read_record(reader).peer_id
     return 0

@@ -80,6 +80,7 @@ def test_a_restarted_server_has_lost_its_subscriptions() -> None:
     assert run_refreshes(control, 10.0, [PEER]) == []
     control.receive(10.0, "ms1", MapNotify(8, (), xtr=mark(4, 4, b"2" * 16).xtr()))
     assert control.counters["server_restarted"] == 1
+    assert control.context.replies.restarted == [control.server("ms1").info.control_address]
     assert len(run_refreshes(control, 40.0, [PEER])) == 1
 
 
