@@ -11,8 +11,10 @@ from wgmap.lisp.sync_token import SyncToken
 from wgmap_agent.core import fair_queues
 from wgmap_agent.core.fair_queues import FairQueues
 
-HOSTILE, HONEST = 7, 8  # peer IDs
-MS1, MS2 = IPv6Address("fd77::1"), IPv6Address("fd77::2")
+HOSTILE = 7  # peer IDs
+HONEST = 8
+MS1 = IPv6Address("fd77::1")
+MS2 = IPv6Address("fd77::2")
 
 
 def records(peer_id: int) -> tuple[Record, ...]:
@@ -60,7 +62,8 @@ def test_negative_replies_do_not_delay_a_revocation() -> None:
 
 
 def test_a_repeat_is_taken_once_and_stays_the_last_word() -> None:
-    first, second = about(HONEST, 1), about(HONEST, 2)
+    first = about(HONEST, 1)
+    second = about(HONEST, 2)
     assert take_all(filled(first, second, first)) == [second, first]
 
 
