@@ -27,6 +27,7 @@ from wgmap.config import (
     Section,
 )
 from wgmap.errors import ConfigError
+from wgmap.lisp.messages import LISP_PORT
 
 CONTROL_PORT = 51822
 MESH_PORT = 51821
@@ -90,6 +91,11 @@ class ControlSection(DocumentedSection):
     def _check(self) -> Self:
         if self.prefix.prefixlen != CONTROL_PREFIX_LENGTH:
             raise ValueError("prefix must be a /64")
+        if LISP_PORT in self.relay_ports:
+            raise ValueError(
+                f"relay_ports must not include {LISP_PORT}, which would open each agent's LISP "
+                "socket to other hosts; give those agents another data.port"
+            )
         if (self.tls_certificate is None) != (self.tls_key is None):
             raise ValueError("tls_certificate and tls_key go together")
         if self.tls_certificate and not self.tls_port:

@@ -100,6 +100,12 @@ def test_an_unprotected_listener_needs_no_key(tmp_path: Path) -> None:
     assert control_tunnel(config(tmp_path / "none", text)) is None
 
 
+def test_the_lisp_port_cannot_be_relayed(tmp_path: Path) -> None:
+    assert config(tmp_path, "[control]\nrelay_ports = [51820, 4500]").control.relay
+    with pytest.raises(ConfigError, match="relay_ports must not include 4342"):
+        config(tmp_path, "[control]\nrelay_ports = [51820, 4342]")
+
+
 def test_a_state_that_does_not_fit_the_configuration_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"belongs to no cluster.*wgmap-server init"):
         control_tunnel(config(tmp_path))
