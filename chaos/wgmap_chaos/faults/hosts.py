@@ -228,10 +228,14 @@ async def _wait_until_known(
 ) -> None:
     """Wait until the cluster knows a server at an address; raises LabError.
 
-    With ``is_given``, it must be the server's first endpoint, and not merely observed.
+    With ``is_given``, it must be the server's first endpoint, and not merely observed. Otherwise
+    the wait also ends if the server's mesh uses IPv6, as it may after an outage: the other servers
+    cannot observe an IPv4 address there.
     """
 
     async def is_known() -> bool:
+        if not is_given and await _mesh_uses_ipv6(server):
+            return True
         cluster = await lab.get(server.name, "/v1/servers") or {"servers": ()}
         for row in cluster["servers"]:
             if row["name"] == server.name and row["endpoint"]:
@@ -240,6 +244,10 @@ async def _wait_until_known(
         return False
 
     await until(is_known, f"the cluster knows {server.name} at {address}")
+
+
+async def _mesh_uses_ipv6(server: ServerEntry) -> bool:
+    return "[" in await _run_on_server(server, "wg", "show", server.mesh_interface, "endpoints")
 
 
 async def _run_on_server(server: ServerEntry, *argv: str) -> str:

@@ -7,7 +7,7 @@ import pytest
 from support.lab import Lab
 from support.waiting import eventually, wait_until
 from wgmap_agent.host.store import learned_servers
-from wgmap_chaos.faults.hosts import SPARE_ADDRESS, renumber_server
+from wgmap_chaos.faults.hosts import SPARE_ADDRESS, move_server, renumber_server
 from wgmap_chaos.faults.packet_loss import Loss, losing
 
 pytestmark = pytest.mark.netns
@@ -50,6 +50,28 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
         finally:
             move(NEW, old)
         wait_until(lambda: known() == (old, None), "it is seen at its endpoint again")
+
+
+@pytest.mark.slow
+async def test_a_mesh_over_ipv6_works_on_after_a_change_of_the_ipv4_address(lab: Lab) -> None:
+    """Nobody can observe this move, so the fault must not wait for that."""
+    server = lab.file.servers[0]
+
+    def count_ipv6_tunnels() -> int:
+        return lab.run(server.netns, "wg", "show", server.mesh_interface, "endpoints").count("[")
+
+    def observed() -> str | None:
+        rows = json.loads(lab.wgmap("server", "list", "--json"))["servers"]
+        return next((row["observed"] for row in rows if row["name"] == server.name), "no row")
+
+    over_ipv4 = "meta protocol ip meta l4proto udp"
+    with losing(Loss(server.netns, server.underlay_port, over_ipv4, count=1_000_000)):
+        wait_until(lambda: count_ipv6_tunnels() == 2, "the mesh changes to IPv6")
+        lab.wait_until_healthy()
+    async with move_server(lab, server.name):
+        lab.wait_until_healthy()
+        assert count_ipv6_tunnels() == 2
+        assert observed() is None
 
 
 @pytest.mark.slow
