@@ -84,7 +84,7 @@ def _endpoint_text(endpoint: Endpoint) -> str:
     return text
 
 
-def parse_errno(answer: bytes) -> int:
+def parse_errno(answer: bytes | bytearray) -> int:
     """Return the errno of a reply as a positive number, or 0 for success. Raises UapiError."""
     if len(answer) > MAX_ANSWER_BYTES:
         msg = f"an answer of {len(answer)} bytes"
@@ -97,7 +97,7 @@ def parse_errno(answer: bytes) -> int:
     return _parse_number(line.rstrip("\n").removeprefix("errno=").removeprefix("-"), _MAX_ERRNO)
 
 
-def parse_state(name: str, answer: bytes, cache: dict[int, PeerState]) -> DeviceState:
+def parse_state(name: str, answer: bytes | bytearray, cache: dict[int, PeerState]) -> DeviceState:
     """Parse the reply to GET. Raises UapiError, or DeviceError if the reply has an errno.
 
     ``cache`` maps the hash (keyed, 64 bits) of each peer's text in the previous reply to its state,
@@ -129,7 +129,7 @@ def parse_state(name: str, answer: bytes, cache: dict[int, PeerState]) -> Device
     return DeviceState(name, public_key, listen_port, peers, fwmark)
 
 
-def parse_dump(name: str, answer: bytes) -> "UapiDump":
+def parse_dump(name: str, answer: bytes | bytearray) -> "UapiDump":
     """Index the peers in the reply to GET by key (0.3 us each), without parsing them.
 
     Raises UapiError, or DeviceError if the reply has an errno.
@@ -138,7 +138,7 @@ def parse_dump(name: str, answer: bytes) -> "UapiDump":
     return UapiDump(name, {text[:KEY_DIGITS]: text for text in texts})
 
 
-def _split(name: str, answer: bytes) -> Iterator[bytes]:
+def _split(name: str, answer: bytes | bytearray) -> Iterator[bytes]:
     """Yield the device's own lines, then the lines of each peer, starting at its key's digits."""
     if code := parse_errno(answer):
         raise DeviceError(name, code, "cannot read the device")
@@ -146,7 +146,7 @@ def _split(name: str, answer: bytes) -> Iterator[bytes]:
     start = 0
     while start >= 0:
         end = answer.find(_PEER_START, start + SPLIT_BYTES)
-        chunk = answer[start : errno_line if end < 0 else end]
+        chunk = bytes(answer[start : errno_line if end < 0 else end])
         first, *peers = (chunk if start else b"\n" + chunk).split(_PEER_START)
         if start == 0:
             yield first[1:]

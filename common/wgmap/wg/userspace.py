@@ -45,7 +45,7 @@ class Connection:
         # After ``ask_now`` has timed out: the part of the reply that has arrived so far, and
         # later the complete reply, until its caller fetches it.
         self._partial_reply: bytearray | None = None
-        self._late_reply: bytes | None = None
+        self._late_reply: bytearray | None = None
         self.pid = pid
 
     @classmethod
@@ -87,7 +87,7 @@ class Connection:
         self._partial_reply = bytearray(data)
         return None
 
-    async def wait_for_late_reply(self, *, take: bool) -> bytes | None:
+    async def wait_for_late_reply(self, *, take: bool) -> bytearray | None:
         """Finish reading the reply that ``ask_now`` left, so that the connection is free again.
 
         With ``take`` the reply is returned, if there is one. Otherwise it is kept for the caller
@@ -106,7 +106,7 @@ class Connection:
         self._late_reply = None
         return reply
 
-    async def ask(self, request: bytes) -> bytes:
+    async def ask(self, request: bytes) -> bytearray:
         """Send a request and return its reply. Raises OSError or IncompleteReadError."""
         if self._socket.fileno() < 0:
             raise ConnectionResetError(errno.ECONNRESET, "the connection was dropped")
@@ -118,7 +118,7 @@ class Connection:
             self.close()
             raise
 
-    async def _receive(self, reply: bytearray) -> bytes:
+    async def _receive(self, reply: bytearray) -> bytearray:
         loop = asyncio.get_running_loop()
         while not reply.endswith(uapi.END):
             size = NEXT_RECEIVE_BYTES if reply else FIRST_RECEIVE_BYTES
@@ -130,7 +130,7 @@ class Connection:
                 raise OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE))
             if len(reply) > NEXT_RECEIVE_BYTES:
                 await asyncio.sleep(0)  # The next part may always be ready at once.
-        return bytes(reply)
+        return reply  # A copy of a large device's reply would stall the event loop.
 
     def close(self) -> None:
         """Close the connection at once. A request without a reply must be sent again."""
@@ -192,7 +192,7 @@ class UserspaceDevice:
         with _uapi_errors(self._name):
             self._check_reply(await self._ask(request, was_sent=True))
 
-    def _check_reply(self, reply: bytes) -> None:
+    def _check_reply(self, reply: bytes | bytearray) -> None:
         code = uapi.parse_errno(reply)
         if code:
             raise DeviceError(self._name, code, "the change was refused")
@@ -218,7 +218,7 @@ class UserspaceDevice:
         self._closed = True
         self._connection.close()
 
-    async def _ask(self, request: bytes, *, was_sent: bool = False) -> bytes:
+    async def _ask(self, request: bytes, *, was_sent: bool = False) -> bytearray:
         """Return the reply to a request; ``was_sent`` says that ``ask_now`` has sent it."""
         async with self._lock:
             if self._closed:
@@ -231,7 +231,7 @@ class UserspaceDevice:
             except OSError as error:
                 raise DeviceError(self._name, error.errno or errno.EIO, "no answer") from error
 
-    async def _ask_with_retry(self, request: bytes, *, was_sent: bool) -> bytes:
+    async def _ask_with_retry(self, request: bytes, *, was_sent: bool) -> bytearray:
         """Retry once on a new connection if the first breaks. All requests are idempotent."""
         try:
             reply = await self._connection.wait_for_late_reply(take=was_sent)
