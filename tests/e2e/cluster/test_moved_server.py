@@ -9,6 +9,7 @@ from support.waiting import eventually, wait_until
 from wgmap_agent.host.store import learned_servers
 from wgmap_chaos.faults.hosts import SPARE_ADDRESS, move_server, renumber_server
 from wgmap_chaos.faults.packet_loss import Loss, losing
+from wgmap_cluster.config import MESH_PORT
 
 pytestmark = pytest.mark.netns
 NEW = "192.0.2.99"
@@ -53,7 +54,7 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
 
 
 @pytest.mark.slow
-async def test_a_mesh_over_ipv6_works_on_after_a_change_of_the_ipv4_address(lab: Lab) -> None:
+async def test_a_mesh_over_ipv6_survives_a_change_of_the_ipv4_address(lab: Lab) -> None:
     """Nobody can observe this move, so the fault must not wait for that."""
     server = lab.file.servers[0]
 
@@ -64,14 +65,18 @@ async def test_a_mesh_over_ipv6_works_on_after_a_change_of_the_ipv4_address(lab:
         rows = json.loads(lab.wgmap("server", "list", "--json"))["servers"]
         return next((row["observed"] for row in rows if row["name"] == server.name), "no row")
 
-    over_ipv4 = "meta protocol ip meta l4proto udp"
-    with losing(Loss(server.netns, server.underlay_port, over_ipv4, count=1_000_000)):
-        wait_until(lambda: count_ipv6_tunnels() == 2, "the mesh changes to IPv6")
-        lab.wait_until_healthy()
+    def drive_mesh_off(protocol: str, *, ipv6_tunnels: int) -> None:
+        match = f"meta protocol {protocol} udp dport {MESH_PORT}"
+        with losing(Loss(server.netns, server.underlay_port, match, count=1_000_000)):
+            wait_until(lambda: count_ipv6_tunnels() == ipv6_tunnels, f"the mesh leaves {protocol}")
+            lab.wait_until_healthy()
+
+    drive_mesh_off("ip", ipv6_tunnels=2)
     async with move_server(lab, server.name):
         lab.wait_until_healthy()
         assert count_ipv6_tunnels() == 2
         assert observed() is None
+    drive_mesh_off("ip6", ipv6_tunnels=0)  # for the next test in this lab
 
 
 @pytest.mark.slow
