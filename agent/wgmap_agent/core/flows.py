@@ -34,6 +34,7 @@ class QueuedPacket:
     data: bytes
     contact: Contact | None = None  # in which it was last sent; None if it never was
     first_sent_at: float = 0.0
+    last_sent_at: float = 0.0
     due_at: float = 0.0
     transmissions: int = 0  # since a contact last gave it a new chance
     is_repeated: bool = False
@@ -169,14 +170,17 @@ class Flows:
         flow.acknowledged_at = now
         rtt = min(now - packet.first_sent_at, MAX_RTT_S)
         if packet.is_repeated and tunnel.rtt is not None:
-            return min(rtt, tunnel.rtt)  # It is only an upper bound (RFC 6298, section 3).
+            # Any transmission may have been answered (RFC 6298, section 3), so there are only
+            # bounds. Without the lower one, a timeout that is too short would never grow.
+            return min(rtt, max(tunnel.rtt, now - packet.last_sent_at))
         return rtt
 
-    def repeat_first(self, contact: Contact, endpoint: Endpoint) -> None:
+    def repeat_first(self, now: float, contact: Contact, endpoint: Endpoint) -> None:
         """Repeat the oldest packet at an endpoint whose NAT has just opened for us."""
         flow = self._flows.get(contact.tunnel, Flow())
         for number, packet in itertools.islice(flow.packets.items(), 1):
             if packet.contact is contact and contact.tunnel.path.allows(len(packet.data)):
+                packet.last_sent_at = now
                 self._contacts.send(
                     contact.seals[:1], MessageType.PACKET, number, packet.data, [endpoint]
                 )
@@ -231,6 +235,7 @@ class Flows:
         self._contacts.send(seals, MessageType.PACKET, number, packet.data, endpoints)
         wait_s = tunnel.timeout_s(settings.repeat_s) * 2**packet.transmissions
         packet.due_at = NEVER if packet.transmissions == settings.repeats else now + wait_s
+        packet.last_sent_at = now
         packet.contact = contact
         packet.transmissions += 1
         return True

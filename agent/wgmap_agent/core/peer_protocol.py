@@ -260,7 +260,7 @@ class PeerProtocol:
     ) -> bool:
         tunnel = contact.tunnel
         if tunnel.path.on_message(source):
-            self.flows.repeat_first(contact, source)
+            self.flows.repeat_first(now, contact, source)
         if number != PROBE_NUMBER and number not in contact.received:
             if not self._may_deliver(contact, packet):
                 return False

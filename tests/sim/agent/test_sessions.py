@@ -178,6 +178,23 @@ def test_overloaded_agents_get_through_a_series_of_new_keys(message_cost_s: floa
     assert [stream.lost for stream in streams] == [0, 0]
 
 
+def test_an_agent_that_has_become_slow_does_not_flood_itself() -> None:
+    """It knows a short round trip, and each of its repeats adds an answer to its own backlog."""
+    lab = start_lab(0.002)
+    lab.checks_invariants = False
+    alice, bob = lab.hosts
+    bob.app.ping_every(0.04, alice.eid, 400)
+    lab.run(2)
+    alice.message_cost_s = 0.03
+    lab.network.faults.append(Fault("ctl.data", destination=alice.name, delay_s=3, count=ALWAYS))
+    alice.rotate(107)
+    lab.run(16)
+    assert lab.is_up(), lab.trace()
+    assert bob.data.peers.keys() == {alice.data_key}
+    assert not any(host.counter("handshake_resets_alone") for host in lab.hosts)
+    assert not bob.app.unanswered
+
+
 @pytest.mark.parametrize("after_s", [0.0, 0.03, *slow(0.06, 0.1)])
 def test_an_agent_restarts_during_a_key_rotation(after_s: float) -> None:
     """The new key is on the disk, and the device may still have the old one."""
