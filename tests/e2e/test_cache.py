@@ -73,9 +73,10 @@ def powered_on(lab: Lab, *agents: AgentEntry) -> Iterator[None]:
         yield
 
 
-def saved_peers(agent: AgentEntry) -> int:
-    """Count the known peers that an agent has on disk."""
-    return len(json.loads((agent.state_dir / STATE).read_text())["peers"])
+def has_saved(agent: AgentEntry, other: AgentEntry) -> bool:
+    """Return whether an agent has another among the known peers on its disk."""
+    peers = json.loads((agent.state_dir / STATE).read_text())["peers"]
+    return any(f"{other.eids[0]}/32" in peer["prefixes"] for peer in peers)
 
 
 def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
@@ -90,8 +91,7 @@ def test_first_contact_without_any_server(own_lab: Lab, delay_ms: int, both: boo
     with lab.underlay(delay_ms=delay_ms):
         for eid in other.eids:
             assert lab.ping(source, other, eid) is not None
-        for agent in (source, other):
-            wait_until(lambda a=agent: saved_peers(a) >= 1, f"{agent.name} has saved")  # type: ignore[misc]
+        wait_until(lambda: has_saved(source, other) and has_saved(other, source), "both have saved")
         gone = (source, other) if both else (source,)
         kill_servers(lab)
         power_off(lab, *gone)
@@ -111,17 +111,24 @@ def knows(lab: Lab, agent: AgentEntry, other: AgentEntry) -> bool:
     return bool(eids & {f"{other.eids[0]}/32", f"{other.eids[1]}/128"})
 
 
+def is_up_and_confirmed(lab: Lab, agent: AgentEntry, other: AgentEntry) -> bool:
+    """Return whether another agent qualifies as a known peer. A ping is answered earlier."""
+    status = lab.agent_status(agent)
+    states = [peer["state"] for peer in status["peers"] if f"{other.eids[0]}/32" in peer["eids"]]
+    return states == ["up"] and not status["counters"]["now.unconfirmed_peers"]
+
+
 def test_a_peer_revoked_while_away_is_cut_as_soon_as_a_server_is_back(own_lab: Lab) -> None:
     lab = own_lab
     source, _, third = lab.file.agents
     assert lab.ping(source, third) is not None
-    wait_until(lambda: lab.agent_status(source)["peers"][-1]["state"] == "up", "the tunnel is up")
+    wait_until(lambda: is_up_and_confirmed(lab, source, third), "the tunnel is up and confirmed")
     # An agent always saves its known peers when it stops.
     pid = lab.file.agent(source.name).pids["agent"]
     assert pid is not None
     os.kill(pid, signal.SIGTERM)
     wait_until(lambda: not removal.alive(pid), "it ends")
-    assert saved_peers(source) >= 1
+    assert has_saved(source, third)
     power_off(lab, source)
     lab.wgmap("peer", "revoke", third.name)
     kill_servers(lab)
