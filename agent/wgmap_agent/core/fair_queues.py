@@ -1,103 +1,163 @@
-"""The unread messages of the map servers, in one queue for each server and subject.
+"""Unread messages, in queues that take turns (fair queuing, RFC 970).
 
-A peer decides how many notifications about it arrive, and how large they are. In a single queue,
-all other messages would wait behind them. The servers also repeat whatever is not yet acknowledged,
-so an agent that had fallen behind would get more work, and fall further behind.
+A peer decides how many early messages it sends, and how many notifications about it arrive. In a
+single queue, all other messages would wait behind them. Servers and agents also repeat whatever is
+not yet acknowledged, so an agent that had fallen behind would get more work, and fall further
+behind.
 
-A server's message about a peer supersedes its earlier ones. So a queue keeps its order, and loses
-its oldest messages first. To the protocol that is packet loss.
+A queue keeps its order, and loses its oldest messages first, which are the most likely to have been
+superseded or repeated. To the protocols that is packet loss.
 """
 
-import itertools
 from collections import Counter, OrderedDict
+from collections.abc import Hashable
 from dataclasses import dataclass, field
+from hashlib import blake2s
 from ipaddress import IPv6Address
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from wgmap.lisp.codec import read_subject
+from wgmap.net.rawport import Received
+from wgmap_agent.core.early_crypto import MessageType
+from wgmap_agent.core.schedule import NEVER
 
-MAX_QUEUE_BYTES = 128 << 10
-MAX_TOTAL_BYTES = 4 << 20  # Beyond it, the longest queue loses messages.
+MAX_TOTAL_BYTES = 4 << 20  # Beyond it, the longest queue loses its older half.
+MAX_SUBJECT_BYTES = 128 << 10  # of one server's messages about one peer
+# A message of the data port is dropped after this time in its queue. Its sender has repeated it by
+# then, and it could end a tunnel that has come up meanwhile.
+MAX_WAIT_S = 2.0
+MESSAGE_OVERHEAD_BYTES = 512  # the memory of such a message besides its data
+SOURCE_BUCKETS = 128  # Sources can be forged, so they share a fixed number of queues.
+_SOURCE_BYTES = 8  # One sender has a whole IPv6 /64.
+_SYNC = bytes((MessageType.SYNC,))
 
 
 class Message(NamedTuple):
-    """A datagram, and the control address of its sender."""
+    """A map server's datagram, and the control address of its sender."""
 
     source: IPv6Address
     data: bytes
 
 
-class _Key(NamedTuple):
-    source: IPv6Address
-    # A peer ID, or else the byte with the message's type, so that the negative replies to a scan
-    # do not delay revocations.
-    subject: int | bytes
+M = TypeVar("M", Message, Received)
 
 
 @dataclass(slots=True)
-class _Queue:
-    # The datagrams with their numbers of arrival, the oldest first.
-    datagrams: OrderedDict[bytes, int] = field(default_factory=OrderedDict)
+class _Queue(Generic[M]):
+    # The messages with their times of arrival, the oldest first.
+    messages: OrderedDict[M, float] = field(default_factory=OrderedDict)
     size: int = 0  # bytes
 
 
-class FairQueues:
+class FairQueues(Generic[M]):
     """Queues that take turns, with one message each. ``len()`` counts the queues."""
+
+    _max_queue_bytes = MAX_TOTAL_BYTES
+    _max_wait_s = NEVER
+    _overhead_bytes = 0  # of each message
+    _is_last_message_final = False  # Then a repeat is queued last. Otherwise it is dropped.
 
     def __init__(self, counters: Counter[str]) -> None:
         self._counters = counters
-        self._queues = OrderedDict[_Key, _Queue]()  # in the order of their turns; none is empty
+        # These are in the order of their turns, and none is empty.
+        self._queues: OrderedDict[Hashable, _Queue[M]] = OrderedDict()
         self._size = 0  # bytes
-        self._arrivals = itertools.count()
-        self._last_taken = 0  # a number of arrival
+        self._last_taken = -NEVER  # the time of arrival of the message that was taken last
 
     def __len__(self) -> int:
         return len(self._queues)
 
-    def add(self, source: IPv6Address, data: bytes) -> None:
-        """Queue a datagram. It replaces a copy that is still waiting."""
-        key = _Key(source, read_subject(data) or data[:1])
+    def _classify(self, message: M) -> Hashable:
+        """Return the key of a message's queue."""
+        raise NotImplementedError
+
+    def add(self, now: float, message: M) -> None:
+        """Queue a message. A queue never holds two copies of it."""
+        key = self._classify(message)
         queue = self._queues.setdefault(key, _Queue())
-        if queue.datagrams.pop(data, None) is None:
-            queue.size += len(data)
-            self._size += len(data)
-        else:
+        if message in queue.messages:
             self._counters["datagram_repeated"] += 1
-        queue.datagrams[data] = next(self._arrivals)
-        while queue.size > MAX_QUEUE_BYTES:
+            if self._is_last_message_final:
+                queue.messages[message] = now
+                queue.messages.move_to_end(message)
+            return
+        queue.messages[message] = now
+        size = len(message.data) + self._overhead_bytes
+        queue.size += size
+        self._size += size
+        while queue.size > self._max_queue_bytes:
             self._drop_oldest(key)
         while self._size > MAX_TOTAL_BYTES:
-            longest, _ = max(self._queues.items(), key=lambda item: item[1].size)
-            self._drop_oldest(longest)
+            # A flood must not cause this search for each of its messages (RFC 8290, section 4.1).
+            key, longest = max(self._queues.items(), key=lambda item: item[1].size)
+            for _ in range(max(1, len(longest.messages) // 2)):
+                self._drop_oldest(key)
 
-    def take(self) -> Message | None:
-        """Remove and return the next message, or return None if there is none."""
-        key = next(iter(self._queues), None)
-        if key is None:
-            return None
-        self._queues.move_to_end(key)
-        data, self._last_taken = self._remove_oldest(key)
-        return Message(key.source, data)
+    def take(self, now: float) -> M | None:
+        """Remove and return the next message that has not waited too long, if there is one."""
+        while self._queues:
+            key, queue = next(iter(self._queues.items()))
+            if now - next(iter(queue.messages.values())) > self._max_wait_s:
+                self._drop_oldest(key)
+                continue
+            self._queues.move_to_end(key)
+            message, self._last_taken = self._remove_oldest(key)
+            return message
+        return None
+
+    def _drop_oldest(self, key: Hashable) -> None:
+        self._remove_oldest(key)
+        self._counters["datagram_dropped"] += 1
+
+    def _remove_oldest(self, key: Hashable) -> tuple[M, float]:
+        queue = self._queues[key]
+        message, arrival = queue.messages.popitem(last=False)
+        size = len(message.data) + self._overhead_bytes
+        queue.size -= size
+        self._size -= size
+        if not queue.messages:
+            del self._queues[key]
+        return message, arrival
+
+
+class ServerQueues(FairQueues[Message]):
+    """The messages of the map servers, in one queue for each server and subject."""
+
+    _max_queue_bytes = MAX_SUBJECT_BYTES
+    _is_last_message_final = True  # A message about a peer supersedes the earlier ones.
+
+    def _classify(self, message: Message) -> Hashable:
+        # The subject is a peer ID, or else the byte with the message's type, so that the negative
+        # replies to a scan do not delay revocations.
+        return message.source, read_subject(message.data) or message.data[:1]
 
     def drop_overtaken(self, source: IPv6Address) -> None:
         """Drop a server's messages that arrived before the one that was taken last.
 
         Call this if that one showed a restart. The others would pass for new subscriptions.
         """
-        for key in [key for key in self._queues if key.source == source]:
-            for arrival in tuple(self._queues[key].datagrams.values()):
-                if arrival < self._last_taken:
+        for key, queue in tuple(self._queues.items()):
+            for message, arrival in tuple(queue.messages.items()):
+                if message.source == source and arrival < self._last_taken:
                     self._drop_oldest(key)
 
-    def _drop_oldest(self, key: _Key) -> None:
-        self._remove_oldest(key)
-        self._counters["datagram_dropped"] += 1
 
-    def _remove_oldest(self, key: _Key) -> tuple[bytes, int]:
-        queue = self._queues[key]
-        data, arrival = queue.datagrams.popitem(last=False)
-        queue.size -= len(data)
-        self._size -= len(data)
-        if not queue.datagrams:
-            del self._queues[key]
-        return data, arrival
+class DataPortQueues(FairQueues[Received]):
+    """The messages of the data port, in two queues for each source.
+
+    One is for syncs. They bring the tunnel up, which ends the early packets in the other. A queue
+    may take all of the room, because its source may be the NAT or the relay of many peers.
+    """
+
+    _max_wait_s = MAX_WAIT_S
+    _overhead_bytes = MESSAGE_OVERHEAD_BYTES
+
+    def __init__(self, counters: Counter[str], secret: bytes) -> None:
+        """``secret`` has up to 32 bytes, and keeps senders from choosing whose queue they share."""
+        super().__init__(counters)
+        self._secret = secret
+
+    def _classify(self, message: Received) -> Hashable:
+        source = message.source.address.packed[:_SOURCE_BYTES]
+        digest = blake2s(source, key=self._secret).digest()
+        return digest[0] % SOURCE_BUCKETS, message.data.startswith(_SYNC)

@@ -32,7 +32,7 @@ class DataPort:
         """``mark`` is the tunnels' firewall mark. Raises NetworkError; EAFNOSUPPORT: no IPv6."""
         self._port = port
         self._mtu_discover = _MTU_DISCOVER[family]
-        self._last_received: rawport.Received | None = None
+        self.last_received: rawport.Received | None = None  # The reader of ``socket`` sets it.
         with named_errors(f"raw socket for UDP port {port}, which needs CAP_NET_RAW"):
             self.socket = rawport.open_raw(family, port, MESSAGE_TYPES, RECEIVE_BUFFER_BYTES)
         self.close = self.socket.close
@@ -57,17 +57,12 @@ class DataPort:
 
     def _send(self, endpoint: Endpoint, message: bytes) -> None:
         # Reply from the address that the peer has just reached, because other links may be dead.
-        if self._last_received is not None and self._last_received.source == endpoint:
+        if self.last_received is not None and self.last_received.source == endpoint:
             with contextlib.suppress(OSError):  # That address may have been removed since.
-                rawport.answer(self.socket, self._last_received, self._port, message)
+                rawport.answer(self.socket, self.last_received, self._port, message)
                 return
         rawport.send(self.socket, endpoint, self._port, message)
 
     def send_from(self, source: IPAddress, endpoint: Endpoint, message: bytes) -> None:
         """Send a message from one of the host's addresses, without blocking. Raises OSError."""
         rawport.send_from(self.socket, Endpoint(source, self._port), endpoint, message)
-
-    def receive(self) -> tuple[Endpoint, bytes]:
-        """Return the next source and message. Raises OSError, or BlockingIOError without one."""
-        self._last_received = rawport.receive(self.socket)
-        return self._last_received.source, self._last_received.data

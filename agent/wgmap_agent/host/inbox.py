@@ -1,32 +1,47 @@
-"""Reads ahead in the control socket, so that the servers' messages wait in ``FairQueues``."""
+"""Reads ahead in a socket, so that its messages wait in ``FairQueues``."""
 
 import os
 import select
 import socket
-from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from ipaddress import IPv6Address
+from typing import Generic
 
+from wgmap.clock import now
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.messages import LISP_PORT
-from wgmap_agent.core.fair_queues import FairQueues, Message
+from wgmap_agent.core.fair_queues import FairQueues, M, Message
 
 READ_AHEAD = 64  # datagrams that are read from the socket for each message that is taken
 _parse_address = lru_cache(64)(IPv6Address)  # Cached, because a first packet waits for it.
 
 
-class Inbox:
-    """The control socket and its queues, as one source for the event loop."""
+def receive_from_server(control: socket.socket) -> Message | None:
+    """Read a datagram from the control socket; None if it is not a server's. Raises OSError."""
+    data, (address, port, *_) = control.recvfrom(MAX_DATAGRAM)
+    # Other programs on a server's host share its address, but not the LISP port.
+    return Message(_parse_address(address), data) if port == LISP_PORT else None
 
-    def __init__(self, control: socket.socket, counters: Counter[str]) -> None:
-        """``control`` must be non-blocking."""
-        self.queues = FairQueues(counters)
-        self._control = control
+
+class Inbox(Generic[M]):
+    """A socket and its queues, as one source for the event loop."""
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        receive: Callable[[socket.socket], M | None],
+        queues: FairQueues[M],
+    ) -> None:
+        """``sock`` must be non-blocking. ``receive`` reads one datagram, and may discard it."""
+        self._socket = sock
+        self._receive: Callable[[socket.socket], M | None] = receive
+        self._queues: FairQueues[M] = queues
         self._event = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._is_event_set = False  # It is while the queues hold messages.
         self._poller = select.epoll()
-        self._poller.register(control, select.EPOLLIN)
+        self._poller.register(sock, select.EPOLLIN)
         self._poller.register(self._event, select.EPOLLIN)
 
     def fileno(self) -> int:
@@ -38,25 +53,23 @@ class Inbox:
         self._poller.close()
         os.close(self._event)
 
-    def take(self) -> Message | None:
+    def take(self) -> M | None:
         """Return the next message, or None if there is none. Raises OSError."""
         try:
             self._read_ahead()
-            return self.queues.take()
+            return self._queues.take(now())
         finally:
             self._update_event()
 
     def _read_ahead(self) -> None:
         with suppress(BlockingIOError):
             for _ in range(READ_AHEAD):
-                data, (address, port, *_) = self._control.recvfrom(MAX_DATAGRAM)
-                # Other programs on a server's host share its address, but not the LISP port.
-                if port == LISP_PORT:
-                    self.queues.add(_parse_address(address), data)
+                if message := self._receive(self._socket):
+                    self._queues.add(now(), message)
 
     def _update_event(self) -> None:
-        if self.queues and not self._is_event_set:
+        if self._queues and not self._is_event_set:
             os.eventfd_write(self._event, 1)
-        elif self._is_event_set and not self.queues:
+        elif self._is_event_set and not self._queues:
             os.eventfd_read(self._event)
-        self._is_event_set = bool(self.queues)
+        self._is_event_set = bool(self._queues)

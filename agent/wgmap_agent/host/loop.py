@@ -14,6 +14,7 @@ reconciles them.
 import asyncio
 import errno
 import random
+import secrets
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from enum import Enum
@@ -26,7 +27,7 @@ from wgmap.clock import now
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.lisp.messages import LISP_PORT
-from wgmap.net import resolver, udp
+from wgmap.net import rawport, resolver, udp
 from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.resolver import Addresses, Resolver
 from wgmap.protocol.following import Answer
@@ -36,7 +37,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
-from wgmap_agent.core.fair_queues import Message
+from wgmap_agent.core.fair_queues import DataPortQueues, Message, ServerQueues
 from wgmap_agent.core.types import (
     SET_KINDS,
     DeviceEntry,
@@ -51,7 +52,7 @@ from wgmap_agent.host import desired, forwarding, membership, routing, underlay_
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.enforcement import Enforcement
-from wgmap_agent.host.inbox import Inbox
+from wgmap_agent.host.inbox import Inbox, receive_from_server
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
 from wgmap_agent.host.names import Names
 from wgmap_agent.host.packets import PacketSocket, Tun, send_error
@@ -165,7 +166,7 @@ class Loop:
         context = Context(desired.settings(config), rng, epoch, store.problems)
         self.agent = Agent(context, identity, data_key, saved, self._base)
         self._counters = context.counters
-        self._inbox = stack.enter_context(closing(Inbox(self._control, self._counters)))
+        self._open_inboxes(stack)
 
         devices = {name: await device.read() for name, device in self._wireguard.devices.items()}
         key_since = store.written_at(DATA_KEY)
@@ -190,6 +191,16 @@ class Loop:
                 port = DataPort(family, config.data.port, config.underlay.fwmark)
                 self._data_ports[version] = stack.enter_context(closing(port))
 
+    def _open_inboxes(self, stack: AsyncExitStack) -> None:
+        self._server_queues = ServerQueues(self._counters)
+        server_inbox = Inbox(self._control, receive_from_server, self._server_queues)
+        self._server_inbox = stack.enter_context(closing(server_inbox))
+        self._data_inboxes: list[Inbox[rawport.Received]] = []
+        for port in self._data_ports.values():
+            queues = DataPortQueues(self._counters, secrets.token_bytes())
+            inbox = Inbox(port.socket, rawport.receive, queues)
+            self._data_inboxes.append(stack.enter_context(closing(inbox)))
+
     async def run(self) -> End:
         """Run until ``end`` is called, and return its reason. Any exception is a bug."""
         loop = asyncio.get_running_loop()
@@ -201,9 +212,10 @@ class Loop:
         self._check_forwarding()
         read_remote = partial(self._read, is_remote=True)
         self._readers.add(self.tun, partial(self._read, self.tun.take, agent.on_packet))
-        self._readers.add(self._inbox, partial(read_remote, self._inbox.take, self._on_message))
-        for port in self._data_ports.values():
-            self._readers.add(port.socket, partial(read_remote, port.receive, self._on_early))
+        servers = self._server_inbox
+        self._readers.add(servers, partial(read_remote, servers.take, self._on_message))
+        for inbox in self._data_inboxes:
+            self._readers.add(inbox, partial(read_remote, inbox.take, self._on_early))
         for events in self._kernel.events:
             self._readers.add(events, self._on_kernel_event)
         try:
@@ -319,9 +331,9 @@ class Loop:
     def _on_message(self, at: float, message: Message) -> None:
         self.agent.on_server_message(at, message.source, message.data)
 
-    def _on_early(self, at: float, received: tuple[Endpoint, bytes]) -> None:
-        source, data = received
-        self.agent.on_peer_message(at, source, data)
+    def _on_early(self, at: float, received: rawport.Received) -> None:
+        self._data_ports[received.destination.version].last_received = received
+        self.agent.on_peer_message(at, received.source, received.data)
 
     async def _look_up(self, name: str) -> Addresses:
         identity = self.agent.identity
@@ -379,7 +391,7 @@ class Loop:
         for error in replies.errors:
             self._try_send("icmp_errors", send_error, *error)
         for address in replies.restarted:
-            self._inbox.queues.drop_overtaken(address)
+            self._server_queues.drop_overtaken(address)
         self.enforcement.update()  # Our own first packet need not wait for this.
         return bool(replies.early or replies.deliver or replies.datagrams or replies.errors)
 

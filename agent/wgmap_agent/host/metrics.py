@@ -16,9 +16,9 @@ PEER_STATES = ("idle", "pending", "up", "silent")
 COUNTERS = (
     MetricSpec("address_changes", "Changes of this host's own underlay addresses."),
     MetricSpec("change_failed", "Changes that the kernel or a WireGuard device refused."),
-    MetricSpec("datagram_dropped", "Messages from map servers that were dropped unread."),
+    MetricSpec("datagram_dropped", "Messages from servers or agents that were dropped unread."),
     MetricSpec("datagram_malformed", "Malformed datagrams from map servers."),
-    MetricSpec("datagram_repeated", "Messages from map servers whose copy was still waiting."),
+    MetricSpec("datagram_repeated", "Messages from servers or agents whose copy was waiting."),
     MetricSpec("datagram_unexpected_type", "Messages of an unexpected type from map servers."),
     MetricSpec("datagram_unknown_source", "Datagrams whose source is not a map server."),
     MetricSpec("early_rejected", "Early messages that were not authentic, or not for this host."),

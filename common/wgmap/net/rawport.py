@@ -8,6 +8,7 @@ and NAT mappings. Only opening the socket requires CAP_NET_RAW; another process 
 import socket
 import struct
 from collections.abc import Collection
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
@@ -62,6 +63,7 @@ def open_raw(
     """
     sock = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP)
     try:
+        _discard_unfiltered(sock)
         attach_filter(sock, _build_filter(family, port, types))
         set_receive_buffer(sock, receive_buffer)
         if family == socket.AF_INET6:
@@ -72,6 +74,14 @@ def open_raw(
         sock.close()
         raise
     return sock
+
+
+def _discard_unfiltered(sock: socket.socket) -> None:
+    """Make a new socket refuse all packets, and discard those that it has received already."""
+    attach_filter(sock, [(RETURN, 0, 0, 0)])
+    with suppress(BlockingIOError):
+        while True:
+            sock.recv(1)
 
 
 def _build_filter(

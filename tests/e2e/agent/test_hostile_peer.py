@@ -20,6 +20,7 @@ from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
+from wgmap.net import rawport
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.packets import Tun
 
@@ -172,7 +173,7 @@ def read_all(port: DataPort) -> list[bytes]:
     messages = []
     with suppress(BlockingIOError):
         while True:
-            messages.append(port.receive()[1])
+            messages.append(rawport.receive(port.socket).data)
     return messages
 
 

@@ -9,6 +9,7 @@ import pytest
 from support.netns import Namespace, netbed, taken
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
+from wgmap.net import rawport
 from wgmap_agent.host.dataport import DataPort
 
 pytestmark = pytest.mark.netns
@@ -37,6 +38,13 @@ def hosts() -> Iterator[tuple[Namespace, Namespace]]:
         yield left, right
 
 
+def receive(port: DataPort, what: str) -> tuple[Endpoint, bytes]:
+    """Wait for a message, read it as the agent does, and return its source and content."""
+    received = taken(lambda: rawport.receive(port.socket), what)
+    port.last_received = received
+    return received.source, received.data
+
+
 def test_only_our_messages_arrive_and_wireguard_gets_all(
     hosts: tuple[Namespace, Namespace], family: socket.AddressFamily
 ) -> None:
@@ -53,10 +61,10 @@ def test_only_our_messages_arrive_and_wireguard_gets_all(
     for message in (small, b"\x01\0\0\0handshake", large):
         sender.send(there, message)
         assert wireguard.recv(2000) == message  # This verifies the checksum too.
-    assert taken(receiver.receive, "a message") == (here, small)
-    assert taken(receiver.receive, "a message") == (here, large)
+    assert receive(receiver, "a message") == (here, small)
+    assert receive(receiver, "a message") == (here, large)
     with pytest.raises(BlockingIOError):
-        receiver.receive()
+        rawport.receive(receiver.socket)
     for sock in (sender, receiver, wireguard):
         sock.close()
 
@@ -75,11 +83,11 @@ def test_an_answer_leaves_from_the_address_that_was_written_to(
         other = DataPort(family, PORT, mark=0)
     for to in (second, there, second):
         asker.send(to, b"\xe1\0\0\0early")
-        assert taken(other.receive, "a message")[0] == here
+        assert receive(other, "a message")[0] == here
         other.send(here, b"\xe2\0\0\0answer")
-        assert taken(asker.receive, "an answer")[0] == to
+        assert receive(asker, "an answer")[0] == to
     hosts[1].ip("addr", "del", *added)
     other.send(here, b"\xe2\0\0\0again")
-    assert taken(asker.receive, "one from the address that is left")[0] == there
+    assert receive(asker, "one from the address that is left")[0] == there
     asker.close()
     other.close()

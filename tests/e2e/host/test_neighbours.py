@@ -14,6 +14,7 @@ from support.builders.forged_packets import udp6_frame
 from support.netns import Namespace, netbed, taken
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
+from wgmap.net import rawport
 from wgmap_agent.core.types import Interface
 from wgmap_agent.host import firewall
 from wgmap_agent.host.dataport import DataPort
@@ -96,7 +97,7 @@ def test_a_neighbour_cannot_pose_as_a_peer(link: Link, addresses: Addresses, por
 def assert_next_message_is_honest(link: Link, addresses: Addresses, port: DataPort) -> None:
     with bound(link.neighbour, addresses.family, addresses.neighbour, 7) as sender:
         sender.sendto(EARLY, (addresses.host, DATA_PORT))
-    source, message = taken(port.receive, "a message")
+    message, source, _ = taken(lambda: rawport.receive(port.socket), "a message")
     assert (source, len(message)) == (Endpoint(ip_address(addresses.neighbour), 7), len(EARLY))
 
 

@@ -178,21 +178,26 @@ def test_overloaded_agents_get_through_a_series_of_new_keys(message_cost_s: floa
     assert [stream.lost for stream in streams] == [0, 0]
 
 
-def test_an_agent_that_has_become_slow_does_not_flood_itself() -> None:
-    """It knows a short round trip, and each of its repeats adds an answer to its own backlog."""
+def test_an_agent_that_has_become_slow_gets_its_tunnel_back() -> None:
+    """It gets three times the packets that it can handle, and only the tunnel ends that."""
     lab = start_lab(0.002)
     lab.checks_invariants = False
     alice, bob = lab.hosts
-    bob.app.ping_every(0.04, alice.eid, 400)
+    bob.app.ping_every(0.02, alice.eid, 400)
     lab.run(2)
-    alice.message_cost_s = 0.03
+    alice.message_cost_s = 0.06
+    # A backlog builds up while the server's acknowledgement of the new key is late.
     lab.network.faults.append(Fault("ctl.data", destination=alice.name, delay_s=3, count=ALWAYS))
+    sent = lab.network.capture()
     alice.rotate(107)
-    lab.run(16)
+    lab.run(5)
     assert lab.is_up(), lab.trace()
     assert bob.data.peers.keys() == {alice.data_key}
+    lab.run(5)
     assert not any(host.counter("handshake_resets_alone") for host in lab.hosts)
     assert not bob.app.unanswered
+    # Both knew a short round trip. If their timeouts did not grow, they would send over 1,000.
+    assert sum(datagram.kind == "early.packet" for _, _, datagram in sent) < 600
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.03, *slow(0.06, 0.1)])

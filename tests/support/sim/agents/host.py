@@ -1,5 +1,6 @@
 """An agent's machine: a kernel, two WireGuard devices, a disk, an application and the agent."""
 
+from collections import Counter
 from collections.abc import Callable
 from ipaddress import IPv6Address, ip_address, ip_network
 from typing import TypeVarTuple
@@ -11,11 +12,13 @@ from support.sim.agents.loop import Loop
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Device, Payload
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, relay_address
+from wgmap.net.rawport import Received
 from wgmap.protocol import nat_probe, search
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
+from wgmap_agent.core.fair_queues import DataPortQueues
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
     ExitChoice,
@@ -59,7 +62,7 @@ class Host(Machine):
         dump_age_s: The time from then until the agent gets it.
         device_queue_s: The time that a routed packet waits in front of the data device.
         message_cost_s: The time that the agent needs for each message from a peer. Later messages
-            wait meanwhile, as on an overloaded machine.
+            wait in the agent's queues meanwhile, as on an overloaded machine.
     """
 
     def __init__(
@@ -94,7 +97,7 @@ class Host(Machine):
         self.dump_age_s = 0.001
         self.device_queue_s = 0.0
         self.message_cost_s = 0.0
-        self._busy_until = 0.0
+        self._unread = DataPortQueues(Counter(), secret=b"")
         self.is_tampered_with = False  # The agent has not noticed a change of its device yet.
         self.kernel = kernel.Kernel()
         self.data = Device(self, "data", self.data_key, DATA_PORT, self._on_tunnel_packet)
@@ -104,7 +107,7 @@ class Host(Machine):
         self.app = Application(self.world, self.eid, self.route)
         self._check = check
         self._loop: Loop | None = None
-        self._last_received: Datagram | None = None  # by the agent, on the data port
+        self._last_received: Received | None = None  # by the agent, on the data port
 
     @property
     def data_key(self) -> PublicKey:
@@ -278,7 +281,7 @@ class Host(Machine):
             return
         last = self._last_received
         if source is None and last and last.source == destination:
-            source = last.destination.address
+            source = last.destination
         kind = DATA_PORT_KINDS.get(message[0], "early.other")
         self.send_udp(kind, DATA_PORT, destination, message, len(message), source=source)
 
@@ -314,16 +317,26 @@ class Host(Machine):
             self.data.receive(datagram)
         elif len(content) <= 1:
             return  # The data port's filter drops an opener.
-        elif self.message_cost_s:
-            self._busy_until = max(self._busy_until, self.world.now) + self.message_cost_s
-            self.world.at(self._busy_until, self._on_peer_message, datagram, content)
         else:
-            self._on_peer_message(datagram, content)
+            is_busy = bool(self._unread)
+            received = Received(content, datagram.source, datagram.destination.address)
+            self._unread.add(self.world.now, received)
+            if not is_busy:
+                self._schedule_read()
 
-    def _on_peer_message(self, datagram: Datagram, content: bytes) -> None:
-        if self.is_running:
-            self._last_received = datagram
-            self.call(self.agent.on_peer_message, datagram.source, content)
+    def _schedule_read(self) -> None:
+        if self.message_cost_s:
+            self.world.at(self.world.now + self.message_cost_s, self._read_peer_message)
+        else:
+            self._read_peer_message()
+
+    def _read_peer_message(self) -> None:
+        received = self._unread.take(self.world.now)
+        if received and self.is_running:
+            self._last_received = received
+            self.call(self.agent.on_peer_message, received.source, received.data)
+        if self._unread:
+            self._schedule_read()
 
     def _on_tunnel_packet(self, payload: Payload) -> None:
         assert isinstance(payload.content, bytes)

@@ -1,20 +1,35 @@
-"""The fair queues for the messages of the map servers."""
+"""The fair queues for the messages of map servers and of other agents."""
 
 from collections import Counter
-from ipaddress import IPv6Address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_network
 
 import pytest
 
+from wgmap.addresses import Endpoint, IPAddress
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, MapNotify, MapReply, Record
 from wgmap.lisp.sync_token import SyncToken
+from wgmap.net.rawport import Received
 from wgmap_agent.core import fair_queues
-from wgmap_agent.core.fair_queues import FairQueues
+from wgmap_agent.core.early_crypto import MessageType
+from wgmap_agent.core.fair_queues import (
+    MAX_TOTAL_BYTES,
+    MAX_WAIT_S,
+    MESSAGE_OVERHEAD_BYTES,
+    SOURCE_BUCKETS,
+    DataPortQueues,
+    FairQueues,
+    M,
+    Message,
+    ServerQueues,
+)
 
 HOSTILE = 7  # peer IDs
 HONEST = 8
 MS1 = IPv6Address("fd77::1")
 MS2 = IPv6Address("fd77::2")
+SECRET = bytes(32)
+PEER = IPv4Address("192.0.2.1")
 
 
 def records(peer_id: int) -> tuple[Record, ...]:
@@ -29,15 +44,15 @@ REVOCATION = encode(MapNotify(1, records(HOSTILE), xtr=SyncToken(bytes(16), 1).x
 FLOOD = [about(HOSTILE, nonce, kind) for nonce in range(10) for kind in (MapReply, MapNotify)]
 
 
-def filled(*datagrams: bytes) -> FairQueues:
-    queues = FairQueues(Counter())
+def filled(*datagrams: bytes) -> ServerQueues:
+    queues = ServerQueues(Counter())
     for data in datagrams:
-        queues.add(MS1, data)
+        queues.add(0.0, Message(MS1, data))
     return queues
 
 
-def take_all(queues: FairQueues) -> list[bytes]:
-    return [message.data for message in iter(queues.take, None)]
+def take_all(queues: FairQueues[M], now: float = 0.0) -> list[bytes]:
+    return [message.data for message in iter(lambda: queues.take(now), None)]
 
 
 @pytest.mark.parametrize(
@@ -52,7 +67,7 @@ def take_all(queues: FairQueues) -> list[bytes]:
 )
 def test_a_message_waits_for_only_one_about_a_busy_peer(source: IPv6Address, other: bytes) -> None:
     queues = filled(*FLOOD)
-    queues.add(source, other)
+    queues.add(0.0, Message(source, other))
     assert take_all(queues) == [FLOOD[0], other, *FLOOD[1:]]
 
 
@@ -67,22 +82,83 @@ def test_a_repeat_is_taken_once_and_stays_the_last_word() -> None:
     assert take_all(filled(first, second, first)) == [second, first]
 
 
-@pytest.mark.parametrize(("limit", "kept"), [("MAX_QUEUE_BYTES", 3), ("MAX_TOTAL_BYTES", 2)])
+@pytest.mark.parametrize(
+    ("owner", "limit", "kept"),
+    [(ServerQueues, "_max_queue_bytes", 3), (fair_queues, "MAX_TOTAL_BYTES", 2)],
+)
 def test_only_the_busy_peer_loses_messages_and_not_its_newest(
-    monkeypatch: pytest.MonkeyPatch, limit: str, kept: int
+    monkeypatch: pytest.MonkeyPatch, owner: object, limit: str, kept: int
 ) -> None:
     flood = [about(HOSTILE, nonce) for nonce in range(10)]
-    monkeypatch.setattr(fair_queues, limit, 3 * len(flood[0]))
+    monkeypatch.setattr(owner, limit, 3 * len(flood[0]))
     assert take_all(filled(about(HONEST, 1), *flood)) == [about(HONEST, 1), *flood[-kept:]]
 
 
 def test_a_restart_voids_only_that_servers_earlier_messages() -> None:
     later = about(HOSTILE, 99)
-    queues = FairQueues(Counter())
-    for source, data in ((MS2, FLOOD[0]), (MS2, FLOOD[1]), (MS1, FLOOD[2]), (MS1, FLOOD[3])):
-        queues.add(source, data)
-    queues.add(MS1, REVOCATION)
-    queues.add(MS1, later)
-    assert [queues.take() for _ in range(3)][-1] == (MS1, REVOCATION)
+    queues = ServerQueues(Counter())
+    messages = [Message(MS2, data) for data in FLOOD[:2]]
+    messages += [Message(MS1, data) for data in (*FLOOD[2:4], REVOCATION, later)]
+    for at, message in enumerate(messages):
+        queues.add(at, message)
+    assert [queues.take(60.0) for _ in range(3)][-1] == (MS1, REVOCATION)
     queues.drop_overtaken(MS1)
-    assert take_all(queues) == [FLOOD[1], later]
+    assert take_all(queues, 60.0) == [FLOOD[1], later]
+
+
+def early(number: int, kind: int = MessageType.PACKET, source: IPAddress = PEER) -> Received:
+    """Return a tiny message. Its port varies, as a hostile sender's would."""
+    data = bytes([kind]) + number.to_bytes(3)
+    return Received(data, Endpoint(source, 1 + number % 1000), IPv4Address("192.0.2.254"))
+
+
+def backlog(count: int) -> DataPortQueues:
+    queues = DataPortQueues(Counter(), SECRET)
+    for number in range(count):
+        queues.add(0.0, early(number))
+    return queues
+
+
+def test_a_sync_overtakes_the_early_packets_of_its_sender() -> None:
+    queues = backlog(100)
+    sync = early(0, MessageType.SYNC)
+    queues.add(0.0, sync)
+    assert take_all(queues).index(sync.data) == 1
+
+
+def test_a_busy_address_delays_few_others() -> None:
+    """About one address in ``SOURCE_BUCKETS`` shares its queue."""
+    queues = backlog(1000)
+    others = [early(1000 + number, source=PEER + number) for number in range(1, 101)]
+    for message in others:
+        queues.add(0.0, message)
+    first = take_all(queues)[:200]
+    assert sum(message.data in first for message in others) >= 85
+
+
+def test_a_repeated_early_message_keeps_its_place() -> None:
+    queues = backlog(3)
+    queues.add(0.0, early(0))
+    assert take_all(queues) == [early(number).data for number in range(3)]
+
+
+def test_an_ipv6_network_is_one_source() -> None:
+    queues = DataPortQueues(Counter(), SECRET)
+    for number in range(100):
+        queues.add(0.0, early(number, source=IPv6Address("2001:db8::") + number))
+    assert len(queues) == 1
+
+
+def test_an_early_message_is_dropped_once_it_has_waited_too_long() -> None:
+    queues = backlog(3)
+    queues.add(1.0, early(3))
+    assert take_all(queues, MAX_WAIT_S + 0.5) == [early(3).data]
+
+
+def test_forged_sources_and_tiny_messages_fill_only_so_much_memory() -> None:
+    limit = MAX_TOTAL_BYTES // MESSAGE_OVERHEAD_BYTES
+    queues = DataPortQueues(Counter(), SECRET)
+    for number in range(2 * limit):
+        queues.add(0.0, early(number, source=PEER + number))
+    assert len(queues) <= SOURCE_BUCKETS
+    assert limit / 2 < len(take_all(queues)) <= limit

@@ -7,7 +7,7 @@ import random
 import socket
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from io import FileIO
 from ipaddress import ip_network
@@ -54,7 +54,6 @@ from wgmap_agent.daemon.service import Service
 from wgmap_agent.host import desired, exit_choice, store
 from wgmap_agent.host.control_client import Json, request
 from wgmap_agent.host.enforcement import Enforcement
-from wgmap_agent.host.inbox import Inbox
 from wgmap_agent.host.kernel import Changed
 from wgmap_agent.host.loop import ROUTE_BATCH, End, Loop
 from wgmap_agent.host.store import make_keys
@@ -221,7 +220,7 @@ class NoDevices(Loop):
         self._data_ports = {}
         self._counters = Counter()
         self._control = stack.enter_context(socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
-        self._inbox = stack.enter_context(closing(Inbox(self._control, self._counters)))
+        self._open_inboxes(stack)
         self._kernel = MagicMock(events=(), apply=AsyncMock(), read=AsyncMock(return_value={}))
         context = Context(Settings(), random.Random(1), EPOCH)
         self.agent = Agent(context, IDENTITY, own, Saved(), State())

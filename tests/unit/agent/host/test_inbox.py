@@ -8,13 +8,14 @@ from contextlib import closing
 import pytest
 
 from support.waiting import TIMEOUT_S
+from wgmap_agent.core.fair_queues import Message, ServerQueues
 from wgmap_agent.host import inbox
-from wgmap_agent.host.inbox import Inbox
+from wgmap_agent.host.inbox import Inbox, receive_from_server
 
 LOOPBACK = "::ffff:127.0.0.1"  # The host may have no ::1.
 
 
-def is_readable(source: Inbox, wait_s: float = 0.0) -> bool:
+def is_readable(source: Inbox[Message], wait_s: float = 0.0) -> bool:
     poller = select.poll()
     poller.register(source, select.POLLIN)
     return bool(poller.poll(1000 * wait_s))
@@ -27,7 +28,7 @@ def test_the_inbox_is_readable_until_the_servers_messages_are_taken(
         socket.socket(socket.AF_INET6, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as control,
         socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as server,
         socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as other_program,
-        closing(Inbox(control, Counter())) as source,
+        closing(Inbox(control, receive_from_server, ServerQueues(Counter()))) as source,
     ):
         control.bind((LOOPBACK, 0))
         server.bind((LOOPBACK, 0))
