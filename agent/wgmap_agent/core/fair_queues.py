@@ -17,7 +17,7 @@ from ipaddress import IPv6Address
 from typing import Generic, NamedTuple, TypeVar
 
 from wgmap.lisp.codec import read_subject
-from wgmap.net.rawport import Received
+from wgmap.net.received import Received
 from wgmap_agent.core.early_crypto import MessageType
 from wgmap_agent.core.schedule import NEVER
 

@@ -11,6 +11,7 @@ import socket
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.net import rawport
 from wgmap.net.errors import named_errors
+from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, search
 from wgmap_agent.core.early_crypto import MessageType
 
@@ -28,11 +29,12 @@ _PMTUDISC_PROBE = 3  # forbids fragmentation, and ignores the path MTU that the 
 class DataPort:
     """A raw socket on the data port, for one address family."""
 
+    last_received: Received | None = None  # The reader of ``socket`` sets it.
+
     def __init__(self, family: socket.AddressFamily, port: int, mark: int) -> None:
         """``mark`` is the tunnels' firewall mark. Raises NetworkError; EAFNOSUPPORT: no IPv6."""
         self._port = port
         self._mtu_discover = _MTU_DISCOVER[family]
-        self.last_received: rawport.Received | None = None  # The reader of ``socket`` sets it.
         with named_errors(f"raw socket for UDP port {port}, which needs CAP_NET_RAW"):
             self.socket = rawport.open_raw(family, port, MESSAGE_TYPES, RECEIVE_BUFFER_BYTES)
         self.close = self.socket.close

@@ -29,6 +29,7 @@ from wgmap.daemon.log import Log
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import rawport, resolver, udp
 from wgmap.net.errors import NetworkError, suppress_errno
+from wgmap.net.received import Received
 from wgmap.net.resolver import Addresses, Resolver
 from wgmap.protocol.following import Answer
 from wgmap.wg import probe
@@ -195,7 +196,7 @@ class Loop:
         self._server_queues = ServerQueues(self._counters)
         server_inbox = Inbox(self._control, receive_from_server, self._server_queues)
         self._server_inbox = stack.enter_context(closing(server_inbox))
-        self._data_inboxes: list[Inbox[rawport.Received]] = []
+        self._data_inboxes: list[Inbox[Received]] = []
         for port in self._data_ports.values():
             queues = DataPortQueues(self._counters, secrets.token_bytes())
             inbox = Inbox(port.socket, rawport.receive, queues)
@@ -331,7 +332,7 @@ class Loop:
     def _on_message(self, at: float, message: Message) -> None:
         self.agent.on_server_message(at, message.source, message.data)
 
-    def _on_early(self, at: float, received: rawport.Received) -> None:
+    def _on_early(self, at: float, received: Received) -> None:
         self._data_ports[received.destination.version].last_received = received
         self.agent.on_peer_message(at, received.source, received.data)
 

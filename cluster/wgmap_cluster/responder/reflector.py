@@ -17,6 +17,7 @@ from contextlib import suppress
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.net import rawport
+from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, search
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.rate_limit import SourceLimiter
@@ -62,7 +63,7 @@ class Reflector:
                 elif answer := self._searches.answer(received.data, received.source.address, now()):
                     rawport.answer(sock, received, self._port, answer)
 
-    def _answer(self, sock: socket.socket, probe: rawport.Received) -> None:
+    def _answer(self, sock: socket.socket, probe: Received) -> None:
         unix_time = int(time.clock_gettime(time.CLOCK_REALTIME))
         answer = nat_probe.answer(self._mac_key, probe.data, probe.source, unix_time, self._issue)
         if answer is None:  # A sender that does not know our key must not use up the limits.

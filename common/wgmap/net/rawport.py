@@ -10,11 +10,11 @@ import struct
 from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address
-from typing import NamedTuple
 
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.checksum import transport_checksum
 from wgmap.net.buffers import set_receive_buffer
+from wgmap.net.received import Received
 from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, attach_filter
 
 _MAX_DATAGRAM = 65535
@@ -44,14 +44,6 @@ _LOAD_PACKET_LENGTH = 0x80  # BPF_LD | BPF_W | BPF_LEN
 _ADD_X = 0x0C  # BPF_ALU | BPF_ADD | BPF_X
 _COPY_TO_X = 0x07  # BPF_MISC | BPF_TAX
 _IF_EQUAL_TO_X = 0x1D  # BPF_JMP | BPF_JEQ | BPF_X
-
-
-class Received(NamedTuple):
-    """A received message, with the addresses that a reply needs."""
-
-    data: bytes
-    source: Endpoint
-    destination: IPAddress  # our own address; the reply must come from it
 
 
 def open_raw(

@@ -12,7 +12,7 @@ from support.sim.agents.loop import Loop
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Device, Payload
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, relay_address
-from wgmap.net.rawport import Received
+from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, search
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey

@@ -9,7 +9,7 @@ from wgmap.addresses import Endpoint, IPAddress
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, MapNotify, MapReply, Record
 from wgmap.lisp.sync_token import SyncToken
-from wgmap.net.rawport import Received
+from wgmap.net.received import Received
 from wgmap_agent.core import fair_queues
 from wgmap_agent.core.early_crypto import MessageType
 from wgmap_agent.core.fair_queues import (
