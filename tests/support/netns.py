@@ -162,7 +162,7 @@ def paused(*pids: int) -> Iterator[None]:
     try:
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
-        wait_until(lambda: all(map(_stands_still, pids)), "the processes are stopped")
+        wait_until(lambda: all(map(stands_still, pids)), "the processes are stopped")
         yield
     finally:
         for pid in pids:
@@ -177,7 +177,8 @@ def command(*argv: str) -> str:
     return done.stdout
 
 
-def _stands_still(pid: int) -> bool:
+def stands_still(pid: int) -> bool:
+    """Return whether all threads of a process are stopped."""
     threads = Path(f"/proc/{pid}/task").glob("*/stat")
     return all(thread.read_text().rpartition(")")[2].split()[0] == "T" for thread in threads)
 

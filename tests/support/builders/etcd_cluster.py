@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from support.builders.log_cluster import ListMachine, LogCluster
+from support.netns import stands_still
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_cluster.config import EtcdSection
@@ -75,6 +76,9 @@ class Cluster(LogCluster[EtcdLog]):
         assert keep in self.logs
         for member in self.etcd.members:
             member.freeze()
+        # Some threads may go on answering well after the signal.
+        pids = [pid for member in self.etcd.members if (pid := member.pid)]
+        await eventually(lambda: all(map(stands_still, pids)))
 
     async def regain_quorum(self) -> None:
         for member in self.etcd.members:
