@@ -15,7 +15,7 @@ from support.processes.probe import Probe
 from support.processes.reconfigure import reconfigured
 from support.waiting import wait_until
 from wgmap_agent.host.metrics import COUNTERS, RESPONSE_S
-from wgmap_chaos.faults.packet_loss import Loss, losing
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
 
 pytestmark = pytest.mark.netns
@@ -232,7 +232,7 @@ WELL = {"registered": True, "map_server": True}
 @contextmanager
 def deaf(agent: AgentEntry) -> Iterator[None]:
     """Drop all packets from the map servers to an agent. Its data tunnels keep working."""
-    nothing = Loss(agent.netns, agent.underlay_port, "udp sport 51822", 1 << 20)
+    nothing = Loss(agent.netns, agent.underlay_port, "udp sport 51822", ALL_PACKETS)
     with losing(nothing) as losses:
         yield
         wait_until(lambda: losses.lost() != [0], "an answer of a server was dropped")

@@ -9,7 +9,7 @@ from support.netns import Namespace
 from support.overlay import up_prefixes
 from support.processes.reconfigure import reconfigured
 from support.waiting import TIMEOUT_S, wait_until
-from wgmap_chaos.faults.packet_loss import Loss, losing
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.topology import DATA_PORT
 
@@ -65,7 +65,7 @@ def test_idle_tunnels_are_removed_on_both_sides_and_come_back(
 def test_peers_that_never_answer_are_removed(lab: Lab, pair: tuple[AgentEntry, AgentEntry]) -> None:
     source, other = pair
     ways = (other.underlay_port, other.control_interface)  # direct, and through the relay
-    dead = [Loss(other.netns, way, f"udp dport {DATA_PORT}", 1 << 20) for way in ways]
+    dead = [Loss(other.netns, way, f"udp dport {DATA_PORT}", ALL_PACKETS) for way in ways]
     with losing(*dead) as losses:
         assert lab.ping(source, other, wait_s=0.5) is None
         wait_until(lambda: len(peers(lab, source)) == 1, "the tunnel setup begins")

@@ -19,7 +19,7 @@ from support.overlay import is_up
 from support.processes.reconfigure import restart
 from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, IPAddress
-from wgmap_chaos.faults.packet_loss import Loss, losing
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, MAP_NOTIFY, Loss, losing, match_lisp
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.mover import Mover
@@ -29,8 +29,6 @@ from wgmap_chaos.workloads.flow import OneWayFlow
 pytestmark = pytest.mark.netns
 
 DELAYS_MS = (20, *drill(0))
-NEVER = 1 << 20  # packets: more than a test sends
-MAP_NOTIFY = "meta l4proto udp udp dport 4342 @th,64,4 4"
 ONE_WAY = 1200  # packets, 100 a second: WireGuard answers data within 10 s
 
 
@@ -42,9 +40,9 @@ def counters(lab: Lab, agent: AgentEntry) -> dict[str, int]:
 @contextmanager
 def deaf(agent: AgentEntry) -> Iterator[None]:
     """Drop an agent's incoming notifications and data packets, but not the lookup replies."""
-    pushes = Loss(agent.netns, agent.control_interface, MAP_NOTIFY, NEVER)
-    data = Loss(agent.netns, agent.underlay_port, f"udp dport {DATA_PORT}", NEVER)
-    relayed = Loss(agent.netns, agent.control_interface, f"udp dport {DATA_PORT}", NEVER)
+    pushes = Loss(agent.netns, agent.control_interface, match_lisp(MAP_NOTIFY), ALL_PACKETS)
+    data = Loss(agent.netns, agent.underlay_port, f"udp dport {DATA_PORT}", ALL_PACKETS)
+    relayed = Loss(agent.netns, agent.control_interface, f"udp dport {DATA_PORT}", ALL_PACKETS)
     with losing(pushes, data, relayed):
         yield
 
@@ -145,7 +143,7 @@ async def test_a_new_key_that_nobody_announced_is_found(
 ) -> None:
     """Only notifications are dropped, because the new handshake must arrive."""
     source, target = pair
-    pushes = Loss(source.netns, source.control_interface, MAP_NOTIFY, NEVER)
+    pushes = Loss(source.netns, source.control_interface, match_lisp(MAP_NOTIFY), ALL_PACKETS)
     with lab.underlay(delay_ms=delay_ms):
         async with one_way(source, target) as flow:
             with losing(pushes):

@@ -12,16 +12,19 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 
-from wgmap_chaos.faults.packet_loss import Loss
+from wgmap_chaos.faults.packet_loss import (
+    MAP_NOTIFY,
+    MAP_NOTIFY_ACK,
+    MAP_REPLY,
+    MAP_REQUEST,
+    Loss,
+    match_lisp,
+)
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import DATA_PORT
 
 SERVERS = 3  # each of them is asked, and each sends a notification
-_MAP_REQUEST = 1  # RFC 9301, section 5.1
-_MAP_REPLY = 2
-_MAP_NOTIFY = 4
-_MAP_NOTIFY_ACK = 5
 _UDP_HEADER_BYTES = 8
 
 
@@ -64,21 +67,17 @@ def servers_delayed(lab: Lab, agent: str, extra_ms: float) -> Iterator[None]:
         time.sleep(extra_ms / 1e3)
 
 
-def _match_lisp(message_type: int) -> str:
-    return f"meta l4proto udp udp dport 4342 @th,64,4 {message_type}"
-
-
 def _ipv4_eid(agent: AgentEntry) -> int:
     return int(next(eid for eid in agent.eids if isinstance(eid, IPv4Address)))
 
 
 def _notifications(pair: Pair, count: int) -> tuple[Loss, ...]:
-    match = f"{_match_lisp(_MAP_NOTIFY)} @th,288,32 {_ipv4_eid(pair.initiator):#x}"
+    match = f"{match_lisp(MAP_NOTIFY)} @th,288,32 {_ipv4_eid(pair.initiator):#x}"
     return (Loss(pair.target.netns, pair.target.control_interface, match, count),)
 
 
 def _replies(pair: Pair, count: int) -> tuple[Loss, ...]:
-    match = f"{_match_lisp(_MAP_REPLY)} @th,256,32 {_ipv4_eid(pair.target):#x}"
+    match = f"{match_lisp(MAP_REPLY)} @th,256,32 {_ipv4_eid(pair.target):#x}"
     return (Loss(pair.initiator.netns, pair.initiator.control_interface, match, count),)
 
 
@@ -87,11 +86,11 @@ def _at_servers(pair: Pair, match: str) -> tuple[Loss, ...]:
 
 
 def _requests(pair: Pair) -> tuple[Loss, ...]:
-    return _at_servers(pair, f"ip6 saddr {pair.initiator.control} {_match_lisp(_MAP_REQUEST)}")
+    return _at_servers(pair, f"ip6 saddr {pair.initiator.control} {match_lisp(MAP_REQUEST)}")
 
 
 def _acks(pair: Pair) -> tuple[Loss, ...]:
-    return _at_servers(pair, f"ip6 saddr {pair.target.control} {_match_lisp(_MAP_NOTIFY_ACK)}")
+    return _at_servers(pair, f"ip6 saddr {pair.target.control} {match_lisp(MAP_NOTIFY_ACK)}")
 
 
 def _handshakes(pair: Pair, message_type: int, length: int) -> tuple[Loss, ...]:

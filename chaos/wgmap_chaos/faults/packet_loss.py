@@ -12,6 +12,11 @@ from dataclasses import dataclass
 from wgmap_chaos.lab import shell
 
 TABLE = "wgmap_losses"
+ALL_PACKETS = 1 << 20  # as a count: more than a test sends
+MAP_REQUEST = 1  # RFC 9301, section 5.1
+MAP_REPLY = 2
+MAP_NOTIFY = 4
+MAP_NOTIFY_ACK = 5
 _MODULUS = 1 << 30  # numgen wraps around here, which no test reaches
 
 
@@ -43,6 +48,11 @@ class Losses:
         """Return whether at least one loss has dropped its full count; raises LabError."""
         counts = (loss.count for loss in self._losses)
         return any(lost == count for lost, count in zip(self.lost(), counts, strict=True))
+
+
+def match_lisp(message_type: int) -> str:
+    """Return the nft expression for LISP messages of one type, inside a control tunnel."""
+    return f"meta l4proto udp udp dport 4342 @th,64,4 {message_type}"
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from support.lab import Lab
 from support.waiting import eventually, wait_until
 from wgmap_agent.host.store import learned_servers
 from wgmap_chaos.faults.hosts import SPARE_ADDRESS, move_server, renumber_server
-from wgmap_chaos.faults.packet_loss import Loss, losing
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing
 from wgmap_cluster.config import MESH_PORT
 
 pytestmark = pytest.mark.netns
@@ -43,7 +43,7 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
         return any(str(endpoint) in in_use for info in moved for endpoint in info.endpoints)
 
     # The mesh may run over IPv6, where nobody would see the new IPv4 address.
-    with losing(Loss(server.netns, port, "meta protocol ip6 meta l4proto udp", count=1_000_000)):
+    with losing(Loss(server.netns, port, "meta protocol ip6 meta l4proto udp", ALL_PACKETS)):
         move(old, NEW)
         try:
             wait_until(lambda: known() == (old, NEW), "its new address is observed, and no more")
@@ -67,7 +67,7 @@ async def test_a_mesh_over_ipv6_survives_a_change_of_the_ipv4_address(lab: Lab) 
 
     def drive_mesh_off(protocol: str, *, ipv6_tunnels: int) -> None:
         match = f"meta protocol {protocol} udp dport {MESH_PORT}"
-        with losing(Loss(server.netns, server.underlay_port, match, count=1_000_000)):
+        with losing(Loss(server.netns, server.underlay_port, match, ALL_PACKETS)):
             wait_until(lambda: count_ipv6_tunnels() == ipv6_tunnels, f"the mesh leaves {protocol}")
             lab.wait_until_healthy()
 

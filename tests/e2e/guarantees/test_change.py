@@ -16,6 +16,7 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.control_client import request
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, MAP_REPLY, Loss, losing, match_lisp
 from wgmap_chaos.lab import observation, removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
@@ -167,8 +168,9 @@ def test_a_change_is_pushed_when_the_server_that_was_asked_has_just_died(
     eid = str(moved.eids[0])
     new = str(PublicKey(key(60)))
     asked = subscribe(lab, holder, moved)
-    with silenced(lab, "a4"), Voice(moved) as voice:
-        asked_again = counters(lab, holder).get("mapping_refreshed", 0)
+    # Without replies to its lookups, the holder can learn the key only from a notification.
+    replies = Loss(holder.netns, holder.control_interface, match_lisp(MAP_REPLY), ALL_PACKETS)
+    with silenced(lab, "a4"), Voice(moved) as voice, losing(replies):
         try:
             kill_whole(lab, asked)
             datagram = voice.register_bytes(base + 60, locator(moved, 60))
@@ -179,8 +181,6 @@ def test_a_change_is_pushed_when_the_server_that_was_asked_has_just_died(
                 "the other two take the registration",
             )
             wait_until(lambda: owner(lab, holder, eid) == new, "a1 has the new key")
-            # The key came by a notification, not by the refresh that follows a server's timeout.
-            assert counters(lab, holder).get("mapping_refreshed", 0) == asked_again
         finally:
             lab.start_servers(asked.name)
             wait_until(
