@@ -361,10 +361,19 @@ class Tunnel:
         resets = self.handshake.resets
         if self.handshake.on_deadline(now, self.timeout_s()):
             self.path.on_handshake_timeout(now, self.handshake.attempts)
-            self._actions.add(Action.LOOK_UP)
+            if self._may_notify_peer(now):
+                self._actions.add(Action.LOOK_UP)
         if self.handshake.resets != resets:
             self._counters["handshake_resets_alone"] += 1
             self._on_reset()
+
+    def _may_notify_peer(self, now: float) -> bool:
+        """Return whether a retry may begin a contact, which reopens the peer's end if it is closed.
+
+        An end without packets stops halfway to its timeout, so that it is silent before the end
+        that it has reopened times out. Otherwise the two would reopen each other for ever.
+        """
+        return self.is_wanted or now - self.since < self._settings.handshake_timeout_s / 2
 
     def _on_reset(self) -> None:
         """Record that the peer is removed from the device, and added with its newest key."""

@@ -357,6 +357,25 @@ def test_without_any_server_senders_get_errors_and_nothing_stays_queued() -> Non
     lab.assert_quiet()
 
 
+@each_delay
+@pytest.mark.parametrize("notified_after_s", [0, 10, 60])
+def test_peers_that_cannot_reach_each_other_give_up(delay: float, notified_after_s: float) -> None:
+    """The one that began later must not keep reopening the other's tunnel with its retries."""
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
+    between_agents = ("data", "early", "ctl.data.relay")
+    lab.network.faults += [Fault(kind, count=ALWAYS) for kind in between_agents]
+    lost_notifications = Fault("ctl.data.push", destination=bob.name, count=ALWAYS)
+    lab.network.faults.append(lost_notifications)
+    alice.app.ping(bob.eid)
+    lab.run(notified_after_s)
+    lab.network.faults.remove(lost_notifications)
+    lab.run(4 * Settings().handshake_timeout_s)
+    for host in lab.hosts:
+        assert host.counter("tunnel_setup_timed_out") in (1, 2)
+        assert not host.status().peers
+
+
 def test_without_the_agents_retries_the_stall_shows() -> None:
     """This proves that the other tests can fail: WireGuard repeats an initiation only after 5 s."""
     no_retries = Settings(early_packets=False, first_retry_s=1e9, retry_s=1e9, retry_max_s=1e9)
