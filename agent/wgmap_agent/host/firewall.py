@@ -45,6 +45,7 @@ OTHER_RULES = "# not written by this agent"
 NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
 MASQUERADE_MODULES = "nft_ct, nft_chain_nat and nft_masq"
 NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
+MAX_WRITE_ATTEMPTS = 3  # The last one counts, because some hosts change other tables all the time.
 # Messages from one sender to the agent's data port. A contact has 1,000 early packets at most, and
 # as many acknowledgements; the agent needs up to 70 us for each.
 MESSAGES_PER_S = 2_000
@@ -263,10 +264,21 @@ class Rules:
 
     def write_rules(self, text: str | None) -> None:
         """Replace all rules in one transaction, and keep the elements; None removes the table."""
-        table = f"table inet {self.name}"
         if text is None:
+            table = f"table inet {self.name}"
             self._run_nft(f"{table}\ndelete {table}\n")
             return
+        # We learn the kernel's encoding by listing the table, and another program's transaction
+        # may come in between. Its change would then count as ours, and never be repaired.
+        for _ in range(MAX_WRITE_ATTEMPTS):
+            generation = self._read_generation()
+            self._replace_rules(text)
+            self._written = self._list_rules(), text
+            if self._read_generation() == generation + 1:
+                break
+
+    def _replace_rules(self, text: str) -> None:
+        table = f"table inet {self.name}"
         definition = f"{table} {{\n{text}\n}}\n"
         try:
             self._run_nft(f"{table}\nflush {table}\n{definition}")
@@ -274,7 +286,12 @@ class Rules:
             # A chain or set of ours may exist with another definition. The agent forwards the
             # packets of established tunnels until it has restored the elements.
             self._run_nft(f"{table}\ndelete {table}\n{definition}")
-        self._written = self._list_rules(), text
+
+    def _read_generation(self) -> int:
+        try:
+            return nftsets.read_generation(self._reader)
+        except NetworkError as error:
+            raise NetworkError("the kernel module nf_tables", error.errno) from error
 
     def _list_rules(self) -> list[nftrules.ListedRule]:
         try:

@@ -27,6 +27,8 @@ _NFT_MSG_GETSET = 10
 NEW_ELEMENTS = 12  # NFT_MSG_NEWSETELEM
 GET_ELEMENTS = 13  # NFT_MSG_GETSETELEM
 DELETE_ELEMENTS = 14  # NFT_MSG_DELSETELEM
+_NFT_MSG_GETGEN = 16
+_NFTA_GEN_ID = 1
 _NFTA_TABLE = 1  # the table's name, in each of these messages
 _NFTA_SET_NAME = 2  # also in messages about elements
 _NFTA_SET_KEY_TYPE = 4
@@ -203,6 +205,12 @@ def dump(connection: Netlink, kind: int, table: str, selector: bytes = b"") -> l
     """Return the attributes of each object of one kind in a table. Raises NetworkError."""
     request = _request(kind, netlink.NLM_F_DUMP, string_attribute(_NFTA_TABLE, table) + selector)
     return [reply[_NFGENMSG.size :] for reply in connection.ask(request)]
+
+
+def read_generation(connection: Netlink) -> int:
+    """Return the ruleset's generation, which each transaction raises. Raises NetworkError."""
+    (reply,) = connection.ask(_request(_NFT_MSG_GETGEN, netlink.NLM_F_ACK, b""))
+    return int.from_bytes(netlink.parse_attributes(reply, _NFGENMSG.size)[_NFTA_GEN_ID])
 
 
 def _request(kind: int, flags: int, attributes: bytes) -> bytes:

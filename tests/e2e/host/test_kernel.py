@@ -251,3 +251,24 @@ def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
         assert table.read_rules() == rules
         table.write_rules(None)
         assert namespace.run("nft", "list", "tables") == ""
+
+
+def test_a_foreign_change_right_after_a_write_is_not_taken_for_our_own(
+    bed: Netbed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    namespace = bed.namespace("nft")
+    rules = firewall.overlay_chains("data", firewall.HOST_SETS, [OVERLAY4], [], 7, sources=[])
+    with namespace.entered(), closing(firewall.Table("tun", "data")) as table:
+        foreign_changes = [f"add rule inet {table.name} overlay ip daddr 192.0.2.99 accept"]
+        run_nft = table._run_nft
+
+        def run_and_interfere(script: str) -> None:
+            run_nft(script)
+            if foreign_changes:
+                namespace.run("nft", foreign_changes.pop())
+
+        monkeypatch.setattr(table, "_run_nft", run_and_interfere)
+        table.write_rules(rules)
+        assert not foreign_changes
+        assert table.read_rules() == rules
+        assert "192.0.2.99" not in namespace.run("nft", "list ruleset")
