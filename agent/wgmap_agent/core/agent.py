@@ -594,7 +594,9 @@ class Agent:
         elif tunnel is None or tunnel.phase is Phase.IDLE:
             nonce = self._nonces.issue(now, Purpose.CONTACT)
         else:
-            return  # A pending tunnel repeats its own lookups.
+            # A pending tunnel repeats its own lookups as long as this host needs it.
+            self._tunnels.on(Event.PACKET, now, tunnel)
+            return
         self._lookups.start(now, host_prefix(address), nonce)
 
     def _on_lookup_finished(self, now: float, lookup: Lookup, update: MappingUpdate) -> None:

@@ -228,6 +228,8 @@ class Tunnel:
         if event is Event.TIMEOUT and self.phase is Phase.PENDING and is_hopeless:
             self._counters["tunnel_setup_timed_out"] += 1
             event = Event.WITHDRAWN
+        if event is Event.PACKET and self.phase is Phase.PENDING and not self._repeats_lookups(now):
+            self._actions.add(Action.LOOK_UP)  # The peer may have closed its end meanwhile.
         self.is_wanted |= event is (Event.LOST if self.phase is Phase.UP else Event.PACKET)
         outcomes = TABLE[event][COLUMNS[self.phase]]
         self._counters[f"tunnel_event_{event}"] += bool(outcomes)
@@ -361,17 +363,17 @@ class Tunnel:
         resets = self.handshake.resets
         if self.handshake.on_deadline(now, self.timeout_s()):
             self.path.on_handshake_timeout(now, self.handshake.attempts)
-            if self._may_notify_peer(now):
+            if self._repeats_lookups(now):
                 self._actions.add(Action.LOOK_UP)
         if self.handshake.resets != resets:
             self._counters["handshake_resets_alone"] += 1
             self._on_reset()
 
-    def _may_notify_peer(self, now: float) -> bool:
-        """Return whether a retry may begin a contact, which reopens the peer's end if it is closed.
+    def _repeats_lookups(self, now: float) -> bool:
+        """Return whether the retries of a pending tunnel begin contacts.
 
-        An end without packets stops halfway to its timeout, so that it is silent before the end
-        that it has reopened times out. Otherwise the two would reopen each other for ever.
+        A contact reopens the peer's end. An end without packets stops halfway to its timeout, and
+        so before the end that it has reopened times out, or they would reopen each other for ever.
         """
         return self.is_wanted or now - self.since < self._settings.handshake_timeout_s / 2
 

@@ -8,6 +8,7 @@ from support.sim.agents.application import PING, ip_packet
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.lab import DELAYS, Lab, start_lab
 from wgmap.addresses import IPAddress, host_prefix
+from wgmap_agent.core.exit_node import CHECK_S, MAX_RETRY_S
 from wgmap_agent.core.types import ExitChoice, ExitState
 
 WEB = ip_address("198.51.100.7")
@@ -87,3 +88,17 @@ def test_a_name_without_an_address_has_no_internet() -> None:
     use_exit(client, None)
     assert not is_answered(lab, client, WEB)
     assert (state_of(client), client.app.errors) == (ExitState.UNRESOLVED, 1)
+
+
+@pytest.mark.parametrize("outage_s", range(140, 240, 10))
+def test_an_idle_client_finds_its_exit_again_after_an_outage(outage_s: int) -> None:
+    """The outages end at all stages of the client's pending tunnel."""
+    lab = start_lab(delay=0.02)
+    client, exit_node = lab.hosts
+    make_exit(exit_node)
+    lab.network.cut_agents_apart()
+    use_exit(client, exit_node.eid)
+    lab.run(outage_s)
+    exit_node.reboot()
+    lab.network.faults.clear()
+    lab.wait_until(lambda: state_of(client) is ExitState.UP, MAX_RETRY_S + 2 * CHECK_S)

@@ -363,8 +363,7 @@ def test_peers_that_cannot_reach_each_other_give_up(delay: float, notified_after
     """The one that began later must not keep reopening the other's tunnel with its retries."""
     lab = start_lab(delay)
     alice, bob = lab.hosts
-    between_agents = ("data", "early", "ctl.data.relay")
-    lab.network.faults += [Fault(kind, count=ALWAYS) for kind in between_agents]
+    lab.network.cut_agents_apart()
     lost_notifications = Fault("ctl.data.push", destination=bob.name, count=ALWAYS)
     lab.network.faults.append(lost_notifications)
     alice.app.ping(bob.eid)
@@ -374,6 +373,20 @@ def test_peers_that_cannot_reach_each_other_give_up(delay: float, notified_after
     for host in lab.hosts:
         assert host.counter("tunnel_setup_timed_out") in (1, 2)
         assert not host.status().peers
+
+
+@each_delay
+def test_an_end_that_has_stopped_its_lookups_makes_one_for_a_packet(delay: float) -> None:
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
+    lab.network.cut_agents_apart()
+    alice.app.ping(bob.eid)
+    lab.run(Settings().handshake_timeout_s / 2 + 1)
+    alice.reboot()  # It forgets the contact, as it would at its own timeout.
+    lab.run(1)
+    lab.network.faults.clear()
+    assert bob.tunnel_state(alice) == "pending"
+    assert lab.time_ping(bob, alice) <= lab.first_contact_s + lab.hedge_s + ROUNDING_S
 
 
 def test_without_the_agents_retries_the_stall_shows() -> None:

@@ -130,6 +130,10 @@ class Network:
         """Drop everything between two addresses of machines, also if they are behind NATs."""
         self._blocked.add(frozenset((first, second)))
 
+    def cut_agents_apart(self) -> None:
+        """Add faults that drop everything between agents, also through relays."""
+        self.faults += [Fault(kind, count=ALWAYS) for kind in ("data", "early", "ctl.data.relay")]
+
     def unblock_all(self) -> None:
         self._blocked.clear()
 
