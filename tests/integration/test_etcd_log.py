@@ -51,7 +51,9 @@ async def running(base: Path, etcd: EtcdCluster) -> AsyncIterator[Cluster]:
 
 
 @pytest.fixture
-async def two(tmp_path: Path, shared_etcd: EtcdCluster) -> AsyncIterator[Cluster]:
+async def two(
+    tmp_path: Path, shared_etcd: EtcdCluster, patient_etcd_client: None
+) -> AsyncIterator[Cluster]:
     async with running(tmp_path, shared_etcd) as cluster:
         yield cluster
 

@@ -23,7 +23,9 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 
 @pytest.fixture(params=["embedded", "etcd"])
-async def three(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Servers]:
+async def three(
+    request: pytest.FixtureRequest, tmp_path: Path, patient_etcd_client: None
+) -> AsyncIterator[Servers]:
     cluster: Servers
     if request.param == "etcd":
         cluster = etcd_cluster.Cluster(tmp_path, 3, request.getfixturevalue("etcd"))

@@ -4,6 +4,7 @@ The responder is paused while datagrams queue up in its socket, so the result do
 machine's load.
 """
 
+import statistics
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -114,7 +115,7 @@ def test_lookups_come_before_new_registers(server: Server, sources: Sources) -> 
 
     def all_are_answered_or_late(answers: Answers) -> bool:
         counters = counted(server)
-        late = counters["shed.late"] + counters["refresh.timed_out"]  # on a busy machine
+        late = counters["shed.late"]  # on a busy machine
         replies = [message for _, message in answers if isinstance(message, MapReply)]
         # Of a peer's queued registrations, only the newest must be acknowledged.
         registered = {
@@ -122,14 +123,15 @@ def test_lookups_come_before_new_registers(server: Server, sources: Sources) -> 
             for agent, message in answers
             if isinstance(message, MapNotify) and message.nonce == NEWEST_NONCE
         }
-        return len(replies) + late >= 20 * PEERS and len(registered) + late >= PEERS
+        unanswered = late + counters["refresh.timed_out"]
+        return len(replies) + unanswered >= 20 * PEERS and len(registered) + late >= PEERS
 
     for place, (_, message) in enumerate(receive(sources, all_are_answered_or_late)):
         if isinstance(message, MapNotify):
             places["register"].append(place)
         elif isinstance(message, MapReply):
             places["refresh" if message.nonce & 1 << 62 else "lookup"].append(place)
-    middle = {kind: sorted(positions)[len(positions) // 2] for kind, positions in places.items()}
+    middle = {kind: statistics.median(places[kind]) for kind in ("lookup", "register")}
     assert middle["lookup"] < middle["register"], middle
     counters = counted(server)
     assert not any(counters[f"shed.{kind}"] for kind in ("lookup", "later"))

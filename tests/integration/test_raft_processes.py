@@ -213,12 +213,16 @@ async def test_a_leader_whose_disk_blocks_is_replaced_and_what_it_says_later_is_
         async def is_replaced() -> bool:
             return await _leader_among(others) not in (None, victim.name)
 
+        async def has_blocked() -> bool:
+            return bool((await victim.call("histograms"))["fsync"]["counts"][-1])
+
         async with writing(cluster):
             await eventually(is_replaced)
+            # On a busy machine the election can have had another cause.
+            await eventually(has_blocked, "an fsync took longer than the last bucket")
             await more(cluster, 100)
         await cluster.require_nothing_lost()
         fsyncs = (await victim.call("histograms"))["fsync"]
-    assert fsyncs["counts"][-1] > 0, "an fsync took longer than the last bucket"
     assert fsyncs["sum_s"] >= 3.0
 
 
