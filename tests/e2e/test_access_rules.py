@@ -21,6 +21,8 @@ from support.lanes import slow
 from support.netns import Namespace, netbed
 from support.waiting import wait_until
 from wgmap_agent.cli import doctor
+from wgmap_agent.core.agent import SAVE_INTERVAL_S
+from wgmap_agent.host.store import STATE
 from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.workloads.nat_paths import wait_for_path
@@ -276,10 +278,14 @@ def test_the_filter_outlives_the_agent_and_can_be_saved_and_loaded(
 @pytest.mark.slow
 def test_a_restart_without_servers_keeps_the_last_grants(site: Site) -> None:
     lab = site.lab
+    saved = site.db.state_dir / STATE
     site.apply(rule("database", "web", "db", *PORTS, "udp/22"))
     wait_until(lambda: forbidden_arrivals(site), "the port is open")
+    wait_until(lambda: "udp/22" in saved.read_text(), "the grant is saved")
     site.apply(POLICY)
     wait_until(lambda: not forbidden_arrivals(site), "the port is closed")
+    # The periodic save must not satisfy this wait.
+    wait_until(lambda: "udp/22" not in saved.read_text(), "its end is saved", SAVE_INTERVAL_S / 2)
     asyncio.run(processes.kill([pid for name in lab.server_names for pid in lab.pids(name)]))
     site.kill_agent(site.db)
     try:

@@ -152,12 +152,23 @@ def applied(lab: Lab) -> int:
 
 def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
     source, target = lab.file.agents[:2]
-    with lab.underlay(delay_ms=DELAY_MS):
-        contact(lab, source, target)
+
+    # A trace asks only once, and leaves out what a stalled process does not answer in time.
+    def complete_trace() -> Any:
         code, output, _ = ask(source, "trace", str(target.eids[0]), "--json")
         trace = json.loads(output)
-        assert code == 0, trace
+        rows = trace["servers"]
+        is_complete = all(row["authoritative"] and row["acknowledged_s"] for row in rows)
+        return trace if code == 0 and is_complete else None
+
+    def is_text_complete() -> bool:
         text = ask(source, "trace", str(target.eids[0]))[1]
+        return text.count("log index") == text.count("acknowledged after") == len(lab.file.servers)
+
+    with lab.underlay(delay_ms=DELAY_MS):
+        contact(lab, source, target)
+        trace = wait_until(complete_trace, "every server confirms, and its push is acknowledged")
+        wait_until(is_text_complete, "the text shows the same")
     # The lab's delay can be short by some tenths of a millisecond.
     round_trip = 0.95 * 2 * DELAY_MS / 1e3
     assert {server["name"] for server in trace["servers"]} == {
@@ -165,7 +176,6 @@ def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
     }
     for row in trace["servers"]:
         assert round_trip <= row["answered_s"]
-        assert row["authoritative"]
         assert row["notified_s"] == 0
         assert round_trip <= row["acknowledged_s"]
         index = row["index"]
@@ -173,8 +183,6 @@ def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
         wait_until(lambda index=index: applied(lab) >= index, "servers say that it is applied")  # type: ignore[misc]
     assert [step["step"] for step in trace["steps"]] == ["overlay", "mapping", "peer", "tunnel"]
     assert all(step["ok"] for step in trace["steps"])
-    assert text.count("log index") == len(lab.file.servers)
-    assert text.count("acknowledged after") == len(lab.file.servers)
 
 
 def test_a_trace_tells_that_nobody_has_an_eid(lab: Lab) -> None:

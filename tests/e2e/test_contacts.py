@@ -35,6 +35,16 @@ def heard(trace: Any) -> bool | None:
     return (steps(trace)["lookup"], steps(trace)["notification"]) == (True, True) or None
 
 
+def complete_trace(lab: Lab, source: AgentEntry, target: AgentEntry, server: ServerEntry) -> Any:
+    """Return a trace in which both agents have heard, and no server was too slow to report."""
+
+    def attempt() -> Any:
+        trace = traced(lab, source, target, server)
+        return trace if heard(trace) and not trace["contacts"]["unreachable_servers"] else None
+
+    return wait_until(attempt, "both have heard, and all servers report")
+
+
 @pytest.mark.parametrize("delay_ms", [20.0, *slow(0.0)])
 def test_every_server_tells_what_all_told(lab: Lab, delay_ms: float) -> None:
     source, target = lab.file.agents[:2]
@@ -44,13 +54,9 @@ def test_every_server_tells_what_all_told(lab: Lab, delay_ms: float) -> None:
         lab.forget(source, target)
         assert lab.ping(source, target) is not None
         for server in lab.file.servers:
-            wait_until(lambda s=server: heard(traced(lab, source, target, s)), "both have heard")  # type: ignore[misc]
-            trace = traced(lab, source, target, server)
+            trace = complete_trace(lab, source, target, server)
             assert trace["found"]
-            assert (trace["contacts"]["servers"], trace["contacts"]["unreachable_servers"]) == (
-                names,
-                [],
-            )
+            assert trace["contacts"]["servers"] == names
             told = {
                 contact["peer"]: contact["notifications"]
                 for contact in trace["contacts"]["contacts"]

@@ -29,7 +29,7 @@ from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
 from support.flows import transfer
 from support.lab import COMMAND_S, Lab, execute, program, running_lab
-from support.netns import Namespace, Netbed, netbed
+from support.netns import Namespace, Netbed, netbed, paused
 from support.waiting import wait_until
 from wgmap_agent.config import load
 from wgmap_agent.core.prefixes import overlaps
@@ -206,17 +206,24 @@ def main_table(host: Namespace) -> str:
     return min(word for word in host.run("nft", "list tables").split() if word.startswith("wgmap_"))
 
 
+def idle_agent(host: Namespace) -> int | None:
+    """Return the pid of a host's agent, or None while it runs nft."""
+    with suppress(psutil.Error):  # nft has exited meanwhile.
+        running = [psutil.Process(pid) for pid in host.pids()]
+        # Between fork and exec, nft has the agent's command line.
+        agents = [process.pid for process in running if "run" in process.cmdline()]
+        if len(agents) == 1 and all(process.name() != "nft" for process in running):
+            return agents[0]
+    return None
+
+
 @contextmanager
 def without_chain(host: Namespace, chain: str, table_suffix: str = "") -> Iterator[None]:
     """Pause a host's agent, and empty one of its chains. The agent then repairs that."""
     name = f"chain inet {main_table(host)}{table_suffix} {chain}"
-    [agent] = (each for each in map(psutil.Process, host.pids()) if "run" in each.cmdline())
-    agent.suspend()
-    try:
+    with paused(wait_until(lambda: idle_agent(host), "the agent has written its rules")):
         host.run("nft", f"flush {name}")
         yield
-    finally:
-        agent.resume()
     wait_until(lambda: "drop" in host.run("nft", f"list {name}"), f"{name} is back")
 
 

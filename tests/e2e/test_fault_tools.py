@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -159,10 +160,11 @@ async def test_what_was_not_synced_is_known(tmp_path: Path) -> None:
         only = ("-P", str(path), "-e", f"trace={WRITES},{SYNCS}")
         async with traced(process.pid, trace, *only):
             size = path.stat().st_size
-            wait_until(lambda: path.stat().st_size > size + 50, "it continues")
+            wait_until(lambda: path.stat().st_size > size + 60, "it continues")
             os.kill(process.pid, signal.SIGKILL)
             await asyncio.to_thread(process.wait)
-    written = trace.read_text().count("0123456789")
+    # The result of the last write is unknown if the signal came before strace saw it.
+    written = len(re.findall(r'"0123456789", 10\) += 10', trace.read_text()))
     assert written >= 5
     assert unsynced(trace.read_text()) in (0, 10, 20)
     assert unsynced(trace.read_text().replace("fdatasync", "other")) == 10 * written

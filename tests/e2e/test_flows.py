@@ -11,7 +11,7 @@ import pytest
 
 from support.netns import Namespace, netbed
 from support.waiting import wait_until
-from wgmap_chaos.faults.packet_loss import Loss, losing
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing
 from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Flow as Recorded
 from wgmap_chaos.lab.errors import LabError
@@ -64,7 +64,9 @@ async def test_the_program_tells_what_was_lost(
     out = tmp_path / "flows.jsonl"
     part, count = await Worker.start(flow_process.__name__, [str(out), RATE, [course]])
     assert count == 1
-    with losing(Loss(right.name, port(right), f"udp dport {FLOW_PORT}", 10)) as losses:
+    # The first packet is spared, so that one arrives however soon the flow ends.
+    after_first = f"udp dport {FLOW_PORT} numgen inc mod {ALL_PACKETS} > 0"
+    with losing(Loss(right.name, port(right), after_first, 10)) as losses:
         await asyncio.to_thread(wait_until, losses.complete, "ten are lost")
     await part.end()
     (told,) = file.records(out)

@@ -67,7 +67,7 @@ def test_addresses_are_where_lab_json_says(lab: Lab) -> None:
 
 
 def test_every_agent_is_registered_and_every_server_knows_it(lab: Lab) -> None:
-    assert lab.status()["leader"] in {server.name for server in lab.file.servers}
+    assert wait_until(lambda: lab.status()["leader"], "there is a leader") in lab.server_names
     for agent in lab.file.agents:
         assert lab.agent_status(agent)["registered"] is True
         for server in lab.file.servers:
@@ -96,7 +96,7 @@ def test_the_underlay_changes_while_the_lab_runs(lab: Lab) -> None:
         others = {"jitter_ms": 0.0, "duplicate_percent": 0.0}
         assert kept == {"delay_ms": 20.0, "loss_percent": 1.0} | others
     wait_until(lambda: fastest_ms() < 20, "the delay is gone")
-    assert lab.status()["leader"]
+    wait_until(lambda: lab.status()["leader"], "there is a leader")
 
 
 def test_up_refuses_a_lab_that_runs(lab: Lab) -> None:
@@ -155,7 +155,7 @@ def test_two_labs_do_not_meet(lab: Lab, tmp_path: Path) -> None:
         assert second.ping(source, target) is not None
         assert not {pid for _, pid in pids_of(second)} & {pid for _, pid in before}
     assert pids_of(lab) == before
-    assert lab.status()["leader"]
+    wait_until(lambda: lab.status()["leader"], "there is a leader")
 
 
 @pytest.mark.slow

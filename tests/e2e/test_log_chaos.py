@@ -86,15 +86,20 @@ async def test_a_follower_that_was_cut_off_for_long_comes_back_and_disturbs_nobo
 ) -> None:
     with running_lab(tmp_path, "--agents", "0") as lab:
         follower = lab.server(await victims.follower(lab, Random(1)))
-        before = lab.status(follower)
+        witness = next(server for server in lab.file.servers if server != follower)
         count = 0
         async with networks.isolated(lab, follower.name):
+            term = lab.status(follower)["term"]
             end = now() + CUT_S
             while now() < end:
                 count += 1
                 await lab.change("POST", "/v1/peers", peer(count), skip=follower.name)
                 await asyncio.sleep(0.05)
             assert await lab.get(follower.name, "/v1/peers") == []
+            assert lab.status(follower)["term"] == term
+            # The other two need each other, so a stall of either may have caused an election.
+            wait_until(lambda: lab.status(witness)["leader"], "the other two have a leader")
+            before = lab.status(witness)
         lab.wait_until_healthy()
         assert len(await lab.get(follower.name, "/v1/peers")) == count
         after = lab.status(follower)

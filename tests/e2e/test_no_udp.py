@@ -123,7 +123,8 @@ def test_the_host_returns_to_udp_and_falls_back_again(lab: Lab) -> None:
     wait_until(lambda: not links(lab, guest), "the link is closed")
     # The server relays into the closed link until the host's first datagram arrives.
     wait_until(lambda: is_heard_over_udp(lab, guest), "the server has the host's new endpoint")
-    assert lab.ping(peer, guest) is not None
+    # Leaving the relay can cost a packet.
+    wait_until(lambda: lab.ping(peer, guest, wait_s=1) is not None, "traffic flows over UDP")
     asyncio.run(nat_paths.wait_for_path(peer, guest, "direct"))
     set_udp(lab, "block", guest)
     wait_until(lambda: lab.ping(guest, peer, wait_s=1) is not None, "traffic flows again")

@@ -54,6 +54,7 @@ def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
     with lossless_pings(source, target, tmp_path / "pings"):
         lab.wgmap("peer", "set", target.name, "--name", "renamed", server=first)
         try:
+            lab.resolve(target.eids[0], second)  # This waits until that server has the change.
             shown = json.loads(lab.wgmap("peer", "show", "renamed", "--json", server=second))
             assert shown["registered"]
             wait_until(
@@ -79,7 +80,8 @@ def test_a_peer_with_64_prefixes_registers_and_is_reached(lab: Lab) -> None:
         with reconfigured(lab, [target], agent={"prefixes": prefixes}):
             last = ipaddress.ip_address("10.66.240.61")
             assert lab.resolve(last)["found"]
-            assert lab.ping(source, target, eid=last) is not None
+            # The agent may ask a server that has not applied the registration yet.
+            wait_until(lambda: lab.ping(source, target, eid=last, wait_s=1), "it is reached")
     finally:
         _enrol_prefixes(lab, target, own)
 

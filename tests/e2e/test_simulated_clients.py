@@ -46,12 +46,12 @@ async def test_a_message_goes_in_and_another_comes_back(backend: Backend) -> Non
 
             place = ServerEndpoint("ms1", ("192.0.2.1", spec.port), server_key.public, OWN)
             tunnel = Tunnel(key, address, place, send)
-            assert await answered(tunnel, near, far) == b"an answer"
+            assert await answered(tunnel, near, far, b"first") == b"an answer"
             # The same again after the server's device has lost its sessions, as in a reboot.
             gone = PeerConfig(key.public, remove=True)
             await device.configure(DeviceConfig(peers=(gone,)))
             await device.configure(DeviceConfig(peers=(peer,)))
-            assert await answered(tunnel, near, far) == b"an answer"
+            assert await answered(tunnel, near, far, b"second") == b"an answer"
             # And where the server begins: it lost its sessions, and knows where the client is.
             there = Endpoint(ipaddress.ip_address("192.0.2.10"), near.getsockname()[1])
             peer = PeerConfig(key.public, there, (ipaddress.ip_network(address),))
@@ -61,18 +61,25 @@ async def test_a_message_goes_in_and_another_comes_back(backend: Backend) -> Non
             assert await asyncio.wait_for(hear(tunnel, near), 20) == b"unsolicited"
 
 
-async def answered(tunnel: Tunnel, near: socket.socket, far: socket.socket) -> bytes | None:
+async def answered(
+    tunnel: Tunnel, near: socket.socket, far: socket.socket, request: bytes
+) -> bytes | None:
     """Repeat a request until it has arrived, answer it, and return the received answer."""
     loop = asyncio.get_running_loop()
+
+    async def source_of_request() -> tuple[str, int]:
+        while True:  # Repetitions of an earlier request may come first.
+            data, source = await loop.sock_recvfrom(far, 2048)
+            if data == request:
+                return source[0], source[1]
+
     async with asyncio.timeout(20):
-        arrived = asyncio.create_task(loop.sock_recvfrom(far, 2048))
+        arrived = asyncio.create_task(source_of_request())
         while not arrived.done():
-            tunnel.send(b"a request")
+            tunnel.send(request)
             with contextlib.suppress(TimeoutError):  # nothing but the handshake's answer comes
                 await asyncio.wait_for(hear(tunnel, near), 0.4)
-        data, source = arrived.result()
-        assert data == b"a request"
-        await loop.sock_sendto(far, b"an answer", source)
+        await loop.sock_sendto(far, b"an answer", arrived.result())
         return await hear(tunnel, near)
 
 

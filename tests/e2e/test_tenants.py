@@ -132,8 +132,8 @@ def test_three_tenants_take_a_customer_through_its_life(isp: Lab) -> None:
     # Traffic stays within a tenant, and so does a token's view.
     for source, target in ((office, shop), (blue_office, blue_shop)):
         wait_for_traffic(source, SHOP)
-        wait_until(lambda: show(isp, source, "peers"), "there is a tunnel")  # noqa: B023
-        assert show(isp, source, "peers") == show(isp, target, "public-key")
+        peers = wait_until(lambda: show(isp, source, "peers"), "there is a tunnel")  # noqa: B023
+        assert peers == show(isp, target, "public-key")
     assert not reaches(cyan_office, SHOP)
     wait_until(lambda: acme.names("--online") == ["office", "shop"], "both hosts are online")
     assert cyan.names() == ["office"]

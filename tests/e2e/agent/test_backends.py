@@ -30,7 +30,7 @@ async def test_first_contact_in_both_families(backend: Backend, tmp_path: Path) 
         for family in (0, 1):
             flow = await exchange(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[family], 10, 0.1)
             assert flow.lost == [], (bed.a1.status()["counters"], bed.a2.status()["counters"])
-        assert bed.a1.counter("handshake_completed") >= 1
+        await eventually(lambda: bed.a1.counter("handshake_completed"), bed.a1.log)
 
 
 @pytest.mark.slow

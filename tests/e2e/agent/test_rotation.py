@@ -71,7 +71,7 @@ async def test_an_established_flow_loses_nothing(tmp_path: Path) -> None:
                 key = await rotate(bed.a1)
                 await rotated(bed.a1, key)
             assert (there.lost, back.lost) == ([], [])
-            assert data_peer(bed.a2) == key
+            await eventually(lambda: data_peer(bed.a2) == key, bed.a2.log)  # noqa: B023
 
 
 STEPS_S = (0.0, 0.15)

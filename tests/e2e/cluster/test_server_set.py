@@ -112,7 +112,7 @@ def test_a_server_is_replaced_by_one_with_an_empty_disk_under_load(four: Lab) ->
     with lookups(four):
         four.wgmap("server", "remove", "ms4", server=others[0])
         end(fourth)
-        assert set(shown(four, others[1])) == {"ms1", "ms2", "ms3"}
+        wait_until(lambda: set(shown(four, others[1])) == {"ms1", "ms2", "ms3"}, "ms2 knows it")
     for agent in four.file.agents:
         former = control_peers(four, agent)
         wait_until(lambda a=agent: len(control_peers(four, a)) == 3, "it follows")  # type: ignore[misc]
@@ -157,7 +157,7 @@ def test_an_agent_that_starts_again_keeps_the_tunnels_to_servers_that_it_learnt(
     addresses = {server["control"] for server in four.agent_status(agent)["servers"]}
     assert str(fourth.control) in addresses
     assert len(addresses) == 4
-    assert reachable(four, fourth) == 2
+    wait_until(lambda: reachable(four, fourth) == 2, "both agents reach the new server")
 
 
 def test_all_servers_killed_at_once_come_back_with_the_server_that_was_added(four: Lab) -> None:
@@ -209,7 +209,7 @@ def test_a_server_that_starts_late_gets_its_vote_under_a_leader_that_it_does_not
 
 
 def test_leadership_goes_to_the_server_that_an_operator_names(four: Lab) -> None:
-    leader = four.status()["leader"]
+    leader = wait_until(lambda: four.status()["leader"], "there is a leader")
     other = next(server for server in four.file.servers if server.name != leader)
     with lookups(four):
         text = four.wgmap("server", "transfer-leader", other.name, server=other)
@@ -218,7 +218,7 @@ def test_leadership_goes_to_the_server_that_an_operator_names(four: Lab) -> None
 
 
 def test_the_leader_is_removed_under_load(four: Lab) -> None:
-    leader = four.status()["leader"]
+    leader = wait_until(lambda: four.status()["leader"], "there is a leader")
     rest = [server for server in four.file.servers if server.name != leader]
     with lookups(four):
         four.wgmap("server", "remove", leader, server=rest[0])

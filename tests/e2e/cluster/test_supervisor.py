@@ -10,6 +10,7 @@ import signal
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -124,12 +125,11 @@ class Site:
 
     def wireguard(self, namespace: Namespace, interface: str) -> int:
         """Return the pid of an interface's wireguard-go."""
-        (pid,) = [
-            pid
-            for pid in namespace.pids()
-            if f"wireguard-go\0-f\0{interface}\0" in Path(f"/proc/{pid}/cmdline").read_text()
-        ]
-        return pid
+        for pid in namespace.pids():
+            with suppress(FileNotFoundError, ProcessLookupError):  # nft has exited meanwhile.
+                if f"wireguard-go\0-f\0{interface}\0" in Path(f"/proc/{pid}/cmdline").read_text():
+                    return pid
+        raise AssertionError(f"{interface} has no wireguard-go")
 
     def probe(
         self, own: str, server: str, key: PublicKey, wait_s: float = TIMEOUT_S

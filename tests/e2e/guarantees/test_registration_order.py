@@ -107,15 +107,18 @@ def test_registers_that_race_over_ways_of_unlike_length(
             # Newer registrations go to nearer servers, which almost reverses their order.
             voice.send(lab.file.servers[2 - number * 3 // count], datagram)
 
+        last = voice.register_bytes(base + count - 1, port=40_000 + count - 1)
+
         def newest_is_acknowledged() -> bool:
             # The window is longer than the longest path, so that older answers are seen too.
             for _, message in voice.heard(now() + 1.0):
                 if isinstance(message, MapNotify) and message.nonce >= base:
                     told.setdefault(message.nonce - base, set()).update(ports(message))
+            if count - 1 not in told:
+                voice.send(lab.file.servers[0], last)  # An election may have dropped it.
             return count - 1 in told
 
         wait_until(newest_is_acknowledged)
-        last = voice.register_bytes(base + count - 1, port=40_000 + count - 1)
         for server in reversed(lab.file.servers):
             assert ports(voice.register(server, last)) == {40_000 + count - 1}
         assert served(lab, voice, silent) == 3 * [{40_000 + count - 1}]

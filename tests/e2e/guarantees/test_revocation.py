@@ -17,6 +17,7 @@ from wgmap.wg import uapi
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
+from wgmap_chaos.workloads.nat_paths import tunnel
 
 pytestmark = pytest.mark.netns
 
@@ -34,6 +35,12 @@ def peers(lab: Lab, netns: str, interface: str) -> str:
 
 def data_key(lab: Lab, agent: AgentEntry) -> str:
     return lab.run(agent.netns, "wg", "show", agent.data_interface, "public-key").strip()
+
+
+def connect(lab: Lab, source: AgentEntry, target: AgentEntry) -> None:
+    """Set up a tunnel. The reply to a ping can arrive before the device has the peer."""
+    assert lab.ping(source, target) is not None
+    wait_until(lambda: tunnel(source, target), f"the tunnel of {source.name} is up")
 
 
 def kill_server(lab: Lab, server: ServerEntry) -> None:
@@ -70,7 +77,7 @@ def test_a_revoked_peer_is_cut_off_with_a_server_dead_and_an_agent_away(own_lab:
     gone = lab.file.agent("a3")
     away = lab.file.agent("a4")
     for agent in (*holders, away):
-        assert lab.ping(agent, gone) is not None
+        connect(lab, agent, gone)
     key = data_key(lab, gone)
     pid = away.pids["agent"]
     assert pid is not None
@@ -136,7 +143,7 @@ def test_a_server_that_is_cut_off_is_named_and_is_not_authoritative(own_lab: Lab
     gone = lab.file.agent("a4")
     cut = next(server for server in lab.file.servers if server.name != lab.status()["leader"])
     via = next(server for server in lab.file.servers if server != cut)
-    assert lab.ping(holder, gone) is not None
+    connect(lab, holder, gone)
     key = PublicKey.parse(data_key(lab, gone))
     control = lab.run(gone.netns, "wg", "show", gone.control_interface, "public-key").strip()
     with cut_off(lab, cut):

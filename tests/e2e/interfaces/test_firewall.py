@@ -158,7 +158,7 @@ async def test_the_relay_passes_data_tunnels_and_nothing_else(site: Site) -> Non
             assert not passes(forged, receiver, wait_s=SILENCE_S)
         ping = "ping", "-c1", "-W1", str(b.relay)
         assert "100% packet loss" in a.namespace.run(*ping, check=False)
-        assert site.counted("relay_dropped")[0] == 4
+        wait_until(lambda: site.counted("relay_dropped")[0] == 4, "all four are counted")
         firewall.close()
         firewall = await site.firewall(ControlSection(relay=False))
         assert not passes(sender, receiver, wait_s=SILENCE_S)

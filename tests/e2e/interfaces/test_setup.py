@@ -144,7 +144,7 @@ async def test_an_agent_reaches_the_server_and_nothing_behind_it(
     assert not reaches("2001:db8:6::2")
     for family in ("-4", "-6"):
         server.ip(family, "rule", "del", "iif", spec.interface)
-    assert reaches("2001:db8:6::2"), "without the rule the same packet goes through"
+    wait_until(lambda: reaches("2001:db8:6::2"), "without the rule the same packet goes through")
     await network.forbid_forwarding(spec.interface)
     await network.forbid_forwarding(spec.interface)
     assert not reaches("2001:db8:6::2")

@@ -13,7 +13,7 @@ from support.netns import paused
 from support.processes.supervisor import ROLES, Server
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.lisp.codec import decode
-from wgmap.lisp.messages import MapReply
+from wgmap.lisp.messages import MapNotify, MapReply
 from wgmap_chaos.lab.removal import alive
 
 
@@ -60,6 +60,8 @@ def test_requests_that_come_while_the_responder_restarts_are_answered(server: Se
         agent.send(request("10.66.1.1/32", nonce=99))
         os.kill(responder, signal.SIGKILL)
         reply = decode(agent.recv(4096))
+        while isinstance(reply, MapNotify):  # The new responder may announce itself first.
+            reply = decode(agent.recv(4096))
         assert isinstance(reply, MapReply)
         assert reply.nonce == 99
 
