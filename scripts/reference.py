@@ -160,7 +160,7 @@ def metrics() -> str:
     gateway = agent_metrics.gateway_page(GatewayStatus("", "", 0, False, 0, 0, {}))
     replica = Replica(Path())
     fleet = Fleet(replica.machine, replica.presence)
-    server = server_metrics.families(replica, {}, None, TestAlert(has_metrics=True), fleet)
+    server = server_metrics.families(replica, {}, None, TestAlert(has_metrics=True), fleet, {})
     servers = (server_metrics.RESPONDER, server_metrics.REPLICA, server_metrics.RAFT)
     return (
         GENERATED_NOTICE

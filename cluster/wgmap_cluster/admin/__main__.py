@@ -17,6 +17,7 @@ from wgmap.errors import ExitCode, WgmapError, first_error
 from wgmap_cluster import watchdog
 from wgmap_cluster.admin import metrics, recent
 from wgmap_cluster.admin.api.root import AdminApi
+from wgmap_cluster.admin.audit_journal import AuditJournal
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ServerConfig
@@ -69,6 +70,7 @@ async def _run(config: ServerConfig) -> None:
             if (listen := config.metrics.listen) is not None:
                 tasks.create_task(metrics.serve(listen, replica, api, config.control))
             await replica.has_state.wait()
+            tasks.create_task(AuditJournal(replica.machine, config.server.state_dir).run())
             recent.load(api, config.server.state_dir)
             server = AdminServer(api, config.server.admin_socket, config.admin)
             await server.start()

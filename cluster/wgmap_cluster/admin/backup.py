@@ -317,6 +317,7 @@ class RowConverter:
         Outside of instance 0 such a name is ``INSTANCE/NAME``, with a name or a number.
         """
         self._clock = clock
+        self._former_clock = 0.0  # of the cluster in the backup
         self._revoke: dict[str, list[str]] = {}  # the names as given, by their lower case
         for name in revoked:
             self._revoke.setdefault(name.lower(), []).append(name)
@@ -327,11 +328,12 @@ class RowConverter:
         self._revoked_group_prefixes: set[tuple[int, bytes]] = set()  # with their instances
         self.revoked_names: set[str] = set()  # the names of ``revoked`` that are in the backup
 
-    def convert(self, rows: Iterable[Row]) -> Iterator[Row]:
+    def convert(self, rows: Iterable[Row]) -> Iterator[Row]:  # noqa: C901  # a case for each table
         """Yield the converted rows. Peers are held back until ``finish``."""
         for row in rows:
             match row:
                 case Cluster():
+                    self._former_clock = row.clock
                     self._last_revocation += row.last_revocation
                     last = self._last_revocation + len(self._revoke)
                     floor = ahead(row.version_floor)
@@ -347,6 +349,8 @@ class RowConverter:
                     self._revoked_keys[peer] = row.data_key
                 case Registration():  # Each peer gets its whole TTL again.
                     yield replace(row, seen=self._clock)
+                case Audit():  # Its age decides how long it is kept.
+                    yield replace(row, clock=row.clock - self._former_clock + self._clock)
                 case Mapping() if not self._is_revoked(row):
                     yield replace(row, version=ahead(row.version))
                 case Mapping(instance, prefix):  # The prefix's next owner continues from here.

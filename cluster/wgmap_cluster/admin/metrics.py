@@ -123,6 +123,7 @@ HISTOGRAMS = {  # of the responder
     ),
     "registration": "Time from reading a changed Map-Register to acknowledging its commit.",
 }
+ADMIN = (MetricSpec("wrong_tokens", "Requests with an unknown, revoked or expired token."),)
 RELAY = (
     MetricSpec("packets", "Packets that were relayed from agent to agent."),
     MetricSpec("bytes", "Bytes that were relayed from agent to agent."),
@@ -203,7 +204,7 @@ async def serve(listen: Listen, replica: Replica, api: AdminApi, control: Contro
     relay: dict[str, int] = {}
     server = MetricsServer(
         listen,
-        lambda: families(replica, relay, relay_limit, api.test_alert, api.fleet),
+        lambda: families(replica, relay, relay_limit, api.test_alert, api.fleet, api.counters),
         lambda: ready(replica),
     )
     await server.start()
@@ -236,6 +237,7 @@ def families(
     relay_limit: int | None,
     test_alert: TestAlert,
     fleet: Fleet,
+    admin: Mapping[str, int],
 ) -> Iterator[Metric]:
     """Yield all metric families. ``relay`` has the counters of the relay's firewall rules."""
     counters = replica.counters()
@@ -283,6 +285,7 @@ def families(
         yield histogram(f"{PREFIX}_{name}_seconds", text, counters["histograms"].get(name))
     yield from from_counters(f"{PREFIX}_responder", RESPONDER, responders)
     yield from from_counters(f"{PREFIX}_replica", REPLICA, counters["replica"])
+    yield from from_counters(f"{PREFIX}_admin", ADMIN, admin)
     yield from from_counters(f"{PREFIX}_relay", RELAY, relay)
     yield gauge(f"{PREFIX}_relay_limit_bytes_per_second", "`control.relay_total`.", relay_limit)
     # Only the engine in use has metrics: zeros of the other one would raise its alerts.

@@ -10,7 +10,17 @@ from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, given, instance_filter, parse_duration, with_client
 from wgmap_cluster.cli.tables import format_table
 
-FIELDS = ("number", "time", "server", "operator", "instance", "action", "subject", "detail")
+FIELDS = (
+    "number",
+    "time",
+    "server",
+    "operator",
+    "address",
+    "instance",
+    "action",
+    "subject",
+    "detail",
+)
 _DAYS_AGO = {"today": 0, "yesterday": 1}
 
 

@@ -31,7 +31,7 @@ from wgmap_cluster.state.audit import CLONED, clones
 from wgmap_cluster.state.commands import Join, JoinServer, Note, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.registration import sorted_mappings
-from wgmap_cluster.state.rows import TABLES, Audit, Token, VersionFloor, filter_rows
+from wgmap_cluster.state.rows import TABLES, Audit, Author, Token, VersionFloor, filter_rows
 from wgmap_cluster.stream.messages import (
     CALLS,
     MAX_BUFFERED_BYTES,
@@ -281,7 +281,8 @@ class Session:
         applied = False
         reason = None
         if isinstance(command, Join | JoinServer):
-            origin = self._publisher.proposer.origin(f"invitation {command.invitation}")
+            author = Author.TENANT if isinstance(command, Join) else Author.OPERATOR
+            origin = self._publisher.proposer.origin(f"invitation {command.invitation}", author)
             command = msgspec.structs.replace(command, origin=origin)
         try:
             proposal = await self._publisher.proposer.propose_with_retry(command)
@@ -317,7 +318,9 @@ class Session:
         state = self._machine.state
         proposer = self._publisher.proposer
         peer = state.peers.get(cloned.peer)  # It may be missing while the log is replayed.
-        if peer is None or (peer.instance, peer.name) in clones(state, CLONE_REPORT_INTERVAL_S):
+        if peer is None:
+            return
+        if (peer.instance, peer.name) in clones(state, CLONE_REPORT_INTERVAL_S, peer.instance):
             return
         stored = [
             locator.address

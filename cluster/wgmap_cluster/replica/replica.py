@@ -23,6 +23,7 @@ from wgmap_cluster.replica.newcomers import newcomers
 from wgmap_cluster.replica.publisher import Publisher
 from wgmap_cluster.state.commands import Command, DeletePeer, Refused
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Author
 from wgmap_cluster.state_dir import MESH_KEY, free_bytes, load_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
@@ -205,7 +206,7 @@ class Replica:
             command = clock.tick(now(), term, self.machine.state)
             if command is None:
                 continue
-            origin = self._proposer.origin()
+            origin = self._proposer.origin(author=Author.TENANT)
             deletions = [
                 DeletePeer(peer.name, peer.instance, origin, if_abandoned=True)
                 for peer in clock.abandoned

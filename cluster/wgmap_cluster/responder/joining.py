@@ -21,7 +21,7 @@ from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Join, JoinServer, Origin, Reason
 from wgmap_cluster.state.machine import RULES
-from wgmap_cluster.state.rows import ServerEndpoint
+from wgmap_cluster.state.rows import Author, ServerEndpoint
 from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
 MAX_IN_FLIGHT = 256  # joins that are being committed; further requests are dropped and counted
@@ -30,7 +30,8 @@ MAX_IN_FLIGHT_PER_INVITATION = MAX_IN_FLIGHT // 4
 # search for an address in a crowded pool costs as much as a thousand other joins.
 INSTANCE_PROCESSOR = (0.1, 1.0)
 MAX_NAME_LENGTH = 40  # This leaves room for a number that makes the name unique.
-_PLACEHOLDER_ORIGIN = Origin("replica", "", "")  # The replica fills in the origin and the time.
+# The replica fills in the origin and the time.
+_PLACEHOLDER_ORIGIN = Origin("replica", "", "", author=Author.TENANT)
 
 
 class PendingJoin(NamedTuple):

@@ -1,26 +1,37 @@
-"""The audit trail: numbered rows that record operators' actions and cloned hosts."""
+"""The audit trail: numbered rows that record operators' actions and cloned hosts.
 
-import heapq
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator
+Each instance has one *account* of rows for each ``Author``, and no account can remove a row of
+another before that is KEPT_S old. A full account loses its own oldest rows, except a tenant's:
+the tenant could so erase what it did, and is refused instead.
+
+The constants affect the state, so all servers need the same values.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice, takewhile
 from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state.commands import Applied, Note, Origin
-from wgmap_cluster.state.rows import Audit, Cluster, Row, tombstone
+from wgmap_cluster.state.commands import Applied, Note, Origin, Reason, RefusedError
+from wgmap_cluster.state.rows import Audit, Author, Cluster, Instance, Row, tombstone
 from wgmap_cluster.state.state import State
 
-MAX_ROWS = 50_000  # about 10 MB; it affects the state, so all servers need the same value
-MAX_DETAIL = 500  # characters; a peer's prefixes and tags could take 7 KB
+KEPT_DAYS = 30
+KEPT_S = KEPT_DAYS * 86_400.0
+MAX_ROWS = 50_000  # of one account; also of all accounts of an author, as far as KEPT_S allows
+TENANT_ROWS = 30_000  # that a tenant may add within KEPT_S
+TENANT_ROWS_PER_PEER = 3  # of its instance's ``max_peers``, if that gives more
+MAX_CLONE_ROWS = 1000  # of one instance
+MAX_DETAIL = 400  # characters, as in the journal; a peer's prefixes and tags could take 7 KB
+# A tenant can always shut out a stolen host. Each of these actions ends something that a tenant
+# with a full account cannot make again, so their number is limited too.
+NEVER_REFUSED = frozenset({"revoke", "suspend", "delete", "withdraw invitation"})
 CLONED = "cloned"  # the action recorded when an agent reports that two hosts have its keys
 # A clone is shown for this long after its report. A clone that remains is detected at each renewal
 # (300 s), and recorded again.
 CLONE_SHOWN_S = 900.0
-CLONE_SEARCH_ROWS = 1000  # only the newest rows are searched for clones
-# The owners of the rows that belong to no existing instance.
-_CLUSTER = -1
-_DELETED_INSTANCES = -2  # They have one share together, or in time they would crowd out the others.
 # The action, the subject and the detail, and the instance unless the whole cluster is concerned.
 Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
 
@@ -28,71 +39,85 @@ Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
 def record(
     state: State, origin: Origin, *entries: Entry, cluster: Cluster | None = None
 ) -> Iterator[Row]:
-    """Yield an audit row for each entry, tombstones beyond MAX_ROWS, and the updated cluster row.
+    """Yield an audit row for each entry, tombstones for old rows, and the updated cluster row.
 
-    A command that changes the cluster row itself passes its version as ``cluster``.
+    A command that changes the cluster row itself passes its version as ``cluster``. Raises
+    RefusedError if a tenant has used up its share.
     """
     cluster = cluster or state.cluster
     last = cluster.last_audit
     added = [
-        _shortened(
-            Audit(number, cluster.clock, origin.wall, origin.server, origin.operator, *entry)
-        )
-        for number, entry in enumerate(entries, last + 1)
+        _row(number, cluster.clock, origin, entry) for number, entry in enumerate(entries, last + 1)
     ]
+    removed = set(_expired(state, origin.author, len(added)))
+    for instance, count in Counter(row.instance for row in added).items():
+        tenant = state.instance(instance) if instance and origin.author is Author.TENANT else None
+        if tenant is None:
+            removed.update(_surplus(state, origin.author, instance, count))
+        elif any(row.action not in NEVER_REFUSED for row in added):
+            _check_share(state, tenant, count)
     yield from added
-    yield from (tombstone(state.audit[number]) for number in _surplus(state, added))
+    yield from (tombstone(state.audit[number]) for number in sorted(removed))
     yield replace(cluster, last_audit=last + len(entries))
 
 
-def _shortened(row: Audit) -> Audit:
-    if len(row.detail) <= MAX_DETAIL:
-        return row
-    return replace(row, detail=f"{row.detail[:MAX_DETAIL]}...")
+def _row(number: int, clock: float, origin: Origin, entry: Entry) -> Audit:
+    row = Audit(number, clock, origin.wall, origin.server, origin.operator, *entry)
+    detail = row.detail if len(row.detail) <= MAX_DETAIL else f"{row.detail[:MAX_DETAIL]}..."
+    return replace(row, detail=detail, address=origin.address, author=origin.author)
 
 
-def _surplus(state: State, added: list[Audit]) -> Iterator[int]:
-    """Yield the numbers of the stored rows that must make room for new ones.
-
-    Each is the oldest of the owner that then has the most, so no tenant can erase another's trail.
-    """
-    excess = len(state.audit) + len(added) - MAX_ROWS
-    if excess <= 0:
-        return
-    trails = defaultdict[int, list[Collection[int]]](list)
-    lengths = Counter(_owner(state, row.instance) for row in added)
-    for instance, numbers in state.audit_numbers.items():
-        owner = _owner(state, instance)
-        trails[owner].append(numbers)
-        lengths[owner] += len(numbers)
-    longest_first = sorted((-length, owner) for owner, length in lengths.items())  # also a heap
-    oldest_first: dict[int, Iterator[int]] = {}
-    while excess and longest_first:
-        rank, owner = heapq.heappop(longest_first)
-        if owner not in oldest_first:
-            oldest_first[owner] = iter(heapq.merge(*trails[owner]))
-        if (number := next(oldest_first[owner], None)) is not None:
-            yield number
-            excess -= 1
-            heapq.heappush(longest_first, (rank + 1, owner))
+def _is_old(state: State, number: int) -> bool:
+    return state.audit[number].clock + KEPT_S <= state.cluster.clock
 
 
-def _owner(state: State, instance: int | None) -> int:
-    if instance is None:
-        return _CLUSTER
-    return instance if state.instance(instance) else _DELETED_INSTANCES
+def _expired(state: State, author: Author, added: int) -> Iterator[int]:
+    """Yield an author's old rows beyond MAX_ROWS: two for each new row, so the table shrinks."""
+    numbers = state.audit_authors.get(author, ())
+    excess = max(0, len(numbers) + added - MAX_ROWS)
+    return takewhile(lambda number: _is_old(state, number), islice(numbers, min(excess, 2 * added)))
+
+
+def _surplus(state: State, author: Author, instance: int | None, added: int) -> Iterator[int]:
+    """Yield the oldest rows of an account, as far as the new ones need their room."""
+    numbers = state.audit_accounts.get((author, instance), ())
+    capacity = MAX_CLONE_ROWS if author is Author.CLONE else MAX_ROWS
+    return islice(numbers, max(0, len(numbers) + added - capacity))
+
+
+def _check_share(state: State, tenant: Instance, added: int) -> None:
+    """Raise RefusedError unless a tenant may add this many rows."""
+
+    def counts(number: int) -> bool:
+        return number >= tenant.first_audit and not _is_old(state, number)
+
+    numbers = state.audit_accounts.get((Author.TENANT, tenant.number), ())
+    share = max(TENANT_ROWS, TENANT_ROWS_PER_PEER * tenant.max_peers)
+    excess = len(numbers) + added - share
+    if added > share or (excess > 0 and counts(numbers[excess - 1])):
+        raise RefusedError(
+            Reason.LIMIT,
+            f"instance {tenant.label} may add {share} entries to the audit trail in {KEPT_DAYS}"
+            " days; wait, or ask the cluster's operator to raise its --max-peers",
+        )
 
 
 def note(state: State, command: Note) -> Applied:
     """Record an event that changes no other row."""
     entry = command.action, command.subject, command.detail, command.instance
-    return Applied(tuple(record(state, command.origin, entry)))
+    author = Author.CLONE if command.action == CLONED else command.origin.author
+    return Applied(tuple(record(state, replace(command.origin, author=author), entry)))
 
 
-def clones(state: State, within_s: float = CLONE_SHOWN_S) -> dict[tuple[int, str], str]:
+def clones(
+    state: State, within_s: float = CLONE_SHOWN_S, instance: int | None = None
+) -> dict[tuple[int, str], str]:
     """Return the recently reported clones: by instance and name, a description of the two hosts."""
-    last = state.cluster.last_audit
+    if instance is None:
+        numbers = state.audit_authors.get(Author.CLONE, ())
+    else:
+        numbers = state.audit_accounts.get((Author.CLONE, instance), ())
     since = state.cluster.clock - within_s
-    rows = (state.audit.get(number) for number in range(last - CLONE_SEARCH_ROWS + 1, last + 1))
-    recent = (row for row in rows if row and row.clock > since and row.action == CLONED)
-    return {(row.instance or 0, row.subject): row.detail for row in recent}
+    newest_first = (state.audit[number] for number in reversed(numbers))
+    recent = list(takewhile(lambda row: row.clock > since, newest_first))
+    return {(row.instance or 0, row.subject): row.detail for row in reversed(recent)}

@@ -28,6 +28,7 @@ from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefix, Prefixes, is_pref
 from wgmap_cluster.state.rows import (
     MAX_LOCATORS,
     Address,
+    Author,
     Digest,
     HostReport,
     Key,
@@ -94,6 +95,8 @@ class Origin(Struct, frozen=True, array_like=True):
     server: Name
     operator: Text
     wall: Text
+    address: Text = ""  # of a client of the API over TCP
+    author: Author = Author.OPERATOR
 
 
 class Command(Struct, frozen=True, array_like=True):

@@ -178,6 +178,14 @@ class VersionFloor(Base, frozen=True, tag=5):
     key = property(attrgetter("instance", "prefix"))
 
 
+class Author(IntEnum):
+    """Who has caused an entry of the audit trail."""
+
+    OPERATOR = 0  # an operator of the whole cluster, or a server
+    TENANT = 1  # a token of one instance, or a host that joins or is abandoned
+    CLONE = 2  # a host that reports another with its keys
+
+
 class Audit(Base, frozen=True, tag=6):
     """An entry of the audit trail, with the replicated clock and the proposing server's time."""
 
@@ -190,6 +198,8 @@ class Audit(Base, frozen=True, tag=6):
     subject: str
     detail: str
     instance: Word | None = None  # None: it concerns the whole cluster
+    address: str = ""  # ``Origin.address``
+    author: Author = Author.OPERATOR
 
 
 class Cause(StrEnum):

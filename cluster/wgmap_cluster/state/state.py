@@ -4,8 +4,9 @@ All changes go through ``put``, row by row, so that indexes and tables cannot di
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import islice
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from msgspec.structs import force_setattr
@@ -19,6 +20,7 @@ from wgmap_cluster.state.rows import (
     TABLES,
     Allocation,
     Audit,
+    Author,
     Cluster,
     Instance,
     Invitation,
@@ -40,6 +42,7 @@ from wgmap_cluster.state.rows import (
 )
 
 _NUMBERS_PER_STEP = 256
+_BY_INSTANCE = attrgetter("instance")
 
 
 class PrefixLengths:
@@ -99,7 +102,7 @@ class Trail(NamedTuple):
 class State:
     """Tables and indexes; read the dictionaries, change them only through ``put``."""
 
-    def __init__(self) -> None:
+    def __init__(self) -> None:  # noqa: PLR0915  # one for each table and index
         """Start empty."""
         self.cluster = Cluster()
         self.servers: dict[str, Server] = {}
@@ -141,6 +144,8 @@ class State:
         self.names: dict[int, dict[str, int]] = {}
         self.barred: dict[bytes, Revocation] = {}  # by the barred key
         self.audit_numbers: dict[int | None, SortedList] = {}  # by instance
+        self.audit_authors: dict[Author, SortedList] = {}  # the same numbers by author
+        self.audit_accounts: dict[tuple[Author, int | None], SortedList] = {}  # and by both
         self.revocation_numbers: dict[int | None, SortedList] = {}  # by instance
         self.keys: dict[bytes, int] = {}  # peer numbers by control key
         self.addresses: dict[bytes, int] = {}  # peer numbers by control address
@@ -194,6 +199,8 @@ class State:
             self._index_invitation(old, new)
         elif kind is Audit:
             _index_number(self.audit_numbers, old, new)
+            _index_number(self.audit_authors, old, new, attrgetter("author"))
+            _index_number(self.audit_accounts, old, new, attrgetter("author", "instance"))
         elif kind is Revocation:
             self._index_revocation(old, new)
         elif kind is VersionFloor and (old is None) != (new is None):
@@ -499,16 +506,17 @@ def _in_address_order(prefix: bytes) -> bytes:
 
 
 def _index_number(
-    index: dict[int | None, SortedList],
+    index: dict[Any, SortedList],
     old: Audit | Revocation | None,
     new: Audit | Revocation | None,
+    key: Callable[[Row], object] = _BY_INSTANCE,
 ) -> None:
-    """Keep the numbers of a table's rows by instance. No list in the index is empty."""
+    """Keep the numbers of a table's rows by a key. No list in the index is empty."""
     if old is not None:
-        index[old.instance].remove(old.number)
-        if not index[old.instance]:
-            del index[old.instance]
+        index[key(old)].remove(old.number)
+        if not index[key(old)]:
+            del index[key(old)]
     if new is not None:
-        if new.instance not in index:
-            index[new.instance] = SortedList()
-        index[new.instance].add(new.number)
+        if key(new) not in index:
+            index[key(new)] = SortedList()
+        index[key(new)].add(new.number)

@@ -28,6 +28,7 @@ from wgmap_cluster.state.commands import (
     encode,
     version_of,
 )
+from wgmap_cluster.state.rows import Author
 
 RETRY_DEADLINE_S = 1.5  # for all attempts at one command together
 MAX_ATTEMPTS = 3
@@ -79,9 +80,10 @@ class Proposer:
         self.name = name
         self._log = log
 
-    def origin(self, operator: str = "wgmap") -> Origin:
+    def origin(self, operator: str = "wgmap", author: Author = Author.OPERATOR) -> Origin:
         """Return a command's origin for the audit trail. The default is the server itself."""
-        return Origin(self.name, operator, datetime.now(UTC).isoformat(timespec="seconds"))
+        wall = datetime.now(UTC).isoformat(timespec="seconds")
+        return Origin(self.name, operator, wall, author=author)
 
     async def propose(self, command: Command, deadline_s: float = 1.5) -> Proposal:
         """Commit a command and wait until it is applied here; see ``OperatorsLog.propose``.

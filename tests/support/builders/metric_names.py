@@ -22,7 +22,7 @@ def server_names() -> set[str]:
     """Return the names of a server's metrics, on either engine."""
     replica = Replica(Path())
     fleet = Fleet(replica.machine, replica.presence)
-    families = server.families(replica, {}, None, TestAlert(has_metrics=True), fleet)
+    families = server.families(replica, {}, None, TestAlert(has_metrics=True), fleet, {})
     return _names([*families, *server.etcd_families({}, {})])
 
 

@@ -11,7 +11,7 @@ from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import InstanceRef, Number
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Audit, Role
+from wgmap_cluster.state.rows import Audit, Author, Role
 
 AuditLimit: TypeAlias = Annotated[
     int, Field(ge=0, le=10_000, description="Maximum number of rows.")
@@ -29,6 +29,7 @@ class AuditView(TypedDict):
     clock_s: float  # the replicated clock
     server: str
     operator: str
+    address: str | None  # of a client over TCP; a tenant sees only those of its own tokens
     instance: int | None  # null if the whole cluster is concerned
     action: str
     subject: str
@@ -63,16 +64,19 @@ class AuditTrail:
             )
             trail = trail._replace(start=start)
         is_from_start = since is not None or since_time is not None
-        return list(map(_audit_view, trail.first(limit) if is_from_start else trail.last(limit)))
+        rows = trail.first(limit) if is_from_start else trail.last(limit)
+        return [_audit_view(row, caller) for row in rows]
 
 
-def _audit_view(row: Audit) -> AuditView:
+def _audit_view(row: Audit, caller: Caller) -> AuditView:
+    shows_address = row.author is Author.TENANT or not caller.is_tenant
     return {
         "number": row.number,
         "time": row.wall,
         "clock_s": round(row.clock, 3),
         "server": row.server,
         "operator": row.operator,
+        "address": row.address if row.address and shows_address else None,
         "instance": row.instance,
         "action": row.action,
         "subject": row.subject,

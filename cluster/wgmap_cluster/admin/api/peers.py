@@ -528,7 +528,7 @@ class Peers:
             "lisp_auth": LISP_AUTH_NAMES[peer.spec.lisp_auth] if peer.spec.lisp_key else None,
             "revision": peer.revision,
             "revocation": _revocation_number(peer, state),
-            "cloned": clones(state).get((peer.instance, peer.name)),
+            "cloned": clones(state, instance=peer.instance).get((peer.instance, peer.name)),
             "applied": None if report is None else current is not None and not current.refusal,
             "refusal": (current.refusal or None) if current else None,
             "offered_routes": format_prefixes(report.routes if report else ()),

@@ -1,6 +1,7 @@
 """The whole admin API of one server. A new resource is added here."""
 
 import math
+from collections import Counter
 from collections.abc import Callable
 
 from wgmap.clock import now
@@ -59,6 +60,7 @@ class AdminApi:
         staleness_s = config.server.staleness_s
         execute = Executor(self.name, log).execute
         self.machine = machine
+        self.counters = Counter[str]()  # of this process; see ``metrics.ADMIN``
         self._log = log
         self._note = note
         self._lease_until = lease_until

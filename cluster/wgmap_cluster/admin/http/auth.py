@@ -3,6 +3,7 @@
 The guard only finds the caller's rights. ``routing`` decides whether they are enough.
 """
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from ipaddress import ip_address
@@ -11,13 +12,14 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from wgmap.clock import now
+from wgmap.daemon.log import Log
 from wgmap.errors import ForbiddenError, UnavailableError
 from wgmap_cluster.admin import metering, tokens
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TOKEN, Connections
 from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, OPERATOR, problem
-from wgmap_cluster.rate_limit import ProcessorBudget, RateLimiter, source_of
+from wgmap_cluster.rate_limit import ProcessorBudget, RateLimiter, SourceLimiter, source_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
 
@@ -26,17 +28,23 @@ REQUESTS = (50.0, 200)  # per second and burst, for each token
 # a long list can cost as much as a thousand others.
 TENANT_PROCESSOR = (0.25, 5.0)
 FAILURES = (0.5, 10)  # likewise for each source's requests without a valid token; then 429
+LOGGED_FAILURES = ((0.1, 10), (1.0, 100))  # lines in the journal: of each source, and of all
 # A server without a quorum cannot know that a token is still valid, and shows only its own plight.
 DIAGNOSTIC_PATHS = frozenset(
     f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
 )
+_LOG = Log("admin")
 
 
 class Guard:
     """Lets requests with a valid token, and those for the web UI's files, reach their handlers."""
 
     def __init__(
-        self, machine: Machine, connections: Connections, is_current: Callable[[], Awaitable[bool]]
+        self,
+        machine: Machine,
+        connections: Connections,
+        is_current: Callable[[], Awaitable[bool]],
+        counters: Counter[str],
     ) -> None:
         """``is_current`` returns whether a quorum confirms this server's copy of the state."""
         self._machine = machine
@@ -45,6 +53,8 @@ class Guard:
         self._requests = RateLimiter(*REQUESTS)
         self._processor = ProcessorBudget(*TENANT_PROCESSOR)
         self._failures = RateLimiter(*FAILURES)
+        self._logged_failures = SourceLimiter(*LOGGED_FAILURES)
+        self._counters = counters
 
     @web.middleware
     async def authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -88,12 +98,24 @@ class Guard:
             raise ForbiddenError("the token has just been revoked, or has expired")
 
     def _unauthorized(self, request: web.Request, detail: str) -> web.Response:
+        self._report_wrong_token(request)
         source = source_of(ip_address(request.remote)) if request.remote else None
         if not self._failures.allows(source, now()):
             return _too_many("too many requests without a valid token")
         answer = problem(HTTPStatus.UNAUTHORIZED, detail)
         answer.headers["WWW-Authenticate"] = 'Bearer realm="wgmap"'
         return answer
+
+    def _report_wrong_token(self, request: web.Request) -> None:
+        text = tokens.bearer_token(request.headers)
+        if not text:
+            return
+        self._counters["wrong_tokens"] += 1
+        if request.remote and self._logged_failures.allows(ip_address(request.remote), now()):
+            # Only a known name is logged, because any other text may be somebody's secret.
+            named = self._machine.state.tokens.get(text.partition(".")[0])
+            caller = named.operator if named else "unknown"
+            _LOG.warning("wrong or expired token", caller=caller, client=request.remote)
 
 
 async def close_unless_admitted(request: web.Request, response: web.StreamResponse) -> None:

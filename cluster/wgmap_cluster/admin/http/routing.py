@@ -20,6 +20,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from pydantic import ValidationError
 
+from wgmap.clock import now
 from wgmap.config import describe_validation_error
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ForbiddenError, UnavailableError, WgmapError
@@ -29,7 +30,9 @@ from wgmap_cluster.admin.api.openapi import PROBLEM_JSON, Problem
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.api.route import Pieces, Route, parse
 from wgmap_cluster.log.interface import LogError
+from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.state.commands import Origin
+from wgmap_cluster.state.rows import Author
 
 ROWS_PER_PIECE = 200  # of a long array; other requests are served between the pieces
 WRITE_S = 30.0  # timeout for writing one piece of a response
@@ -41,6 +44,7 @@ CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler run
 # The last check of a token, just before the handler runs.
 AUTHORIZE: web.RequestKey[Callable[[], Awaitable[None]]] = web.RequestKey("authorize")
 SERVER = web.AppKey("server", str)  # the name of this server
+REFUSALS = web.AppKey("refusals", RateLimiter)  # limits their lines in the journal, by instance
 _LOG = Log("admin")
 
 
@@ -69,7 +73,8 @@ def _check_rights(route: Route, request: web.Request) -> None:
     caller = request[CALLER]
     if caller.role >= route.role and (route.is_for_tenants or not caller.is_tenant):
         return
-    _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
+    if request.app[REFUSALS].allows(caller.instance, now()):
+        _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
     if not route.is_for_tenants:
         caller.forbid_tenant(f"{route.method} {route.path}")
     raise ForbiddenError(
@@ -105,9 +110,18 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
         data = await request.clone(client_max_size=route.max_body_bytes).read()
         arguments["body"] = parse(data, route.hints["body"])
     if "origin" in route.hints:
-        wall = datetime.now(UTC).isoformat(timespec="seconds")
-        arguments["origin"] = Origin(request.app[SERVER], _caller_name(request), wall)
+        arguments["origin"] = _origin(request)
     return arguments
+
+
+def _origin(request: web.Request) -> Origin:
+    return Origin(
+        server=request.app[SERVER],
+        operator=_caller_name(request),
+        wall=datetime.now(UTC).isoformat(timespec="seconds"),
+        address=request.remote or "",
+        author=Author.TENANT if request[CALLER].is_tenant else Author.OPERATOR,
+    )
 
 
 def _caller_name(request: web.Request) -> str:

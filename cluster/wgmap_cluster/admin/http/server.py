@@ -23,13 +23,15 @@ from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.auth import Guard, close_unless_admitted
 from wgmap_cluster.admin.http.connections import Connections
-from wgmap_cluster.admin.http.routing import CALLER, SERVER, make_handler, problems
+from wgmap_cluster.admin.http.routing import CALLER, REFUSALS, SERVER, make_handler, problems
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
 from wgmap_cluster.config import AdminSection
+from wgmap_cluster.rate_limit import RateLimiter
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
 BACKLOG = 1024  # connections that wait in the kernel: enough for a burst of anonymous clients
+LOGGED_REFUSALS = (0.1, 100)  # per second and burst
 _LOG = Log("admin")
 
 
@@ -84,7 +86,7 @@ class AdminServer:
         assert section.listen is not None, "the section was checked"
         context = section.tls()
         connections = Connections(self._api.machine)
-        guard = Guard(self._api.machine, connections, self._api.is_current)
+        guard = Guard(self._api.machine, connections, self._api.is_current, self._api.counters)
         runner = await self._start_runner(cleanup, guard)
         assert runner.server is not None, "it is set up"
         try:
@@ -119,6 +121,7 @@ def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> 
     authenticate = _socket_role if guard is None else guard.authenticate
     app = web.Application(middlewares=[problems, authenticate])
     app[SERVER] = name
+    app[REFUSALS] = RateLimiter(*LOGGED_REFUSALS)
     # Unlike add_get and add_routes, add_route adds no HEAD: only the listed routes are served.
     for route in routes:
         app.router.add_route(route.method, route.path, make_handler(route))

@@ -12,7 +12,7 @@ export class Audit extends List {
     const columns = [
       ["Time", (row) => make("time", { datetime: row.time, title: row.time, class: "soft" }, dateAndTime(row.time)), "bare short"],
       ...instanceColumn(),
-      ["By", (row) => row.operator],
+      ["By", (row) => make("span", { title: row.address ?? "" }, row.operator)],
       ["Action", (row) => row.action, "bare short"],
       ["Subject", (row) => row.subject, "name"],
       ["Detail", (row) => row.detail || null, "bare line soft wide"],

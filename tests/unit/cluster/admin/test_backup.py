@@ -166,7 +166,7 @@ def test_rows_come_back_with_numbers_that_continue() -> None:
     assert isinstance(registration, Registration)
     assert (registration.nonce, registration.seen) == (5, 123.0)
     assert table[Revocation, 1] == state.revocations[1]
-    assert table[Audit, 5] == state.audit[5]
+    assert table[Audit, 5] == replace(state.audit[5], clock=123.0), "it keeps its age"
     row = table[Cluster, 0]
     assert isinstance(row, Cluster)
     assert (row.version_floor, row.last_revocation) == (AHEAD, 1 + REVOCATION_GAP)

@@ -165,7 +165,7 @@ def test_the_audit_keeps_the_newest_rows(driver: Driver, monkeypatch: pytest.Mon
     driver.done(Revoke("p10", ORIGIN))
     rows = driver.machine.state.audit
     assert driver.machine.state.cluster.last_audit == 7
-    assert list(rows) == [1, 4, 5, 6, 7], "row 1 is the cluster's own"
+    assert list(rows) == [1, 3, 4, 5, 6, 7], "row 1 is the cluster's own"
 
 
 # Limits.

@@ -231,7 +231,12 @@ def indexes(state: State) -> list[object]:
     flat = [state.keys, state.addresses, state.data_keys, state.barred, state.peer_mappings]
     names = {instance: names for instance, names in state.names.items() if names}
     prefixes = [state.enrolled_prefixes(instance) for instance in range(3)]
-    numbers = [state.audit_numbers, state.revocation_numbers, list(state.peer_numbers())]
+    numbers: list[object] = [
+        state.audit_numbers,
+        state.revocation_numbers,
+        list(state.peer_numbers()),
+    ]
+    numbers += [state.audit_authors, state.audit_accounts]
     return [*flat, names, *prefixes, *numbers, +state.peer_counts, +state.mapping_counts]
 
 

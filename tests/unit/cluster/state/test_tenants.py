@@ -15,7 +15,7 @@ from support.builders.state_machine import (
     set_instance,
     set_peer,
 )
-from wgmap_cluster.state import audit, instances, tokens
+from wgmap_cluster.state import instances, tokens
 from wgmap_cluster.state.commands import (
     CreateToken,
     DeleteInstance,
@@ -24,7 +24,6 @@ from wgmap_cluster.state.commands import (
     Invite,
     Join,
     NewPeer,
-    Note,
     Reason,
     Refused,
     Revoke,
@@ -178,42 +177,6 @@ def test_no_refusal_tells_of_the_peer_of_another_tenant(driver: Driver) -> None:
     client = NewPeer("a", ACME, PeerSpec(), control_address=address_of(key(1)))
     assert driver.apply(Enrol((client,), ORIGIN)) == Refused(Reason.ADDRESS_TAKEN, "", 0)
     assert "secret1" in str(driver.apply(enrol("a", 1))), "its own tenant is told"
-
-
-# The audit trail.
-
-
-def trail_lengths(driver: Driver) -> dict[int | None, int]:
-    return {owner: len(numbers) for owner, numbers in driver.machine.state.audit_numbers.items()}
-
-
-def test_a_busy_tenant_shortens_its_own_trail(
-    driver: Driver, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(audit, "MAX_ROWS", 9)
-    for instance in (0, 0, 0, *[ACME] * 20):
-        driver.done(Note("note", "", "", ORIGIN, instance))
-    assert trail_lengths(driver) == {None: 1, 0: 3, ACME: 5}
-
-
-def test_a_batch_erases_no_trail(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit, "MAX_ROWS", 12)
-    for instance in (0, None) * 5:
-        driver.done(Note("note", "", "", ORIGIN, instance))
-    driver.done(Enrol(tuple(new(f"p{n}", n, instance=ACME) for n in range(1, 7)), ORIGIN))
-    assert trail_lengths(driver) == {None: 3, 0: 3, ACME: 6}
-
-
-def test_deleted_instances_have_one_share_of_the_trail(
-    driver: Driver, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(audit, "MAX_ROWS", 12)
-    for _ in range(3):
-        driver.done(Note("note", "", "", ORIGIN, ACME))
-    for number in range(10, 30):
-        driver.done(set_instance(number))
-        driver.done(DeleteInstance(number, ORIGIN))
-    assert trail_lengths(driver) == {None: 1, ACME: 4, 26: 1, 27: 2, 28: 2, 29: 2}
 
 
 # Tokens.

@@ -1,0 +1,60 @@
+"""Clients' addresses in the audit trail, and its entries and wrong tokens in the journal."""
+
+import logging
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.state_machine import ORIGIN, Driver, enrol, set_instance
+from support.builders.tls_api import issue, opening
+from wgmap_cluster.admin.audit_journal import ENTRIES_PER_TURN, AuditJournal
+from wgmap_cluster.admin.http import auth
+from wgmap_cluster.state.commands import Note
+from wgmap_cluster.state.rows import Role
+
+
+async def test_a_tenant_sees_the_addresses_of_its_own_clients_only(tmp_path: Path) -> None:
+    async with opening(tmp_path) as opened:
+        await opened.cluster.apply(set_instance(1))
+        await opened.cluster.apply(enrol("cpe", 77, instance=1))
+        tenant = await issue(opened.cluster, "acme", Role.OPERATE, 1)
+        isp = opened.tokens["operate"]
+        await opened.ask("POST", "/v1/peers/cpe/suspend", tenant)
+        await opened.ask("POST", "/v1/peers/cpe/revoke", isp)
+        for token, last in ((isp, "127.0.0.1"), (tenant, None)):
+            _, rows = await opened.ask("GET", "/v1/audit?limit=3", token)
+            assert [row["address"] for row in rows] == [None, "127.0.0.1", last]
+
+
+async def test_each_entry_is_one_line_of_the_journal_across_restarts(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "wgmap.audit")
+    driver = Driver()
+    note = Note("note", "a b=c", '"\n<3>forged', replace(ORIGIN, address="192.0.2.7"), 0)
+    for _ in range(2):
+        for _ in range(ENTRIES_PER_TURN):
+            driver.done(note)
+        await AuditJournal(driver.machine, tmp_path).catch_up()
+    lines = [record.getMessage() for record in caplog.records if record.name == "wgmap.audit"]
+    numbers = [f"number={number}" for number in driver.machine.state.audit]
+    assert [line.split()[1] for line in lines] == numbers
+    assert lines[-1].endswith(
+        r'client=192.0.2.7 instance=0 action=note subject="a b=c" detail="\"\n<3>forged"'
+    )
+
+
+async def test_wrong_tokens_are_all_counted_and_some_are_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(auth, "now", lambda: 0.0)
+    monkeypatch.setattr(auth, "LOGGED_FAILURES", ((1.0, 2), (1.0, 100)))
+    async with opening(tmp_path) as opened:
+        for token in (None, "admin.secret", "secret", "third"):
+            await opened.ask("GET", "/v1/whoami", token)
+    assert opened.cluster.api.counters["wrong_tokens"] == 3
+    assert [line for line in caplog.messages if "token" in line] == [
+        'wrong or expired token caller="token admin" client=127.0.0.1',
+        "wrong or expired token caller=unknown client=127.0.0.1",
+    ]
