@@ -25,6 +25,7 @@ COLUMNS = {
     "name": "name",
     "peers": "peers",
     "online": "online",
+    "memory": "memory",
     "mappings": "mappings",
     "max mappings": "max_mappings",
     "early packets": "early_packets",
@@ -50,7 +51,14 @@ settings = combine(
         "--max-peers",
         type=int,
         metavar="N",
-        help="Maximum number of peers. 0 means 10,000, or no limit in instance 0.",
+        help="Maximum number of peers. 0 means 2,000, or no limit in instance 0.",
+    ),
+    click.option(
+        "--max-bytes",
+        type=int,
+        metavar="N",
+        help="Maximum memory on each server. 0 means 100 KB times --max-peers but at least 200 MB,"
+        " or no limit in instance 0.",
     ),
     click.option(
         "--max-mappings",
@@ -152,8 +160,10 @@ def _report(view: "InstanceView") -> Report:
 
 def _row(view: "InstanceView") -> Row:
     overlay = " ".join(view["overlay"])
+    sizes = (size for size in (view["bytes"], view["max_bytes"]) if size is not None)
     return {
         **view,
+        "memory": "/".join(f"{size / 1e6:.0f}" for size in sizes) + " MB",
         "peers": f"{view['peers']}/{view['max_peers']}" if view["max_peers"] else view["peers"],
         "early_packets": "on" if view["early_packets"] else "off",
         "overlay": overlay if view["own_overlay"] else f"{overlay} (the cluster's)",

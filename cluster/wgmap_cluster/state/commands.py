@@ -333,6 +333,7 @@ class SetInstance(Command, frozen=True, tag=10):
     name: Name | None = None
     max_peers: Word | None = None
     domain: Text | None = None
+    max_bytes: Long | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""

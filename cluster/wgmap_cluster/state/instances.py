@@ -18,7 +18,16 @@ from wgmap_cluster.state.rows import DEFAULT_INSTANCE, Instance, Row, tombstone
 from wgmap_cluster.state.state import State
 
 MAX_INSTANCES = 4096
-_SETTINGS = ("name", "overlay", "pool", "max_peers", "max_mappings", "early_packets", "domain")
+_SETTINGS = (
+    "name",
+    "overlay",
+    "pool",
+    "max_peers",
+    "max_bytes",
+    "max_mappings",
+    "early_packets",
+    "domain",
+)
 ETAG_BYTES = 6  # so that a JavaScript number holds the value exactly
 
 
@@ -127,6 +136,8 @@ def _describe(row: Instance) -> str:
         phrases.append(f"pool {' '.join(map(text, row.pool))}")
     if row.max_peers:
         phrases.append(f"most peers {row.max_peers}")
+    if row.max_bytes:
+        phrases.append(f"most bytes {row.max_bytes}")
     if row.domain:
         phrases.append(f"domain {row.domain}")
     return ", ".join(phrases)

@@ -18,6 +18,7 @@ from wgmap_cluster.state import (
     life_cycle,
     peers,
     policies,
+    quota,
     registration,
     restore,
     servers,
@@ -31,6 +32,7 @@ from wgmap_cluster.state.state import State
 SNAPSHOT_FORMAT = 5
 PIECE_BYTES = 64 * 1024
 MAX_ROWS = 200_000  # in the buffer of recent changes
+MAX_BYTES = 8 << 20  # likewise, encoded: a tenant can make a row a hundred times the usual size
 # The commands that are allowed while a backup is being restored.
 DURING_RESTORE = (
     commands.RestoreBegin,
@@ -94,19 +96,23 @@ class Changes:
     def __init__(self) -> None:
         self.index = 0  # of the last command that was applied
         self._count = 0
+        self._bytes = 0
         self._base = 0  # all changes after this index are in the buffer
         self._rows: dict[int, tuple[Row, ...]] = {}
         self._waiting = set[Callable[[], None]]()
 
     def add(self, index: int, rows: tuple[Row, ...]) -> None:
-        """Store the rows, if any, that a command changed, and drop the oldest beyond MAX_ROWS."""
+        """Store the rows, if any, that a command changed, and drop the oldest beyond a limit."""
         self.index = index
         if rows:
             self._rows[index] = rows
             self._count += len(rows)
-        while self._count > MAX_ROWS:
+            self._bytes += len(msgspec.msgpack.encode(rows))
+        while self._count > MAX_ROWS or self._bytes > MAX_BYTES:
             self._base += 1
-            self._count -= len(self._rows.pop(self._base, ()))
+            if dropped := self._rows.pop(self._base, ()):
+                self._count -= len(dropped)
+                self._bytes -= len(msgspec.msgpack.encode(dropped))
         self._wake()
 
     def restart(self, index: int) -> None:
@@ -115,6 +121,7 @@ class Changes:
         self._base = index
         self._rows = {}
         self._count = 0
+        self._bytes = 0
         self._wake()
 
     def since(self, index: int, min_rows: int = 1) -> ChangeSet | None:
@@ -260,7 +267,10 @@ def decide(state: State, command: commands.Command) -> Applied:
         raise RefusedError(Reason.NOT_FOUNDED)
     if state.cluster.restoring and not isinstance(command, DURING_RESTORE):
         raise RefusedError(Reason.RESTORING)
-    return RULES[type(command)](state, command)
+    applied = RULES[type(command)](state, command)
+    if not state.cluster.restoring:  # A backup may have an instance whose limit was lowered.
+        quota.check(state, applied.rows)
+    return applied
 
 
 def digest(tables: Iterable[Iterable[Row]]) -> bytes:

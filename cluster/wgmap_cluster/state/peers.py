@@ -16,10 +16,10 @@ from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.instances import require_instance
 from wgmap_cluster.state.peer_spec import describe_prefixes
 from wgmap_cluster.state.prefixes import covers, is_covered, is_host, problem, text
+from wgmap_cluster.state.quota import peer_limit
 from wgmap_cluster.state.rows import (
     Cause,
     Cluster,
-    Instance,
     Mapping,
     Peer,
     Place,
@@ -33,9 +33,7 @@ from wgmap_cluster.state.state import State
 
 # Of each instance. An agent that has missed more learns of the rest when it looks its peers up.
 MAX_REVOCATIONS = 10_000
-# The default limit of each instance but 0. All instances share the servers' WireGuard devices.
-INSTANCE_PEERS = 10_000
-MAX_SPARE_FLOORS = 100_000  # of each instance: version floors beyond its number of prefixes
+MAX_SPARE_FLOORS = 10_000  # of each instance: version floors beyond its number of prefixes
 
 
 def enrol(state: State, command: commands.Enrol) -> Applied:
@@ -119,11 +117,6 @@ def _enrolment_entry(state: State, peer: Peer) -> Entry:
     options = *peer.spec.describe_options(), *groups.describe_group(state, peer.spec)
     detail = "; ".join((describe_prefixes(peer.spec.prefixes), *options))
     return "enrol", peer.name, detail, peer.instance
-
-
-def peer_limit(instance: Instance) -> int | None:
-    """Return how many peers an instance may have, or None if there is no limit."""
-    return instance.max_peers or (INSTANCE_PEERS if instance.number else None)
 
 
 def check_room(state: State, instance: int, new_peers: int = 1) -> None:

@@ -235,9 +235,10 @@ class Instance(Base, frozen=True, tag=8):
     early_packets: bool = True
     pool: Prefixes = ()  # the ranges for hosts that join, in the order of use; see ``pools``
     name: str = ""  # empty if it was made by its number
-    max_peers: Word = 0  # 0: the default (``peers.INSTANCE_PEERS``)
+    max_peers: Word = 0  # 0: the default (``quota.peer_limit``)
     domain: str = ""  # of its peers' names; empty: "wgmap"
     first_audit: Long = 0  # Earlier audit rows belong to a deleted instance of this number.
+    max_bytes: Long = 0  # 0: the default (``quota.byte_limit``)
 
     @property
     def label(self) -> str:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import force_setattr
 from sortedcontainers import SortedDict, SortedList
 
+from wgmap_cluster.state.footprint import Footprint, PricedRow
 from wgmap_cluster.state.group_index import GroupIndex
 from wgmap_cluster.state.prefixes import MESH_BITS, around, covers, is_host
 from wgmap_cluster.state.rows import (
@@ -157,6 +158,7 @@ class State:
         self.mapping_counts: Counter[int] = Counter()  # by instance
         self.floor_counts: Counter[int] = Counter()  # by instance: the number of version floors
         self.groups = GroupIndex()
+        self._footprints = defaultdict[int, Footprint](Footprint)  # by instance
         self._numbers = SortedList()  # of all peers
         self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
         self._sorted_prefixes: dict[int, SortedList] = {}  # see ``first_owner_inside``
@@ -184,6 +186,10 @@ class State:
             table[key] = row
         if old is not None or new is not None:
             self._index_row(kind, key, old, new)
+        if isinstance(old, PricedRow):
+            self._footprints[old.instance].count(old, -1)
+        if isinstance(new, PricedRow):
+            self._footprints[new.instance].count(new, 1)
 
     def _index_row(self, kind: type[Row], key: Any, old: Any, new: Any) -> None:
         if kind is Registration:
@@ -385,6 +391,10 @@ class State:
         """Return the name of an instance, or else its number."""
         row = self.instance(number)
         return row.label if row else str(number)
+
+    def footprint(self, instance: int) -> Footprint:
+        """Return the memory that an instance's rows take on a server."""
+        return self._footprints.get(instance) or Footprint()
 
     def pieces_of(self, instance: int) -> list[PolicyPiece]:
         """Return the pieces of an instance's policy, and those of its latest upload."""

@@ -34,7 +34,7 @@ from wgmap_cluster.responder import dns, joining, lookups, registrations, report
 from wgmap_cluster.responder.actions import RefusedError
 from wgmap_cluster.responder.backlog import MAX_QUEUED, Backlog
 from wgmap_cluster.responder.subscriptions import TENANT_SHARE, Subscriptions
-from wgmap_cluster.state import audit, commands, peers, pools, prefixes
+from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Instance, Invitation, Role
@@ -101,7 +101,7 @@ def test_a_former_neighbour_cannot_lock_a_moved_host_out(driver: Driver) -> None
 def test_a_tenant_has_a_limit_on_peers_by_default(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peers, "INSTANCE_PEERS", 1)
+    monkeypatch.setattr(quota, "INSTANCE_PEERS", 1)
     driver.done(enrol("a1", 1, "10.66.0.1/32", instance=HOSTILE))
     second = enrol("a2", 2, "10.66.0.2/32", instance=HOSTILE)
     assert driver.refused(second) is Reason.LIMIT

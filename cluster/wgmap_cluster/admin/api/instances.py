@@ -23,7 +23,7 @@ from wgmap_cluster.admin.fleet import ONLINE, Fleet
 from wgmap_cluster.state.commands import DeleteInstance, Origin, SetInstance
 from wgmap_cluster.state.instances import etag
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.peers import peer_limit
+from wgmap_cluster.state.quota import byte_limit, peer_limit
 from wgmap_cluster.state.registration import instance_limit
 from wgmap_cluster.state.rows import Instance, Role
 
@@ -45,6 +45,7 @@ Name: TypeAlias = Annotated[
     Field(strict=True, json_schema_extra={"pattern": f"^{INSTANCE_NAME_PATTERN}$"}),
 ]
 Count: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 32)]
+Bytes: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 53)]
 Domain: TypeAlias = Annotated[
     str,
     StringConstraints(strict=True, max_length=180, pattern=rf"^({_LABEL}(\.{_LABEL})*)?$"),
@@ -56,13 +57,15 @@ class InstanceChange(Section):
     """Changes to an instance. Absent fields keep their values; empty or 0 selects the default.
 
     The defaults are the cluster's overlay, the overlay's first prefix of each family as the pool,
-    10,000 peers at most (no limit in instance 0), and the domain "wgmap".
+    2,000 peers at most, 100 KB for each allowed peer but at least 200 MB (neither limit in
+    instance 0), and the domain "wgmap".
     """
 
     name: Name | None = None
     overlay: Prefixes | None = None
     pool: Prefixes | None = None  # the ranges from which hosts that join get addresses, in order
     max_peers: Count | None = None
+    max_bytes: Bytes | None = None  # of each server's memory
     max_mappings: Count | None = None
     early_packets: StrictBool | None = None
     domain: Domain | None = None  # of the names of its peers
@@ -76,6 +79,7 @@ class InstanceChange(Section):
             overlay=None if self.overlay is None else pack_prefixes(self.overlay),
             pool=None if self.pool is None else pack_prefixes(self.pool),
             max_peers=self.max_peers,
+            max_bytes=self.max_bytes,
             max_mappings=self.max_mappings,
             early_packets=self.early_packets,
             domain=self.domain,
@@ -99,6 +103,8 @@ class InstanceView(TypedDict):
     peers: int
     online: int
     max_peers: int | None  # null if there is no limit
+    bytes: int  # of each server's memory that its rows can take
+    max_bytes: int | None  # null if there is no limit
     mappings: int
     max_mappings: int
     early_packets: bool
@@ -184,6 +190,8 @@ class Instances:
             "peers": state.peer_counts[number],
             "online": self._fleet.count(ONLINE, number),
             "max_peers": peer_limit(row),
+            "bytes": state.footprint(number).size,
+            "max_bytes": byte_limit(row),
             "mappings": state.mapping_counts[number],
             "max_mappings": instance_limit(state, number),
             "early_packets": row.early_packets,

@@ -121,6 +121,7 @@ def write(path: Path, peers: list[dict[str, object]]) -> str:
 @pytest.mark.usefixtures("tenant")
 async def test_ten_thousand_peers_in_one_run_and_again(cluster: Cluster, tmp_path: Path) -> None:
     file = write(tmp_path / "peers.jsonl", lines(10_000))
+    await good(cluster, "instance", "set", "5", "--max-peers", "10000")
     before = cluster.log.index
     assert await good(cluster, "peer", "import", file) == {"enrolled": 10_000, "unchanged": 0}
     assert cluster.log.index - before == 50, "commands"

@@ -1,0 +1,82 @@
+"""The *footprint* of rows: the memory that they take on a server, for ``quota`` to limit.
+
+The prices are bytes in all processes together, with their indexes, in the worst case. They are
+constants because all servers must decide alike. ``test_quota.py`` compares them with real memory.
+
+A peer pays in advance for all that must never be refused: its registration and report, a mapping
+with the most locators for each prefix, the version floors that these leave, and its revocation. So
+no footprint grows when a host moves or returns, or when a peer is suspended, revoked or deleted.
+"""
+
+from dataclasses import dataclass
+
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.rows import Invitation, Mapping, Peer, Policy, PolicyPiece, Revocation
+
+TUNNEL = 47_000  # a peer of the control interface in wireguard-go; the kernel's is smaller
+PEER = 5000  # with its registration
+MAPPING = 7000
+INDEXED_PREFIX = 900
+LISTED_PREFIX = 200
+VERSION_FLOOR = 600
+TAG = 2200  # The admin process has four lists for a tag that no other peer has.
+REPORT = 8000
+REVOCATION = 2200
+INVITATION = 4000
+POLICY = 12_000_000  # a tenant's decoded rules, and the responder's cache of verdicts
+COPIES = 3  # of the tables: in the replica, the responder and the admin process
+
+PricedRow = Peer | Mapping | Revocation | Invitation | Policy | PolicyPiece
+
+
+@dataclass(slots=True)
+class Footprint:
+    """The sum of one instance's rows."""
+
+    paid_bytes: int = 0
+    unpaid_mappings: int = 0  # negative while peers have paid for more mappings than there are
+
+    @property
+    def size(self) -> int:
+        """The footprint in bytes."""
+        return self.paid_bytes + MAPPING * max(0, self.unpaid_mappings)
+
+    def count(self, row: PricedRow, delta: int) -> None:
+        """Record that a row was added (``delta`` is 1) or removed (-1)."""
+        match row:
+            case Mapping():
+                self.unpaid_mappings += delta
+            case Peer(spec=spec):
+                mappings = 0 if row.revoked or spec.is_device else len(spec.prefixes)
+                self.unpaid_mappings -= delta * mappings
+                self.paid_bytes += delta * (_peer_bytes(row) + MAPPING * mappings)
+            case Revocation():
+                self.paid_bytes += delta * _revocation_bytes(row.prefixes)
+            case Invitation(spec=spec):
+                self.paid_bytes += delta * (INVITATION + _spec_bytes(spec) + TUNNEL * len(row.keys))
+            case Policy():
+                self.paid_bytes += delta * POLICY
+            case PolicyPiece():
+                self.paid_bytes += delta * COPIES * len(row.data)
+
+
+def _peer_bytes(peer: Peer) -> int:
+    size = PEER + _spec_bytes(peer.spec)
+    if peer.control_key:
+        size += REPORT
+    if peer.revoked:
+        return size
+    if peer.control_key:
+        size += TUNNEL
+    prefixes = peer.spec.prefixes
+    revocations = 1 if peer.suspended else 2  # It may be suspended first, and then revoked.
+    return size + INDEXED_PREFIX * len(prefixes) + revocations * _revocation_bytes(prefixes)
+
+
+def _spec_bytes(spec: PeerSpec) -> int:
+    return LISTED_PREFIX * (len(spec.prefixes) + len(spec.allowed_endpoints)) + TAG * len(spec.tags)
+
+
+def _revocation_bytes(prefixes: tuple[bytes, ...]) -> int:
+    """Return the price of a revocation, and of the version floors that stay for as long."""
+    return REVOCATION + (LISTED_PREFIX + VERSION_FLOOR) * len(prefixes)

@@ -1,0 +1,169 @@
+"""A tenant's rows have a limit in bytes, which never hinders a move or a revocation."""
+
+import tracemalloc
+from collections.abc import Callable, Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.state_machine import (
+    ORIGIN,
+    Driver,
+    address_of,
+    enrol,
+    key,
+    load_snapshot,
+    locator,
+    prefix,
+    register,
+    set_instance,
+    set_peer,
+)
+from wgmap.protocol.following import MAX_ROUTES
+from wgmap_cluster.admin.fleet import Fleet
+from wgmap_cluster.responder.tables import Tables
+from wgmap_cluster.state import commands, footprint, machine, quota, rows
+from wgmap_cluster.state.commands import Reason
+from wgmap_cluster.state.peer_spec import MAX_TAGS, PeerSpec
+from wgmap_cluster.state.prefixes import MAX_PREFIXES
+from wgmap_cluster.state.rows import MAX_LOCATORS, HostReport, Row
+from wgmap_cluster.stream.messages import Presence
+
+ACME = 1
+NETWORK = "10.66.1.0/24"
+
+
+@pytest.fixture
+def full() -> Driver:
+    """A tenant with one registered router, above a limit that was lowered."""
+    driver = Driver()
+    driver.done(set_instance(ACME))
+    driver.done(enrol("a1", 1, NETWORK, instance=ACME))
+    driver.done(register(1, 1, NETWORK, instance=ACME))
+    driver.done(set_instance(ACME, max_bytes=1))
+    return driver
+
+
+def test_nothing_grows_beyond_the_limit(full: Driver) -> None:
+    full.done(enrol("other", 3, "10.66.0.3/32"))
+    growing = [
+        enrol("a2", 2, "10.66.0.2/32", instance=ACME),
+        set_peer(full.machine, "a1", instance=ACME, tags=("web",)),
+        set_peer(full.machine, "other", move_to=ACME),
+        register(1, 2, "10.66.1.0/25", "10.66.1.128/25", instance=ACME),
+        commands.Invite("i", "a4", ACME, PeerSpec(), (key(4),), 60, 1, False, ORIGIN),
+        commands.PutPolicyPiece(rows.PolicyPiece(ACME, bytes(32), 0, b"rules")),
+    ]
+    assert {full.refused(command) for command in growing} == {Reason.LIMIT}
+    full.done(set_instance(ACME, max_bytes=0))
+    for command in growing:
+        full.done(command)
+    loaded = machine.Machine()
+    load_snapshot(loaded, full.machine.snapshot())
+    assert loaded.state.footprint(ACME) == full.machine.state.footprint(ACME)
+
+
+def test_a_host_of_a_full_tenant_reports_moves_expires_and_returns(full: Driver) -> None:
+    report = HostReport("1.0", (prefix(NETWORK),), b"", "")
+    full.done(commands.RecordReports(((address_of(key(1)), report),)))
+    locators = tuple(locator(f"2001:db8::{host}") for host in range(MAX_LOCATORS))
+    offer = commands.Offer(prefix(NETWORK), locators, 60)
+    full.done(replace(register(1, 2, instance=ACME), offers=(offer,)))
+    full.done(commands.Expire(1e6, (1,)))
+    assert not full.machine.state.mappings
+    assert full.registered(register(1, 3, NETWORK, instance=ACME)).mappings
+
+
+def test_a_full_tenant_ends_access_but_cannot_pile_up_revocations(full: Driver) -> None:
+    full.done(commands.SetSuspended("a1", ACME, True, ORIGIN))
+    assert full.refused(commands.SetSuspended("a1", ACME, False, ORIGIN)) is Reason.LIMIT
+    full.done(commands.Revoke("a1", ORIGIN, instance=ACME))
+    full.done(commands.DeletePeer("a1", ACME, ORIGIN))
+
+
+@pytest.mark.parametrize("max_peers", [0, 100_000])
+def test_the_default_has_room_for_all_allowed_peers_if_they_are_ordinary(max_peers: int) -> None:
+    instance = rows.Instance(ACME, max_peers=max_peers)
+    total = footprint.Footprint()
+    total.count(
+        peer(1, PeerSpec(networks(1, 2), tags=tags(1)[:5])), quota.peer_limit(instance) or 0
+    )
+    assert 0 < total.size <= (quota.byte_limit(instance) or 0)
+
+
+def test_former_versions_of_a_large_row_do_not_pile_up() -> None:
+    changes = machine.Changes()
+    for index in range(1, 2000):
+        changes.add(index, (peer(1, PeerSpec(tags=MAX_TAGS * (127 * "x",))),) * 2)
+    assert changes.since(0) is None
+    assert changes.since(1500) is not None
+
+
+def networks(number: int, count: int = MAX_PREFIXES) -> tuple[bytes, ...]:
+    return tuple(prefix(f"fd66::{number}:{each}:0/112") for each in range(count))
+
+
+def tags(number: int) -> tuple[str, ...]:
+    return tuple(f"{f'K{number}-{each}':x<63}={'v' * 63}" for each in range(MAX_TAGS))
+
+
+def peer(number: int, spec: PeerSpec) -> rows.Peer:
+    name = f"{number}{'N1' * 29}"
+    return rows.Peer(number, name, key(number), address_of(key(number)), ACME, spec, id=1 << 60)
+
+
+def router(number: int, count: int = MAX_PREFIXES) -> Iterator[Row]:
+    yield peer(number, PeerSpec(networks(number, count)))
+    yield rows.Registration(number, 1 << 60, bytes(16), 1.0, 1000, key(number))
+    for port, network in enumerate(networks(number, count), 1000):
+        locators = MAX_LOCATORS * (rows.Locator(bytes(16), port, 1, 1, bytes(16)),)
+        yield rows.Mapping(ACME, network, number, key(number), locators, 1000, 1000)
+        yield rows.VersionFloor(ACME, network, 1000)
+
+
+def deleted(number: int, count: int = MAX_PREFIXES) -> Iterator[Row]:
+    prefixes = networks(number, count)
+    revocation = rows.Revocation(number, number, ACME, prefixes, key(number), 1 << 60, "n" * 63)
+    yield replace(revocation, barred_key=key(number))
+    yield from (rows.VersionFloor(ACME, network, 1000) for network in prefixes)
+
+
+def revoked(number: int) -> Iterator[Row]:
+    report = HostReport("1" * 32, networks(number, MAX_ROUTES), bytes(16), "\N{GHOST}".ljust(300))
+    yield replace(peer(number, PeerSpec(networks(number))), revoked=True, report=report)
+
+
+def device(number: int, spec: PeerSpec) -> Iterator[Row]:
+    spec = replace(spec, group=1, device_key=key(number))
+    yield replace(peer(number, spec), control_key=b"", control_address=b"")
+
+
+SHAPES: dict[str, Callable[[int], Iterator[Row]]] = {
+    "host": lambda number: router(number, 1),
+    "router": router,
+    "deleted host": lambda number: deleted(number, 1),
+    "deleted router": deleted,
+    "revoked router": revoked,
+    "device with tags": lambda number: device(number, PeerSpec(tags=tags(number))),
+    "device with networks": lambda number: device(number, PeerSpec(networks(number))),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_the_prices_cover_the_memory_of_the_worst_rows(shape: str) -> None:
+    made = [row for number in range(1000, 1022) for row in SHAPES[shape](number)]
+    (piece,) = rows.pack(made, 1 << 30)
+    replica, admin, responder = Driver().machine, Driver().machine, Tables()
+    fleet = Fleet(admin, lambda: Presence(b"", b""))
+    tracemalloc.start()
+    try:
+        for state in (replica.state, admin.state, responder):
+            for row in rows.unpack(piece):
+                if state is not responder or not isinstance(row, rows.VersionFloor):
+                    state.put(row)
+        fleet.step()
+        used, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    tunnels = sum(bool(row.control_key) and not row.revoked for row in responder.peers.values())
+    assert used + tunnels * footprint.TUNNEL <= responder.footprint(ACME).size
