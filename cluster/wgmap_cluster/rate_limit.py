@@ -60,6 +60,11 @@ class RateLimiter:
         """Return the seconds until a key's debt is paid off, or 0 if it has none."""
         return max(0.0, self._full_at.get(key, now) - self._burst_s - now)
 
+    def wait_s(self, key: Hashable, now: float, cost: int) -> float:
+        """Return the seconds until a key has ``cost`` tokens, or 0 if it has them. Take none."""
+        refill_s = max(0.0, self._full_at.get(key, now) - now)
+        return max(0.0, refill_s + cost * self.interval_s - self._burst_s)
+
     def _choose_bucket(self, key: Hashable, now: float) -> Hashable:
         """Return ``key`` if the full table has it or can make room, else None: the shared key."""
         if key in self._full_at:

@@ -7,6 +7,7 @@ that contradicts what it hears, and limits the rate of the others.
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 
@@ -23,7 +24,9 @@ from wgmap.protocol.holding import (
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Effects, Follower
+from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.tables import format_control_address
+from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Hold
 from wgmap_cluster.state.holding import held_version
 from wgmap_cluster.state.rows import Peer
@@ -46,8 +49,9 @@ class _Watch:
 class Holders:
     """Watches the holders of all groups. Its memory is lost in a restart, which is harmless."""
 
-    def __init__(self, follower: Follower, counters: Counter[str]) -> None:
+    def __init__(self, follower: Follower, counters: Counter[str], gate: LogGate) -> None:
         self._follower = follower
+        self._gate = gate
         self._counters = counters
         self._watches: dict[int, _Watch] = {}  # by group
         self._claim_limit = RateLimiter(*CLAIM_RATE)
@@ -67,11 +71,11 @@ class Holders:
         has_resigned = watch.holder_ready_at == -inf and not was_free
         if not self._follower.is_authoritative(now):
             return
-        if heartbeat.is_ready and self._may_claim(group, watch, member, heartbeat.claim, now):
+        claims = heartbeat.is_ready and self._may_claim(group, watch, member, heartbeat.claim, now)
+        if claims and (hold := self._admitted_hold(group, member, now)):
             watch.proposed_at = now
             self._counters["group.claims"] += 1
-            version = held_version(self._follower.tables, group)
-            yield Propose(UNAWAITED, Hold(group.number, member.number, version))
+            yield Propose(UNAWAITED, hold)
         elif has_resigned and self._claim_limit.allows(member.number, now):
             yield from self._tell_members(group, now)
         else:
@@ -127,6 +131,13 @@ class Holders:
         is_allowed = self._claim_limit.allows(member.number, now)
         self._counters["rejected.limited"] += not is_allowed
         return is_allowed
+
+    def _admitted_hold(self, group: Peer, member: Peer, now: float) -> Hold | None:
+        hold = Hold(group.number, member.number, held_version(self._follower.tables, group))
+        with suppress(commands.RefusedError):
+            if self._gate.admits(hold, member.instance, member.number, now):
+                return hold
+        return None
 
     def _tell_members(self, group: Peer, now: float) -> Iterator[Send]:
         tables = self._follower.tables

@@ -43,6 +43,7 @@ from wgmap_cluster.responder.answers import encode_mapping
 from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
+from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.state import commands, holding, registration
 from wgmap_cluster.state.commands import MAX_BATCH, Offer, Reason, Register, Renew
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, covers, host, is_host
@@ -50,12 +51,12 @@ from wgmap_cluster.state.registration import Effect, classify, is_in_force
 from wgmap_cluster.state.rows import MAX_LOCATORS, Peer
 from wgmap_cluster.state.rows import Locator as LocatorRow
 from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.log_share import ENTRY_PRICE
 from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult, Source
 
 MAX_CACHED_RENEWALS = 1 << 17  # of about 600 bytes each; then the oldest is evicted
 MAX_IN_FLIGHT = 4096  # registrations being committed; further ones are dropped and counted
-# Of each instance but 0. Others wait behind these in the log, however many peers the tenant has.
-MAX_TENANT_IN_FLIGHT = 256
+CLONE_NOTE_PRICE = 2 * ENTRY_PRICE  # The replica writes that entry of the audit trail.
 RENEW_INTERVAL_S = 5.0  # between two batches of renewals in the log
 WITHDRAWAL_TTL = 0
 _PRIVATE_PREFIXES = tuple(map(prefix_to_bytes, PRIVATE))
@@ -233,12 +234,18 @@ class Registrations:
     """Serves the Map-Registers of enrolled peers. ``len()`` counts those being committed."""
 
     def __init__(
-        self, follower: Follower, cookies: Cookies | None, counters: Counter[str], budget: Budget
+        self,
+        follower: Follower,
+        cookies: Cookies | None,
+        counters: Counter[str],
+        budget: Budget,
+        gate: LogGate,
     ) -> None:
         self._follower = follower
         self._cookies = cookies
         self._counters = counters
         self._budget = budget
+        self._gate = gate
         self._renewal_cache = RenewalCache()
         self._in_flight: dict[Hashable, ValidRegistration] = {}  # by lane: see _lane_of()
         self._lanes_by_instance = Counter[int]()  # of those in flight
@@ -274,7 +281,11 @@ class Registrations:
         command, dropped = _build_command(state, peer, message, proven, allowed)
         valid = ValidRegistration(peer, data, message, command, dropped, source, now)
         is_cloned = message.xtr is not None and SyncToken.of(message.xtr).since == CLONED
-        if is_cloned and self._clone_limit.allows(peer.number, now):
+        if (
+            is_cloned
+            and self._clone_limit.allows(peer.number, now)
+            and self._gate.pays(CLONE_NOTE_PRICE, peer.instance, peer.number, now)
+        ):
             endpoints = (locator.address for offer in command.offers for locator in offer.locators)
             yield Cloned(peer.number, next(endpoints, b""))
         outcome = classify(state, peer, command)
@@ -335,9 +346,10 @@ class Registrations:
             raise RefusedError("registration_no_replica", valid.peer.name)
         if in_flight is None:
             own_lanes = self._lanes_by_instance[valid.command.instance]
-            has_its_share = valid.command.instance and own_lanes >= MAX_TENANT_IN_FLIGHT
-            if has_its_share or not has_room(MAX_IN_FLIGHT, len(self._in_flight), own_lanes):
+            if not has_room(MAX_IN_FLIGHT, len(self._in_flight), own_lanes):
                 raise RefusedError("register_overload", valid.peer.name)
+            if not self._passes_gate(valid):
+                return
             self._counters["registration.endpoints_rejected"] += valid.dropped_locators
             self._in_flight[lane] = valid
             self._lanes_by_instance[valid.command.instance] += 1
@@ -353,6 +365,14 @@ class Registrations:
             or valid.message.nonce >= queued.message.nonce
         ):
             self._queued[lane] = valid  # A plain LISP client's nonces have no order.
+
+    def _passes_gate(self, valid: ValidRegistration) -> bool:
+        peer = valid.peer
+        try:
+            return self._gate.admits(valid.command, peer.instance, peer.number, valid.started_at)
+        except commands.RefusedError as error:
+            self._counters[f"rejected.{_counter_for(error.refused.reason)}"] += 1
+            return False
 
     def _propose(self, context: Renew | Hashable, command: Register | Renew, now: float) -> Propose:
         self._last_number += 1
@@ -435,7 +455,9 @@ class Registrations:
             yield from self.on_propose_result(ProposeResult(number, applied=False), now)
         if self._renewed and self._follower.is_attached and now >= self._next_renew_at:
             self._next_renew_at = now + RENEW_INTERVAL_S
-            peers = iter(self._renewed)
+            # Another server may have recorded a renewal since the clock last advanced.
+            due = registration.renew(self._follower.tables, Renew(tuple(self._renewed))).rows
+            peers = (row.key for row in due)
             self._renewed = {}
             while batch := tuple(islice(peers, MAX_BATCH)):
                 renew = Renew(batch)

@@ -7,6 +7,7 @@ Nothing waits for that commit, because the agent repeats its report until an ans
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from math import inf
 
@@ -16,6 +17,8 @@ from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_REPORT_BYTES
+from wgmap_cluster.responder.log_gate import LogGate
+from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import MAX_REPORTS, RecordReports
 from wgmap_cluster.state.prefixes import is_prefix
 from wgmap_cluster.state.rows import HostReport, Peer
@@ -28,8 +31,9 @@ MAX_WAITING = 8 * MAX_REPORTS  # for the next batches; further reports are recor
 class Reports:
     """Answers reports, and proposes those that are new."""
 
-    def __init__(self, follower: Follower) -> None:
+    def __init__(self, follower: Follower, gate: LogGate) -> None:
         self._follower = follower
+        self._gate = gate
         self._waiting: dict[bytes, HostReport] = {}  # by control address
         self._waiting_by_instance = Counter[int]()
         self._next_batch_at = 0.0
@@ -53,11 +57,17 @@ class Reports:
         is_recorded = is_current and row == peer.report
         own_reports = self._waiting_by_instance[peer.instance]
         fits = has_room(MAX_WAITING, len(self._waiting), own_reports)
-        if is_current and not is_recorded and fits:
+        if is_current and not is_recorded and fits and self._passes_gate(peer, row, now):
             self._waiting_by_instance[peer.instance] += peer.control_address not in self._waiting
             self._waiting[peer.control_address] = row
         answer = Answer(report.nonce, tables.cluster.id, tables.index, assigned, is_recorded)
         yield Send(source, encode(answer))
+
+    def _passes_gate(self, peer: Peer, report: HostReport, now: float) -> bool:
+        command = RecordReports(((peer.control_address, report),))
+        with suppress(commands.RefusedError):
+            return self._gate.admits(command, peer.instance, peer.number, now)
+        return False
 
     def answer_suspended(self, peer: Peer, source: Source) -> list[Action]:
         """Answer any other datagram of a suspended agent, which thus keeps its control tunnel."""

@@ -36,6 +36,7 @@ from wgmap_cluster.responder.limits import (
     packet_count,
     register_price,
 )
+from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.lookups import Lookups, Refreshes
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import XTR_ID_BIT
@@ -83,12 +84,15 @@ class Service:
         self._lookups = Lookups(
             self.follower, self._notifier, self._refreshes, self.counters, self.budget
         )
-        self._registrations = Registrations(self.follower, cookies, self.counters, self.budget)
+        gate = LogGate(self.follower, self.counters)
+        self._registrations = Registrations(
+            self.follower, cookies, self.counters, self.budget, gate
+        )
         self.searches = Searches(self.follower, self.counters)
         self._joining = Joining(self.follower, self.counters)
-        self._reports = Reports(self.follower)
+        self._reports = Reports(self.follower, gate)
         self._devices = Devices(self.follower, self.counters, self.budget)
-        self._holders = Holders(self.follower, self.counters)
+        self._holders = Holders(self.follower, self.counters, gate)
         self._join_limit = RateLimiter(*settings.joins)
         self._next_note_at = 0.0
         self._heard_this_period: set[int] = set()

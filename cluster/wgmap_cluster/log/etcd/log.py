@@ -30,7 +30,7 @@ from wgmap_cluster.log.interface import (
 
 # A snapshot is due when the log since the last one exceeds both this size and a part of the last.
 SNAPSHOT_BYTES = 1024 * 1024
-SNAPSHOT_DIVISOR = 8
+SNAPSHOT_DIVISOR = 2  # Each byte of the log adds up to this many of snapshots to etcd's history.
 UPKEEP_S = 0.5
 
 

@@ -1,0 +1,56 @@
+"""A tenant's share of the log, and so of every replica's time and of etcd's quota.
+
+The admin process has one ``LogShare`` for the tenants' tokens and the responder another for their
+hosts, so neither can starve the other. Each server grants an equal part, and needs to ask no other.
+
+In an hour, both together admit 62 MB of a tenant with the default limits. The snapshots that this
+causes on etcd can triple that, which is still less than a tenth of its default quota.
+"""
+
+from collections.abc import Collection
+from math import ceil
+
+import msgspec
+
+from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.state.commands import Command
+from wgmap_cluster.state.quota import INSTANCE_BYTES, byte_limit
+from wgmap_cluster.state.rows import Peer, Row
+from wgmap_cluster.state.state import State
+
+# Bytes per second and burst, at all servers together. They grow with the instance's limit of bytes.
+TENANT_RATE = (7000.0, 6_000_000)
+ENTRY_PRICE = 250  # the bytes that etcd stores for an entry, beside its command
+ROW_PRICE = 16  # for the time that a changed row takes in each process of every server
+DELETION_PRICE = 2 * ENTRY_PRICE  # The servers themselves delete an ephemeral peer.
+
+
+def price_of(command: Command, rows: Collection[Row]) -> int:
+    """Return the price in bytes of a command that changes these rows."""
+    deletions = sum(isinstance(row, Peer) and row.spec.ephemeral for row in rows)
+    size = len(msgspec.msgpack.encode(command))
+    return ENTRY_PRICE + size + ROW_PRICE * len(rows) + DELETION_PRICE * deletions
+
+
+class LogShare:
+    """The accounts of all instances but 0. Half of each is reserved for urgent commands."""
+
+    def __init__(self) -> None:
+        rate, burst = TENANT_RATE
+        self._whole = RateLimiter(rate, burst)
+        self._unreserved = RateLimiter(rate / 2, burst // 2)
+        self._max_cost = burst // 4  # so that the largest command passes in the largest cluster
+
+    def take(self, state: State, number: int, price: int, now: float, *, is_urgent: bool) -> float:
+        """Charge an instance and return 0, or return the seconds until it can pay the price."""
+        instance = state.instance(number)
+        if instance is None or not number:
+            return 0.0
+        scale = max(1.0, (byte_limit(instance) or 0) / INSTANCE_BYTES)
+        cost = min(ceil(price * max(1, len(state.servers)) / scale), self._max_cost)
+        accounts = [self._whole] if is_urgent else [self._whole, self._unreserved]
+        if wait_s := max(account.wait_s(number, now, cost) for account in accounts):
+            return wait_s
+        for account in accounts:
+            account.charge(number, now, cost)
+        return 0.0

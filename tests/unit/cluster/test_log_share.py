@@ -1,0 +1,122 @@
+"""A tenant has a share of the log, through its hosts and through its tokens."""
+
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders import tables
+from support.fakes.responder import map_register
+from wgmap.protocol import following
+from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.log.etcd.log import SNAPSHOT_DIVISOR
+from wgmap_cluster.responder.actions import Action
+from wgmap_cluster.state import commands, quota
+from wgmap_cluster.state.machine import decide
+from wgmap_cluster.state.rows import Instance
+from wgmap_cluster.state.state import State
+from wgmap_cluster.stream import log_share
+from wgmap_cluster.stream.messages import Propose, ProposeResult
+
+ACME = 1
+OTHER = 2
+ETCD_QUOTA = 2 << 30
+
+
+def admitted_in_an_hour(instance: Instance, servers: int) -> int:
+    """Return the bytes that one kind of process admits, at all servers together."""
+    state = State()
+    state.put(instance)
+    for number in range(1, servers + 1):
+        state.put(tables.server(f"ms{number}"))
+    share = log_share.LogShare()
+    price = 32_000
+    total = 0
+    for now in range(0, 3601, 60):
+        while not share.take(state, ACME, price, now, is_urgent=True):
+            total += servers * price
+    return total
+
+
+@pytest.mark.parametrize("servers", [1, 3, commands.MAX_SERVERS])
+def test_tokens_and_hosts_at_all_servers_take_a_tenth_of_etcd(servers: int) -> None:
+    history = 2 * admitted_in_an_hour(Instance(ACME), servers) * (1 + SNAPSHOT_DIVISOR)
+    assert ETCD_QUOTA / 20 < history < ETCD_QUOTA / 10
+
+
+def test_a_larger_tenant_has_a_larger_share() -> None:
+    large = admitted_in_an_hour(Instance(ACME, max_peers=5 * quota.INSTANCE_PEERS), 3)
+    assert large / admitted_in_an_hour(Instance(ACME), 3) == pytest.approx(5, rel=0.01)
+
+
+def fleet(size: int) -> tables.Network:
+    """Return a responder with the host a1 of OTHER, and ``size`` hosts of ACME from a2 on."""
+    peers = (
+        tables.enrolled(f"a{host}", f"fd66::{host}/128", instance=ACME if host > 1 else OTHER)
+        for host in range(1, size + 2)
+    )
+    return tables.Network(Instance(ACME), Instance(OTHER), *peers)
+
+
+def proposals(actions: list[Action]) -> list[Propose]:
+    return [action for action in actions if isinstance(action, Propose)]
+
+
+def register(network: tables.Network, host: int, nonce: int = 1) -> bool:
+    """Send a registration, commit it if it is proposed, and return whether it was."""
+    instance = ACME if host > 1 else OTHER
+    data = map_register(nonce, f"fd66::{host}/128", data=host, instance=instance)
+    proposed = proposals(network.send(f"a{host}", data))
+    for proposal in proposed:
+        network.change(*decide(network.service.follower.tables, proposal.command).rows)
+        result = ProposeResult(proposal.number, applied=True)
+        network.service.on_replica_message(result, network.now)
+    return bool(proposed)
+
+
+def test_a_fleet_that_restarts_registers_in_pieces_between_which_others_pass() -> None:
+    network = fleet(300)
+    waiting = [host for host in range(2, 302) if not register(network, host)]
+    assert 100 < len(waiting) < 200
+    assert register(network, 1)
+    network.now += 1
+    assert all(register(network, host) for host in waiting)
+
+
+def test_a_restless_host_is_slowed_and_its_neighbour_is_not(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(log_share, "TENANT_RATE", (100.0, 80_000))
+    network = fleet(2)
+    for nonce in range(1, 300):
+        network.now += 0.01
+        register(network, 2, nonce)
+    assert network.service.counters["rejected.log_share"] > 50
+    assert register(network, 3)
+
+
+def test_reports_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 2000))
+    network = fleet(1)
+    state = network.service.follower.tables
+    digest = assignment(state.peers[2], state).digest()
+    proposed: list[Propose] = []
+    for nonce in range(20):
+        network.send("a2", following.encode(following.Report(nonce, f"1.{nonce}", digest=digest)))
+        proposed += proposals(network.tick(0.2))
+    assert len(proposed) == 6
+
+
+def test_a_registration_beyond_a_limit_is_not_proposed() -> None:
+    network = fleet(2)
+    network.change(Instance(ACME, max_mappings=1))
+    assert [register(network, host) for host in (2, 3)] == [True, False]
+    assert network.service.counters["rejected.limit"] == 1
+
+
+def test_a_renewal_is_proposed_only_if_it_postpones_the_expiry() -> None:
+    network = fleet(1)
+    assert [register(network, 2), register(network, 2)] == [True, False]
+    assert not proposals(network.tick(10))
+    network.change(replace(tables.CLUSTER, clock=tables.CLUSTER.clock + 5))
+    register(network, 2)
+    assert [proposal.command for proposal in proposals(network.tick(1))] == [commands.Renew((2,))]
