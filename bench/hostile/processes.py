@@ -25,7 +25,6 @@ from wgmap.protocol import nat_probe
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.responder.__main__ import NICE
 from wgmap_cluster.responder.cookies import SECRET_BYTES, Cookies
-from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
@@ -46,14 +45,13 @@ def run_responder(server: str, state_dir: Path) -> None:
         own = ipaddress.ip_address(server)
         service = Service(Settings(own), random.SystemRandom(), None)
         dns = open_socket(own, PORTS["dns"])
-        DnsServer(dns, service.follower, service.counters, service.budget).start()
         # A raw socket of the quiet responder would receive the attacker's probes too.
         if server == ATTACKED:
             port = PORTS["probe"]
             raw = rawport.open_raw(socket.AF_INET, port, (nat_probe.PROBE,), RECEIVE_BUFFER_BYTES)
             cookies = Cookies(bytes(SECRET_BYTES))
             Reflector([raw], port, SERVER_KEY, cookies, service.counters, service.searches)
-        await Responder(service, open_socket(own, PORTS["lisp"]), state_dir).run()
+        await Responder(service, open_socket(own, PORTS["lisp"]), state_dir, dns).run()
 
     # The responder would warn when its replica is killed at the end.
     logging.disable(logging.WARNING)

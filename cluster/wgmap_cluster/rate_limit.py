@@ -115,10 +115,18 @@ class ProcessorBudget(RateLimiter):
         try:
             yield
         finally:
-            charged_s = thread_time() - started_at - free_s
-            if charged_s > 0:
-                with self._charging:
-                    self.charge(key, now, round(charged_s * _MICROSECONDS))
+            self.charge_s(key, now, thread_time() - started_at - free_s)
+
+    def charge_s(self, key: Hashable, now: float, used_s: float) -> None:
+        """Charge processor time that was measured in another way."""
+        if used_s > 0:
+            with self._charging:
+                self.charge(key, now, round(used_s * _MICROSECONDS))
+
+
+def processor_s() -> float:
+    """Return the clock by which budgets are charged: the processor time of this thread."""
+    return thread_time()
 
 
 def source_of(address: IPAddress) -> bytes:

@@ -6,7 +6,7 @@ Rules only add, so the result does not depend on their order, except for the lim
 """
 
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import islice, product
 from typing import NamedTuple
 
@@ -20,7 +20,6 @@ from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import covers, is_covered, is_host, overlaps
 
 DEFAULT_CACHE_SIZE = 256  # pairs of profiles; 10 MB with the largest verdicts
-OWN_GRANTS_CACHE_SIZE = 4096  # verdicts, for all instances together
 _NON_PUBLIC = tuple(map(prefix_to_bytes, NON_PUBLIC))
 
 
@@ -83,7 +82,7 @@ class Party(NamedTuple):
         return tuple([key for key, value in self.values.items() if other.values.get(key) == value])
 
 
-class Verdict(Struct, frozen=True, gc=False, cache_hash=True):
+class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
     """The flows that a policy allows between an agent and a peer, in both directions."""
 
     inbound: tuple[Flow, ...] = ()  # that the peer may open at the agent
@@ -105,17 +104,16 @@ class Verdict(Struct, frozen=True, gc=False, cache_hash=True):
         is_own = is_host(prefix) and prefix in spec.prefixes
         is_routed = any(not is_host(own) and covers(own, prefix) for own in spec.prefixes)
         if not is_routed:
-            return _own_grants(self) if is_own else None
+            return self._own_grants if is_own else None
         grants = _format(self, prefix, is_own=is_own)
         return grants if grants or is_own else None
 
+    @cached_property
+    def _own_grants(self) -> str:
+        return _format(self, None, is_own=True)
+
 
 UNRESTRICTED = Verdict(is_unrestricted=True)
-
-
-@lru_cache(maxsize=OWN_GRANTS_CACHE_SIZE)
-def _own_grants(verdict: Verdict) -> str:
-    return _format(verdict, None, is_own=True)
 
 
 def _format(verdict: Verdict, routed: bytes | None, *, is_own: bool) -> str:

@@ -23,7 +23,6 @@ from wgmap.errors import ExitCode, WgmapError
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.setup import control_tunnel, relay_key
 from wgmap_cluster.responder.cookies import SECRET_BYTES, Cookies
-from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
@@ -72,7 +71,9 @@ def _build_settings(config: ServerConfig, lisp_socket: socket.socket) -> Setting
     if config.control.insecure_listen:
         # Without control tunnels a source address proves nothing, so any host could use up a
         # peer's budget. The replica still limits its own work, and load generators need no limit.
-        return Settings(address, refresh_timeout_s, requests=None, registers=None, fan_out=None)
+        return Settings(
+            address, refresh_timeout_s, requests=None, registers=None, fan_out=None, tenant_time=1.0
+        )
     return Settings(address, refresh_timeout_s, relay=relay_key(config))
 
 
@@ -83,7 +84,8 @@ async def _run(
     cookies = Cookies(os.urandom(SECRET_BYTES)) if control else None
     # Nonces must be unpredictable, so they come from the operating system.
     service = Service(_build_settings(config, lisp_socket), random.SystemRandom(), cookies)
-    responder = Responder(service, lisp_socket, config.server.state_dir)
+    dns_socket = next((sock for sock in other_sockets if sock.type == socket.SOCK_DGRAM), None)
+    responder = Responder(service, lisp_socket, config.server.state_dir, dns_socket)
     probe_sockets = [sock for sock in other_sockets if sock.type == socket.SOCK_RAW]
     if control and cookies:
         Reflector(
@@ -94,9 +96,6 @@ async def _run(
             service.counters,
             service.searches,
         )
-    for sock in other_sockets:
-        if sock not in probe_sockets:
-            DnsServer(sock, service.follower, service.counters, service.budget).start()
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
     with on_shutdown_signal(task.cancel):

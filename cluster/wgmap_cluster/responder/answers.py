@@ -11,7 +11,6 @@ grants, and those of networks that do not concern the recipient are left out.
 """
 
 import struct
-from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from functools import cache, lru_cache, partial
 from ipaddress import IPv4Address, IPv4Network
@@ -41,6 +40,7 @@ from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.policy.access import UNRESTRICTED, Verdict
 from wgmap_cluster.policy.groups import announced_spec
+from wgmap_cluster.responder.shares import PeerCache
 from wgmap_cluster.responder.tables import AddressSpace, Tables
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.prefixes import covers, host, is_covered, is_host
@@ -55,7 +55,8 @@ MAX_OWNER_MAPPINGS = 4  # If an EID's owner has more, a negative answer covers o
 FULL_RECORDS = 4
 MAX_GRANTS_BYTES = 24 * 1024  # for all records of a peer; later records allow nothing
 MAX_CACHED_VERDICTS = 4  # for one peer
-MAX_CACHED_PEERS = 1 << 14  # about 10 MB
+MAX_CACHED_BYTES = 20 << 20  # about 16,000 peers with two addresses
+OBJECT_BYTES = 200  # that a cached piece or record takes beyond its content
 UNKNOWN_TTL_MINUTES = 1  # of a negative answer inside the overlay
 OUTSIDE_TTL_MINUTES = 15  # of a negative answer outside the overlay
 SERVERS_TTL_MINUTES = 60
@@ -88,6 +89,10 @@ class _CacheEntry(NamedTuple):
     truncated: list[Place]
     by_verdict: dict[int, PeerRecords]  # The keys are fingerprints.
 
+    def size_bytes(self) -> int:
+        records = [record for each in self.by_verdict.values() for record in each.records]
+        return OBJECT_BYTES * (1 + len(self.pieces) + len(records)) + sum(map(len, records))
+
 
 class Answers:
     """Encodes records from the tables, and caches those of recently requested peers."""
@@ -96,7 +101,7 @@ class Answers:
         """``relay`` is this server's control key, or None if the server does not relay."""
         self._tables = tables
         self._relay = relay
-        self._cache: OrderedDict[int, _CacheEntry] = OrderedDict()
+        self._cache = PeerCache[_CacheEntry](MAX_CACHED_BYTES)
         self._server_cache: dict[tuple[int, bool], list[bytes]] = {}  # see ``server_records``
 
     def invalidate_servers(self) -> None:
@@ -105,28 +110,26 @@ class Answers:
 
     def invalidate(self, peer: int) -> None:
         """Drop a peer's cached records, after a change of its name, mappings or their holes."""
-        self._cache.pop(peer, None)
+        self._cache.discard(peer)
 
     def peer_records(self, peer: int, verdict: Verdict = UNRESTRICTED) -> PeerRecords:
         """Return the records for all mappings of a peer that a verdict shows."""
-        pieces, truncated, by_verdict = self._cache.get(peer) or self._add_to_cache(peer)
+        entry = self._entry(peer)
+        pieces, truncated, by_verdict = entry
         if (cached := by_verdict.get(verdict.fingerprint)) is not None:
             return cached
         if len(by_verdict) >= MAX_CACHED_VERDICTS:
             by_verdict.clear()
         result = PeerRecords(self._encode_pieces(pieces, verdict), truncated)
         by_verdict[verdict.fingerprint] = result
+        # In a large network, caching single hosts costs more than it saves.
+        if len(pieces) != 1 or not is_host(pieces[0].prefix):
+            self._cache.put(peer, self._tables.instance_of(peer), entry, entry.size_bytes())
         return result
 
-    def _add_to_cache(self, peer: int) -> _CacheEntry:
-        pieces, truncated = self._split(self._tables.mappings_of(peer))
-        entry = _CacheEntry(pieces, truncated, {})
-        if len(pieces) == 1 and is_host(pieces[0].prefix):
-            return entry  # In a large network, caching single hosts costs more than it saves.
-        if len(self._cache) >= MAX_CACHED_PEERS:
-            self._cache.popitem(last=False)
-        self._cache[peer] = entry
-        return entry
+    def _entry(self, peer: int) -> _CacheEntry:
+        cached = self._cache.get(peer)
+        return cached or _CacheEntry(*self._split(self._tables.mappings_of(peer)), {})
 
     def _encode_pieces(self, pieces: list[Mapping], verdict: Verdict) -> list[bytes]:
         if verdict.is_unrestricted:
@@ -179,7 +182,7 @@ class Answers:
             return records
         if mapping.key in truncated:
             piece = self.piece_around(mapping, eid)
-            pieces, _, _ = self._cache.get(mapping.peer) or self._add_to_cache(mapping.peer)
+            pieces = self._entry(mapping.peer).pieces
             if piece not in pieces and verdict.is_unrestricted:
                 records = [*records, self._encode(piece, len(records))]
             elif piece not in pieces:

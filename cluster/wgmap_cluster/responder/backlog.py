@@ -1,23 +1,22 @@
 """The bounded priority queue of datagrams that arrive faster than they can be served.
 
-There are three classes:
+The instances take turns by the time that they have used (``shares``), however many sources each
+has. The datagrams of an instance are in three classes:
 
-- Lookups come first, because application packets wait for them.
+- Lookups and DNS queries come first, because application packets wait for them.
 - Registrations and refreshes can be deferred: nearly all are renewals, which change nothing. They
   keep a small share even in an endless flood of lookups, so that no live agent's mapping expires.
 - Acknowledgements alternate with the second class. One change of a popular peer brings an
   acknowledgement from each subscriber, and no lookup should wait for thousands of them.
 
-Within a class, the instances are served round-robin, and so are the sources of each instance. A
-source that sends a thousand datagrams waits for its own, and a tenant with a thousand sources gets
-no more turns than a tenant with one.
+Within a class, the sources are served round-robin. One that sends a thousand datagrams waits for
+its own.
 
 A datagram that has waited too long is shed. Its sender has retried or asked another server by then,
 and a server that spends its time on stale requests answers none in time.
 """
 
-from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections import Counter, OrderedDict, defaultdict, deque
 
 from msgspec import Struct
 
@@ -28,14 +27,16 @@ from wgmap.lisp.codec import (
     TYPE_MAP_REQUEST,
 )
 from wgmap.protocol import following
-from wgmap_cluster.rate_limit import has_room
+from wgmap_cluster.responder.limits import packet_count
 from wgmap_cluster.responder.lookups import REFRESH_BIT
+from wgmap_cluster.responder.shares import Room, TenantTime, Turns
 from wgmap_cluster.stream.messages import Source
 
-MAX_QUEUED = 4096  # datagrams in one class; further ones are shed and counted
+MAX_QUEUED = 4096  # packets of an instance in one class; further ones are shed and counted
 MAX_QUEUED_PER_SOURCE = 512  # in one class, so that other sources have room
 MAX_WAIT_S = 1.0
 RESERVED_TURN = 16  # One turn in this many goes to the other classes, if they have datagrams.
+_LOOKUPS, _DEFERRED, _ACKS = _CLASSES = "lookup", "later", "ack"  # as the counters name them
 _TYPE_SHIFT = 4  # The message type is the upper half of the first byte (RFC 9301, section 5.1).
 
 
@@ -45,110 +46,98 @@ class QueuedDatagram(Struct, frozen=True):
     data: bytes
     source: Source
     received_at: float
+    instance: int
     deadline: float | None = None  # only if it was requeued: see ``actions.Requeue``
+    is_dns: bool = False
 
 
-class FairQueue:
-    """The datagrams of one class: a FIFO queue for each source address, grouped by instance."""
+class _InstanceQueues:
+    """The datagrams of one instance: in each class, a FIFO queue for each source address."""
 
-    def __init__(self, capacity: int) -> None:
-        self._capacity = capacity
-        self._instances: OrderedDict[int, OrderedDict[str, deque[QueuedDatagram]]] = OrderedDict()
-        self._size_by_instance = Counter[int]()
-        self.size = 0
+    def __init__(self) -> None:
+        self.classes = {name: OrderedDict[str, deque[QueuedDatagram]]() for name in _CLASSES}
+        self.keeps_turn = False  # The last class's datagram was shed, which is not a turn.
+        self._turn = 0
+        self._is_turn_of_acks = False
+        self._last_class = _LOOKUPS
 
-    def add(self, datagram: QueuedDatagram, instance: int) -> bool:
-        """Append a datagram, and return False if there is no room.
-
-        A requeued datagram is always accepted, because it was admitted once already.
-        """
-        address = datagram.source[0]
-        queues = self._instances.get(instance) or OrderedDict()
-        is_full = (
-            not has_room(self._capacity, self.size, self._size_by_instance[instance])
-            or len(queues.get(address, ())) >= MAX_QUEUED_PER_SOURCE
-        )
-        if is_full and datagram.deadline is None:
-            return False
-        queues.setdefault(address, deque()).append(datagram)
-        self._instances[instance] = queues
-        self._size_by_instance[instance] += 1
-        self.size += 1
-        return True
-
-    def pop(self) -> QueuedDatagram:
-        """Remove and return the oldest datagram of the next source. Raises KeyError if empty."""
-        instance, queues = self._instances.popitem(last=False)
+    def pop(self) -> tuple[str, QueuedDatagram]:
+        """Remove and return the next datagram, with its class. Raises KeyError if empty."""
+        if not (self.keeps_turn and self.classes[self._last_class]):
+            self._last_class = self._next_class()
+        self.keeps_turn = False
+        queues = self.classes[self._last_class]
         address, queue = queues.popitem(last=False)
         datagram = queue.popleft()
         if queue:
             queues[address] = queue
-        if queues:
-            self._instances[instance] = queues
-        self._size_by_instance[instance] -= 1
-        self.size -= 1
-        return datagram
+        return self._last_class, datagram
+
+    def _next_class(self) -> str:
+        lookups, deferred, acks = self.classes.values()
+        self._turn = (self._turn + 1) % RESERVED_TURN
+        if lookups and (self._turn or not (deferred or acks)):
+            return _LOOKUPS
+        self._is_turn_of_acks = not self._is_turn_of_acks
+        return _ACKS if acks and (self._is_turn_of_acks or not deferred) else _DEFERRED
 
 
 class Backlog:
-    """The queues of all three classes.
+    """The queues of all instances. ``size`` is the number of datagrams in them.
 
     Shed datagrams are counted as ``shed.lookup``, ``shed.later`` (the deferrable class) or
-    ``shed.ack`` if their queue was full, and as ``shed.late`` if they waited too long.
+    ``shed.ack`` if their queue was full, and as ``shed.late`` if they waited too long. Those of
+    a tenant that is low on time count as ``rejected.tenant_limited``: the server is not overloaded.
     """
 
     def __init__(
-        self, counters: Counter[str], instance_at: Callable[[str], int], capacity: int = MAX_QUEUED
+        self, counters: Counter[str], accounts: TenantTime, capacity: int = MAX_QUEUED
     ) -> None:
-        """``instance_at`` maps a source address to its instance. ``capacity`` is for each class."""
-        self._instance_at = instance_at
+        """``capacity`` is for each class. The caller charges ``accounts`` for each datagram."""
         self._counters = counters
-        self._lookups = FairQueue(capacity)
-        self._deferred = FairQueue(capacity)
-        self._acks = FairQueue(capacity)
-        self._turn = 0
-        self._is_turn_of_acks = False
-        self._last_queue = self._lookups
-        self._keeps_turn = False  # The last queue's datagram was shed, which is not a turn.
+        self._accounts = accounts
+        self._turns = Turns(accounts)
+        self._instances = defaultdict[int, _InstanceQueues](_InstanceQueues)
+        self._rooms = {name: Room(capacity, divisor=1) for name in _CLASSES}
+        self.size = 0
 
-    @property
-    def size(self) -> int:
-        """The number of queued datagrams."""
-        return self._lookups.size + self._deferred.size + self._acks.size
+    def add(self, datagram: QueuedDatagram) -> None:
+        """Queue a datagram in its class, or shed it if there is no room.
 
-    def add(
-        self, data: bytes, source: Source, received_at: float, deadline: float | None = None
-    ) -> None:
-        """Queue a datagram in its class, or shed it if that class is full."""
-        if is_deferrable(data):
-            queue = self._deferred
-            counter = "shed.later"
-        elif data and data[0] >> _TYPE_SHIFT == TYPE_MAP_NOTIFY_ACK:
-            queue = self._acks
-            counter = "shed.ack"
-        else:
-            queue = self._lookups
-            counter = "shed.lookup"
-        datagram = QueuedDatagram(data, source, received_at, deadline)
-        if not queue.add(datagram, self._instance_at(source[0])):
-            self._counters[counter] += 1
+        A requeued datagram is always accepted, because it was admitted once already.
+        """
+        name = _class_of(datagram)
+        instance = datagram.instance
+        address = datagram.source[0]
+        room = self._rooms[name]
+        queues = self._instances[instance].classes[name]
+        # A source leaves as much room as it takes, so many of them together still leave some.
+        max_queued = min(MAX_QUEUED_PER_SOURCE, room.capacity - room.held[instance])
+        is_full = room.is_full(instance) or len(queues.get(address, ())) >= max_queued
+        if is_full and datagram.deadline is None:
+            self._count_shed(name, instance, datagram.received_at)
+            return
+        queues.setdefault(address, deque()).append(datagram)
+        room.count(instance, packet_count(len(datagram.data)))
+        self.size += 1
+        self._turns.add(instance, datagram.received_at)
 
-    def drain(self) -> Iterator[QueuedDatagram]:
-        """Remove and yield datagrams in the order of service. The caller may stop at any point."""
-        while self.size:
-            if not (self._keeps_turn and self._last_queue.size):
-                self._last_queue = self._next_queue()
-            self._keeps_turn = False
-            yield self._last_queue.pop()
+    def next_due(self) -> float:
+        """Return the time from which ``pop`` returns a datagram, or infinity."""
+        return self._turns.next_due()
 
-    def _next_queue(self) -> FairQueue:
-        self._turn = (self._turn + 1) % RESERVED_TURN
-        others = self._deferred.size + self._acks.size
-        if self._lookups.size and (self._turn or not others):
-            return self._lookups
-        self._is_turn_of_acks = not self._is_turn_of_acks
-        is_ack = self._acks.size and (self._is_turn_of_acks or not self._deferred.size)
-        return self._acks if is_ack else self._deferred
+    def pop(self, now: float) -> QueuedDatagram | None:
+        """Remove and return the next datagram, or None if no instance has one and time for it."""
+        instance = self._turns.pop(now)
+        if instance is None:
+            return None
+        queues = self._instances[instance]
+        name, datagram = queues.pop()
+        self._rooms[name].count(instance, -packet_count(len(datagram.data)))
+        self.size -= 1
+        if any(queues.classes.values()):
+            self._turns.add(instance, now)
+        return datagram
 
     def shed_if_late(self, datagram: QueuedDatagram, now: float) -> bool:
         """Return True, and count the datagram, if it has waited too long to be worth serving.
@@ -158,9 +147,22 @@ class Backlog:
         """
         is_late = datagram.deadline is None and now - datagram.received_at > MAX_WAIT_S
         if is_late:
-            self._counters["shed.late"] += 1
-            self._keeps_turn = True
+            self._count_shed("late", datagram.instance, now)
+            self._instances[datagram.instance].keeps_turn = True
         return is_late
+
+    def _count_shed(self, reason: str, instance: int, now: float) -> None:
+        is_low = self._accounts.is_low(instance, now)
+        self._counters["rejected.tenant_limited" if is_low else f"shed.{reason}"] += 1
+
+
+def _class_of(datagram: QueuedDatagram) -> str:
+    data = datagram.data
+    if datagram.is_dns:
+        return _LOOKUPS
+    if is_deferrable(data):
+        return _DEFERRED
+    return _ACKS if data and data[0] >> _TYPE_SHIFT == TYPE_MAP_NOTIFY_ACK else _LOOKUPS
 
 
 def is_deferrable(data: bytes) -> bool:

@@ -63,7 +63,7 @@ class Devices:
             raise RefusedError("device_no_lease", member.name)
         answers = self._answer(message, member, group, source)
         if self._evaluates_policy(message, member, group):
-            with self._budget.policy_time(self._follower.tables, member, now):
+            with self._budget.policy_time(member, now):
                 sends = list(answers)
         else:
             sends = list(answers)

@@ -8,7 +8,6 @@ Messages (RFC 1035, section 4.1) are parsed and encoded here, because a DNS libr
 for one message as twenty lookups take, and those lookups would have to wait.
 """
 
-import socket
 import struct
 from collections import Counter
 from typing import NamedTuple
@@ -19,11 +18,8 @@ from dns.rcode import NOERROR, NXDOMAIN
 from dns.rdataclass import IN
 from dns.rdatatype import AAAA, OPT, PTR, A
 
-from wgmap.clock import now
-from wgmap.net.udp import SocketAddress, UdpEndpoint
 from wgmap.protocol.dns import DOMAIN, MAX_ADDRESSES, MAX_BYTES
 from wgmap_cluster.policy.ends import peer_with
-from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import RefusedError
 from wgmap_cluster.responder.devices import is_served
 from wgmap_cluster.responder.follower import Follower
@@ -32,9 +28,7 @@ from wgmap_cluster.state.prefixes import host, is_host
 from wgmap_cluster.state.rows import Peer
 
 TTL_S = 30  # After this time, the name of a revoked or renamed peer has left all caches.
-QUERIES_PER_TURN = 1  # Then the event loop serves lookups again.
-QUERY_PRICE = 10  # in lookups (see ``limits``), because each query takes a turn of the event loop
-TENANT_QUERIES = (2000.0, 4000)  # per second and burst, for all peers of an instance other than 0
+QUERY_PRICE = 10  # in lookups (see ``limits``)
 MAX_LABEL_BYTES = 63  # RFC 1035, section 2.3.4. A greater length byte starts a pointer.
 MAX_NAME_BYTES = 255
 _ADDRESS_BYTES: dict[int, int] = {A: 4, AAAA: 16}  # by record type
@@ -121,55 +115,48 @@ def encode_response(query: Query, rcode: int, values: list[bytes]) -> bytes:
 
 
 class DnsServer:
-    """Answers queries on a UDP socket of the control interface, once ``start`` was called."""
+    """Answers queries. They wait in the backlog between ``admit`` and ``answer``, like lookups."""
 
-    def __init__(
-        self, udp: socket.socket, follower: Follower, counters: Counter[str], budget: Budget
-    ) -> None:
-        """Take over a bound, non-blocking socket."""
+    def __init__(self, follower: Follower, counters: Counter[str], budget: Budget) -> None:
         self._follower = follower
         self._counters = counters
         self._budget = budget
-        self._tenant_limit = RateLimiter(*TENANT_QUERIES)
-        self._udp = UdpEndpoint(udp, self._on_datagram, QUERIES_PER_TURN)
-        self.start = self._udp.start
 
-    def _on_datagram(self, data: bytes, source: SocketAddress) -> None:
-        response = self.answer(data, source[0], now())
-        if response is not None:
-            self._udp.send(response, source)
+    def admit(self, data: bytes, source: str, now: float) -> bool:
+        """Charge a query to the peer at a control address, and return whether it may be served."""
+        sender = self._find_sender(source)
+        if sender is None:
+            return False
+        if self._budget.requests.allows(sender.number, now, QUERY_PRICE * packet_count(len(data))):
+            return True
+        self._counters["rejected.names_limited"] += 1
+        return False
 
     def answer(self, data: bytes, source: str, now: float) -> bytes | None:
-        """Return the response to a query from the control address ``source``.
-
-        Returns None if the sender is unknown or over its budget, if the query is malformed, or if
-        this server was removed.
-        """
-        sender = self._follower.tables.peer_at(source)
-        if self._follower.is_removed:
-            self._counters["rejected.server_removed"] += 1
-        elif sender is None:
-            self._counters["rejected.unknown_source"] += 1
-        elif not self._admit(sender, len(data), now):
-            self._counters["rejected.names_limited"] += 1
+        """Return the response to an admitted query, or None if it is refused or malformed."""
+        sender = self._find_sender(source)  # It may have been revoked while its query was queued.
+        if sender is None:
+            return None
+        try:
+            with self._budget.policy_time(sender, now):
+                response = self._resolve(sender, parse_query(data))
+        except RefusedError as refused:
+            self._counters[f"rejected.{refused.reason}"] += 1
+        except ValueError:
+            self._counters["rejected.malformed"] += 1
         else:
-            try:
-                with self._budget.policy_time(self._follower.tables, sender, now):
-                    response = self._resolve(sender, parse_query(data))
-            except RefusedError as refused:
-                self._counters[f"rejected.{refused.reason}"] += 1
-            except ValueError:
-                self._counters["rejected.malformed"] += 1
-            else:
-                self._counters["names.received"] += 1
-                return response
+            self._counters["names.received"] += 1
+            return response
         return None
 
-    def _admit(self, sender: Peer, size: int, now: float) -> bool:
-        """Charge a query to its sender, and then to its tenant, which may have many senders."""
-        if not self._budget.requests.allows(sender.number, now, QUERY_PRICE * packet_count(size)):
-            return False
-        return not sender.instance or self._tenant_limit.allows(sender.instance, now)
+    def _find_sender(self, source: str) -> Peer | None:
+        if self._follower.is_removed:
+            self._counters["rejected.server_removed"] += 1
+            return None
+        sender = self._follower.tables.peer_at(source)
+        if sender is None:
+            self._counters["rejected.unknown_source"] += 1
+        return sender
 
     def _resolve(self, sender: Peer, query: Query) -> bytes:
         """Return the response. Raises ValueError unless the name is ours or a reverse name."""

@@ -204,6 +204,18 @@ class Follower:
             self.retire(self._loading)
             self._loading = None
 
+    def instance_of(self, frame: Frame) -> int:
+        """Return the instance that a frame is about to change: 0 for several, or for a snapshot."""
+        if frame.begins or self._loading is not None:
+            return 0
+        tables = self.tables.tables
+        rows = (
+            tables[row.table].get(row.place) if isinstance(row, Tombstone) else row
+            for row in frame.rows
+        )
+        instances = {row.instance for row in rows if isinstance(row, Peer | Mapping | Policy)}
+        return instances.pop() if len(instances) == 1 else 0
+
     def apply(self, frame: Frame) -> Effects:
         """Apply the rows of a frame and return their effects, which are empty for a snapshot."""
         if frame.begins:  # the first frame of a snapshot

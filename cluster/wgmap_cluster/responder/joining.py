@@ -14,7 +14,7 @@ from typing import NamedTuple
 from wgmap.protocol.joining import Answer, Request, ServerRequest, Status, decode, encode
 from wgmap_cluster import agent_config
 from wgmap_cluster.membership_file import SavedMembership
-from wgmap_cluster.rate_limit import ProcessorBudget, has_room
+from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.responder.actions import PROPOSAL_TIMEOUT_S, Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
@@ -26,9 +26,6 @@ from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
 MAX_IN_FLIGHT = 256  # joins that are being committed; further requests are dropped and counted
 MAX_IN_FLIGHT_PER_INVITATION = MAX_IN_FLIGHT // 4
-# The part of a processor, and the burst in seconds, for deciding the joins of one instance. The
-# search for an address in a crowded pool costs as much as a thousand other joins.
-INSTANCE_PROCESSOR = (0.1, 1.0)
 MAX_NAME_LENGTH = 40  # This leaves room for a number that makes the name unique.
 # The replica fills in the origin and the time.
 _PLACEHOLDER_ORIGIN = Origin("replica", "", "", author=Author.TENANT)
@@ -50,7 +47,6 @@ class Joining:
         self._follower = follower
         self._counters = counters
         self._pending: dict[int, PendingJoin] = {}  # by proposal number
-        self._processor = ProcessorBudget(*INSTANCE_PROCESSOR)
         self._last_number = 0  # It counts down, because registrations use the positive numbers.
 
     def serve(self, invitation: str, data: bytes, source: Source, now: float) -> Iterator[Action]:
@@ -63,10 +59,7 @@ class Joining:
         except ValueError as error:
             raise RefusedError("malformed") from error
         instance = self._follower.tables.invitations[invitation].instance
-        if self._processor.debt_s(instance, now):
-            raise RefusedError("join_limited")
-        with self._processor.measure(instance, now):
-            answer = self._answer_from_tables(command)
+        answer = self._answer_from_tables(command)
         if answer is not None:
             yield Send(source, encode(answer))
             return

@@ -3,7 +3,7 @@
 The unit of work is one typical lookup, or one packet sent. A peer pays for the work that it causes.
 Work whose amount another peer can influence is charged to a separate account, so that nobody can
 spend the budget that a peer needs for its own lookups and registrations. The benchmark of a hostile
-peer checks the prices.
+peer checks the prices. All peers of a tenant together are limited by ``shares``.
 """
 
 from collections.abc import Iterator
@@ -14,8 +14,8 @@ from wgmap.addresses import IPAddress
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.rate_limit import ProcessorBudget, Rate, RateLimiter, Unlimited
 from wgmap_cluster.responder.actions import RefusedError
+from wgmap_cluster.responder.shares import TENANT_SHARE, TenantTime
 from wgmap_cluster.state.rows import Peer
-from wgmap_cluster.state.state import State
 
 # The extra price, in typical registrations, of a change with a prefix that is wider than a host.
 # The prefix has to be split around other peers' prefixes again, which takes up to 5 ms.
@@ -26,14 +26,10 @@ MAX_JOIN_BYTES = 1024  # of a join request; that of a server has up to 620
 MAX_REPORT_BYTES = 1024  # of an agent's report, which has up to 700
 # In typical registrations. A report may be written to the log, and its answer has up to 3 packets.
 REPORT_PRICE = 4
-# For the requests of all peers of a tenant with a policy: a share of the processor, and a burst in
-# seconds. The policy decides what a request costs, so no price would fit.
-POLICY_PROCESSOR = (0.25, 1.0)
-# A peer may use more than this only while its tenant keeps the reserve for its other peers.
-PEER_POLICY_PROCESSOR = (0.025, 0.1)
-POLICY_RESERVE_S = 0.5
-# About twice the time of a typical lookup. Only the time beyond it is charged to the tenant, so a
-# peer cannot shut out its neighbours with a flood of cheap requests.
+# A part of the processor, and a burst in seconds. Under a policy, a peer may use more than this
+# only while its tenant keeps half of its burst for its other peers.
+PEER_POLICY_PROCESSOR = (0.025, 0.025)
+# About twice the time of a typical lookup. The price of a request covers this much.
 PREPAID_S = 0.00025
 
 
@@ -49,6 +45,8 @@ class Settings:
             ``acks`` and ``large_answers``. None means no limit.
         registers: The rate of ``Budget.registers``. None means no limit.
         fan_out: The rate of ``Budget.fan_out``. None means no limit.
+        tenant_time: A tenant's part of the processor for its requests, and again for its
+            notifications.
         joins: Join requests through one tunnel of an invitation.
         per_pair: Notifications about one initiator to one destination, weighted by size. This
             rate and the next two protect the notified agents rather than the responder.
@@ -66,6 +64,7 @@ class Settings:
     requests: Rate | None = (3000.0, 6000)
     registers: Rate | None = (50.0, 1000)
     fan_out: Rate | None = (400.0, 30_000)
+    tenant_time: float = 1 / TENANT_SHARE
     joins: Rate = (10.0, 20)
     per_pair: Rate = (50.0, 400)
     per_destination: Rate = (500.0, 1000)
@@ -75,7 +74,7 @@ class Settings:
 
 
 class Budget:
-    """The accounts of all peers. Each attribute is a rate limiter whose keys are peer numbers.
+    """The accounts of all peers and tenants: rate limiters by peer number, or by instance.
 
     Attributes:
         requests: The peer's lookups, DNS queries, heartbeats, queries about devices, and datagrams
@@ -92,6 +91,10 @@ class Budget:
             still sent.
         fan_out: Notifications of its changes to its subscribers. Retransmissions are free, because
             the subscribers cause them. While this account is empty, its next change is delayed.
+        request_time: A tenant's time for all its datagrams, and for applying its changed rows.
+            While this account is empty, its datagrams wait in the backlog.
+        notification_time: A tenant's time for publishing changes, revocations and reviews, and for
+            retransmissions. It is separate so that no flood of requests delays a revocation.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -101,28 +104,26 @@ class Budget:
         self.acks = _make_account(settings.requests)
         self.large_answers = _make_account(settings.requests)
         self.fan_out = _make_account(settings.fan_out)
-        self._tenant_time = ProcessorBudget(*POLICY_PROCESSOR)  # by instance
+        self.request_time = TenantTime(settings.tenant_time)
+        self.notification_time = TenantTime(settings.tenant_time)
         self._peer_time = ProcessorBudget(*PEER_POLICY_PROCESSOR)
 
     @contextmanager
-    def policy_time(self, state: State, peer: Peer, now: float) -> Iterator[None]:
-        """Charge a request's processor time to a peer and its tenant, if that has a policy.
+    def policy_time(self, peer: Peer, now: float) -> Iterator[None]:
+        """Charge a peer for a request that a policy can make costly, to protect its neighbours.
 
-        Raises RefusedError while the tenant is in debt, or while the peer is and the tenant has
-        less than its reserve.
+        Raises RefusedError while the peer is in debt and its tenant is low on time.
         """
-        tenant = peer.instance
-        if not tenant or tenant not in state.policies:
-            yield
-            return
-        reserve_s = POLICY_RESERVE_S if self._peer_time.debt_s(peer.number, now) else 0.0
-        if self._tenant_time.left_s(tenant, now) < reserve_s:
+        is_in_debt = self._peer_time.debt_s(peer.number, now)
+        if is_in_debt and self.request_time.is_low(peer.instance, now):
             raise RefusedError("policy_limited")
-        with (
-            self._tenant_time.measure(tenant, now, PREPAID_S),
-            self._peer_time.measure(peer.number, now, PREPAID_S),
-        ):
+        with self._peer_time.measure(peer.number, now, PREPAID_S):
             yield
+
+    def check_piece(self) -> None:
+        """Raise RefusedError if a tenant's request has taken too long to go on."""
+        if self.request_time.is_piece_over:
+            raise RefusedError("policy_limited")
 
 
 def _make_account(rate: Rate | None) -> RateLimiter:

@@ -20,13 +20,13 @@ from wgmap.lisp.messages import Encapsulated, MapRequest
 from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
 from wgmap_cluster.policy.access import Verdict
-from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.responder.actions import Action, RefusedError, Requeue, Send
 from wgmap_cluster.responder.answers import encode_mapping, join_records, without_key
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES, Budget, decoding_price, packet_count
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import Trace
+from wgmap_cluster.responder.shares import Room
 from wgmap_cluster.state.prefixes import covers, host, is_host
 from wgmap_cluster.state.rows import Mapping, Peer, Place
 from wgmap_cluster.stream.messages import Barrier, Source
@@ -177,22 +177,22 @@ class Refreshes:
         # By barrier number, oldest first: the time of the request, and the waiting refreshes.
         self._barriers: dict[int, tuple[float, _Datagrams]] = {}
         self._count_by_address: Counter[str] = Counter()
-        self._count_by_instance: Counter[int] = Counter()
+        self._room = Room(MAX_REFRESHES, divisor=1)
 
     def __len__(self) -> int:
-        return len(self._next_batch) + sum(len(batch) for _, batch in self._barriers.values())
+        return self._room.total
 
     def add(self, data: bytes, source: Source, instance: int, now: float) -> list[Action]:
         """Queue a refresh, and request a barrier if possible. Raises RefusedError."""
         if not self._follower.is_attached:
             raise RefusedError("refresh_no_replica")
         address = source[0]
-        is_full = not has_room(MAX_REFRESHES, len(self), self._count_by_instance[instance])
+        is_full = self._room.is_full(instance)
         if is_full or self._count_by_address[address] >= MAX_REFRESHES_PER_PEER:
             raise RefusedError("refresh_too_many")
         self._counters["refresh.received"] += 1
         self._next_batch.append((data, source, instance))
-        self._count_by_instance[instance] += 1
+        self._room.count(instance, 1)
         self._count_by_address[address] += 1
         return self._request_barrier(now)
 
@@ -217,7 +217,7 @@ class Refreshes:
 
     def _release_quota(self, batch: _Datagrams) -> None:
         for _, (address, _), instance in batch:
-            self._count_by_instance[instance] -= 1
+            self._room.count(instance, -1)
             self._count_by_address[address] -= 1
             if not self._count_by_address[address]:
                 del self._count_by_address[address]
@@ -227,7 +227,7 @@ class Refreshes:
         self._counters["refresh.lost"] += len(self)
         self._barriers.clear()
         self._count_by_address.clear()
-        self._count_by_instance.clear()
+        self._room.clear()
         self._next_batch = []
 
     def tick(self, now: float) -> list[Action]:
@@ -288,7 +288,7 @@ class Lookups:
     def _charge_policy_time(
         self, actions: Iterator[Action], peer: Peer, now: float
     ) -> Iterator[Action]:
-        with self._budget.policy_time(self._follower.tables, peer, now):
+        with self._budget.policy_time(peer, now):
             yield from actions
 
     def _parse_and_charge(self, peer: Peer, data: bytes, source: Source, now: float) -> Request:
@@ -320,6 +320,8 @@ class Lookups:
         # because the destination has more to prepare.
         first_notified = 0
         for destination, (ttl_minutes, verdict) in found.items():
+            if len(found) > 1:
+                self._budget.check_piece()
             yield from self._notifier.subscribe(destination, peer, verdict, ttl_minutes, now)
             for action in self._notifier.on_lookup(peer, destination, nonce, now):
                 first_notified = first_notified or destination
@@ -348,6 +350,8 @@ class Lookups:
         groups: list[list[bytes]] = []
         found: dict[int, tuple[int, Verdict]] = {}
         for eid in request.eids:
+            if groups:  # Agents ask for one record, which is answered whatever it costs.
+                self._budget.check_piece()
             mapping = self._follower.tables.find_mapping(eid)
             verdict = None if mapping is None else self._verdict(mapping, eid, peer)
             if mapping is None or verdict is None:

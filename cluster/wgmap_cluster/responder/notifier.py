@@ -10,10 +10,11 @@ Map-Notify for five reasons:
 - This responder has started, and has none of the agent's subscriptions (``announce``).
 
 The last four are sent a few in each turn of the event loop, so that no lookup waits until
-thousands of agents are notified. ``outbox`` encodes and retransmits the messages.
+thousands of agents are notified. Each instance has its own ``Agenda`` of such work, and the
+instances take turns (``shares``). ``outbox`` encodes and retransmits the messages.
 
 A revocation goes to the revoked peer's subscribers before anything else, because they may have a
-tunnel to it. A broadcast to the other agents of the instance follows; one broadcast runs at a time.
+tunnel to it. A broadcast to the other agents of the instance follows; it has one at a time.
 It is paced, and takes turns with the changes, so that a large fleet costs no more in each second
 than a small one, and delays nobody's move.
 
@@ -22,10 +23,12 @@ the change concerns only its peer, and in the same paced broadcast if it concern
 """
 
 import random
-from collections import Counter, OrderedDict, deque
-from collections.abc import Collection, Iterable, Iterator
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
+from math import inf
+from typing import NamedTuple, TypeAlias
 
 from wgmap.addresses import host_prefix, prefix_from_bytes
 from wgmap.lisp.codec import encode
@@ -37,9 +40,16 @@ from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
 from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
-from wgmap_cluster.responder.limits import Budget, Settings, change_price, notification_price
+from wgmap_cluster.responder.limits import (
+    Budget,
+    Settings,
+    change_price,
+    notification_price,
+    packet_count,
+)
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.reviews import Reviews
+from wgmap_cluster.responder.shares import Timetable, Turns
 from wgmap_cluster.responder.subscriptions import Subscription, Subscriptions
 from wgmap_cluster.responder.tables import Tables, format_control_address
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
@@ -55,8 +65,8 @@ from wgmap_cluster.stream.messages import (
 # paced at 2,000 a second. 100,000 agents take 50 s.
 ANNOUNCE_BATCH = 20
 ANNOUNCE_INTERVAL_S = 0.01
-# Agents per second, and burst. Beyond half a million agents, the rest learn of a revocation sooner
-# from the sync token of their next renewal.
+# Agents of one instance per second, and burst. Beyond half a million agents, the rest learn of a
+# revocation sooner from the sync token of their next renewal.
 BROADCAST_RATE = (2000.0, 10_000)
 BROADCAST_PAUSE_S = 0.01  # when the burst is used up
 MIN_SUBSCRIPTIONS = 1 << 20  # the room in the table
@@ -66,7 +76,8 @@ EVICTION_MEMORY_S = 600.0  # so long after an eviction, the server's status show
 MAX_SMRS = 8  # Solicit-Map-Requests to a plain LISP client for one change
 MAX_CONTACTS = 500  # in one answer to an operator
 MAX_PAIRS = 2048  # in one page for an operator; also the peers that are searched for it
-REVIEW_STEPS = 16  # in one turn; each may send a notification
+REVIEW_STEPS = 4  # in place of one other notification; each may send one
+SEND_S = 0.00002  # is charged for each packet, because the runner sends it after the measurement
 SWEEP_STEPS = 64  # subscriptions that are checked for expiry in one tick
 
 
@@ -75,18 +86,56 @@ class PendingChange:
     """All changes of one subject that have not been published yet, coalesced."""
 
     withdrawn: deque[Mapping] = field(default_factory=lambda: deque(maxlen=MAX_SMRS))
-    not_before: float = 0.0
+    has_new_mapping: bool = False  # Agents that got a negative answer may wait for it.
 
 
 @dataclass(slots=True)
 class Broadcast:
-    """New revocations and settings on their way to all agents of the affected instances."""
+    """New revocations and settings on their way to all agents of an instance."""
 
-    since: int = NOTHING_HELD  # the number of the last revocation before the new ones
-    instances: set[int] = field(default_factory=set)  # those with new revocations
-    reassigned: set[int] = field(default_factory=set)  # instances with new settings
+    since: int = NOTHING_HELD  # the number of the last revocation before the new ones, if any
+    is_reassigned: bool = False  # The instance has new settings.
     notified: Collection[int] = ()  # agents that already got the newest ones, as subscribers
     remaining: Iterator[int] | None = None  # agents; None until the broadcast starts
+
+
+class Publication(NamedTuple):
+    """A change on its way to the agents."""
+
+    change: PendingChange
+    remaining: deque[int]  # agents
+    newcomers: set[int]  # those of them that got a negative answer, and have no subscription
+
+
+@dataclass(slots=True)
+class Agenda:
+    """The notifications that one instance has yet to send. Repeated changes do not lengthen it."""
+
+    instance: int
+    reviews: Reviews
+    pending_changes: dict[int, PendingChange] = field(default_factory=dict)  # by subject
+    starts: Timetable = field(default_factory=Timetable)  # of those not behind a publication
+    publications: OrderedDict[int, Publication] = field(default_factory=OrderedDict)  # by subject
+    # Subscribers of revoked peers, each with the number after which its revocations start.
+    urgent: OrderedDict[int, int] = field(default_factory=OrderedDict)
+    broadcasts: deque[Broadcast] = field(default_factory=deque)  # one runs, and one may wait
+    broadcast_resumes_at: float = 0.0
+    turn: int = 0  # counts through the kinds of work
+
+    def pending_change(self, subject: int, now: float) -> PendingChange:
+        """Return the unpublished change of a subject, and add one if necessary."""
+        if subject not in self.pending_changes and subject not in self.publications:
+            self.starts.add(subject, now)
+        return self.pending_changes.setdefault(subject, PendingChange())
+
+    def waiting_broadcast(self) -> Broadcast:
+        """Return the broadcast that has not started yet, and add one if necessary."""
+        if not self.broadcasts or self.broadcasts[-1].remaining is not None:
+            self.broadcasts.append(Broadcast())
+        return self.broadcasts[-1]
+
+
+_Step: TypeAlias = Callable[[Agenda, float], list[Action]]
 
 
 class Notifier:
@@ -109,23 +158,17 @@ class Notifier:
         self._destination_limit = RateLimiter(*settings.per_destination)
         self._change_limit = RateLimiter(*settings.changes_per_subject)
         self._per_turn = settings.notifications_per_turn
-        self.outboxes = Outboxes(follower, rng, counters, budget)
+        self._agendas: dict[int, Agenda] = {}  # by instance
+        self._timers = Timetable()  # of instances; when its time comes, each waits for a turn
+        self._turns = Turns(budget.notification_time)
+        self.outboxes = Outboxes(follower, rng, counters, budget, self._timers)
         self._subscriptions = Subscriptions(
             MIN_SUBSCRIPTIONS, max_per_agent=MAX_SUBSCRIPTIONS_PER_AGENT
         )
-        self._reviews = Reviews(follower, self._subscriptions, self.outboxes.room)
         # Subscriptions to EIDs that had no mapping. Their subjects come from _eid_number().
         self._negative_subscriptions = Subscriptions(max_total=4096, max_per_subject=64)
         self._negative_limit = RateLimiter(1.0, 64)
-        self._pending_changes: dict[int, PendingChange] = {}  # by subject
-        # The changes that are being published, by subject, each with its remaining subscribers.
-        self._publishing: OrderedDict[int, tuple[PendingChange, Iterator[int]]] = OrderedDict()
-        # Subscribers of revoked peers, each with the number after which its revocations start.
-        self._revocation_queue = deque[tuple[int, int]]()
-        self._broadcasts = deque[Broadcast]()  # the running one, and at most one that waits
         self._broadcast_limit = RateLimiter(*BROADCAST_RATE)
-        self._broadcast_resumes_at = 0.0
-        self._is_turn_of_broadcast = True
         self._unannounced = deque[int]()  # agents that may not know of this responder's start
         self._next_announcement_at = 0.0
 
@@ -193,7 +236,8 @@ class Notifier:
 
     def on_server_lookup(self, agent: int, now: float) -> None:
         """Subscribe an agent to the set of map servers."""
-        self._subscriptions.add(SERVER_SET, agent, now, now + 60 * SERVERS_TTL_MINUTES)
+        expires_at = now + 60 * SERVERS_TTL_MINUTES
+        self._subscriptions.add(SERVER_SET, agent, now, expires_at, self._tables.instance_of(agent))
 
     # ------------------------------------------------------------- changes and revocations
 
@@ -202,35 +246,54 @@ class Notifier:
         return [SERVER_SET, *self._subscriptions.subjects()]
 
     def on_changes(self, effects: Effects, now: float) -> list[Action]:
-        """Queue the notifications for a batch of changes, and send the first few."""
+        """Queue the notifications for a batch of changes, which ``take_turns`` then sends."""
         for peer in effects.removed_peers:
             self.outboxes.discard(peer)
-        if revocations := [row for row in effects.revocations.values() if row.is_for_agents]:
-            self._queue_revocations(revocations, now)
-        if effects.reassigned_instances:
-            self._waiting_broadcast().reassigned |= effects.reassigned_instances
-        for subject in effects.changed:
-            self._pending_changes.setdefault(subject, PendingChange())
-        for mapping in effects.withdrawn:
-            self._pending_changes[mapping.peer].withdrawn.append(mapping)
-        for mapping in effects.added:
-            for agent in self._negative_subscribers(mapping.key, now) - {mapping.peer}:
-                if verdict := self._verdict(mapping.peer, agent):
-                    # A review finds its work by the verdict that the agent was told.
-                    told = self._subscriptions.get(mapping.peer, agent, now)
-                    self._renew(mapping.peer, agent, (told or verdict).fingerprint, now)
-        self._reviews.request(effects.reviewed_instances, effects.reviewed_peers)
-        actions = self._publish(now, self._per_turn)
+        revocations = defaultdict[int, list[Revocation]](list)  # by instance
+        for revocation in effects.revocations.values():
+            if revocation.is_for_agents:
+                revocations[revocation.instance].append(revocation)
+        for instance, rows in revocations.items():
+            self._queue_revocations(self._wake(instance, now), rows)
+        for instance in effects.reassigned_instances:
+            self._wake(instance, now).waiting_broadcast().is_reassigned = True
+        self._queue_changes(effects, now)
+        for instance in effects.reviewed_instances:
+            self._wake(instance, now).reviews.request_all()
+        for reviewed in filter(None, map(self._tables.peers.get, effects.reviewed_peers)):
+            self._wake(reviewed.instance, now).reviews.request(reviewed.number)
+        actions: list[Action] = []
         for reassigned in filter(None, map(self._tables.peers.get, effects.reassigned_peers)):
             actions += self.outboxes.ask_for_report(reassigned, now)
         return actions
 
-    def on_snapshot(self, previous: Tables) -> None:
+    def _queue_changes(self, effects: Effects, now: float) -> None:
+        # Only the mappings that it has lost tell the instance of a deleted peer.
+        instances = {mapping.peer: mapping.instance for mapping in effects.withdrawn}
+        changes = {}
+        for subject in effects.changed:
+            instance = self._tables.instance_of(subject) or instances.get(subject, 0)
+            changes[subject] = self._wake(instance, now).pending_change(subject, now)
+        for mapping in effects.withdrawn:
+            changes[mapping.peer].withdrawn.append(mapping)
+        for mapping in effects.added:
+            changes[mapping.peer].has_new_mapping = True
+
+    def on_snapshot(self, previous: Tables, now: float) -> None:
         """Review all policies, because a snapshot does not say what has changed."""
         current = self._tables.policies.keys()
-        self._reviews.request(previous.policies.keys() | current, ())
-        if previous.index and (switched := previous.policies.keys() ^ current):
-            self._waiting_broadcast().reassigned |= switched
+        for instance in previous.policies.keys() | current:
+            self._wake(instance, now).reviews.request_all()
+        for instance in previous.policies.keys() ^ current if previous.index else ():
+            self._wake(instance, now).waiting_broadcast().is_reassigned = True
+
+    def _wake(self, instance: int, now: float) -> Agenda:
+        """Let an instance wait for a turn, and return its agenda for the new work."""
+        self._turns.add(instance, now)
+        if instance not in self._agendas:
+            reviews = Reviews(instance, self._follower, self._subscriptions, self.outboxes.room)
+            self._agendas[instance] = Agenda(instance, reviews)
+        return self._agendas[instance]
 
     def _verdict(self, subject: int, agent: int) -> Verdict | None:
         peers = self._tables.peers
@@ -238,41 +301,34 @@ class Notifier:
             return None
         return self._follower.verdicts.about(peers[subject], peers[agent])
 
-    def _review(self, now: float) -> list[Action]:
+    def _step_review(self, agenda: Agenda, now: float) -> list[Action]:
         """Notify a few agents whose verdicts have changed.
 
         The subject's limits do not apply, or a peer could keep a right by using them up.
         """
         actions: list[Action] = []
         for _ in range(REVIEW_STEPS):
-            if pair := self._reviews.step(now):
+            if pair := agenda.reviews.step(now):
                 subject, agent = pair
                 subscription = self._subscriptions.get(subject, agent, now)
                 if subscription and _is_revised(subscription, self._verdict(subject, agent)):
                     self._counters["notification.revised"] += 1
                     actions += self._send_change(agent, subject, PendingChange(), now)
+            if self._budget.notification_time.is_piece_over:
+                break
         return actions
 
-    def _queue_revocations(self, revocations: list[Revocation], now: float) -> None:
+    def _queue_revocations(self, agenda: Agenda, revocations: list[Revocation]) -> None:
         """Queue revocations for the revoked peers' subscribers, and for the next broadcast."""
-        numbers = reversed(self._tables.revocations)
-        since = next((number for number in numbers if number < revocations[0].number), 0)
-        subscribers = {
-            agent
-            for revocation in revocations
-            for agent in self._subscriptions.subscribers(revocation.peer, now)
-        }
-        self._revocation_queue.extend((agent, since) for agent in subscribers)
-        broadcast = self._waiting_broadcast()
+        since = self._tables.last_revocation(agenda.instance, before=revocations[0].number)
+        subscribers: set[int] = set()
+        for revocation in revocations:
+            subscribers.update(self._subscriptions.agents_of(revocation.peer))
+        for agent in subscribers:
+            agenda.urgent.setdefault(agent, since)
+        broadcast = agenda.waiting_broadcast()
         broadcast.since = min(broadcast.since, since)
-        broadcast.instances.update(revocation.instance for revocation in revocations)
         broadcast.notified = subscribers
-
-    def _waiting_broadcast(self) -> Broadcast:
-        """Return the broadcast that has not started yet, and add one if necessary."""
-        if not self._broadcasts or self._broadcasts[-1].remaining is not None:
-            self._broadcasts.append(Broadcast())
-        return self._broadcasts[-1]
 
     def announce(self) -> None:
         """Start telling all registered agents that this responder has none of their subscriptions.
@@ -293,81 +349,120 @@ class Notifier:
         eids = [eid for eid in subscriptions.subjects() if first <= eid < end]
         return {agent for eid in eids for agent in subscriptions.subscribers(eid, now)}
 
-    def _publish(self, now: float, max_agents: int) -> list[Action]:
-        """Notify at most ``max_agents`` agents: the subscribers of revoked peers first."""
-        ready = [
-            subject for subject, change in self._pending_changes.items() if change.not_before <= now
-        ]
-        for subject in ready:
-            if subject not in self._publishing:
-                self._start_change(subject, self._pending_changes.pop(subject), now)
+    def take_turns(self, now: float) -> list[Action]:
+        """Do the next few steps of the instances' agendas, each at the cost of its instance."""
+        while (instance := self._timers.pop(now)) is not None:
+            self._wake(instance, now)
+        account = self._budget.notification_time
         actions: list[Action] = []
-        for _ in range(max_agents):
-            if self._revocation_queue:
-                agent, since = self._revocation_queue.popleft()
-                actions += self._send_revocations(agent, since, now)
-            elif self._is_broadcast_due(now) and (
-                self._is_turn_of_broadcast or not self._publishing
-            ):
-                self._is_turn_of_broadcast = False
-                actions += self._step_broadcast(self._broadcasts[0], now)
-            elif self._publishing:
-                self._is_turn_of_broadcast = True
-                actions += self._step_change(now)
-            else:
+        for _ in range(self._per_turn):
+            if (instance := self._turns.pop(now)) is None:
+                break
+            with account.piece(instance, now):
+                sends = self._step(self._agendas[instance], now)
+                was_long = account.is_piece_over
+            if instance:
+                packets = (packet_count(len(s.datagram)) for s in sends if isinstance(s, Send))
+                account.charge_s(instance, now, SEND_S * sum(packets))
+            actions += sends
+            if was_long:
                 break
         return actions
 
-    def _is_broadcast_due(self, now: float) -> bool:
-        return bool(self._broadcasts) and now >= self._broadcast_resumes_at
+    def _step(self, agenda: Agenda, now: float) -> list[Action]:
+        """Notify a subscriber of a revoked peer, or else do the next kind of work that is due."""
+        if agenda.urgent:
+            self._turns.add(agenda.instance, now)
+            return self._send_revocations(*agenda.urgent.popitem(last=False), now)
+        kinds: tuple[tuple[float, _Step], ...] = (
+            (agenda.broadcast_resumes_at if agenda.broadcasts else inf, self._step_broadcast),
+            (now if agenda.publications else agenda.starts.first()[0], self._step_change),
+            (agenda.reviews.next_due(now), self._step_review),
+            (self.outboxes.next_due(agenda.instance), self._step_retry),
+        )
+        for _ in kinds:
+            agenda.turn += 1
+            due, step = kinds[agenda.turn % len(kinds)]
+            if due <= now:
+                self._turns.add(agenda.instance, now)
+                return step(agenda, now)
+        self._timers.add(agenda.instance, min(due for due, _ in kinds))
+        return []
 
-    def _step_broadcast(self, broadcast: Broadcast, now: float) -> list[Action]:
+    def _step_retry(self, agenda: Agenda, now: float) -> list[Action]:
+        return self.outboxes.retry(agenda.instance, now)
+
+    def _step_broadcast(self, agenda: Agenda, now: float) -> list[Action]:
         """Notify the next agent of a broadcast, if the broadcast concerns it."""
+        broadcast = agenda.broadcasts[0]
         if broadcast.remaining is None:
-            broadcast.remaining = self._tables.peer_numbers()
+            broadcast.remaining = iter(self._tables.numbers_in(agenda.instance))
         agent = next(broadcast.remaining, None)
         if agent is None:
-            self._broadcasts.popleft()
+            agenda.broadcasts.popleft()
             return []
         peer = self._tables.peers.get(agent)
         if peer is None:
             return []
         actions: list[Action] = []
-        if peer.instance in broadcast.reassigned:  # A host that refuses may not be registered.
+        if broadcast.is_reassigned:  # A host that refuses may not be registered.
             actions += self.outboxes.ask_for_report(peer, now)
-        is_due = peer.instance in broadcast.instances and agent not in broadcast.notified
+        is_due = broadcast.since != NOTHING_HELD and agent not in broadcast.notified
         if is_due and agent in self._tables.peer_mappings:  # Otherwise it is not registered.
             actions += self._send_revocations(agent, broadcast.since, now)
         if not actions:
             return []
-        self._broadcast_limit.charge(None, now, len(actions))
-        if self._broadcast_limit.debt_s(None, now):
-            self._broadcast_resumes_at = now + BROADCAST_PAUSE_S
+        self._broadcast_limit.charge(agenda.instance, now, len(actions))
+        if self._broadcast_limit.debt_s(agenda.instance, now):
+            agenda.broadcast_resumes_at = now + BROADCAST_PAUSE_S
         return actions
 
-    def _step_change(self, now: float) -> list[Action]:
-        """Notify one subscriber of a change. The subjects take turns."""
-        subject, (change, remaining) = next(iter(self._publishing.items()))
-        agent = next(remaining, None)
-        if agent is None:
-            del self._publishing[subject]
+    def _step_change(self, agenda: Agenda, now: float) -> list[Action]:
+        """Start one change that is due, and notify one subscriber. The subjects take turns."""
+        if (subject := agenda.starts.pop(now)) is not None:
+            self._start_change(agenda, subject, now)
+        if not agenda.publications:
             return []
-        self._publishing.move_to_end(subject)
+        subject, (change, remaining, newcomers) = next(iter(agenda.publications.items()))
+        agent = remaining.popleft()
+        agenda.publications.move_to_end(subject)
+        if not remaining:
+            del agenda.publications[subject]
+            if subject in agenda.pending_changes:
+                agenda.starts.add(subject, now)
+        if agent in newcomers and not self._subscribe_newcomer(subject, agent, now):
+            return []
         return self._send_change(agent, subject, change, now)
 
-    def _start_change(self, subject: int, change: PendingChange, now: float) -> None:
+    def _subscribe_newcomer(self, subject: int, agent: int, now: float) -> bool:
+        """Subscribe an agent that got a negative answer, and return whether it may be notified."""
+        if self._subscriptions.get(subject, agent, now):
+            return True
+        verdict = self._verdict(subject, agent)
+        if verdict is not None:
+            self._renew(subject, agent, verdict.fingerprint, now)
+        return verdict is not None
+
+    def _start_change(self, agenda: Agenda, subject: int, now: float) -> None:
         """Start publishing a change, or postpone it if the subject is over its limits."""
+        change = agenda.pending_changes.pop(subject)
+        mappings = self._tables.mappings_of(subject)
         subscribers = self._subscriptions.subscribers(subject, now)
-        if not subscribers:
+        newcomers: set[int] = set()
+        for mapping in mappings if change.has_new_mapping else ():
+            newcomers |= self._negative_subscribers(mapping.key, now)
+        newcomers.difference_update(subscribers, (subject,))
+        if not subscribers and not newcomers:
             return
         debt_s = self._budget.fan_out.debt_s(subject, now)
-        price = change_price(len(self._tables.mappings_of(subject)))
+        price = change_price(len(mappings))
         if not debt_s and self._change_limit.allows(subject, now, price):
-            self._publishing[subject] = (change, iter(subscribers))
+            agents = deque((*subscribers, *newcomers))
+            agenda.publications[subject] = Publication(change, agents, newcomers)
         else:
             self._counters["notification.coalesced"] += 1
-            change.not_before = now + debt_s + self._change_limit.interval_s
-            self._pending_changes[subject] = change
+            agenda.pending_changes[subject] = change
+            agenda.starts.add(subject, now + debt_s + self._change_limit.interval_s)
 
     def _send_change(
         self, agent: int, subject: int, change: PendingChange, now: float
@@ -463,9 +558,9 @@ class Notifier:
 
     def tick(self, now: float) -> list[Action]:
         """Retransmit, expire subscriptions, and send the next few queued notifications."""
-        actions = self.outboxes.tick(now, self._per_turn)
+        actions: list[Action] = []
         room = SUBSCRIPTIONS_PER_PEER * len(self._tables.peers)
-        self._subscriptions.max_total = max(MIN_SUBSCRIPTIONS, room)
+        self._subscriptions.room.capacity = max(MIN_SUBSCRIPTIONS, room)
         self._subscriptions.sweep(now, SWEEP_STEPS)
         self._negative_subscriptions.sweep(now, SWEEP_STEPS)
         if self._unannounced and now >= self._next_announcement_at:
@@ -475,20 +570,12 @@ class Notifier:
                 if peer is not None and peer.is_active and self._tables.supports_keys(peer):
                     actions += self.outboxes.announce(peer.number, now)
                     actions += self.outboxes.ask_for_report(peer, now)
-        if self._reviews.next_due(now) <= now:
-            actions += self._review(now)
-        return actions + self._publish(now, max(self._per_turn - len(actions), 1))
+        return actions + self.take_turns(now)
 
     def next_due(self, now: float) -> float:
         """Return the time at which ``tick`` has work to do, or infinity."""
-        if self._revocation_queue or self._is_broadcast_due(now) or self._publishing:
-            return now
-        times = [change.not_before for change in self._pending_changes.values()]
-        if self._broadcasts:
-            times.append(self._broadcast_resumes_at)
-        if self._unannounced:
-            times.append(self._next_announcement_at)
-        return min([self.outboxes.next_due(), self._reviews.next_due(now), *times])
+        announcement_at = self._next_announcement_at if self._unannounced else inf
+        return max(now, min(self._turns.next_due(), self._timers.first()[0], announcement_at))
 
     # --------------------------------------------------------------------------- operators
 

@@ -11,13 +11,14 @@ until any message arrives from it; meanwhile each new change is sent only once. 
 lookup still gets all its attempts, because the initiator is waiting and the agent may be back.
 """
 
-import heapq
 import random
-from collections import Counter
+from collections import Counter, OrderedDict, defaultdict
 from dataclasses import dataclass
 from itertools import islice
 from math import inf
 from typing import NamedTuple
+
+from sortedcontainers import SortedList
 
 from wgmap.daemon.metrics.histogram import Histogram
 from wgmap.lisp.codec import encode, map_notify_header
@@ -34,6 +35,7 @@ from wgmap_cluster.responder.answers import (
 )
 from wgmap_cluster.responder.follower import SERVER_SET, Follower
 from wgmap_cluster.responder.limits import Budget, catch_up_price, packet_count
+from wgmap_cluster.responder.shares import Room, Timetable
 from wgmap_cluster.responder.tables import format_control_address
 from wgmap_cluster.state.rows import Mapping, Peer
 from wgmap_cluster.stream.messages import Source
@@ -41,7 +43,7 @@ from wgmap_cluster.stream.messages import Source
 REVOCATIONS = -1  # the subject that stands for the list of revocations
 ASSIGNMENT = -2  # the subject that stands for the agent's own settings
 MAX_REVOCATION_RECORDS = 24  # This fits into 4 KiB. The acknowledgement triggers the next batch.
-MAX_SCANNED_REVOCATIONS = 1024  # for one message; most of them may belong to other instances
+MAX_SCANNED_REVOCATIONS = 1024  # for one message; most of them may not concern agents
 MAX_CACHED_BATCHES = 64  # of revocations, because many agents get the same batch
 
 LOOKUP_ATTEMPTS = 8  # about 6 s, after which the initiator has asked again
@@ -57,7 +59,7 @@ STALE_LOOKUP_S = 1.0  # Retries at longer intervals no longer ask for a new Wire
 TRACE_TIMEOUT_S = 1.0  # The next attempt after this time reports a trace as unacknowledged.
 
 MAX_IN_FLIGHT = 128  # to one agent; further changes are parked, because its socket buffer is small
-MAX_PENDING = 1 << 16  # for all agents (60 MB); then the longest-silent agent's outbox is dropped
+MAX_PENDING = 1 << 16  # 60 MB; an instance without room loses its longest-silent agent's outbox
 MAX_PENDING_PER_AGENT = MAX_PENDING // 8  # Then that agent's own outbox is dropped.
 MAX_REMEMBERED_TIMEOUTS = 4096
 
@@ -124,6 +126,11 @@ class Notification:
     agent_is_active: bool = False  # The agent sent something between the last two attempts.
     trace: Trace | None = None  # to report on acknowledgement, or after TRACE_TIMEOUT_S
 
+    @property
+    def timer(self) -> tuple[float, int, int]:
+        """Its entry among the retries of its instance."""
+        return self.retry_at, self.agent, self.subject
+
 
 class NotifyEncoder:
     """Encodes the Map-Notify about a subject, and checks agents' sync tokens.
@@ -136,33 +143,30 @@ class NotifyEncoder:
     def __init__(self, follower: Follower, incarnation: bytes) -> None:
         self._follower = follower
         self._incarnation = incarnation
-        # The incarnation and number that an up-to-date agent sends, cached for that number.
-        self._current_number = -1
-        self._current_token = b""
         self._batch_cache: dict[tuple[bytes, int, int, int], tuple[int, bytes]] = {}
 
     def catch_up_start(self, agent: Peer, token: bytes, now: float) -> int | None:
         """Return the last revocation that an agent knows, if its sync token is out of date.
 
-        Returns None if the token is current or absent (b""), or if this server has no lease.
+        Returns None if the token is current or absent (b""), or if this server has no lease. The
+        revocations of other instances leave it current, or each would cost all agents a message.
         """
         if not token:
             return None
-        last = self._last_revocation()
-        if self._current_number != last:
-            self._current_number = last
-            self._current_token = self._incarnation + last.to_bytes(4)
         # Bytes 16 to 19 are skipped: in an agent's token they mark registrations and traces.
-        is_current = token[:16] + token[20:] == self._current_token
+        known = int.from_bytes(token[20:])
+        last = self._last_revocation()
+        has_all = known == last or (known < last and not self.has_news(agent, known))
+        is_current = has_all and token[:16] == self._incarnation
         if is_current or not self._follower.is_authoritative(now):
             return None
         if not self._follower.tables.supports_keys(agent):
             return None
-        return SyncToken.decode(token).number
+        return known
 
-    def has_revocations_after(self, number: int) -> bool:
+    def has_news(self, agent: Peer, number: int) -> bool:
         """Return whether a message to an agent that knows this revocation would have news."""
-        return number < self._last_revocation()
+        return number < self._follower.tables.last_revocation(agent.instance)
 
     def encode(self, notification: Notification, now: float) -> Send | None:
         """Return the Map-Notify, or None if its recipient or its content no longer exists."""
@@ -235,12 +239,16 @@ class NotifyEncoder:
     def _encode_revocation_batch(self, since: int, instance: int) -> tuple[int, bytes]:
         last_covered = since
         records: list[bytes] = []
-        for revocation in self._follower.tables.revoked_since(since, MAX_SCANNED_REVOCATIONS):
-            if revocation.instance == instance and revocation.is_for_agents:
-                if len(records) == MAX_REVOCATION_RECORDS:
-                    break
+        for scanned, revocation in enumerate(
+            self._follower.tables.revocations_after(instance, since)
+        ):
+            if len(records) == MAX_REVOCATION_RECORDS or scanned == MAX_SCANNED_REVOCATIONS:
+                break
+            if revocation.is_for_agents:
                 records.append(encode_revocation(revocation))
             last_covered = revocation.number
+        else:
+            last_covered = self._last_revocation()
         return len(records), b"".join((*records, self._encode_token(last_covered, since)))
 
     def _last_revocation(self) -> int:
@@ -265,6 +273,7 @@ def _acknowledged_part(message: bytes) -> bytes:
 class Outbox:
     """The pending notifications of one agent, by subject."""
 
+    instance: int
     in_flight: dict[int, Notification]  # retransmitted until they are acknowledged
     parked: dict[int, Notification]  # held back until a message arrives from the agent
     last_heard_at: float = 0.0
@@ -275,21 +284,31 @@ class Outboxes:
     """The outboxes of all agents that have pending notifications. ``len()`` counts those."""
 
     def __init__(
-        self, follower: Follower, rng: random.Random, counters: Counter[str], budget: Budget
+        self,
+        follower: Follower,
+        rng: random.Random,
+        counters: Counter[str],
+        budget: Budget,
+        timers: Timetable,
     ) -> None:
+        """``timers`` gets the times at which each instance needs a call of ``retry``."""
+        self._follower = follower
+        self._timers = timers
         self._encoder = NotifyEncoder(follower, incarnation=rng.randbytes(16))
         self._rng = rng
         self._counters = counters
         self._budget = budget
-        self._outboxes: dict[int, Outbox] = {}  # by agent, the longest-silent agent first
-        self._count = 0
-        self._retry_heap: list[tuple[float, int, int]] = []  # time, agent, subject
+        self._outboxes: dict[int, Outbox] = {}  # by agent
+        self._room = Room(MAX_PENDING)
+        # By instance: the agents with an outbox, the longest-silent one first.
+        self._by_silence = defaultdict[int, OrderedDict[int, None]](OrderedDict)
+        self._retries = defaultdict[int, SortedList](SortedList)  # of ``Notification.timer``
         self._timed_out_at: dict[tuple[int, int], float] = {}  # by agent and subject
         # The time from the answer to a lookup until its destination's acknowledgement.
         self.ack_latency = Histogram(LATENCY_BUCKETS_S)
 
     def __len__(self) -> int:
-        return self._count
+        return self._room.total
 
     def get_or_add(self, agent: int, subject: int) -> Notification:
         """Return the pending notification for an agent and a subject, and add one if necessary.
@@ -299,17 +318,20 @@ class Outboxes:
         outbox = self._outboxes.get(agent)
         if outbox and len(outbox.in_flight) + len(outbox.parked) >= MAX_PENDING_PER_AGENT:
             self._counters["notification.queue_full"] += self.discard(agent)
-        if self._count >= MAX_PENDING:
-            self._counters["notification.queue_full"] += self.discard(next(iter(self._outboxes)))
+        instance = outbox.instance if outbox else self._follower.tables.instance_of(agent)
+        by_silence = self._by_silence[instance]
+        if self._room.is_full(instance):
+            self._counters["notification.queue_full"] += self.discard(next(iter(by_silence)))
         outbox = self._outboxes.get(agent)
         if outbox is None:
-            outbox = Outbox({}, {})
+            outbox = Outbox(instance, {}, {})
             self._outboxes[agent] = outbox
+            by_silence[agent] = None
         notification = outbox.in_flight.get(subject) or outbox.parked.get(subject)
         if notification is None:
             notification = Notification(agent, subject, self._rng.getrandbits(_NONCE_BITS))
             outbox.in_flight[subject] = notification
-            self._count += 1
+            self._room.count(instance, 1)
         return notification
 
     def send(self, notification: Notification, now: float) -> list[Action]:
@@ -321,7 +343,7 @@ class Outboxes:
             outbox.in_flight[subject] = notification
         may_wait = notification.lookup_at is None and subject != REVOCATIONS
         if may_wait and not notification.attempts_left and len(outbox.in_flight) > MAX_IN_FLIGHT:
-            outbox.parked[subject] = outbox.in_flight.pop(subject)
+            outbox.parked[subject] = self._take_out_of_flight(outbox, subject)
             return []
         notification.is_announcement = False
         notification.attempts_left = CHANGE_ATTEMPTS
@@ -377,8 +399,13 @@ class Outboxes:
     def discard(self, agent: int) -> int:
         """Drop all pending notifications of an agent, and return their number."""
         outbox = self._outboxes.pop(agent, None)
-        count = len(outbox.in_flight) + len(outbox.parked) if outbox else 0
-        self._count -= count
+        if outbox is None:
+            return 0
+        del self._by_silence[outbox.instance][agent]
+        for notification in outbox.in_flight.values():
+            self._retries[outbox.instance].discard(notification.timer)
+        count = len(outbox.in_flight) + len(outbox.parked)
+        self._room.count(outbox.instance, -count)
         return count
 
     # --------------------------------------------------------------- messages from an agent
@@ -389,16 +416,18 @@ class Outboxes:
         ``token`` is the sync token in the message that has arrived from the agent, or b"".
         """
         actions: list[Action] = []
-        outbox = self._outboxes.pop(agent.number, None)
+        outbox = self._outboxes.get(agent.number)
         if outbox is not None:
-            self._outboxes[agent.number] = outbox  # It is now the last to be evicted.
+            self._by_silence[outbox.instance].move_to_end(agent.number)
             outbox.last_heard_at = now
             outbox.is_unreachable = False
             room = max(0, MAX_IN_FLIGHT - len(outbox.in_flight))
             for notification in list(islice(outbox.parked.values(), room)):
                 actions += self.send(notification, now)
+                if actions and self._budget.request_time.is_piece_over:
+                    break  # The acknowledgement releases the next ones.
         since = self._encoder.catch_up_start(agent, token, now)
-        if since is not None and not self._encoder.has_revocations_after(since):
+        if since is not None and not self._encoder.has_news(agent, since):
             actions += self.announce(agent.number, now, since)
         elif since is not None and not self._is_catching_up(agent.number):
             notification = self.get_or_add(agent.number, REVOCATIONS)
@@ -462,34 +491,19 @@ class Outboxes:
 
     # ----------------------------------------------------------------------- retransmission
 
-    def tick(self, now: float, max_messages: int) -> list[Action]:
-        """Retransmit overdue notifications, and give up on those without attempts left."""
-        actions: list[Action] = []
-        while len(actions) < max_messages:
-            notification = self._next_retry()
-            if notification is None or notification.retry_at > now:
-                break
-            if notification.attempts_left:
-                actions += self._retransmit(notification, now)
-            else:
-                self._give_up(notification, now)
-        return actions
+    def retry(self, instance: int, now: float) -> list[Action]:
+        """Retransmit an instance's most overdue notification, or give it up. One must be due."""
+        _, agent, subject = self._retries[instance][0]
+        notification = self._outboxes[agent].in_flight[subject]
+        if notification.attempts_left:
+            return self._retransmit(notification, now)
+        self._give_up(notification, now)
+        return []
 
-    def next_due(self) -> float:
-        """Return the time at which ``tick`` has work to do, or infinity."""
-        notification = self._next_retry()
-        return notification.retry_at if notification else inf
-
-    def _next_retry(self) -> Notification | None:
-        """Return the notification with the earliest timer, and drop outdated heap entries."""
-        while self._retry_heap:
-            retry_at, agent, subject = self._retry_heap[0]
-            outbox = self._outboxes.get(agent)
-            notification = outbox and outbox.in_flight.get(subject)
-            if notification and notification.retry_at == retry_at:
-                return notification
-            heapq.heappop(self._retry_heap)  # It was acknowledged or sent again since.
-        return None
+    def next_due(self, instance: int) -> float:
+        """Return the time at which ``retry`` has work to do for an instance, or infinity."""
+        retries = self._retries.get(instance)
+        return float(retries[0][0]) if retries else inf
 
     def _retransmit(self, notification: Notification, now: float) -> list[Action]:
         last_attempt_at = notification.retry_at - notification.retry_interval_s
@@ -519,8 +533,11 @@ class Outboxes:
             self._budget.fan_out.charge(subject, now, price)
         notification.expected_ack = hash(_acknowledged_part(message.datagram))
         notification.attempts_left -= 1
+        instance = self._outboxes[notification.agent].instance
+        self._retries[instance].discard(notification.timer)
         notification.retry_at = now + notification.retry_interval_s
-        heapq.heappush(self._retry_heap, (notification.retry_at, notification.agent, subject))
+        self._retries[instance].add(notification.timer)
+        self._timers.add(instance, notification.retry_at)
         return [message]
 
     def _give_up(self, notification: Notification, now: float) -> None:
@@ -536,13 +553,20 @@ class Outboxes:
             self._remove(notification)
         else:
             outbox.is_unreachable = True
-            outbox.parked[notification.subject] = outbox.in_flight.pop(notification.subject)
+            outbox.parked[notification.subject] = self._take_out_of_flight(
+                outbox, notification.subject
+            )
             notification.nonce = self._rng.getrandbits(_NONCE_BITS)
             notification.lookup_at = None
 
     def _remove(self, notification: Notification) -> None:
         outbox = self._outboxes[notification.agent]
-        del outbox.in_flight[notification.subject]
-        self._count -= 1
+        self._take_out_of_flight(outbox, notification.subject)
+        self._room.count(outbox.instance, -1)
         if not outbox.in_flight and not outbox.parked:
-            del self._outboxes[notification.agent]
+            self.discard(notification.agent)
+
+    def _take_out_of_flight(self, outbox: Outbox, subject: int) -> Notification:
+        notification = outbox.in_flight.pop(subject)
+        self._retries[outbox.instance].discard(notification.timer)
+        return notification

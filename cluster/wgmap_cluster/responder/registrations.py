@@ -44,6 +44,7 @@ from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
 from wgmap_cluster.responder.log_gate import LogGate
+from wgmap_cluster.responder.shares import PeerCache
 from wgmap_cluster.state import commands, holding, registration
 from wgmap_cluster.state.commands import MAX_BATCH, Offer, Reason, Register, Renew
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, covers, host, is_host
@@ -54,7 +55,8 @@ from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.log_share import ENTRY_PRICE
 from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult, Source
 
-MAX_CACHED_RENEWALS = 1 << 17  # of about 600 bytes each; then the oldest is evicted
+MAX_CACHED_BYTES = 96 << 20  # of renewals; enough for 100,000 typical hosts
+CACHE_ENTRY_BYTES = 300  # beyond the datagram and its answer
 MAX_IN_FLIGHT = 4096  # registrations being committed; further ones are dropped and counted
 CLONE_NOTE_PRICE = 2 * ENTRY_PRICE  # The replica writes that entry of the audit trail.
 RENEW_INTERVAL_S = 5.0  # between two batches of renewals in the log
@@ -205,20 +207,20 @@ class RenewalCache:
 
     def __init__(self) -> None:
         # By peer number: the datagram, the rows that the result depends on, and the result.
-        self._entries: dict[int, tuple[bytes, object, RenewalResult]] = {}
+        self._entries = PeerCache[tuple[bytes, object, RenewalResult]](MAX_CACHED_BYTES)
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def put(self, state: State, peer: Peer, datagram: bytes, result: RenewalResult) -> None:
         """Store the result that was computed for a datagram from ``state``."""
-        if peer.number not in self._entries and len(self._entries) >= MAX_CACHED_RENEWALS:
-            del self._entries[next(iter(self._entries))]
-        self._entries[peer.number] = (datagram, _dependencies(state, peer), result)
+        entry = datagram, _dependencies(state, peer), result
+        size_bytes = CACHE_ENTRY_BYTES + len(datagram) + len(result.answer)
+        self._entries.put(peer.number, peer.instance, entry, size_bytes)
 
     def get(self, state: State, peer: Peer, datagram: bytes) -> RenewalResult | None:
         """Return the stored result for the same datagram, if it is still valid."""
-        cached, dependencies, result = self._entries.get(peer.number, (b"", None, None))
+        cached, dependencies, result = self._entries.get(peer.number) or (b"", None, None)
         return result if cached == datagram and dependencies == _dependencies(state, peer) else None
 
 

@@ -1,14 +1,14 @@
 """Finds the subscriptions whose verdicts a change of a policy or of tags may have changed.
 
-Subscriptions have no index by agent or by instance, so a review walks all subjects, in small steps.
+Subscriptions have no index by agent, so a review walks all peers of its instance, in small steps.
 Changes that arrive meanwhile share the next review.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from math import inf
 
-from wgmap_cluster.responder.follower import SERVER_SET, Follower
+from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.subscriptions import Subscriptions
 
 SKIPPED_PER_STEP = 16  # subjects that a change does not concern
@@ -18,16 +18,21 @@ Pair = tuple[int, int]  # a subject and an agent
 
 
 class Reviews:
-    """The running review, and the scope of the next one."""
+    """The running review of one instance, and the scope of the next one."""
 
     def __init__(
-        self, follower: Follower, subscriptions: Subscriptions, room: Callable[[int], int]
+        self,
+        instance: int,
+        follower: Follower,
+        subscriptions: Subscriptions,
+        room: Callable[[int], int],
     ) -> None:
         """``room`` returns how many more notifications the outbox of an agent takes."""
         self._follower = follower
         self._subscriptions = subscriptions
         self._room = room
-        self._instances: set[int] = set()
+        self._instance = instance
+        self._is_whole = False
         self._peers: set[int] = set()
         self._running: Iterator[Pair | None] | None = None
         # By agent: subjects that wait for room. An outbox that overflows would lose them all.
@@ -35,14 +40,17 @@ class Reviews:
         self._resumed: list[Pair] = []
         self._resume_at = 0.0
 
-    def request(self, instances: Iterable[int], peers: Iterable[int]) -> None:
-        """Schedule a review of all pairs in these instances, and of those with these peers."""
-        self._instances.update(instances)
-        self._peers.update(peers)
+    def request_all(self) -> None:
+        """Schedule a review of all pairs."""
+        self._is_whole = True
+
+    def request(self, peer: int) -> None:
+        """Schedule a review of the pairs with a peer."""
+        self._peers.add(peer)
 
     def next_due(self, now: float) -> float:
         """Return the time at which ``step`` has work to do, or infinity."""
-        if self._resumed or self._running or self._instances or self._peers:
+        if self._resumed or self._running or self._is_whole or self._peers:
             return now
         return self._resume_at if self._postponed else inf
 
@@ -67,10 +75,10 @@ class Reviews:
 
     def _next_of_walk(self) -> Pair | None:
         if self._running is None:
-            if not (self._instances or self._peers):
+            if not (self._is_whole or self._peers):
                 return None
-            self._running = self._walk(self._instances, self._peers)
-            self._instances = set()
+            self._running = self._walk(self._peers, is_whole=self._is_whole)
+            self._is_whole = False
             self._peers = set()
         try:
             return next(self._running)
@@ -78,14 +86,11 @@ class Reviews:
             self._running = None
             return None
 
-    def _walk(self, instances: set[int], peers: set[int]) -> Iterator[Pair | None]:
+    def _walk(self, peers: set[int], *, is_whole: bool) -> Iterator[Pair | None]:
         """Yield the pairs in a scope, and None after each bit of work that has found none."""
-        for count, subject in enumerate(self._subscriptions.subjects()):
-            peer = self._follower.tables.peers.get(subject)
+        for count, subject in enumerate(self._follower.tables.numbers_in(self._instance)):
             if count % SKIPPED_PER_STEP == 0:
                 yield None
-            if peer is None or subject == SERVER_SET:
-                continue
             agents = self._subscriptions.agents_of(subject)
-            is_whole = subject in peers or peer.instance in instances
-            yield from [(subject, agent) for agent in (agents if is_whole else agents & peers)]
+            concerned = agents if is_whole or subject in peers else agents & peers
+            yield from [(subject, agent) for agent in concerned]

@@ -1,4 +1,4 @@
-"""The responder's I/O: connects ``Service`` to the LISP socket, the replica and the clock.
+"""The responder's I/O: connects ``Service`` to its sockets, the replica and the clock.
 
 All work runs on one event loop, in short slices, so that a lookup never waits long.
 """
@@ -16,7 +16,7 @@ from wgmap.daemon.log import Log
 from wgmap.net.udp import SocketAddress, UdpEndpoint
 from wgmap_cluster import watchdog
 from wgmap_cluster.responder.actions import Action, Requeue, Send
-from wgmap_cluster.responder.backlog import Backlog, is_lookup
+from wgmap_cluster.responder.backlog import Backlog, QueuedDatagram, is_lookup
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.stream.messages import SOCKET_NAME, Link, ToFollower, ToReplica, connect
 
@@ -39,11 +39,19 @@ _LOG = Log("responder")
 class Responder:
     """Passes events to a ``Service``, and executes the actions that it returns."""
 
-    def __init__(self, service: Service, udp: socket.socket, state_dir: Path) -> None:
-        """Take over a bound, non-blocking UDP socket. The replica listens in ``state_dir``."""
+    def __init__(
+        self,
+        service: Service,
+        udp: socket.socket,
+        state_dir: Path,
+        dns: socket.socket | None = None,
+    ) -> None:
+        """Take over bound, non-blocking UDP sockets. The replica listens in ``state_dir``."""
         self._service = service
         self._udp = UdpEndpoint(udp, self._on_datagram, READS_PER_TURN, after=self._on_batch_read)
-        self._backlog = Backlog(service.counters, service.instance_at)
+        self._dns = dns and UdpEndpoint(dns, self._on_query, READS_PER_TURN, self._on_batch_read)
+        self._request_time = service.budget.request_time
+        self._backlog = Backlog(service.counters, self._request_time)
         self._replica_socket = state_dir / SOCKET_NAME
         self._link: Link[ToReplica, ToFollower] | None = None
         self._is_reading = False  # True once the first snapshot has arrived
@@ -63,6 +71,8 @@ class Responder:
                 tasks.create_task(watchdog.heartbeat())
         finally:
             self._udp.stop()
+            if self._dns:
+                self._dns.stop()
         raise AssertionError("the tasks never return")
 
     async def _follow_replica(self) -> NoReturn:
@@ -97,6 +107,8 @@ class Responder:
                 # The kernel has buffered the datagrams so far, so a restart loses none.
                 self._is_reading = True
                 self._udp.start()
+                if self._dns:
+                    self._dns.start()
             if not self._is_ready and self._service.follower.is_authoritative(now()):
                 self._is_ready = True
                 self._service.announce()
@@ -105,10 +117,11 @@ class Responder:
     async def _run_timers(self) -> NoReturn:
         while True:
             self._execute(self._service.tick(now()))
+            self._schedule_serve()  # A tenant that was held back may have time again.
             if self._service.is_notifying(now()):
                 await asyncio.sleep(0)  # Continue as soon as lookups have had their turn.
                 continue
-            delay_s = self._service.next_tick(now()) - now()
+            delay_s = min(self._service.next_tick(now()), self._backlog.next_due()) - now()
             self._tick_now.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(max(delay_s, MIN_SLEEP_S), MAX_SLEEP_S)):
@@ -119,23 +132,33 @@ class Responder:
         received_at = now()
         if not self._service.admit(data, source, received_at):
             return
-        if self._may_skip_backlog(data, source[0], received_at):
-            self._execute(self._service.serve(data, source, received_at))
+        datagram = QueuedDatagram(data, source, received_at, self._service.instance_at(source[0]))
+        if self._may_skip_backlog(datagram):
+            self._serve(datagram, received_at)
             self._service.lookup_latency.observe(now() - received_at)
         else:
-            self._backlog.add(data, source, received_at)
+            self._backlog.add(datagram)
 
-    def _may_skip_backlog(self, data: bytes, address: str, received_at: float) -> bool:
+    def _on_query(self, data: bytes, socket_address: SocketAddress) -> None:
+        source = (socket_address[0], socket_address[1])
+        received_at = now()
+        if self._service.names.admit(data, source[0], received_at):
+            instance = self._service.instance_at(source[0])
+            self._backlog.add(QueuedDatagram(data, source, received_at, instance, is_dns=True))
+
+    def _may_skip_backlog(self, datagram: QueuedDatagram) -> bool:
         """Return whether to serve a datagram before the next one is read.
 
-        This applies to lookups while the backlog is empty, and only for one slice of each read
-        batch. It therefore delays no other datagram by more than SLICE_S.
+        This applies to lookups of a rested instance while the backlog is empty, and only for one
+        slice of each read batch. It therefore delays no other datagram by more than SLICE_S.
         """
-        if self._backlog.size or not is_lookup(data):
+        received_at = datagram.received_at
+        is_rested = self._request_time.rested_at(datagram.instance) <= received_at
+        if self._backlog.size or not (is_rested and is_lookup(datagram.data)):
             return False
         if not self._batch_started_at:
             self._batch_started_at = received_at
-        return received_at < self._batch_started_at + self._update_slice_s(address)
+        return received_at < self._batch_started_at + self._update_slice_s(datagram.source[0])
 
     def _update_slice_s(self, address: str) -> float:
         """Record which source is being served, and return the length of the current slice."""
@@ -149,7 +172,7 @@ class Responder:
             self._serve_backlog()  # Nothing else waits, so a turn of the loop would only add delay.
 
     def _schedule_serve(self) -> None:
-        if not self._is_serve_scheduled:
+        if not self._is_serve_scheduled and self._backlog.next_due() <= now():
             self._is_serve_scheduled = True
             asyncio.get_running_loop().call_soon(self._serve_backlog)
 
@@ -158,24 +181,36 @@ class Responder:
         self._is_serve_scheduled = False  # This comes first, so an exception cannot leave it set.
         started_at = now()
         time_s = started_at
-        for queued in self._backlog.drain():
+        while queued := self._backlog.pop(time_s):
             if not self._backlog.shed_if_late(queued, time_s):
-                actions = self._service.serve(queued.data, queued.source, time_s, queued.deadline)
-                self._execute(actions)
+                self._serve(queued, time_s)
             time_s = now()  # The clock is not free, so this also serves as the next start time.
-            if is_lookup(queued.data):
+            # The wait of a tenant that is beyond its share says nothing about this server.
+            is_held_back = self._request_time.is_low(queued.instance, time_s)
+            if is_lookup(queued.data) and not (queued.is_dns or is_held_back):
                 self._service.lookup_latency.observe(time_s - queued.received_at)
             if time_s - started_at > self._update_slice_s(queued.source[0]):
                 break
-        if self._backlog.size:
-            self._schedule_serve()
+        self._schedule_serve()
+
+    def _serve(self, datagram: QueuedDatagram, time_s: float) -> None:
+        """Serve a datagram of any kind and send its answers, at the cost of its instance."""
+        data = datagram.data
+        source = datagram.source
+        with self._request_time.piece(datagram.instance, time_s):
+            if not (self._dns and datagram.is_dns):
+                self._execute(self._service.serve(data, source, time_s, datagram.deadline))
+            elif response := self._service.names.answer(data, source[0], time_s):
+                self._dns.send(response, source)
 
     def _execute(self, actions: Iterable[Action]) -> None:
         for action in actions:
             if isinstance(action, Send):
                 self._udp.send(action.datagram, action.destination)
             elif isinstance(action, Requeue):
-                self._backlog.add(action.data, action.source, now(), action.deadline)
+                data, source, deadline = action
+                instance = self._service.instance_at(source[0])
+                self._backlog.add(QueuedDatagram(data, source, now(), instance, deadline))
                 self._schedule_serve()
             elif self._link is None or not self._link.send(action):
                 self._service.counters["feed.dropped"] += 1

@@ -26,6 +26,7 @@ from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.devices import Devices
+from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.holders import Holders
 from wgmap_cluster.responder.joining import Joining
@@ -89,6 +90,7 @@ class Service:
             self.follower, cookies, self.counters, self.budget, gate
         )
         self.searches = Searches(self.follower, self.counters)
+        self.names = DnsServer(self.follower, self.counters, self.budget)
         self._joining = Joining(self.follower, self.counters)
         self._reports = Reports(self.follower, gate)
         self._devices = Devices(self.follower, self.counters, self.budget)
@@ -242,7 +244,9 @@ class Service:
         """Handle one message of the change stream."""
         match message:
             case Frame():
-                return self._on_frame(message, now)
+                with self.budget.request_time.piece(self.follower.instance_of(message), now):
+                    actions = self._on_frame(message, now)
+                return self._notifier.take_turns(now) + actions
             case Lease(until):
                 self.follower.lease_until = until
                 self.follower.is_removed = False
@@ -269,7 +273,7 @@ class Service:
         effects = self.follower.apply(frame)
         if self.follower.tables is not previous_tables:  # The frame has completed a snapshot.
             self.follower.retire(previous_tables, self._notifier.subjects())
-            self._notifier.on_snapshot(previous_tables)
+            self._notifier.on_snapshot(previous_tables, now)
             return self._publish_snapshot_changes(now)
         actions = self._notifier.on_changes(effects, now) if frame.rows else []
         actions += self._holders.on_changes(effects, now)

@@ -16,11 +16,11 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from wgmap_cluster.responder.follower import SERVER_SET
+from wgmap_cluster.responder.shares import Room
 
 EXPIRY_SLACK_S = 0.5  # A subscription may last this much longer, so a quick renewal costs nothing.
 TIMESTAMP_PRECISION_S = 0.01
 COMPACTION_STEPS = 4  # entries that each addition checks while the age queue is too long
-TENANT_SHARE = 4  # A tenant may hold a quarter of the table.
 MAX_RECENT = 4096  # subscriptions to peers that are listed for operators
 
 
@@ -41,12 +41,12 @@ _ByAgent: TypeAlias = dict[int, Subscription]  # oldest first
 class Subscriptions:
     """The subscribers of each subject, in bounded memory.
 
-    Beyond ``max_per_subject`` or ``max_total``, the oldest subscription is evicted. An agent with
-    ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody else's. Nor does
-    an instance other than 0 that has its share of ``max_total``.
+    Beyond ``max_per_subject``, or the room of instance 0, the oldest subscription there is evicted.
+    An agent with ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody
+    else's. Nor does a tenant without room.
 
     Attributes:
-        max_total: The room in the table. It may be changed.
+        room: Its capacity is ``max_total`` at first, and may be changed.
         evicted: The number of evictions.
         evicted_at: The time of the last one.
         refused: The number of subscriptions beyond the limit of their agent or its instance.
@@ -56,14 +56,13 @@ class Subscriptions:
         self, max_total: int, max_per_subject: float = inf, max_per_agent: float = inf
     ) -> None:
         self._max_per_subject = max_per_subject
-        self.max_total = max_total
+        self.room = Room(max_total)
         self._max_per_agent = max_per_agent
         self._by_subject: dict[int, Subscription | _ByAgent] = {}
-        self._count = 0
         self._count_by_agent: Counter[int] = Counter()
-        self._count_by_tenant: Counter[int] = Counter()
         # Oldest first. Replaced and removed subscriptions stay here until a sweep drops them.
         self._age_queue: deque[Subscription] = deque()
+        self._tenants_age_queue: deque[Subscription] = deque()  # Nothing is evicted from this one.
         self._recent: deque[Subscription] = deque(maxlen=MAX_RECENT)
         self._shared_start = 0.0
         self._shared_expiry = 0.0
@@ -72,7 +71,7 @@ class Subscriptions:
         self.refused = 0
 
     def __len__(self) -> int:
-        return self._count
+        return self.room.total
 
     def add(
         self,
@@ -97,7 +96,7 @@ class Subscriptions:
             expires_at = max(expires_at, existing.expires_at)
             self._remove(existing)
         elif self._count_by_agent[agent] >= self._max_per_agent or (
-            tenant and TENANT_SHARE * self._count_by_tenant[tenant] >= self.max_total
+            tenant and self.room.is_full(tenant)
         ):
             self.refused += 1
             return False
@@ -105,7 +104,7 @@ class Subscriptions:
             self._remove(next(iter(entry.values())))
             self.evicted += 1
             self.evicted_at = now
-        elif self._count >= self.max_total:
+        elif self.room.is_full(tenant):
             self._remove_oldest()
             self.evicted += 1
             self.evicted_at = now
@@ -157,15 +156,19 @@ class Subscriptions:
         return list(self._by_subject)
 
     def sweep(self, now: float, count: int) -> None:
-        """Check the next ``count`` entries of the age queue, and remove those that have expired."""
-        for _ in range(min(count, len(self._age_queue))):
-            subscription = self._age_queue.popleft()
+        """Check the next ``count`` entries of each age queue, and remove expired ones."""
+        self._sweep(self._age_queue, now, count)
+        self._sweep(self._tenants_age_queue, now, count)
+
+    def _sweep(self, age_queue: deque[Subscription], now: float, count: int) -> None:
+        for _ in range(min(count, len(age_queue))):
+            subscription = age_queue.popleft()
             if not self._is_current(subscription):
                 continue
             if subscription.expires_at < now:
                 self._remove(subscription)
             else:
-                self._age_queue.append(subscription)
+                age_queue.append(subscription)
 
     def _of_subject(self, subject: int) -> list[Subscription]:
         entry = self._by_subject.get(subject)
@@ -187,17 +190,17 @@ class Subscriptions:
             entry[subscription.agent] = subscription
         else:
             self._by_subject[subject] = {entry.agent: entry, subscription.agent: subscription}
-        self._count += 1
         self._count_by_agent[subscription.agent] += 1
-        self._count_by_tenant[subscription.tenant] += 1
-        self._age_queue.append(subscription)
+        self.room.count(subscription.tenant, 1)
+        age_queue = self._tenants_age_queue if subscription.tenant else self._age_queue
+        age_queue.append(subscription)
         if subject != SERVER_SET:
             self._recent.append(subscription)
-        if len(self._age_queue) > 2 * self._count + 64:
+        if len(age_queue) > 2 * self.room.total + 64:
             # More than half of the queue is outdated. Dropping it all at once would delay lookups,
             # so each addition drops a few entries, or rotates the queue towards outdated ones. At
             # the time -inf, the sweep expires nothing.
-            self.sweep(-inf, COMPACTION_STEPS)
+            self._sweep(age_queue, -inf, COMPACTION_STEPS)
 
     def _remove_oldest(self) -> None:
         subscription = self._age_queue.popleft()
@@ -211,8 +214,7 @@ class Subscriptions:
             del entry[subscription.agent]
         if not isinstance(entry, dict) or not entry:
             del self._by_subject[subscription.subject]
-        self._count -= 1
-        self._count_by_tenant[subscription.tenant] -= 1
+        self.room.count(subscription.tenant, -1)
         self._count_by_agent[subscription.agent] -= 1
         if not self._count_by_agent[subscription.agent]:
             del self._count_by_agent[subscription.agent]

@@ -7,13 +7,14 @@ enrolled prefixes, which shows the holes in a mapping and the extent of a negati
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from itertools import chain, islice
+from math import inf
 from socket import AF_INET, AF_INET6, inet_ntop, inet_pton
 
 import pytricia
 from sortedcontainers import SortedList
 
 from wgmap_cluster.state.prefixes import around, is_host
-from wgmap_cluster.state.rows import Mapping, Peer, Place, tombstone
+from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation, tombstone
 from wgmap_cluster.state.state import State
 
 MAX_SCANNED_PREFIXES = 256  # in one search; the next prefix is assumed to be another peer's
@@ -188,6 +189,26 @@ class Tables(State):
             return peer.instance
         invitation = self.invitations.get(self.invited.get(packed, ""))
         return invitation.instance if invitation else 0
+
+    def instance_of(self, number: int) -> int:
+        """Return the instance of the peer with this number, or else 0."""
+        peer = self.peers.get(number)
+        return peer.instance if peer else 0
+
+    def numbers_in(self, instance: int) -> list[int]:
+        """Return the numbers of an instance's peers."""
+        return list(self.names.get(instance, {}).values())
+
+    def last_revocation(self, instance: int, before: float = inf) -> int:
+        """Return the number of an instance's last revocation below a number, or else 0."""
+        numbers = self.revocation_numbers.get(instance)
+        position = numbers.bisect_left(before) if numbers else 0
+        return int(numbers[position - 1]) if numbers and position else 0
+
+    def revocations_after(self, instance: int, number: int) -> Iterator[Revocation]:
+        """Yield an instance's revocations after a number, the oldest first."""
+        if numbers := self.revocation_numbers.get(instance):
+            yield from (self.revocations[later] for later in numbers.irange(number + 1))
 
     def mappings_of(self, peer: int) -> Collection[Mapping]:
         """Return the mappings that a peer has registered."""

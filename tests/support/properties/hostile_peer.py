@@ -7,7 +7,6 @@ agent is the honest peer that the victim talks to. Only the network and the devi
 
 import ipaddress
 import random
-import socket
 from collections import Counter, deque
 from collections.abc import Iterable
 from itertools import islice
@@ -53,7 +52,6 @@ from wgmap_chaos.checkers.hostile import MAX_PREFIXES
 from wgmap_chaos.workloads.attacks import DATA_PORT, Attacker, Datagram, Knowledge
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.cookies import PERIOD_S
-from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.state.commands import Expire, Invite, Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.stream.messages import Barrier, BarrierDone
@@ -202,12 +200,11 @@ class Host:
 class Siege:
     """A server, two agents and the hostile peer."""
 
-    def __init__(self, data: bytes, dns_socket: socket.socket) -> None:
+    def __init__(self, data: bytes) -> None:
         self.choices = Choices(data)
         self.reached = Counter[str]()  # how far the messages got
         self.server = MapServer()
-        service = self.server.service
-        self.names = DnsServer(dns_socket, service.follower, service.counters, service.budget)
+        self.names = self.server.service.names
         self.victim = Host(VICTIM, self.now)
         self.honest = Host(HONEST, self.now)
         self.hosts = self.victim, self.honest
@@ -463,7 +460,6 @@ class Siege:
 
 def check_siege(data: bytes) -> Counter[str]:
     """Run the attacks that the bytes select; return counts of the stages that they reached."""
-    with socket.socket(type=socket.SOCK_DGRAM) as dns_socket:  # nothing is sent through it
-        siege = Siege(data, dns_socket)
-        siege.run()
+    siege = Siege(data)
+    siege.run()
     return siege.reached + siege.server.service.counters

@@ -9,7 +9,6 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from dns.message import make_query
 from msgspec.structs import replace
 
 from support.builders import tables
@@ -29,10 +28,10 @@ from wgmap_cluster import rate_limit
 from wgmap_cluster.admin.api import revocations
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.agent_config import assignment
-from wgmap_cluster.responder import dns, joining, lookups, reports
+from wgmap_cluster.responder import joining, lookups, reports
 from wgmap_cluster.responder.actions import RefusedError
-from wgmap_cluster.responder.backlog import MAX_QUEUED, Backlog
-from wgmap_cluster.responder.subscriptions import TENANT_SHARE, Subscriptions
+from wgmap_cluster.responder.shares import TENANT_SHARE
+from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -135,15 +134,6 @@ def test_nested_prefixes_do_not_multiply_the_work_of_an_enrolment(
     assert covers.call_count <= mappings_each
 
 
-def test_costly_joins_stop_only_the_joins_of_their_tenant(
-    network: tables.Network, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    make_work_cost(monkeypatch, 0.6)  # as a search through a large pool that is full
-    served = [join(network, tunnel, tunnel) for tunnel in HOSTILE_TUNNELS]
-    assert served == 2 * [True] + 6 * [False]
-    assert join(network, VICTIM_TUNNEL, "victim")
-
-
 def test_many_invitations_leave_room_for_the_joins_of_another_tenant(
     network: tables.Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,15 +142,6 @@ def test_many_invitations_leave_room_for_the_joins_of_another_tenant(
     served = [join(network, tunnel, f"{tunnel} {number}") for tunnel, number in attempts]
     assert sum(served) == joining.MAX_IN_FLIGHT
     assert join(network, VICTIM_TUNNEL, "victim")
-
-
-def test_many_senders_get_one_turn_in_the_backlog(network: tables.Network) -> None:
-    backlog = Backlog(Counter(), network.service.instance_at)
-    lookup = tables.request("10.66.0.1/32")
-    for address in itertools.islice(itertools.cycle(HOSTILE_TUNNELS), MAX_QUEUED):
-        backlog.add(lookup, (address, 4342), 0.0)
-    backlog.add(lookup, (VICTIM_TUNNEL, 4342), 0.0)
-    assert [queued.source[0] for queued in backlog.drain()].index(VICTIM_TUNNEL) == 1
 
 
 def test_many_senders_leave_room_for_the_refreshes_of_another_tenant(
@@ -277,16 +258,6 @@ def test_many_senders_leave_room_for_the_report_of_another_tenant() -> None:
     ]
     assert len(recorded) <= reports.MAX_WAITING + 1
     assert recorded[-1] == tables.packed(tables.control(victim))
-
-
-def test_many_senders_share_one_rate_of_dns_queries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dns, "TENANT_QUERIES", (1.0, 5))
-    network, hostile, victim = crowd(10)
-    service = network.service
-    server = dns.DnsServer(Mock(), service.follower, service.counters, service.budget)
-    query = make_query("a1.wgmap", "A").to_wire()
-    answers = [server.answer(query, tables.control(name), 0.0) for name in (*hostile, victim)]
-    assert [answer is not None for answer in answers] == 5 * [True] + 5 * [False] + [True]
 
 
 def test_the_search_for_an_address_grows_with_the_peers_and_not_their_prefixes(

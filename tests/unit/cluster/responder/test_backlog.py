@@ -1,6 +1,7 @@
 """The order in which an overloaded responder serves and sheds requests."""
 
 from collections import Counter
+from collections.abc import Iterator
 from itertools import islice
 
 from support.builders.tables import request
@@ -11,9 +12,11 @@ from wgmap_cluster.responder.backlog import (
     MAX_WAIT_S,
     RESERVED_TURN,
     Backlog,
+    QueuedDatagram,
     is_deferrable,
     is_lookup,
 )
+from wgmap_cluster.responder.shares import TenantTime
 
 A1 = ("fd77:676d:6170::1", 4342)
 A2 = ("fd77:676d:6170::2", 4342)
@@ -24,7 +27,11 @@ REGISTER = encode(MapRegister(5, ()))
 
 def backlog(capacity: int = 8) -> tuple[Backlog, Counter[str]]:
     counters: Counter[str] = Counter()
-    return Backlog(counters, lambda _address: 0, capacity), counters
+    return Backlog(counters, TenantTime(1.0), capacity), counters
+
+
+def drain(queue: Backlog) -> Iterator[QueuedDatagram]:
+    return iter(lambda: queue.pop(0.0), None)
 
 
 def test_what_comes_first() -> None:
@@ -38,15 +45,15 @@ def test_what_comes_first() -> None:
 def test_lookups_come_before_registers_and_refreshes() -> None:
     queue, _ = backlog()
     for data in (REFRESH, REGISTER, LOOKUP, LOOKUP):
-        queue.add(data, A1, 0.0)
-    assert [queued.data for queued in queue.drain()] == [LOOKUP, LOOKUP, REFRESH, REGISTER]
+        queue.add(QueuedDatagram(data, A1, 0.0, instance=0))
+    assert [queued.data for queued in drain(queue)] == [LOOKUP, LOOKUP, REFRESH, REGISTER]
     assert queue.size == 0
 
 
 def test_what_does_not_fit_is_shed_by_its_class_alone_and_counted() -> None:
-    queue, counters = backlog(capacity=2)
+    queue, counters = backlog(capacity=4)
     for data in (*3 * [LOOKUP], *4 * [REGISTER], *5 * [REFRESH]):
-        queue.add(data, A1, 0.0)
+        queue.add(QueuedDatagram(data, A1, 0.0, instance=0))
     assert counters == {"shed.lookup": 1, "shed.later": 7}
     assert queue.size == 4
 
@@ -54,44 +61,52 @@ def test_what_does_not_fit_is_shed_by_its_class_alone_and_counted() -> None:
 def test_the_sources_of_a_class_take_turns() -> None:
     queue, _ = backlog(capacity=1000)
     for _ in range(100):
-        queue.add(LOOKUP, A1, 0.0)
+        queue.add(QueuedDatagram(LOOKUP, A1, 0.0, instance=0))
     for _ in range(2):
-        queue.add(LOOKUP, A2, 0.0)
-    served = [queued.source for queued in islice(queue.drain(), 6)]
+        queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+    served = [queued.source for queued in islice(drain(queue), 6)]
     assert served == [A1, A2, A1, A2, A1, A1]
-    queue.add(LOOKUP, A2, 0.0)
-    assert [queued.source for queued in islice(queue.drain(), 2)] == [A1, A2]
+    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+    assert [queued.source for queued in islice(drain(queue), 2)] == [A1, A2]
     assert queue.size == 95
 
 
 def test_one_source_fills_no_class() -> None:
     queue, counters = backlog(capacity=2 * MAX_QUEUED_PER_SOURCE)
     for _ in range(5 * MAX_QUEUED_PER_SOURCE):
-        queue.add(LOOKUP, A1, 0.0)
+        queue.add(QueuedDatagram(LOOKUP, A1, 0.0, instance=0))
     assert counters == {"shed.lookup": 4 * MAX_QUEUED_PER_SOURCE}
-    queue.add(LOOKUP, A2, 0.0)
+    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
     assert queue.size == MAX_QUEUED_PER_SOURCE + 1
-    assert [queued.source for queued in islice(queue.drain(), 2)] == [A1, A2]
+    assert [queued.source for queued in islice(drain(queue), 2)] == [A1, A2]
+
+
+def test_many_sources_fill_no_class() -> None:
+    queue, _ = backlog(capacity=1000)
+    for number in range(3000):
+        queue.add(QueuedDatagram(LOOKUP, (f"fd77::{number % 30}", 4342), 0.0, instance=0))
+    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+    assert [queued.source for queued in drain(queue)].index(A2) == 30
 
 
 def test_a_flood_of_lookups_leaves_a_share_to_the_others() -> None:
     queue, _ = backlog(capacity=1000)
     for _ in range(100):
-        queue.add(REGISTER, A1, 0.0)
+        queue.add(QueuedDatagram(REGISTER, A1, 0.0, instance=0))
     served: Counter[bytes] = Counter()
     for _ in range(20 * RESERVED_TURN):
-        queue.add(LOOKUP, A2, 0.0)
-        served.update(queued.data for queued in islice(queue.drain(), 1))
+        queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+        served.update(queued.data for queued in islice(drain(queue), 1))
     assert served == {LOOKUP: 20 * (RESERVED_TURN - 1), REGISTER: 20}
 
 
 def test_that_share_is_not_spent_on_shedding_late_ones() -> None:
     queue, counters = backlog(capacity=1000)
     for received_at in (*100 * [0.0], 5.0):
-        queue.add(REGISTER, A1, received_at)
+        queue.add(QueuedDatagram(REGISTER, A1, received_at, instance=0))
     for _ in range(100):
-        queue.add(LOOKUP, A2, 5.0)
-    served = [queued.data for queued in queue.drain() if not queue.shed_if_late(queued, 5.0)]
+        queue.add(QueuedDatagram(LOOKUP, A2, 5.0, instance=0))
+    served = [queued.data for queued in drain(queue) if not queue.shed_if_late(queued, 5.0)]
     assert served.index(REGISTER) < RESERVED_TURN
     assert counters == {"shed.late": 100}
 
@@ -100,10 +115,10 @@ def test_the_acknowledgements_of_many_subscribers_delay_no_lookup_and_no_registr
     queue, counters = backlog(capacity=1000)
     ack = encode(MapNotifyAck(1, ()))
     for number in range(1000):
-        queue.add(ack, (f"fd77::{number}", 4342), 0.0)
-    queue.add(REGISTER, A1, 0.0)
-    queue.add(LOOKUP, A2, 0.0)
-    served = [queued.data for queued in queue.drain()]
+        queue.add(QueuedDatagram(ack, (f"fd77::{number}", 4342), 0.0, instance=0))
+    queue.add(QueuedDatagram(REGISTER, A1, 0.0, instance=0))
+    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+    served = [queued.data for queued in drain(queue)]
     assert served[:3] == [LOOKUP, ack, REGISTER]
     assert served.count(ack) == 1000
     assert not counters
@@ -111,15 +126,15 @@ def test_the_acknowledgements_of_many_subscribers_delay_no_lookup_and_no_registr
 
 def test_what_waited_for_too_long_is_not_served_but_counted() -> None:
     queue, counters = backlog()
-    queue.add(LOOKUP, A1, received_at=5.0)
-    queue.add(LOOKUP, A1, received_at=5.5)
-    late = [queue.shed_if_late(queued, 5.2 + MAX_WAIT_S) for queued in queue.drain()]
+    queue.add(QueuedDatagram(LOOKUP, A1, received_at=5.0, instance=0))
+    queue.add(QueuedDatagram(LOOKUP, A1, received_at=5.5, instance=0))
+    late = [queue.shed_if_late(queued, 5.2 + MAX_WAIT_S) for queued in drain(queue)]
     assert late == [True, False]
     assert counters == {"shed.late": 1}
 
 
 def test_a_refresh_whose_barrier_came_has_its_place_and_an_end_of_its_own() -> None:
     queue, counters = backlog(capacity=0)
-    queue.add(REFRESH, A1, received_at=5.0, deadline=50.0)
-    assert not queue.shed_if_late(next(queue.drain()), 6.0 + MAX_WAIT_S)
+    queue.add(QueuedDatagram(REFRESH, A1, received_at=5.0, deadline=50.0, instance=0))
+    assert not queue.shed_if_late(next(drain(queue)), 6.0 + MAX_WAIT_S)
     assert not counters

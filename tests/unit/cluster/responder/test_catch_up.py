@@ -28,7 +28,7 @@ from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, UNKNOWN, SyncT
 from wgmap_cluster.admin.backup import REVOCATION_GAP
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.notifier import ANNOUNCE_BATCH
-from wgmap_cluster.responder.outbox import MAX_REVOCATION_RECORDS, MAX_SCANNED_REVOCATIONS
+from wgmap_cluster.responder.outbox import MAX_REVOCATION_RECORDS
 from wgmap_cluster.state.rows import Revocation, tombstone
 
 OWN = Record(Eid(ipaddress.ip_network("10.66.1.1/32")))
@@ -156,14 +156,12 @@ def test_many_are_sent_piece_by_piece_as_they_are_acknowledged() -> None:
     assert len(seen) == count
 
 
-def test_those_of_other_instances_are_passed_over_in_bounded_turns() -> None:
+def test_those_of_other_instances_cost_an_agent_no_message() -> None:
     network = Network(*ROWS, *(gone(number, instance=4) for number in range(1, 2001)))
     token = introduced(network)._replace(number=0)
-    (notify,) = catch_up(network.send("a1", lookup(token)))
-    assert (notify.records, token_of(notify).number) == ((), MAX_SCANNED_REVOCATIONS)
-    token = token._replace(number=MAX_SCANNED_REVOCATIONS)
-    (notify,) = catch_up(network.send("a1", acknowledgement(notify, token)))
-    assert (notify.records, token_of(notify).number) == ((), 2000)
+    assert not catch_up(network.send("a1", lookup(token)))
+    (notify,) = catch_up(network.change(gone(2001)))
+    assert (token_of(notify).since, token_of(notify).number) == (0, 2001), "it leaves no gap"
 
 
 def test_catch_up_notifications_are_repeated_but_never_twice_at_a_time() -> None:

@@ -1,7 +1,5 @@
 """A responder's answers to gateways, and the meaning of a policy for groups and devices."""
 
-import socket
-from collections import Counter
 from ipaddress import ip_address
 from itertools import permutations, product
 from random import Random
@@ -40,7 +38,6 @@ from wgmap.protocol.devices import (
 )
 from wgmap.protocol.grants import Grant, Service, parse_grants
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import Peer, Row, tombstone
 
@@ -297,8 +294,7 @@ def test_a_device_may_use_only_an_exit() -> None:
 
 def test_names_of_devices_resolve_for_those_who_may_meet_them() -> None:
     network = start(*host("a4"), *policy_rows(rule("web", "phone", "web", "tcp/443")))
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unread:
-        names = DnsServer(unread, network.service.follower, Counter(), network.service.budget)
+    names = network.service.names
 
     def resolve(sender: str, name: str, kind: str) -> list[str]:
         query = dns.message.make_query(name, kind).to_wire()
@@ -339,8 +335,7 @@ def test_a_member_gets_the_names_of_the_device_for_which_it_asks(
         replace(device("d13", "phone"), suspended=True),
         *policy_rows(rule("web", "phone", "web", "tcp/443")),
     )
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unread:
-        names = DnsServer(unread, network.service.follower, Counter(), network.service.budget)
+    names = network.service.names
     options: list[Option] = [ECSOption(client, ip_address(client).max_prefixlen)]
     for name, kind in (("a3.wgmap", "A"), ("3.0.66.10.in-addr.arpa", "PTR")):
         query = dns.message.make_query(name, kind, options=options).to_wire()

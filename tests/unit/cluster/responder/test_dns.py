@@ -1,8 +1,5 @@
 """DNS names of peers: resolution, access control and rate limits."""
 
-import socket
-from collections import Counter
-
 import dns.message
 import pytest
 from dns.exception import FormError
@@ -13,7 +10,7 @@ from msgspec.structs import replace
 
 from support.builders.tables import SETTINGS, Network, control, enrolled
 from wgmap.protocol.dns import MAX_ADDRESSES, MAX_BYTES, read_query
-from wgmap_cluster.responder.dns import QUERY_PRICE, DnsServer
+from wgmap_cluster.responder.dns import QUERY_PRICE
 from wgmap_cluster.state.rows import Peer, Row
 
 A1 = enrolled("a1", "10.66.1.1/32", "fd66::1/128", "10.77.1.0/24")
@@ -23,11 +20,10 @@ class Server:
     """A server with these peers, none of them registered."""
 
     def __init__(self, *rows: Row) -> None:
-        self.counters = Counter[str]()
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unread:
-            service = Network(*rows).service
-            self.follower = service.follower
-            self.names = DnsServer(unread, service.follower, self.counters, service.budget)
+        service = Network(*rows).service
+        self.counters = service.counters
+        self.follower = service.follower
+        self.names = service.names
 
     def ask(self, name: str, kind: str = "A", who: str = "a1") -> tuple[int, list[str]]:
         query = dns.message.make_query(name, kind).to_wire()
@@ -100,8 +96,8 @@ def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:
     query = dns.message.make_query("a1.wgmap", "A").to_wire()
     assert SETTINGS.requests
     burst = SETTINGS.requests[1] // QUERY_PRICE
-    answers = [server.names.answer(query, control("a1"), 0.0) for _ in range(2 * burst)]
-    answered = sum(answer is not None for answer in answers)
+    answers = [server.names.admit(query, control("a1"), 0.0) for _ in range(2 * burst)]
+    answered = sum(answers)
     assert answered == pytest.approx(burst, abs=1)
     assert server.ask("a1.wgmap", who="a2") == (NOERROR, ["10.66.1.1"])
     assert server.names.answer(query, control("a3"), 0.0) is None, "it is no peer"
@@ -133,8 +129,8 @@ def test_a_long_name_is_refused_and_padding_is_paid_for() -> None:
     assert server.names.answer(long_name, control("a1"), 0.0) is None
     assert server.counters["rejected.malformed"] == 1
     padded = dns.message.make_query("a1.wgmap", "A").to_wire().ljust(64_000, b"\0")
-    answers = [server.names.answer(padded, control("a1"), 0.0) for _ in range(20)]
-    assert 0 < sum(map(bool, answers)) < 20
+    answers = [server.names.admit(padded, control("a1"), 0.0) for _ in range(20)]
+    assert 0 < sum(answers) < 20
 
 
 def test_an_agent_refuses_a_long_query_by_its_length() -> None:

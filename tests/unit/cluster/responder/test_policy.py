@@ -1,8 +1,6 @@
 """A responder's answers under a policy, and its notifications of a change."""
 
 import gc
-import socket
-from collections import Counter
 from itertools import permutations
 
 import dns.message
@@ -24,7 +22,6 @@ from wgmap.lisp.messages import Action as RecordAction
 from wgmap.lisp.messages import Record
 from wgmap_cluster.policy.access import Flow
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.responder.outbox import MAX_IN_FLIGHT
 from wgmap_cluster.state.rows import Peer, Row, tombstone
 
@@ -76,8 +73,7 @@ def test_each_end_gets_what_the_other_may_open() -> None:
 def test_a_scan_yields_the_same_bytes_whether_denied_peers_exist_or_not() -> None:
     def scan(network: Network) -> list[object]:
         heard: list[object] = []
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unread:
-            names = DnsServer(unread, network.service.follower, Counter(), network.service.budget)
+        names = network.service.names
         targets = (*map(address, (f"a{n}" for n in range(3, 9))), "10.66.7.9/32", "fd66::3/128")
         for target in (*targets, "10.66.0.0/24", "10.66.7.0/24", "10.67.0.1/32", "0.0.0.0/0"):
             for is_refresh in (False, True):

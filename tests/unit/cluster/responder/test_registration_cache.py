@@ -122,7 +122,7 @@ def test_both_say_and_count_the_same(plan: list[Command | bytes | bool | str]) -
 
 
 def test_what_is_known_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registrations, "MAX_CACHED_RENEWALS", 2)
+    monkeypatch.setattr(registrations, "CACHE_ENTRY_BYTES", registrations.MAX_CACHED_BYTES // 2)
     server = Registering()
     for number in range(1, 5):
         eid = f"10.66.{number}.0/24"

@@ -1,0 +1,198 @@
+"""Each tenant's share of the responder's time and memory.
+
+A tenant can enrol thousands of peers, and its policy decides what each piece of work costs. So
+neither a budget for each peer nor a price for each message protects the others. Two rules do:
+
+- **Time.** All work waits in a queue of its instance, and each piece is measured. ``Turns`` picks
+  the instance that has used least, and holds back a tenant that has used its share.
+- **Memory.** Tables count their entries in a ``Room``. An instance without room loses entries of
+  its own, or gets no more.
+
+Instance 0 is the operator's. It is never held back, and tenants take none of its room.
+"""
+
+import heapq
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import count
+from math import inf
+from typing import Generic, TypeVar
+
+from wgmap_cluster.rate_limit import ProcessorBudget, has_room, processor_s
+
+TENANT_SHARE = 4  # A tenant may have a quarter.
+BURST_S = 0.25  # of processor time, which a tenant may use at once while nobody else waits
+PIECE_S = 0.02  # A tenant's work on several records or notifications stops after this time.
+_UNMEASURED = nullcontext()
+
+Value = TypeVar("Value")
+
+
+class Timetable:
+    """Keys in the order of their times. Of two with the same time, the first added comes first."""
+
+    def __init__(self) -> None:
+        self._times: dict[int, float] = {}
+        self._heap: list[tuple[float, int, int]] = []  # time, sequence number, key
+        self._sequence = count()
+
+    def add(self, key: int, time: float) -> None:
+        """Add a key, or move it to an earlier time. Infinity adds nothing."""
+        if time < self._times.get(key, inf):
+            self._times[key] = time
+            heapq.heappush(self._heap, (time, next(self._sequence), key))
+
+    def first(self) -> tuple[float, int]:
+        """Return the earliest time and its key, or infinity and 0."""
+        while self._heap:
+            time, _, key = self._heap[0]
+            if self._times.get(key) == time:
+                return time, key
+            heapq.heappop(self._heap)  # The key was moved or removed since.
+        return inf, 0
+
+    def pop(self, now: float) -> int | None:
+        """Remove and return the first key, or return None if its time has not come."""
+        time, key = self.first()
+        if time > now:
+            return None
+        heapq.heappop(self._heap)
+        del self._times[key]
+        return key
+
+
+class TenantTime(ProcessorBudget):
+    """The tenants' accounts of processor time for one kind of work. The keys are instances."""
+
+    def __init__(self, share: float) -> None:
+        """``share`` is each tenant's part of a processor."""
+        super().__init__(share, BURST_S)
+        self._piece_ends_at = inf  # by the processor's clock
+
+    def piece(self, instance: int, now: float) -> AbstractContextManager[None]:
+        """Return a context that charges one piece of work to an instance, if that is a tenant's."""
+        return self._measure_piece(instance, now) if instance else _UNMEASURED
+
+    @contextmanager
+    def _measure_piece(self, instance: int, now: float) -> Iterator[None]:
+        started_at = processor_s()
+        self._piece_ends_at = started_at + PIECE_S
+        try:
+            yield
+        finally:
+            self._piece_ends_at = inf
+            self.charge_s(instance, now, processor_s() - started_at)
+
+    @property
+    def is_piece_over(self) -> bool:
+        """Whether a tenant's piece of work is running, and has taken PIECE_S."""
+        return self._piece_ends_at < inf and processor_s() > self._piece_ends_at
+
+    def is_low(self, instance: int, now: float) -> bool:
+        """Return whether a tenant has less than half of its burst left."""
+        return self.rested_at(instance) - now > self._burst_s / 2
+
+    def rested_at(self, instance: int) -> float:
+        """Return the time at which an instance's share has made up for all its work."""
+        return self._full_at.get(instance, -inf)
+
+    def ready_at(self, instance: int) -> float:
+        """Return the time from which an instance has no debt."""
+        return self.rested_at(instance) - self._burst_s
+
+
+class Turns:
+    """The order of the instances that have work (Zhang's virtual clock, SIGCOMM 1990).
+
+    After a piece of work a tenant *rests*: with a quarter of the processor, for three times as
+    long. Rested instances take turns. Another gets one only if none of them waits, and only within
+    its burst.
+    """
+
+    def __init__(self, accounts: TenantTime) -> None:
+        self._accounts = accounts
+        self._waiting = Timetable()
+
+    def add(self, instance: int, now: float) -> None:
+        """Let an instance wait for a turn, unless it does already."""
+        self._waiting.add(instance, max(now, self._accounts.rested_at(instance)))
+
+    def next_due(self) -> float:
+        """Return the time from which ``pop`` returns an instance, or infinity."""
+        while True:
+            time, instance = self._waiting.first()
+            if time >= self._accounts.rested_at(instance):
+                return self._accounts.ready_at(instance) if time < inf else inf
+            self._waiting.pop(time)  # The instance was charged while it waited.
+            self.add(instance, time)
+
+    def pop(self, now: float) -> int | None:
+        """Remove and return the instance whose turn it is, or None if none may work now."""
+        return self._waiting.pop(inf) if self.next_due() <= now else None
+
+
+class Room:
+    """Counts how much of a table each instance holds.
+
+    Instance 0 has ``capacity`` for itself. The tenants share as much again, with the reserve of
+    ``has_room``, and each may hold one part in ``divisor``.
+    """
+
+    def __init__(self, capacity: int, divisor: int = TENANT_SHARE) -> None:
+        self.capacity = capacity
+        self._divisor = divisor
+        self.held = Counter[int]()  # by instance
+        self.total = 0
+
+    def count(self, instance: int, size: int) -> None:
+        """Record that an instance holds more or, with a negative size, less."""
+        self.held[instance] += size
+        self.total += size
+
+    def clear(self) -> None:
+        """Record that the table is empty."""
+        self.held.clear()
+        self.total = 0
+
+    def is_full(self, instance: int) -> bool:
+        """Return whether an instance may hold no more. Its first entry always fits."""
+        held = self.held[instance]
+        if not (instance and held):
+            return held >= self.capacity
+        has_its_share = held * self._divisor >= self.capacity
+        return has_its_share or not has_room(self.capacity, self.total - self.held[0], held)
+
+
+class PeerCache(Generic[Value]):
+    """A value for each peer number. An instance without room loses its own oldest values."""
+
+    def __init__(self, capacity_bytes: int) -> None:
+        self._room = Room(capacity_bytes)
+        self._values: dict[int, tuple[Value, int]] = {}  # each with its instance
+        # By instance, then by peer, oldest first.
+        self._sizes = defaultdict[int, OrderedDict[int, int]](OrderedDict)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def get(self, peer: int) -> Value | None:
+        """Return the value for a peer, if there is one."""
+        entry = self._values.get(peer)
+        return entry[0] if entry else None
+
+    def put(self, peer: int, instance: int, value: Value, size_bytes: int) -> None:
+        """Store or replace the value for a peer of an instance."""
+        self.discard(peer)
+        sizes = self._sizes[instance]
+        while self._room.is_full(instance):
+            self.discard(next(iter(sizes)))
+        self._values[peer] = value, instance
+        sizes[peer] = size_bytes
+        self._room.count(instance, size_bytes)
+
+    def discard(self, peer: int) -> None:
+        """Drop the value for a peer, if there is one."""
+        if entry := self._values.pop(peer, None):
+            _, instance = entry
+            self._room.count(instance, -self._sizes[instance].pop(peer))

@@ -1,0 +1,347 @@
+"""A tenant gets its share of a responder's time and memory, and no more.
+
+Both clocks are simulated: they advance with each rule that is evaluated, and each packet sent.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from itertools import permutations
+from pathlib import Path
+from unittest.mock import Mock
+
+import dns.message
+import pytest
+from msgspec.structs import replace
+
+from support.builders.policies import policy_rows, rule
+from support.builders.tables import (
+    SETTINGS,
+    Network,
+    control,
+    enrolled,
+    key,
+    mapped,
+    notifies,
+    packed,
+    prefix,
+    request,
+    revocation,
+)
+from wgmap.protocol import devices, following, joining
+from wgmap.protocol.grants import Service
+from wgmap_cluster import rate_limit
+from wgmap_cluster.policy import access
+from wgmap_cluster.responder import outbox, runner, verdicts
+from wgmap_cluster.responder.shares import BURST_S, PIECE_S, TENANT_SHARE, PeerCache, Room
+from wgmap_cluster.responder.subscriptions import Subscriptions
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
+from wgmap_cluster.state.rows import Instance, Invitation, Peer, Row
+from wgmap_cluster.stream.messages import Source
+
+TENANT = 7
+OTHER_TENANT = 8
+RULES = 10
+RULES_TEXT = "".join(rule(f"r{n}", "*", "*", "*") for n in range(RULES))
+MEMBERS = (1, 2, *range(4, 14))
+SHARE = 1 / TENANT_SHARE
+TUNNEL = "fd77:676d:6170::ffa0"  # of an invitation of TENANT
+STEP_S = 0.01
+
+
+class Server(Network):
+    """A runner with its service, whose sockets and event loop are simulated."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.rule_s = 0.0
+        self.packet_s = 0.0
+        self.used_s = 0.0
+        self.recipients: list[str] = []
+        monkeypatch.setattr(access, "_flows_of", self._evaluate)
+        monkeypatch.setattr(rate_limit, "thread_time", lambda: self.used_s)
+        monkeypatch.setattr(runner, "now", lambda: self.now)
+        monkeypatch.setattr(runner.Responder, "_schedule_serve", lambda _: None)
+        # A hostile tenant defeats the cache with many different tags.
+        monkeypatch.setattr(verdicts, "DEFAULT_CACHE_SIZE", 0)
+        tunnel = (key(TUNNEL),), (packed(TUNNEL),)
+        used_up = Invitation("i", "{host}", TENANT, PeerSpec(), *tunnel, 3600.0, 0, replaces=0)
+        settings = dataclasses.replace(SETTINGS, notifications_per_turn=4)
+        super().__init__(*rows(0), *rows(TENANT), *rows(OTHER_TENANT), used_up, settings=settings)
+        udp = Mock(sendto=self._send)
+        self.runner = runner.Responder(self.service, udp, Path(), udp)
+
+    def work(self, seconds: float) -> None:
+        self.used_s += seconds
+        self.now += seconds
+
+    def _evaluate(self, *_: object) -> list[access.Flow]:
+        self.work(self.rule_s)
+        return [access.Flow(Service())]
+
+    def _send(self, _data: bytes, destination: Source) -> None:
+        self.work(self.packet_s)
+        self.recipients.append(destination[0])
+
+    def receive(self, instance: int, position: int, data: bytes) -> None:
+        self.runner._on_datagram(data, (address(instance, position), 4342))
+
+    def serve(self, seconds: float) -> None:
+        """Serve the backlog for some time."""
+        end = self.now + seconds
+        while self.now < end:
+            before = self.now
+            self.runner._on_batch_read()
+            if self.now == before:
+                self.now += STEP_S
+
+    def flood(self, ask: "Ask", seconds: float, instance: int = TENANT) -> None:
+        """Ask from all members in turn, and faster than that can be served."""
+        end = self.now + seconds
+        while self.now < end:
+            for position in MEMBERS:
+                ask(self, instance, position)
+            self.serve(0.1)
+
+    def subscribe_all(self, instance: int) -> None:
+        """Have each member look up all the others."""
+        for asker, other in permutations(MEMBERS, 2):
+            self.ask(name(instance, asker), f"10.66.0.{other}/32", instance=instance, nonce=1)
+
+
+Ask = Callable[[Server, int, int], None]
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Server:
+    return Server(monkeypatch)
+
+
+def address(instance: int, position: int) -> str:
+    return control(name(instance, position))
+
+
+def name(instance: int, position: int) -> str:
+    return f"a{100 * instance + position}"
+
+
+def rows(instance: int) -> list[Row]:
+    """Return a policy, an exit group with a device and its members, and the host 10.66.0.3."""
+    group = 100 * instance + 50
+    gateway = GroupSpec(packed("192.0.2.100"), key(f"g{group}"))
+    specs = {
+        group: PeerSpec((prefix("10.66.128.0/18"),), is_exit=True, as_group=gateway),
+        group + 1: PeerSpec((prefix("10.66.128.9/32"),), group=group, device_key=key(f"d{group}")),
+    }
+    result = policy_rows(RULES_TEXT, instance)
+    result.append(Instance(instance))
+    for number, spec in specs.items():
+        result.append(Peer(number, f"p{number}", b"", b"", instance, spec, id=number))
+    for position in (*MEMBERS, 3):
+        eid = f"10.66.0.{position}/32"
+        host = enrolled(name(instance, position), eid, instance=instance)
+        result.append(
+            replace(host, spec=replace(host.spec, group=group if position in MEMBERS else 0))
+        )
+        result.append(mapped(host.name, eid, instance=instance, rloc="192.0.2.9"))
+    return result
+
+
+def moved(instance: int, position: int) -> Row:
+    eid = f"10.66.0.{position}/32"
+    return mapped(name(instance, position), eid, instance=instance, rloc="192.0.2.10", version=2)
+
+
+def look_up(server: Server, instance: int, position: int) -> None:
+    server.receive(instance, position, request("10.66.0.3/32", instance=instance, nonce=1))
+
+
+def ask_for_pair(server: Server, instance: int, position: int) -> None:
+    query = devices.PairQuery(packed("10.66.128.9"), packed("10.66.0.3"))
+    server.receive(instance, position, devices.encode(query))
+
+
+def poll(server: Server, instance: int, position: int) -> None:
+    server.receive(instance, position, devices.encode(devices.ChangeQuery(1, b"", 0)))
+
+
+def report(server: Server, instance: int, position: int) -> None:
+    server.receive(instance, position, following.encode(following.Report(1, "1.0")))
+
+
+def resolve(server: Server, instance: int, position: int) -> None:
+    query = dns.message.make_query(f"{name(instance, 3)}.wgmap", "A").to_wire()
+    server.runner._on_query(query, (address(instance, position), 53))
+
+
+def join(server: Server, _instance: int, _position: int) -> None:
+    server.runner._on_datagram(joining.encode(joining.Request(key("new"), "web")), (TUNNEL, 4342))
+
+
+# --------------------------------------------------------------------------------- requests
+
+
+@pytest.mark.parametrize("ask", [look_up, ask_for_pair, poll, report, resolve, join])
+def test_all_requests_of_a_tenant_get_a_quarter_of_the_time(server: Server, ask: Ask) -> None:
+    server.packet_s = 0.05
+    server.flood(ask, 3.0)
+    assert server.used_s == pytest.approx(BURST_S + SHARE * 3.0, abs=2 * server.packet_s)
+    assert not server.service.counters["shed.late"], "no alert says that the server is overloaded"
+
+
+def test_instance_0_gets_all_the_time_that_tenants_leave(server: Server) -> None:
+    server.packet_s = 0.05
+    server.flood(look_up, 2.0, instance=0)
+    assert server.used_s >= 2.0
+    look_up(server, TENANT, 1)
+    server.serve(2 * server.packet_s)
+    assert address(TENANT, 1) in server.recipients
+
+
+@pytest.mark.parametrize("victim", [0, OTHER_TENANT])
+def test_others_wait_for_one_piece_of_a_tenants_work(server: Server, victim: int) -> None:
+    server.rule_s = 0.001
+    for position in MEMBERS:
+        ask_for_pair(server, TENANT, position)
+    for _ in range(20):
+        report(server, victim, 1)  # the class that is served last
+    server.serve(1.0)
+    assert server.recipients[1:21] == 20 * [address(victim, 1)]
+
+
+@pytest.mark.parametrize("ask", [look_up, ask_for_pair, resolve])
+def test_one_peer_cannot_use_up_the_share_of_its_tenant(server: Server, ask: Ask) -> None:
+    server.rule_s = 0.001
+    server.flood(lambda *_: ask(server, TENANT, 1), 2.0)
+    assert server.used_s >= SHARE * 2.0, "apart from the reserve, a busy gateway gets the share"
+    assert server.service.budget.request_time.ready_at(TENANT) < server.now
+    ask(server, TENANT, 2)
+    server.serve(0.1)
+    assert address(TENANT, 2) in server.recipients
+
+
+def test_a_gateway_in_debt_still_learns_of_changes_and_revoked_devices(server: Server) -> None:
+    server.rule_s = 0.02
+    ask_for_pair(server, TENANT, 1)
+    server.serve(STEP_S)
+    device = server.service.follower.tables.peers[100 * TENANT + 51]
+    query = devices.encode(devices.DeviceQuery(device.spec.device_key))
+    server.receive(TENANT, 1, query)  # Its rights at the exit are costly.
+    poll(server, TENANT, 1)
+    while not server.service.counters["rejected.policy_limited"] and server.now < 1001:
+        server.serve(STEP_S)
+    assert len(server.recipients) == 2
+
+    server.service.follower.tables.put(replace(device, revoked=True))
+    server.receive(TENANT, 1, query)
+    server.serve(STEP_S)
+    assert len(server.recipients) == 3
+
+
+def test_many_records_make_no_long_piece(server: Server) -> None:
+    server.rule_s = PIECE_S / RULES
+    server.receive(TENANT, 3, request("10.66.0.1/32", instance=TENANT, nonce=1))
+    one_record_s = server.used_s
+    server.serve(10.0)
+    server.receive(TENANT, 3, request(*(f"10.66.0.{n}/32" for n in MEMBERS), instance=TENANT))
+    assert server.used_s == pytest.approx(2 * one_record_s)
+
+
+def test_parked_notifications_make_no_long_piece(server: Server) -> None:
+    server.subscribe_all(TENANT)
+    server.change(*(moved(TENANT, position) for position in (2, 4, 5)))
+    server.tick(60.0)
+    server.rule_s = PIECE_S / RULES
+    look_up(server, TENANT, 1)
+    assert len(server.recipients) == 2, "the answer, and one of three notifications"
+
+
+def test_a_tenant_pays_for_its_rows_in_the_stream(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server.service.follower.tables, "put", lambda _: server.work(2 * BURST_S))
+    server.change(moved(TENANT, 1))
+    for instance in (TENANT, OTHER_TENANT):
+        look_up(server, instance, 1)
+    server.serve(STEP_S)
+    assert server.recipients == [address(OTHER_TENANT, 1)]
+
+
+# ---------------------------------------------------------------------------- notifications
+
+
+@pytest.mark.parametrize("cause", ["changes", "policy", "retransmissions"])
+def test_all_notifications_of_a_tenant_get_a_quarter_of_the_time(
+    server: Server, cause: str
+) -> None:
+    server.subscribe_all(TENANT)
+    server.subscribe_all(0)
+    if cause == "policy":
+        server.change(*policy_rows(RULES_TEXT + rule("new", "*", "*", "*"), TENANT))
+    else:
+        server.change(*(moved(TENANT, position) for position in MEMBERS))
+    if cause == "retransmissions":
+        server.tick(STEP_S)
+    server.rule_s = 0.0003
+    server.tick(3.0)
+    assert server.used_s == pytest.approx(BURST_S + SHARE * 3.0, abs=0.1)
+
+    actions = server.change(moved(0, 1)) + server.tick(0.0)
+    assert {to for to, _ in notifies(actions)} >= {address(0, n) for n in MEMBERS[1:]}
+
+
+def test_the_revocations_of_a_tenant_delay_no_change_of_another(server: Server) -> None:
+    server.subscribe_all(TENANT)
+    server.subscribe_all(OTHER_TENANT)
+    server.change(replace(revocation(1, name(TENANT, 1)), instance=TENANT))
+    recipients = [to for to, _ in notifies(server.change(moved(OTHER_TENANT, 1)))]
+    assert address(OTHER_TENANT, 2) in recipients[:2]
+
+
+def test_a_flood_of_its_own_peers_delays_no_revocation_of_a_tenant(server: Server) -> None:
+    server.subscribe_all(TENANT)
+    server.packet_s = 1.0
+    server.flood(poll, 1.0)
+    assert notifies(server.change(replace(revocation(1, name(TENANT, 1)), instance=TENANT)))
+
+
+# ----------------------------------------------------------------------------------- memory
+
+
+@pytest.mark.parametrize("victim", [0, OTHER_TENANT])
+def test_hosts_that_acknowledge_nothing_evict_no_notification_of_others(
+    monkeypatch: pytest.MonkeyPatch, victim: int
+) -> None:
+    monkeypatch.setattr(outbox, "MAX_PENDING", 40)
+    network = Network(*rows(victim), *rows(TENANT))
+    network.ask(name(victim, 1), "10.66.0.3/32", instance=victim)
+    for asker, other in permutations(MEMBERS, 2):
+        network.ask(name(TENANT, asker), f"10.66.0.{other}/32", instance=TENANT)
+    repeated = [to for to, _ in notifies(network.tick(outbox.FIRST_RETRY_S))]
+    assert address(victim, 3) in repeated
+    assert len(repeated) <= 1 + 40 // TENANT_SHARE
+
+
+def test_tenants_and_instance_0_evict_no_subscriptions_of_each_other() -> None:
+    subscriptions = Subscriptions(max_total=100)
+    for instance, count in ((OTHER_TENANT, 10), (0, 150), (TENANT, 150)):
+        for agent in range(count):
+            subscriptions.add(1 + instance, agent, 0.0, 60.0, instance)
+    held = [len(subscriptions.agents_of(1 + instance)) for instance in (OTHER_TENANT, 0, TENANT)]
+    assert held == [10, 100, 100 // TENANT_SHARE]
+
+
+def test_a_tenant_evicts_only_its_own_cached_bytes() -> None:
+    cache = PeerCache[str](4000)
+    cache.put(1, 0, "kept", 3900)
+    cache.put(2, OTHER_TENANT, "kept", 100)
+    for peer in range(10, 100):
+        cache.put(peer, TENANT, "large", 500)
+    assert [peer for peer in range(100) if cache.get(peer)] == [1, 2, 98, 99]
+
+
+def test_any_number_of_tenants_fills_a_bounded_room_and_none_of_instance_0() -> None:
+    room = Room(1600)
+    for instance in (*range(1, 100), 0):
+        while not room.is_full(instance):
+            room.count(instance, 1)
+    assert room.held[0] == 1600
+    assert room.total < 3 * 1600 + 100
