@@ -240,6 +240,15 @@ class ServerConfig(Section):
     metrics: MetricsSection = MetricsSection()
     admin: AdminSection = AdminSection()
 
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.admin.key is not None and self.admin.key == self.control.tls_key:
+            raise ValueError(
+                "control.tls_key is also admin.key, so the listener that anybody reaches could "
+                "pose as the API; give it a certificate of its own, or none"
+            )
+        return self
+
     @property
     def mesh_port(self) -> int:
         """The port in this server's row of the table of servers, which also tells the engine."""

@@ -34,6 +34,11 @@ def test_a_gateways_unit_sets_the_sysctl_that_its_sandbox_protects(tmp_path: Pat
         assert setting.exists() == is_set
 
 
+def test_a_servers_processes_may_give_up_their_rights(tmp_path: Path) -> None:
+    unit = render(tmp_path, "wgmap-server", "hardening.conf.j2")
+    assert "\nSystemCallFilter=capset seccomp\n" in unit.partition("~@privileged")[2]
+
+
 def test_only_a_gateway_may_take_the_descriptors_of_another_process(tmp_path: Path) -> None:
     sandbox = tmp_path, "wgmap-agent", "hardening.conf.j2"
     assert "pidfd_getfd" not in render(*sandbox)

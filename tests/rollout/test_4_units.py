@@ -241,6 +241,19 @@ def test_the_responder_comes_first_and_the_admin_process_last(fleet: Fleet) -> N
     assert first < second
 
 
+def test_the_processes_that_strangers_reach_have_no_capability(fleet: Fleet) -> None:
+    restart = f"/etc/wgmap/server.toml && systemctl restart {SERVER}"
+    fleet.on("ms1", rf"sed -i '/^\[control]$/a tls_port = 443' {restart}")
+    try:
+        fleet.on("ms1", "openssl s_client -connect 127.0.0.1:443 </dev/null")
+        for role in ("admin", "tls"):
+            status = fleet.on("ms1", f"cat /proc/{pids(fleet, 'ms1')[role]}/status")
+            assert re.search(r"CapPrm:\s0{16}", status), role
+    finally:
+        fleet.on("ms1", f"sed -i '/^tls_port = 443$/d' {restart}")
+    fleet.settle()
+
+
 def is_starting(fleet: Fleet, machine: str, unit: str) -> None:
     """Wait until a unit is starting."""
     fleet.until(

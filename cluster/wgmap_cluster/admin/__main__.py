@@ -14,11 +14,12 @@ from wgmap.config import load
 from wgmap.daemon import collector, log
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ExitCode, WgmapError, first_error
-from wgmap_cluster import watchdog
+from wgmap_cluster import capabilities, watchdog
 from wgmap_cluster.admin import metrics, recent
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.audit_journal import AuditJournal
 from wgmap_cluster.admin.http.server import AdminServer
+from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.stream.messages import SOCKET_NAME
@@ -67,12 +68,18 @@ async def _run(config: ServerConfig) -> None:
                 presence=replica.presence,
                 lease_until=lambda: replica.lease_until,
             )
+            server = AdminServer(api, config.server.admin_socket, config.admin)
             if (listen := config.metrics.listen) is not None:
-                tasks.create_task(metrics.serve(listen, replica, api, config.control))
+                port = None
+                if not isinstance(listen, Path):
+                    port = Port("metrics.listen", listen, is_dual=True)
+                    api.status.watch(port)
+                tasks.create_task(metrics.serve(listen, port, replica, api, config.control))
+            # The ports are bound, and no task has run yet.
+            capabilities.drop(_directories(config))
             await replica.has_state.wait()
             tasks.create_task(AuditJournal(replica.machine, config.server.state_dir).run())
             recent.load(api, config.server.state_dir)
-            server = AdminServer(api, config.server.admin_socket, config.admin)
             await server.start()
             try:
                 watchdog.notify(watchdog.READY)
@@ -80,6 +87,14 @@ async def _run(config: ServerConfig) -> None:
             finally:
                 recent.save(api, config.server.state_dir)
                 await server.stop()
+
+
+def _directories(config: ServerConfig) -> dict[Path, int]:
+    """Return the directories that this process uses, with modes of ``os.access``."""
+    programs = Path(__file__).parent, Path(sys.prefix), Path(sys.base_prefix)
+    sockets = config.server.admin_socket, config.metrics.listen
+    written = config.server.state_dir, *(path.parent for path in sockets if isinstance(path, Path))
+    return dict.fromkeys(programs, os.R_OK) | dict.fromkeys(written, os.W_OK)
 
 
 if __name__ == "__main__":

@@ -66,6 +66,7 @@ class ClusterFacts(NamedTuple):
     retiring: Collection[str] = ()  # the servers that are being removed
     has_votes: bool = True  # False on etcd, where one server is enough
     log_problems: Sequence[Problem] = ()
+    port_problems: Sequence[Problem] = ()
     group_problems: Sequence[Problem] = ()
 
 
@@ -192,6 +193,7 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     for peer, detail in sorted(cluster.clones.items()):
         fix = f"run wgmap-agent join --new on the copy of {peer}"
         yield Problem(f"{peer} is cloned; {detail}", fix)
+    yield from cluster.port_problems
     yield from cluster.group_problems
     current_notes = {name: note for name, note in notes.items() if name not in unreachable}
     yield from _clock_problems(current_notes)

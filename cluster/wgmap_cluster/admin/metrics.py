@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 
 from prometheus_client.core import Metric
 
@@ -15,13 +14,12 @@ from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import DEVICES, ONLINE, UNHELD, Fleet
+from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ControlSection
-from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
 from wgmap_cluster.stream.messages import sum_counters
 
 PREFIX = "wgmap_server"
-RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
 MAX_INSTANCES = 256  # only the instances with the most peers get their own series
 
 # These descriptions are the help texts of the metrics, and the source of their reference page.
@@ -197,23 +195,25 @@ ETCD = (
 )
 
 
-async def serve(listen: Listen, replica: Replica, api: AdminApi, control: ControlSection) -> None:
-    """Serve metrics and readiness until cancelled; raises ConfigError, ConflictError."""
+async def serve(
+    listen: Listen, port: Port | None, replica: Replica, api: AdminApi, control: ControlSection
+) -> None:
+    """Serve metrics and readiness until cancelled; raises ConfigError, ConflictError.
+
+    ``port`` is that of ``listen``, or None for a unix socket.
+    """
     relays = control.relay and not control.insecure_listen
     relay_limit = control.relay_total << 20 if relays else None  # bytes per second, as nft counts
-    relay: dict[str, int] = {}
     server = MetricsServer(
         listen,
-        lambda: families(replica, relay, relay_limit, api.test_alert, api.fleet, api.counters),
+        lambda: families(
+            replica, replica.relay_counters, relay_limit, api.test_alert, api.fleet, api.counters
+        ),
         lambda: ready(replica),
     )
-    await server.start()
+    await server.start(await port.listen() if port else None)
     try:
-        while True:
-            if relay_limit:
-                with suppress(FirewallError):  # The supervisor logs this, and repairs the rules.
-                    relay = (await read_relay_counters())._asdict()
-            await asyncio.sleep(RELAY_S)
+        await asyncio.Event().wait()
     finally:
         await server.stop()
 

@@ -55,6 +55,7 @@ class Replica:
         self._link: Link[ToReplica, ToFollower] | None = None
         self.last_status: ReplicaStatus | None = None  # None while the replica is starting
         self._counters = no_counters()
+        self.relay_counters: dict[str, int] = {}
         self._presence = NO_PRESENCE
         self.lease_until = 0.0  # until then this server's answers are authoritative
         self._numbers = count(1)
@@ -95,6 +96,7 @@ class Replica:
                     self.has_state.set()
             case ReplicaStatus(counters=counters):
                 self.last_status = message
+                self.relay_counters = message.relay or self.relay_counters
                 # Until a responder reports to a restarted replica, its last counters still hold.
                 last = counters if any(counters["responders"]) else self._counters
                 self._counters = counters | {

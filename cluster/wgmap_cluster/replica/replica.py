@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from ipaddress import ip_address
@@ -12,6 +13,7 @@ from wgmap.daemon.log import Log
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
+from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
 from wgmap_cluster.interfaces.mesh import MeshPlan
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import Voters
@@ -32,6 +34,7 @@ from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredE
 PUBLISH_S = 0.1
 ADDRESSES_INTERVAL_S = 1.0
 KEY_CHECK_S = 0.2
+RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
 RENEWALS = 8  # per lease duration
 # Counting the reachable agents dumps the device, which takes longer with more peers. So the pause
 # between two counts is a multiple of the last count's duration, within these bounds.
@@ -75,6 +78,7 @@ class Replica:
         self.publisher = Publisher(machine, log, voters, self._proposer, self.status)
         log.on_asked(self.publisher.answer_query)
         self._reachable: int | None = None
+        self._relay: dict[str, int] = {}
         self._caught_up = asyncio.Event()
 
     def note(self) -> ServerNote:
@@ -113,6 +117,7 @@ class Replica:
             note=self.note().encode(),
             responding=self.publisher.count_responding(),
             counters=counters,
+            relay=self._relay,
         )
 
     async def run(self, *others: Part) -> None:
@@ -128,6 +133,7 @@ class Replica:
             self._members.run,
             self._publish_status,
             self._count_reachable,
+            self._count_relayed,
             self._keep_tunnels,
             self._keep_clock,
             self._keep_addresses,
@@ -186,6 +192,14 @@ class Replica:
             self.publisher.send_presence(self._control.presence)
             pause_s = COUNT_PAUSE_FACTOR * (now() - began)
             await asyncio.sleep(min(max(MIN_COUNT_PAUSE_S, pause_s), MAX_COUNT_PAUSE_S))
+
+    async def _count_relayed(self) -> None:
+        """Read the relay's counters for the metrics. The admin process lacks the capability."""
+        config = self._config
+        while self._control is not None and config.control.relay and config.metrics.listen:
+            with suppress(FirewallError):  # The supervisor logs this, and repairs the rules.
+                self._relay = (await read_relay_counters())._asdict()
+            await asyncio.sleep(RELAY_S)
 
     async def _keep_tunnels(self) -> None:
         """Keep the control tunnels in line with the state, once this server has caught up.

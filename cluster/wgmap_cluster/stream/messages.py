@@ -207,6 +207,7 @@ class ReplicaStatus(Message, frozen=True, tag=14):
     note: bytes  # this server's encoded ServerNote
     responding: int  # the number of responders that are up to date and have reported recently
     counters: CountersView
+    relay: dict[str, int] = {}  # the relay's counters; empty until they have been read
 
 
 class Presence(Message, frozen=True, tag=16):

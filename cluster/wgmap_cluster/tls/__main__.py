@@ -15,7 +15,7 @@ from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ExitCode, WgmapError
 from wgmap_cluster import watchdog
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.tls import certificate
+from wgmap_cluster.tls import certificate, sandbox
 from wgmap_cluster.tls.listener import Listener
 
 NICE = 5  # Anybody can keep this process busy, so lookups and the log take precedence.
@@ -36,11 +36,11 @@ def main() -> int:
     try:
         control = load(options.config, ServerConfig).control
         listener = Listener(certificate.make_context(control), control.port)
+        with contextlib.suppress(asyncio.CancelledError):
+            asyncio.run(_run(listener, socket.socket(fileno=options.socket_fd)))
     except WgmapError as error:
         sys.stderr.write(f"wgmap-tls: {error}\n")
         return error.exit_code
-    with contextlib.suppress(asyncio.CancelledError):
-        asyncio.run(_run(listener, socket.socket(fileno=options.socket_fd)))
     return ExitCode.OK
 
 
@@ -48,6 +48,7 @@ async def _run(listener: Listener, listening: socket.socket) -> None:
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
     with on_shutdown_signal(task.cancel):
+        sandbox.enter()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(watchdog.heartbeat())
             tasks.create_task(listener.serve(listening))

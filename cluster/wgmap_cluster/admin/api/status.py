@@ -15,6 +15,7 @@ from wgmap_cluster.admin.health import (
     ServerView,
     summarize,
 )
+from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, voter_names
 from wgmap_cluster.state.audit import clones
@@ -74,6 +75,7 @@ class Status:
         self._note = note
         self._counters = counters
         self._fleet = fleet
+        self._ports: list[Port] = []
         self._digest_lock = asyncio.Lock()
         self.health = HealthMonitor(self._collect_facts)
 
@@ -84,6 +86,10 @@ class Status:
             Route("GET", "/v1/counters", self.show_counters, Role.READ),
             Route("GET", "/v1/digest", self.show_digest, Role.READ),
         ]
+
+    def watch(self, port: Port) -> None:
+        """Report a problem for as long as another program has this port."""
+        self._ports.append(port)
 
     def show_status(self) -> StatusView:
         """Show the cluster as this server sees it."""
@@ -164,6 +170,7 @@ class Status:
             retiring=retiring,
             has_votes=self._voters is not None,
             log_problems=log_status.problems,
+            port_problems=[port.problem for port in self._ports if port.problem],
             group_problems=self._fleet.group_problems(),
         )
 

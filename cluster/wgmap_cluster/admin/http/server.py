@@ -8,6 +8,7 @@ import logging
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from pathlib import Path
+from ssl import SSLContext
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
@@ -24,13 +25,13 @@ from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.auth import Guard, close_unless_admitted
 from wgmap_cluster.admin.http.connections import Connections
 from wgmap_cluster.admin.http.routing import CALLER, REFUSALS, SERVER, make_handler, problems
+from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
 from wgmap_cluster.config import AdminSection
 from wgmap_cluster.rate_limit import RateLimiter
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
-BACKLOG = 1024  # connections that wait in the kernel: enough for a burst of anonymous clients
 LOGGED_REFUSALS = (0.1, 100)  # per second and burst
 _LOG = Log("admin")
 
@@ -49,15 +50,20 @@ class AdminServer:
     """Serves the admin API on its listeners, and runs the API's background tasks."""
 
     def __init__(self, api: AdminApi, path: Path, tcp: AdminSection | None = None) -> None:
-        """``path`` is the unix socket. ``tcp`` may configure a TLS listener as well."""
+        """``path`` is the unix socket. ``tcp`` may configure a TLS listener as well.
+
+        Its port is bound here, so ``start`` needs no capability. Raises ConfigError.
+        """
         self._api = api
         self._routes = api.routes()
         self._path = path
-        self._tcp = tcp
+        self._tcp: tuple[SSLContext, Port] | None = None
+        if tcp is not None and tcp.listen is not None:
+            self._tcp = tcp.tls(), Port("admin.listen", tcp.listen)
         self._cleanup = AsyncExitStack()  # stops everything in the reverse order of starting
 
     async def start(self) -> None:
-        """Start listening; raises ConfigError if a listener cannot be opened."""
+        """Start listening; raises ConfigError if the unix socket cannot be opened."""
         async with AsyncExitStack() as cleanup:
             listener = unix.listen(self._path)
             cleanup.callback(listener.close)
@@ -66,8 +72,8 @@ class AdminServer:
             cleanup.callback(self._path.unlink, missing_ok=True)
             await web.SockSite(runner, listener, backlog=tcp_listener.ACCEPT_BATCH).start()
             tcp_listener.set_backlog([listener])
-            if self._tcp is not None and self._tcp.listen is not None:
-                await self._open_tcp(cleanup, self._tcp)
+            if self._tcp is not None:
+                await self._open_tcp(cleanup, *self._tcp)
             for job in (
                 self._api.events,
                 self._api.history,
@@ -82,25 +88,21 @@ class AdminServer:
         """Stop, and wait up to SHUTDOWN_S for each listener's running requests. Idempotent."""
         await self._cleanup.aclose()
 
-    async def _open_tcp(self, cleanup: AsyncExitStack, section: AdminSection) -> None:
-        assert section.listen is not None, "the section was checked"
-        context = section.tls()
+    async def _open_tcp(self, cleanup: AsyncExitStack, context: SSLContext, port: Port) -> None:
+        cleanup.callback(port.close)
+        self._api.status.watch(port)
         connections = Connections(self._api.machine)
         guard = Guard(self._api.machine, connections, self._api.is_current, self._api.counters)
         runner = await self._start_runner(cleanup, guard)
-        assert runner.server is not None, "it is set up"
-        try:
-            listener = tcp_listener.bind(section.listen)
-            cleanup.callback(listener.close)
-            listener.listen(BACKLOG)
-        except OSError as error:
-            raise ConfigError(
-                f"admin.listen {section.listen}: {error.strerror or error}"
-            ) from error
-        listener.setblocking(False)
-        serving = connections.serve(listener, runner.server, context)
-        cleanup.callback(asyncio.create_task(serving).cancel)
-        _LOG.info("admin API over TLS", listen=section.listen)
+
+        async def serve() -> None:
+            listener = await port.listen()
+            _LOG.info("admin API over TLS", listen=port.endpoint)
+            assert runner.server is not None, "it is set up"
+            await connections.serve(listener, runner.server, context)
+
+        cleanup.callback(asyncio.create_task(serve()).cancel)
+        await asyncio.sleep(0)  # A port that is free listens before the server reports ready.
 
     async def _start_runner(self, cleanup: AsyncExitStack, guard: Guard | None) -> web.AppRunner:
         runner = web.AppRunner(

@@ -56,9 +56,9 @@ class MetricsServer:
         self._ready = ready
         self._server = StreamServer(self._serve, MAX_CLIENTS, MAX_HEAD, log)
 
-    async def start(self) -> None:
-        """Start listening. Raises ConfigError or ConflictError."""
-        await self._server.start(_open(self._listen))
+    async def start(self, bound: socket.socket | None = None) -> None:
+        """Start listening, on the socket ``bound`` if any. Raises ConfigError or ConflictError."""
+        await self._server.start(bound or _open(self._listen))
         log.info("metrics", listen=self._listen)
 
     async def stop(self) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, AsyncExitStack
@@ -15,13 +16,13 @@ import pytest
 from aiohttp import web
 
 from support.builders import state_machine, tls
-from support.builders.admin_cluster import config, found
+from support.builders.admin_cluster import config, found, wgmap
 from support.builders.tls_api import Opened, opening, section
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin import tokens
+from wgmap_cluster.admin import ports, tokens
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http import server, ui_files
 from wgmap_cluster.admin.http.auth import FAILURES, REQUESTS
@@ -225,19 +226,29 @@ async def _ended(reader: asyncio.StreamReader) -> bool:
         return True
 
 
-async def test_a_port_that_is_taken_and_files_that_are_not_there(tmp_path: Path) -> None:
-    async with opening(tmp_path) as opened:
-        port = int(opened.url.rpartition(":")[2])
-        cluster = await found(tmp_path / "other.sock")
-        files = tls.Files(tmp_path / "tls.crt", tmp_path / "tls.key")
+async def test_a_taken_port_closes_nothing_else_and_opens_once_it_is_free(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ports, "RETRY_S", 0.01)
+    cluster = await found(tmp_path / "admin.sock")
+    files = tls.make(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as squatter:
+        port = squatter.getsockname()[1]
         server = AdminServer(cluster.api, cluster.socket, section(files, port))
-        with pytest.raises(ConfigError, match=str(port)):
-            await server.start()
-        assert not cluster.socket.exists()  # the socket was removed
-        for bad in (tls.Files(tmp_path / "none", files.key), tls.Files(files.key, files.key)):
-            server = AdminServer(cluster.api, cluster.socket, section(bad, 1))
-            with pytest.raises(ConfigError, match="certificate"):
-                await server.start()
+        await server.start()
+        assert f"has taken admin.listen 127.0.0.1:{port}" in (await wgmap(cluster, "status")).out
+    await eventually(lambda: not cluster.api.status.show_status()["problems"])
+    opened = Opened(cluster, f"https://127.0.0.1:{port}", files.trusting(), {})
+    assert (await opened.ask("GET", "/v1/status", None))[0] == 401
+    await server.stop()
+
+
+async def test_files_that_are_not_there(tmp_path: Path) -> None:
+    cluster = await found(tmp_path / "admin.sock")
+    files = tls.make(tmp_path)
+    for bad in (tls.Files(tmp_path / "none", files.key), tls.Files(files.key, files.key)):
+        with pytest.raises(ConfigError, match="certificate"):
+            AdminServer(cluster.api, cluster.socket, section(bad, 1))
 
 
 async def test_it_listens_at_an_address_that_comes_later(tmp_path: Path) -> None:

@@ -1,0 +1,90 @@
+"""Leaves the listener only the system calls with which it carries links: seccomp(2).
+
+The listener has the server's user, because the unit may not change users. That user can read the
+keys, use the admin socket, signal the other processes, and speak for this server in the mesh. So
+no call is allowed that names a file or a process, and the only new socket is UDP over IPv4, which
+neither the mesh nor the control tunnels carry. All other calls fail with EPERM, and so does the
+import of a module that is not loaded yet.
+
+libseccomp, which systemd needs too, knows the numbers of the calls on each architecture.
+"""
+
+import ctypes
+import errno
+import os
+import socket
+import struct
+import termios
+
+from wgmap.errors import ConfigError
+from wgmap_cluster import capabilities
+
+# Calls that may have any arguments. Some names exist only on some architectures.
+FREE_CALLS = (
+    *("brk", "madvise", "mmap", "mmap2", "mprotect", "mremap", "munmap", "futex", "futex_time64"),
+    *("clock_gettime", "clock_gettime64", "gettimeofday", "time", "getpid", "gettid", "getrandom"),
+    *("rt_sigaction", "rt_sigprocmask", "rt_sigreturn", "sigreturn", "restart_syscall"),
+    *("epoll_ctl", "epoll_pwait", "epoll_wait", "read", "write", "close", "exit_group"),
+    *("accept4", "getpeername", "getsockname", "recv", "recvfrom", "send", "shutdown"),
+)
+_SOCKADDR_IN_BYTES = 16
+# Calls, with the values that some of their arguments must have, by position.
+LIMITED_CALLS: tuple[tuple[str, dict[int, int]], ...] = (
+    (
+        "socket",
+        {
+            0: socket.AF_INET,
+            1: socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC,
+            2: 0,
+        },
+    ),
+    # An accepted TCP socket can be disconnected, and then connected to another server's Raft port.
+    # Accepted sockets are IPv6, so they refuse an address as short as this.
+    ("bind", {2: _SOCKADDR_IN_BYTES}),
+    ("connect", {2: _SOCKADDR_IN_BYTES}),
+    # No flags, because MSG_FASTOPEN connects as well.
+    ("sendto", {3: 0}),
+    ("sendmsg", {2: 0}),
+    ("getsockopt", {1: socket.SOL_SOCKET, 2: socket.SO_TYPE}),
+    ("getsockopt", {1: socket.SOL_SOCKET, 2: socket.SO_PROTOCOL}),
+    ("setsockopt", {1: socket.SOL_SOCKET, 2: socket.SO_KEEPALIVE}),
+    ("setsockopt", {1: socket.IPPROTO_TCP, 2: socket.TCP_NODELAY}),
+    ("setsockopt", {1: socket.IPPROTO_TCP, 2: socket.TCP_NOTSENT_LOWAT}),
+    ("ioctl", {1: termios.FIONBIO}),
+)
+# From seccomp.h.
+_ALLOW = 0x7FFF0000
+_REFUSE = 0x00050000 | errno.EPERM
+_EQUAL = 4
+_COMPARISON = struct.Struct("IIQ8x")  # scmp_arg_cmp: position, operator, value
+
+
+def enter() -> None:
+    """Drop all capabilities and all other system calls, for good. Raises ConfigError."""
+    try:
+        library = ctypes.CDLL("libseccomp.so.2")
+    except OSError as error:
+        raise ConfigError(f"control.tls_port: {error}; install libseccomp2") from error
+    capabilities.drop()
+    library.seccomp_init.restype = ctypes.c_void_p
+    rules = ctypes.c_void_p(library.seccomp_init(_REFUSE))
+
+    def allow(name: str, values: dict[int, int]) -> None:
+        number = library.seccomp_syscall_resolve_name(name.encode())
+        tests = b"".join(_COMPARISON.pack(place, _EQUAL, value) for place, value in values.items())
+        _check(library.seccomp_rule_add_array(rules, _ALLOW, number, len(values), tests))
+
+    for name in FREE_CALLS:
+        allow(name, {})
+    for name, values in LIMITED_CALLS:
+        allow(name, values)
+    _check(library.seccomp_load(rules))
+    library.seccomp_release(rules)
+
+
+def _check(result: int) -> None:
+    if result:
+        raise ConfigError(
+            f"control.tls_port: cannot restrict the listener: {os.strerror(-result)}; it needs a"
+            " kernel with seccomp filters, and SystemCallFilter=seccomp in the server's unit"
+        )

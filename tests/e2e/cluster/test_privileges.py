@@ -1,0 +1,145 @@
+"""The processes that strangers reach, in a real server: what they hold, and that they work."""
+
+import asyncio
+import os
+import re
+import socket
+import ssl
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection, HTTPSConnection
+from pathlib import Path
+
+import pytest
+
+from support.builders import tls
+from support.builders.initiation import initiation
+from support.netns import netbed, paused
+from support.processes.supervisor import Server
+from support.waiting import TIMEOUT_S, eventually, wait_until
+from wgmap.net import tls_link
+from wgmap.wg.keys import PrivateKey
+from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.cli.main import main as wgmap
+from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
+from wgmap_cluster.stream.messages import SOCKET_NAME
+
+pytestmark = pytest.mark.netns
+CAPABILITIES = "CapPrm|CapEff"  # The ambient ones are a part of the permitted ones.
+DAC_OVERRIDE = 2
+TRUSTING = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+TRUSTING.check_hostname = False
+TRUSTING.verify_mode = ssl.CERT_NONE
+UPGRADE = (
+    b"GET /wgmap HTTP/1.1\r\nHost: ms1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+    b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+)
+FRAME_HEADER = bytes.fromhex("82 fe 0094 00000000")  # RFC 6455: binary, 148 bytes, a mask of zeros
+
+
+def is_checkout_open() -> bool:
+    """Return whether root can read the programs without a capability: not in a private home."""
+    command = "setpriv", "--bounding-set=-all", "ls", __file__, sys.prefix, sys.base_prefix
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
+def status(pid: int, names: str) -> set[int]:
+    """Return the values that some fields of proc_pid_status(5) have in all threads."""
+    text = "".join(path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/status"))
+    return {int(value, 16) for value in re.findall(rf"^(?:{names}):\s(\w+)", text, re.MULTILINE)}
+
+
+def memory(pid: int) -> Iterator[bytes]:
+    """Yield the writable regions of a process."""
+    regions = re.findall(r"(\w+)-(\w+) rw", Path(f"/proc/{pid}/maps").read_text())
+    with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as file:
+        for start, end in regions:
+            yield os.pread(file.fileno(), int(end, 16) - int(start, 16), int(start, 16))
+
+
+def has_a_key(server: Server, role: str) -> bool:
+    keys = [load_key(server.state, name) for name in (CONTROL_KEY, MESH_KEY)]
+    forms = [form for key in keys for form in (key.reveal(), key.encode().encode())]
+    pid = server.pids()[role]
+    with paused(pid):
+        return any(form in region for region in memory(pid) for form in forms)
+
+
+def descriptors(pid: int) -> set[str]:
+    """Return the kinds of a process's descriptors, and the paths of its open files."""
+    return {str(link.readlink()).split(":")[0] for link in Path(f"/proc/{pid}/fd").iterdir()}
+
+
+def get(port: int, path: str) -> int:
+    """Return the HTTP status. Only port 80 is without TLS."""
+    secure = HTTPSConnection("127.0.0.1", port, timeout=TIMEOUT_S, context=TRUSTING)
+    plain = HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
+    with closing(plain if port == 80 else secure) as connection:
+        connection.request("GET", path)
+        with connection.getresponse() as response:
+            return response.status
+
+
+def shakes_hands(server: Server, peer: PrivateKey) -> bool:
+    """Return whether WireGuard answers an initiation through a TLS link."""
+    public = load_key(server.state, CONTROL_KEY).public
+    message = initiation(peer, public, time.clock_gettime(time.CLOCK_REALTIME))
+    try:
+        with TRUSTING.wrap_socket(socket.create_connection(("127.0.0.1", 443), 2)) as link:
+            link.sendall(UPGRADE)
+            link.recv(4096)
+            link.sendall(FRAME_HEADER + message)
+            return link.recv(4096)[2:].startswith(tls_link.RESPONSE)
+    except TimeoutError:  # The server may not have the peer yet.
+        return False
+
+
+async def wait_for_relay_counters(server: Server) -> None:
+    """Follow the replica like the admin process, which cannot read the counters itself."""
+    replica = Replica(server.state / SOCKET_NAME)
+    following = asyncio.create_task(replica.run())
+    await eventually(lambda: "packets" in replica.relay_counters)
+    following.cancel()
+    await asyncio.wait([following])
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    """A server whose ports are all below 1024. The test runs in its namespace."""
+    files = tls.make(tmp_path)
+    sections = (
+        '[metrics]\nlisten = "127.0.0.1:80"\n[admin]\nlisten = "127.0.0.1:444"\n'
+        f'certificate = "{files.certificate}"\nkey = "{files.key}"\n'
+    )
+    with netbed("pv") as bed, bed.namespace("s").entered():
+        control = f'interface = "{bed.name("c")}"\ntls_port = 443\n'
+        sections += f'[mesh]\ninterface = "{bed.name("m")}"\n'
+        with closing(Server(tmp_path, control, (), "wgmap_cluster.replica", sections)) as running:
+            running.ready()
+            yield running
+
+
+def test_strangers_reach_no_capability_and_no_key(server: Server, tmp_path: Path) -> None:
+    peer = PrivateKey.generate()
+    add = "peer", "add", "a1", "--prefix=10.66.1.1/32", f"--control-key={peer.public}"
+    assert wgmap(["--socket", str(tmp_path / "admin.sock"), *add]) == 0
+    assert (get(443, "/"), get(444, "/v1/status"), get(80, "/metrics")) == (404, 401, 200)
+    wait_until(lambda: shakes_hands(server, peer), "a link carries a handshake")
+    asyncio.run(wait_for_relay_counters(server))
+
+    pids = server.pids()
+    assert status(pids["tls"], CAPABILITIES) == {0}
+    assert status(pids["admin"], CAPABILITIES) == {0 if is_checkout_open() else DAC_OVERRIDE}
+    assert status(pids["tls"], "NoNewPrivs") == status(pids["admin"], "NoNewPrivs") == {1}
+    # The tests of ``tls.sandbox`` show what this filter refuses.
+    [inherited] = status(pids["supervisor"], "Seccomp_filters")
+    assert status(pids["tls"], "Seccomp_filters") == {inherited + 1}
+    with paused(pids["tls"]):
+        held = descriptors(pids["tls"])
+    assert held == {"anon_inode", "pipe", "socket", "/dev/null", str(tmp_path / "log")}
+    assert not has_a_key(server, "tls")
+    assert has_a_key(server, "supervisor"), "the search can succeed"
+    assert "not permitted" not in server.output()
