@@ -171,7 +171,8 @@ def test_the_drill_of_a_restore(tmp_path: Path) -> None:
             # Agents that the empty cluster finds on its interfaces do not count.
             counts = wait_until(lambda: _all_counts(lab, founder), "it says how many it reaches")
             assert counts == [0]
-            view = json.loads(lab.wgmap("restore", str(tmp_path / "ms2"), "--json", server=founder))
+            restore = "restore", str(tmp_path / "ms2"), f"--decrypt-with={tmp_path}/operator.key"
+            view = json.loads(lab.wgmap(*restore, "--json", server=founder))
             assert (view["backup_of"], view["servers_rekeyed"]) == (before, [])
             for server in (first, third):
                 add_anew(lab, server, inviter=founder)

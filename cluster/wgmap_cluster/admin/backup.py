@@ -1,7 +1,10 @@
-"""The file format of a backup, the encryption of keys in it, and its conversion for a restore.
+"""The file format of a backup, its encryption, and its conversion for a restore.
 
 A backup is a magic line followed by frames, the last of which proves that it is complete. A frame
 is the payload's length (u32), its CRC-32 (u32), and the payload: a ``Frame`` as msgpack.
+
+An encrypted backup has the same framing, so that it can be checked without the key: an
+``Envelope``, and then a whole plain backup in ``Encrypted`` pieces.
 
 Integers are big-endian. Peers precede the rows that refer to them; see ``RowConverter``.
 """
@@ -11,7 +14,7 @@ import struct
 import zlib
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -19,7 +22,7 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from msgspec import DecodeError, Struct
-from msgspec.msgpack import Decoder, decode, encode
+from msgspec.msgpack import Decoder, encode
 from msgspec.structs import replace
 
 from wgmap.errors import ConfigError
@@ -52,7 +55,7 @@ from wgmap_cluster.state.rows import (
 )
 from wgmap_cluster.state.state import State
 
-MAGIC: Final = b"wgmap backup, format 5\n"
+MAGIC: Final = b"wgmap backup, format 6\n"
 ROWS_BYTES: Final = 24 * 1024
 MAX_FRAME: Final = 256 * 1024
 # Invitations are left out: one that was used since the backup could otherwise be used again.
@@ -74,9 +77,8 @@ KEPT: Final = (
 AHEAD: Final = 1024  # RowConverter explains this step and the gap below.
 REVOCATION_GAP: Final = 1 << 20
 _FRAME_HEADER = struct.Struct(">II")
-_HKDF_INFO = b"wgmap backup: keys of a server, format 1"
-_NONCE = bytes(12)  # A constant nonce is safe, because each key encrypts only one message.
-_PUBLIC_KEY_BYTES = 32
+_HKDF_INFO = b"wgmap backup: the whole file, format 1"
+_NONCE_BYTES = 12
 
 
 class BackupError(ConfigError):
@@ -110,17 +112,41 @@ class Rows(Struct, frozen=True, array_like=True, tag=2):
 
 
 class Keys(Struct, frozen=True, array_like=True, tag=3):
-    """The private keys of one server, sealed to an operator's public key (X25519).
-
-    An ephemeral X25519 key, HKDF-SHA-256 salted with both public keys, ChaCha20-Poly1305; the name
-    of the server and the cluster's id are authenticated with it. The server cannot decrypt the
-    result.
-
-        sealed: ephemeral public key (32) | ciphertext and tag
-    """
+    """The private keys of one server. Only an encrypted backup has them."""
 
     server: str
-    sealed: bytes
+    by_file: dict[str, bytes]
+
+
+class Summary(Struct, frozen=True, array_like=True):
+    """The origin of a backup, as in its ``Head``, and the numbers of its rows."""
+
+    cluster_id: bytes
+    index: int
+    wall: str
+    server: str
+    confirmed: bool
+    peers: int
+    mappings: int
+    audit_entries: int
+
+
+class Envelope(Struct, frozen=True, array_like=True, tag=5):
+    """The first frame of an encrypted backup, and all that is readable without the key."""
+
+    summary: Summary
+    ephemeral_key: bytes
+
+
+class Encrypted(Struct, frozen=True, array_like=True, tag=6):
+    """A piece of a plain backup, encrypted to an operator's public key.
+
+    The key comes from X25519 with the envelope's key, and HKDF-SHA-256 salted with both public
+    keys. The cipher is ChaCha20-Poly1305, with the piece's number as the nonce and the envelope as
+    associated data. The plain backup's own ``End`` shows that no piece is missing.
+    """
+
+    data: bytes
 
 
 class End(Struct, frozen=True, array_like=True, tag=4):
@@ -130,24 +156,55 @@ class End(Struct, frozen=True, array_like=True, tag=4):
     digest: bytes  # SHA-256 of all bytes
 
 
-Frame: TypeAlias = Head | Rows | Keys
+Frame: TypeAlias = Head | Rows | Keys | Envelope | Encrypted
 _DECODER: Final[Decoder[Frame | End]] = Decoder(Frame | End)
 
 
+class Encryption(NamedTuple):
+    """The operator's public key, and the keys that only its owner may see."""
+
+    recipient: PublicKey
+    keys: Keys
+
+
 def write(
-    state: State, index: int, wall: str, server: str, keys: Keys | None, *, confirmed: bool = True
+    state: State,
+    index: int,
+    wall: str,
+    server: str,
+    encryption: Encryption | None,
+    *,
+    confirmed: bool = True,
 ) -> Iterator[bytes]:
-    """Yield a backup in pieces of bounded size. The state is copied before the first piece."""
+    """Copy the state, and return its backup in pieces of bounded size.
+
+    Raises ConfigError if the recipient is not a usable key.
+    """
     rows = [list(state.tables[table_of(kind)].values()) for kind in KEPT]
     servers = tuple((row.name, row.control_key) for row in state.servers.values())
     control_prefix = text(state.cluster.control_prefix)
     version = version_of_rows(chain.from_iterable(rows))
     head = Head(state.cluster.id, control_prefix, index, wall, server, servers, version, confirmed)
+    body = map(Rows, pack(chain.from_iterable(rows), ROWS_BYTES))
+    if encryption is None:
+        return encode_file(chain([head], body))
+    summary = summarize(head, dict(zip(KEPT, map(len, rows), strict=True)))
+    plain = encode_file(chain([head, encryption.keys], body))
+    return encode_file(_encrypt(plain, summary, encryption.recipient))
+
+
+def summarize(head: Head, counts: dict[type, int]) -> Summary:
+    """Return the summary of a backup. ``counts`` has the number of rows of each type."""
+    origin = head.cluster_id, head.index, head.wall, head.server, head.confirmed
+    return Summary(*origin, counts[Peer], counts[Mapping], counts[Audit])
+
+
+def encode_file(frames: Iterable[Frame]) -> Iterator[bytes]:
+    """Yield the magic line, each frame, and the end."""
     yield MAGIC
     digest = hashlib.sha256(MAGIC)
     count = 0
-    first: list[Frame] = [head] if keys is None else [head, keys]
-    for frame in chain(first, map(Rows, pack(chain.from_iterable(rows), ROWS_BYTES))):
+    for frame in frames:
         piece = _encode_frame(frame)
         digest.update(piece)
         count += 1
@@ -170,7 +227,7 @@ class Reader:
         self._begun = False
         self._ended = False
         self._count = 0
-        self._head: Head | None = None
+        self._head: Head | Envelope | None = None
 
     def feed(self, data: bytes) -> Iterator[Frame]:
         """Yield the frames that are complete; raises BackupError."""
@@ -188,12 +245,13 @@ class Reader:
                     require_readable(frame.version, "a backup")
                 except NewerCommandError as error:
                     raise BackupError(str(error)) from error
+            if self._head is None and isinstance(frame, Head | Envelope):
                 self._head = frame
             elif self._head is None:
                 raise BackupError("the backup does not begin with its head")
             yield frame
 
-    def finish(self) -> Head:
+    def finish(self) -> Head | Envelope:
         """Return the head of a backup that is complete; raises BackupError."""
         if not self._ended or self._head is None:
             raise BackupError("the backup is truncated")
@@ -241,27 +299,28 @@ def read(pieces: Iterable[bytes]) -> Iterator[Frame]:
     reader.finish()
 
 
-def seal(keys: dict[str, bytes], to: PublicKey, cluster_id: bytes, server: str) -> bytes:
-    """Encrypt private keys, given by name; raises ConfigError if ``to`` is not a usable key."""
+def _encrypt(pieces: Iterable[bytes], summary: Summary, recipient: PublicKey) -> Iterator[Frame]:
     ephemeral = X25519PrivateKey.generate()
-    ephemeral_public = ephemeral.public_key().public_bytes_raw()
-    cipher = _cipher(ephemeral, bytes(to), ephemeral_public + bytes(to))
-    return ephemeral_public + cipher.encrypt(_NONCE, encode(keys), cluster_id + server.encode())
+    envelope = Envelope(summary, ephemeral.public_key().public_bytes_raw())
+    cipher = _cipher(ephemeral, bytes(recipient), envelope.ephemeral_key + bytes(recipient))
+    encrypted = (
+        Encrypted(cipher.encrypt(number.to_bytes(_NONCE_BYTES), piece, encode(envelope)))
+        for number, piece in enumerate(pieces)
+    )
+    return chain([envelope], encrypted)
 
 
-def unseal(sealed: bytes, key: PrivateKey, cluster_id: bytes, server: str) -> dict[str, bytes]:
-    """Return the private keys by name; raises ConfigError if ``key`` is the wrong key."""
-    ephemeral = sealed[:_PUBLIC_KEY_BYTES]
-    ciphertext = sealed[_PUBLIC_KEY_BYTES:]
-    if len(ephemeral) < _PUBLIC_KEY_BYTES:
-        raise ConfigError("the encrypted keys are truncated")
+def decrypt(envelope: Envelope, frames: Iterable[Frame], key: PrivateKey) -> Iterator[bytes]:
+    """Yield the plain backup from the frames that follow an envelope; raises ConfigError."""
     private = X25519PrivateKey.from_private_bytes(key.reveal())
-    cipher = _cipher(private, ephemeral, ephemeral + bytes(key.public))
-    try:
-        plain = cipher.decrypt(_NONCE, ciphertext, cluster_id + server.encode())
-    except InvalidTag:
-        raise ConfigError(f"the keys of {server} are not encrypted to this key") from None
-    return decode(plain, type=dict[str, bytes])
+    cipher = _cipher(private, envelope.ephemeral_key, envelope.ephemeral_key + bytes(key.public))
+    for number, frame in enumerate(frames):
+        if not isinstance(frame, Encrypted):
+            raise BackupError("a part of the backup is not encrypted: it was altered")
+        try:
+            yield cipher.decrypt(number.to_bytes(_NONCE_BYTES), frame.data, encode(envelope))
+        except InvalidTag:
+            raise BackupError("the backup is not encrypted to this key, or was altered") from None
 
 
 def _cipher(private: X25519PrivateKey, public: bytes, salt: bytes) -> ChaCha20Poly1305:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 NO_KEYS_NOTICE = (
     "the servers' private keys are NOT in this backup: after a restore, agents must search for the"
-    " new servers (--encrypt-to KEY includes the keys, encrypted)"
+    " new servers (--encrypt-to KEY includes the keys, and encrypts the backup)"
 )
 CLUSTER_KEY_NOTICE = (
     "it has the cluster's key, with which anybody can pose as the cluster: guard it"
@@ -28,7 +28,7 @@ CLUSTER_KEY_NOTICE = (
 @click.option(
     "--encrypt-to",
     metavar="KEY",
-    help="Include this server's private keys, encrypted to this WireGuard public key.",
+    help="Encrypt the backup to this WireGuard public key, and include this server's private keys.",
 )
 @with_client
 def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
@@ -43,35 +43,35 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
         fix = "add --encrypt-to KEY, or write to another file"
         raise ConfigError(f"{file} has a server's keys, which would be lost: {fix}")
     chunks = client.receive("/v1/backup", given({"encrypt_to": encrypt_to}))
-    summary = backup_file.save(file, chunks, client.progress)
-    key_owners = [keys.server for keys in summary.keys]
+    summary, is_encrypted, lisp_secrets = backup_file.save(file, chunks, client.progress)
     value = {
         "file": str(file),
-        "cluster_id": summary.head.cluster_id.hex(),
-        "index": summary.head.index,
-        "time": summary.head.wall,
-        "server": summary.head.server,
-        "confirmed": summary.head.confirmed,
+        "cluster_id": summary.cluster_id.hex(),
+        "index": summary.index,
+        "time": summary.wall,
+        "server": summary.server,
+        "confirmed": summary.confirmed,
         "peers": summary.peers,
         "mappings": summary.mappings,
         "audit": summary.audit_entries,
-        "keys_of": key_owners,
+        "keys_of": [summary.server] if is_encrypted else [],
         "bytes": file.stat().st_size,
     }
-    notice = NO_KEYS_NOTICE
-    if key_owners:
-        notice = f"encrypted keys of {', '.join(key_owners)} only: take a backup from each server"
-    notice += f"\nwgmap: {CLUSTER_KEY_NOTICE}"
-    if summary.lisp_secrets:
-        secrets = f"shared secrets of LISP clients ({summary.lisp_secrets})"
+    notice = f"{NO_KEYS_NOTICE}\nwgmap: {CLUSTER_KEY_NOTICE}"
+    if is_encrypted:
+        notice = (
+            f"encrypted, with the keys of {summary.server} only: take a backup from each server"
+        )
+    if lisp_secrets:
+        secrets = f"shared secrets of LISP clients ({lisp_secrets})"
         notice += f"\nwgmap: {secrets} ARE in it: keep it private"
     text = f"{file}: {summary.peers} peers, {summary.mappings} mappings"
-    if summary.head.confirmed:
+    if summary.confirmed:
         return Report(value, text, notice=notice)
     notice += (
         "\nwgmap: no quorum confirms this backup: it has the changes up to index"
-        f" {summary.head.index}, and lacks any enrolment, change or revocation that has not reached"
-        f" {summary.head.server}. If the other servers are lost for good, restore this server's"
+        f" {summary.index}, and lacks any enrolment, change or revocation that has not reached"
+        f" {summary.server}. If the other servers are lost for good, restore this server's"
         " state directory, which may have more (docs/recovery.md); on etcd, see docs/etcd.md"
     )
     return Report(value, text, ExitCode.UNCONFIRMED, notice)
@@ -90,9 +90,14 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
     "--decrypt-with",
     type=PATH,
     metavar="FILE",
-    help="Do not restore, but extract the servers' keys with the private key in this file.",
+    help="File with the private key of an encrypted backup.",
 )
-@click.option("--keys-dir", type=PATH, metavar="DIR", help="Directory for the extracted keys.")
+@click.option(
+    "--keys-dir",
+    type=PATH,
+    metavar="DIR",
+    help="Do not restore, but extract the servers' keys into this directory.",
+)
 @with_client
 def restore(
     client: Client,
@@ -108,8 +113,8 @@ def restore(
     """
     from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
 
-    if (decrypt_with is None) != (keys_dir is None):
-        raise ConfigError("--decrypt-with and --keys-dir require each other")
+    if keys_dir is not None and decrypt_with is None:
+        raise ConfigError("--keys-dir requires --decrypt-with")
     client.progress.say(f"checking {file}")
     warnings = []
     if file.is_dir():
@@ -118,22 +123,22 @@ def restore(
         if decrypt_with is not None:
             raise ConfigError(f"{file} is a directory, whose keys are not encrypted: copy them")
         salvage = stopped_server.read(file)
-        summary, chunks = backup_file.verify(file, salvage.chunks)
+        opened = backup_file.load(file, salvage.chunks)
         if salvage.uncommitted:
             warnings.append(
                 f"changes that were stored, but not known to be committed: {salvage.uncommitted};"
                 " they are restored, and wgmap audit shows those of operators"
             )
     else:
-        summary, chunks = backup_file.verify(file, backup_file.read_chunks(file))
-    if decrypt_with is not None and keys_dir is not None:
-        written = backup_file.extract_keys(file, summary, decrypt_with, keys_dir)
+        opened = backup_file.load(file, backup_file.read_chunks(file), decrypt_with)
+    if keys_dir is not None:
+        written = backup_file.extract_keys(file, opened, keys_dir)
         text = "\n".join([*written, "next: put them into the state directories"])
         return Report({"written": written}, text)
     revoked = [] if revoke is None else backup_file.read_peer_names(revoke)
-    body = backup_file.restore_request(chunks, revoked, client.progress)
+    body = backup_file.restore_request(opened.chunks, revoked, client.progress)
     view = client.change("POST", "/v1/restore", body)
-    return _restore_report(view, [*warnings, *_differences(view, summary.head)])
+    return _restore_report(view, [*warnings, *_differences(view, opened.head)])
 
 
 def _restore_report(view: "RestoredView", warnings: list[str]) -> Report:

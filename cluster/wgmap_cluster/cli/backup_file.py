@@ -11,7 +11,6 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import islice, tee
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,34 +18,50 @@ from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.admin.backup import BackupError, Head, Keys, Rows, read, unseal
+from wgmap_cluster.admin.backup import (
+    BackupError,
+    Envelope,
+    Frame,
+    Head,
+    Keys,
+    Rows,
+    Summary,
+    decrypt,
+    encode_file,
+    read,
+    summarize,
+)
 from wgmap_cluster.cli.client import CHUNK_BYTES
-from wgmap_cluster.state.rows import Audit, Mapping, Peer
+from wgmap_cluster.state.rows import Peer
 
 MAX_REVOKE_BYTES = 900 * 1024
 _SAFE_FILE_NAME = re.compile(r"\w[\w.-]*")
 
 
-class Summary(NamedTuple):
-    """The header and the encrypted keys of a backup, and the numbers of its rows."""
+class Saved(NamedTuple):
+    """What a new backup shows without a key."""
+
+    summary: Summary
+    is_encrypted: bool
+    lisp_secrets: int = 0  # peers whose shared secret is readable
+
+
+class Opened(NamedTuple):
+    """A backup that is checked and decrypted."""
 
     head: Head
     keys: list[Keys]
-    peers: int
-    mappings: int
-    audit_entries: int
-    lisp_secrets: int  # peers with a shared secret
+    chunks: list[bytes]  # a plain backup without the keys, which no other server must get
 
 
 def has_keys(path: Path) -> bool:
-    """Return whether a file is a backup that includes a server's keys."""
+    """Return whether a file is an encrypted backup, and so includes a server's keys."""
     with suppress(ConfigError):
-        # The keys directly follow the header.
-        return path.is_file() and Keys in map(type, islice(read(read_chunks(path)), 2))
+        return path.is_file() and isinstance(next(read(read_chunks(path))), Envelope)
     return False
 
 
-def save(path: Path, chunks: Iterable[bytes], progress: Progress) -> Summary:
+def save(path: Path, chunks: Iterable[bytes], progress: Progress) -> Saved:
     """Write a backup to a temporary file, verify it, and rename it to ``path``.
 
     So ``path`` always holds a complete backup. Raises BackupError if the data is damaged, and
@@ -60,8 +75,8 @@ def save(path: Path, chunks: Iterable[bytes], progress: Progress) -> Summary:
                 file.writelines(_with_progress(chunks, None, progress))
                 file.flush()
                 os.fsync(file.fileno())
-            summary = _summarize(read_chunks(temporary))
-            if not summary.head.confirmed and path.exists() and path.stat().st_size:
+            saved = _inspect(read(read_chunks(temporary)))
+            if not saved.summary.confirmed and path.exists() and path.stat().st_size:
                 raise ConflictError(
                     f"no quorum confirms this backup, so it may have less than {path},"
                     " which is kept: write to another file"
@@ -72,17 +87,25 @@ def save(path: Path, chunks: Iterable[bytes], progress: Progress) -> Summary:
         keyfile.sync_directory(path.parent)
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror or error}") from error
-    return summary
+    return saved
 
 
-def verify(path: Path, chunks: Iterable[bytes]) -> tuple[Summary, list[bytes]]:
-    """Check the backup from ``path``, and return it whole. Raises ConfigError if it is damaged."""
-    # Checking while reading rejects a large file of another kind at its first bytes.
-    to_check, to_keep = tee(chunks)
+def load(path: Path, chunks: Iterable[bytes], key_file: Path | None = None) -> Opened:
+    """Check the backup from ``path``, and decrypt it if necessary. Raises ConfigError."""
     try:
-        return _summarize(to_check), list(to_keep)
+        head, *frames = read(chunks)
+        if isinstance(head, Envelope) and key_file is not None:
+            head, *frames = read(decrypt(head, frames, keyfile.load(key_file)))
+        elif key_file is not None:
+            raise ConfigError(f"{path}: it has no server keys; it was made without --encrypt-to")
+        if not isinstance(head, Head):
+            raise ConfigError(f"{path} is encrypted: give its private key with --decrypt-with")
+        data: list[Frame] = [head, *(frame for frame in frames if isinstance(frame, Rows))]
+        _inspect(iter(data))  # A row that cannot be read would leave a restore half done.
     except BackupError as error:
         raise ConfigError(f"{path}: {error}") from error
+    keys = [frame for frame in frames if isinstance(frame, Keys)]
+    return Opened(head, keys, list(encode_file(data)))
 
 
 def restore_request(chunks: list[bytes], revoked: list[str], progress: Progress) -> Iterator[bytes]:
@@ -112,19 +135,15 @@ def read_peer_names(path: Path) -> list[str]:
     return sorted(word for word in first_words if not word.startswith("#"))
 
 
-def extract_keys(backup: Path, summary: Summary, key_file: Path, keys_dir: Path) -> list[str]:
-    """Decrypt the servers' keys into ``keys_dir/SERVER/`` and return the paths of the new files.
+def extract_keys(backup: Path, opened: Opened, keys_dir: Path) -> list[str]:
+    """Write the servers' keys into ``keys_dir/SERVER/`` and return the paths of the new files.
 
     Existing files are never replaced.
     """
-    operator_key = keyfile.load(key_file)
-    if not summary.keys:
-        raise ConfigError(f"{backup}: it has no server keys; it was made without --encrypt-to")
     written = []
-    for keys in summary.keys:
+    for keys in opened.keys:
         directory = keys_dir / keys.server
-        private_keys = unseal(keys.sealed, operator_key, summary.head.cluster_id, keys.server)
-        for name, data in private_keys.items():
+        for name, data in keys.by_file.items():
             path = directory / name
             # Anyone can encrypt to a public key, so the names may come from a compromised server.
             if not all(_SAFE_FILE_NAME.fullmatch(part) for part in (keys.server, name)):
@@ -140,24 +159,20 @@ def extract_keys(backup: Path, summary: Summary, key_file: Path, keys_dir: Path)
     return written
 
 
-def _summarize(chunks: Iterable[bytes]) -> Summary:
-    heads: list[Head] = []
-    keys: list[Keys] = []
+def _inspect(frames: Iterator[Frame]) -> Saved:
+    """Read a backup to its end, with all rows that are not encrypted. Raises BackupError."""
+    head = next(frames)
     counts: Counter[type] = Counter()
     lisp_secrets = 0
-    for frame in read(chunks):
-        match frame:
-            case Head():
-                heads.append(frame)
-            case Keys():
-                keys.append(frame)
-            case Rows():
-                rows = frame.rows()
-                counts.update(map(type, rows))
-                lisp_secrets += sum(
-                    isinstance(row, Peer) and bool(row.spec.lisp_key) for row in rows
-                )
-    return Summary(heads[0], keys, counts[Peer], counts[Mapping], counts[Audit], lisp_secrets)
+    for frame in frames:
+        if isinstance(frame, Rows):
+            rows = frame.rows()
+            counts.update(map(type, rows))
+            lisp_secrets += sum(isinstance(row, Peer) and bool(row.spec.lisp_key) for row in rows)
+    if isinstance(head, Envelope):
+        return Saved(head.summary, is_encrypted=True)
+    assert isinstance(head, Head), "the reader has checked that"
+    return Saved(summarize(head, counts), is_encrypted=False, lisp_secrets=lisp_secrets)
 
 
 def read_chunks(path: Path) -> Iterator[bytes]:

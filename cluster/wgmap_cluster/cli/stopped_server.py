@@ -40,7 +40,7 @@ def read(directory: Path) -> Salvage:
         raise ConfigError(f"{directory} has only a part of an interrupted restore: {fix}")
     # The log has no times, so the last entry of the audit trail dates the state.
     wall = state.audit[max(state.audit)].wall if state.audit else "an unknown time"
-    chunks = backup.write(state, machine.index, wall, server="", keys=None, confirmed=False)
+    chunks = backup.write(state, machine.index, wall, server="", encryption=None, confirmed=False)
     return Salvage(list(chunks), uncommitted)
 
 

@@ -1,5 +1,5 @@
 ---
-# Backs up every map server, because each backup holds only its own server's sealed keys. Pass
+# Backs up every map server, because each backup holds only its own server's keys. Pass
 # -e backup_dir=DIR (on the control host) and -e backup_encrypt_to=KEY (wg genkey | wg pubkey).
 - name: Set the common facts
   import_playbook: facts.yml

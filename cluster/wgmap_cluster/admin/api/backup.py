@@ -19,7 +19,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import backup
 from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.admin.api.route import BYTES, Pieces, Route, parse
-from wgmap_cluster.admin.backup import Head, Keys, Rows
+from wgmap_cluster.admin.backup import Encryption, Envelope, Head, Keys, Rows
 from wgmap_cluster.config import ServerSection
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
@@ -91,7 +91,7 @@ class Backups:
         ]
 
     async def take_backup(self, origin: Origin, encrypt_to: KeyField | None = None) -> Pieces:
-        """Take a backup. With ``encrypt_to`` it includes this server's private keys, encrypted.
+        """Take a backup. With ``encrypt_to`` it is encrypted, and has this server's keys.
 
         The backup has every change that was acknowledged before the request, including the secrets
         of plain LISP clients. The audit trail, also the one in the backup, records who took it.
@@ -105,14 +105,19 @@ class Backups:
         try:
             confirmed = await self._log.read_barrier(BARRIER_TIMEOUT_S) is not None
             require_complete(self._machine.state)
-            keys = None if encrypt_to is None else self._seal_keys(encrypt_to)
+            encryption = None if encrypt_to is None else Encryption(encrypt_to, self._load_keys())
             if confirmed:
                 await self._audit_backup(origin, encrypt_to)
             else:
                 _log_unaudited(origin, "no quorum")
             machine = self._machine
             pieces = backup.write(
-                machine.state, machine.index, origin.wall, self._name, keys, confirmed=confirmed
+                machine.state,
+                machine.index,
+                origin.wall,
+                self._name,
+                encryption,
+                confirmed=confirmed,
             )
             for piece in pieces:
                 yield piece
@@ -130,12 +135,11 @@ class Backups:
             # During an upgrade, or while a server is down, the backup matters more than its entry.
             _log_unaudited(origin, str(error))
 
-    def _seal_keys(self, recipient: PublicKey) -> Keys:
+    def _load_keys(self) -> Keys:
         private_keys = {
             name: load_key(self._state_dir, name).reveal() for name in (CONTROL_KEY, MESH_KEY)
         }
-        cluster_id = self._machine.state.cluster.id
-        return Keys(self._name, backup.seal(private_keys, recipient, cluster_id, self._name))
+        return Keys(self._name, private_keys)
 
     async def restore(self, pieces: Pieces, origin: Origin) -> RestoredView:
         """Restore a backup into an empty cluster. The body is a line of JSON, then the backup.
@@ -161,6 +165,8 @@ class Backups:
 
         while data:
             for frame in reader.feed(data):
+                if isinstance(frame, Envelope):
+                    raise ConfigError("the backup is encrypted: use wgmap restore --decrypt-with")
                 if isinstance(frame, Head):
                     begin = RestoreBegin(digest, _control_prefix(frame), origin)
                     already_restored = (await self._execute_with_retry(begin)).count
@@ -168,6 +174,7 @@ class Backups:
                     await propose_rows(converter.convert(frame.rows()))
             data = await anext(pieces, b"")
         head = reader.finish()
+        assert isinstance(head, Head), "an envelope was refused"
         await propose_rows(converter.finish())
         detail = f"backup of {head.cluster_id.hex()} at {head.index} of {head.wall}"
         await self._execute_with_retry(RestoreEnd(digest, last_piece, detail[:256], origin))

@@ -1,4 +1,4 @@
-"""The backup format, its sealed keys, and the rows that a restore produces."""
+"""The backup format, its encryption, and the rows that a restore produces."""
 
 from collections.abc import Iterator
 
@@ -47,8 +47,8 @@ def cluster() -> Driver:
     return driver
 
 
-def pieces(driver: Driver, keys: backup.Keys | None = None) -> list[bytes]:
-    return list(backup.write(driver.machine.state, driver.machine.index, "then", "ms1", keys))
+def pieces(driver: Driver, encryption: backup.Encryption | None = None) -> list[bytes]:
+    return list(backup.write(driver.machine.state, driver.machine.index, "then", "ms1", encryption))
 
 
 def rows(written: list[bytes]) -> Iterator[Row]:
@@ -59,14 +59,12 @@ def rows(written: list[bytes]) -> Iterator[Row]:
 
 def test_what_is_written_is_read_however_it_is_cut() -> None:
     driver = cluster()
-    sealed = backup.Keys("ms1", b"sealed")
-    written = pieces(driver, sealed)
+    written = pieces(driver)
     whole = list(backup.read(written))
-    head, keys, *_ = whole
+    head = whole[0]
     assert isinstance(head, backup.Head)
     assert (head.cluster_id, head.index, head.wall) == (CLUSTER, driver.machine.index, "then")
     assert [name for name, _ in head.servers] == ["ms1", "ms2", "ms3"]
-    assert keys == sealed
     data = b"".join(written)
     assert list(backup.read(data[n : n + 1] for n in range(len(data)))) == whole
     kinds = [type(row) for row in rows(written)]
@@ -103,29 +101,32 @@ def test_a_picture_of_the_moment() -> None:
     assert before != b"".join(pieces(driver))
 
 
-# Sealed keys.
+# Encryption.
 
 
-def test_only_the_operators_key_opens_them() -> None:
+def test_only_the_operators_key_opens_it_and_only_unaltered() -> None:
+    driver = cluster()
     operator = PrivateKey.generate()
-    other = PrivateKey.generate()
-    keys = {"control.key": b"k" * 32}
-    sealed = backup.seal(keys, operator.public, CLUSTER, "ms1")
-    assert backup.unseal(sealed, operator, CLUSTER, "ms1") == keys
-    assert b"k" * 32 not in sealed
-    assert backup.seal(keys, operator.public, CLUSTER, "ms1") != sealed
+    keys = backup.Keys("ms1", {"control.key": b"k" * 32})
+    encryption = backup.Encryption(operator.public, keys)
+    envelope, *frames = backup.read(pieces(driver, encryption))
+    _, *again = backup.read(pieces(driver, encryption))
+    head, *body = backup.read(pieces(driver))
+    assert isinstance(envelope, backup.Envelope)
+    assert list(backup.read(backup.decrypt(envelope, frames, operator))) == [head, keys, *body]
     for attempt in (
-        (sealed, other, CLUSTER, "ms1"),
-        (sealed, operator, b"d" * 16, "ms1"),
-        (sealed, operator, CLUSTER, "ms2"),
-        (sealed[:-1], operator, CLUSTER, "ms1"),
-        (sealed[:31], operator, CLUSTER, "ms1"),
-        (bytes(32) + sealed[32:], operator, CLUSTER, "ms1"),
+        (envelope, frames, PrivateKey.generate()),
+        (envelope, frames[:-1], operator),
+        (envelope, frames[::-1], operator),
+        (envelope, [*frames[:-1], again[-1]], operator),
+        (envelope, [*frames, *body], operator),
+        (replace(envelope, summary=replace(envelope.summary, index=0)), frames, operator),
+        (replace(envelope, ephemeral_key=b"short"), frames, operator),
     ):
         with pytest.raises(ConfigError):
-            backup.unseal(*attempt)
+            list(backup.read(backup.decrypt(*attempt)))
     with pytest.raises(ConfigError, match="not a public key"):
-        backup.seal(keys, PublicKey(bytes(32)), CLUSTER, "ms1")
+        pieces(driver, backup.Encryption(PublicKey(bytes(32)), keys))
 
 
 # Numbers that must never decrease.

@@ -18,6 +18,7 @@ from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import backup
 from wgmap_cluster.admin.api.instances import InstanceChange
+from wgmap_cluster.cli import backup_file
 from wgmap_cluster.state.commands import Note, Origin
 
 KEY = str(PublicKey(state_machine.key(1)))
@@ -457,7 +458,7 @@ async def test_keys_are_sealed_and_taken_out_again(tmp_path: Path) -> None:
             cluster, "backup", str(tmp_path / "b"), "--encrypt-to", str(operator.public)
         )
         assert ended.code == 0, ended.err
-        assert "encrypted keys of ms1 only" in ended.err
+        assert "encrypted, with the keys of ms1 only" in ended.err
         check_refused(await wgmap(cluster, "backup", str(tmp_path / "b")), 2, "would be lost")
     out = tmp_path / "keys"
     unseal = ("restore", str(tmp_path / "b"), "--decrypt-with", str(opkey), "--keys-dir", str(out))
@@ -466,7 +467,30 @@ async def test_keys_are_sealed_and_taken_out_again(tmp_path: Path) -> None:
         assert (out / "ms1" / name).read_text() == (state / name).read_text()
         assert (out / "ms1" / name).stat().st_mode & 0o077 == 0
     check_refused(await wgmap(None, *unseal), 2, "File exists")
-    check_refused(await wgmap(None, *unseal[:4]), 2, "require each other")
+    check_refused(await wgmap(None, *unseal[:2], *unseal[4:]), 2, "requires --decrypt-with")
+
+
+async def test_an_encrypted_backup_shows_no_row_and_is_restored_with_its_key(
+    tmp_path: Path,
+) -> None:
+    file = tmp_path / "b"
+    opkey = tmp_path / "operator.key"
+    operator = keyfile.load_or_create(opkey)
+    async with serving(tmp_path / "admin.sock", state_dir=tmp_path / "state") as old:
+        add = "customer-4711", "--prefix=10.66.1.1/32", "--control-address=127.0.0.31"
+        await good(old, "peer", "add", *add)
+        view = await good(old, "backup", str(file), f"--encrypt-to={operator.public}")
+    assert (view["peers"], view["keys_of"]) == (1, ["ms1"])
+    server_key = keyfile.load(tmp_path / "state/control.key").reveal()
+    assert b"customer-4711" not in file.read_bytes()
+    assert server_key not in file.read_bytes()
+    assert server_key not in b"".join(backup_file.load(file, [file.read_bytes()], opkey).chunks)
+    async with serving(tmp_path / "new.sock") as new:
+        restore = "restore", str(file), "--decrypt-with"
+        check_refused(await wgmap(new, *restore[:2]), 2, "--decrypt-with")
+        check_refused(await wgmap(new, *restore, f"{tmp_path}/state/mesh.key"), 2, "to this key")
+        await good(new, *restore, str(opkey))
+        assert new.machine.state.peers == old.machine.state.peers
 
 
 @pytest.mark.parametrize(("server", "name"), [("..", "stray"), ("ms1", "../../stray")])
@@ -477,8 +501,8 @@ async def test_a_forged_backup_writes_nothing_outside_the_keys_directory(
     file = tmp_path / "b"
     state = cluster.machine.state
     operator = keyfile.load_or_create(opkey, PrivateKey.generate())
-    sealed = backup.seal({name: operator.reveal()}, operator.public, state.cluster.id, server)
-    file.write_bytes(b"".join(backup.write(state, 1, "", "ms1", backup.Keys(server, sealed))))
+    encryption = backup.Encryption(operator.public, backup.Keys(server, {name: operator.reveal()}))
+    file.write_bytes(b"".join(backup.write(state, 1, "", "ms1", encryption)))
     options = "--decrypt-with", str(opkey), "--keys-dir", str(tmp_path / "keys")
     check_refused(await wgmap(None, "restore", str(file), *options), 2, "outside --keys-dir")
     assert not names_like(tmp_path, "stray")

@@ -156,7 +156,7 @@ argument_specs:
     short_description: Take its keys out of a backup (map_server_backup, map_server_backup_key).
     options: *options
   restore:
-    short_description: Put a backup into an empty cluster (map_server_backup, map_server_revoked).
+    short_description: Put a backup into an empty cluster (map_server_backup, map_server_backup_key, map_server_revoked).
     options: *options
   uninstall:
     short_description: Remove it with its state and keys.

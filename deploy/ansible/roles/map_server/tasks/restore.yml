@@ -18,6 +18,16 @@
         group: root
         mode: "0600"
 
+    - name: Copy its decryption key
+      ansible.builtin.copy:
+        src: "{{ map_server_backup_key }}"
+        dest: /run/wgmap-restore/operator.key
+        owner: root
+        group: root
+        mode: "0600"
+      no_log: true
+      when: map_server_backup_key | default('') | length > 0
+
     - name: Copy the list of peers revoked after the backup
       ansible.builtin.copy:
         src: "{{ map_server_revoked }}"
@@ -31,6 +41,7 @@
       ansible.builtin.command:
         argv: >-
           {{ [common_bin ~ '/wgmap', 'restore', '/run/wgmap-restore/backup']
+             + (['--decrypt-with', '/run/wgmap-restore/operator.key'] if map_server_backup_key | default('') else [])
              + (['--revoke', '/run/wgmap-restore/revoked'] if map_server_revoked else []) }}
       register: map_server_restored
       changed_when: true
