@@ -134,22 +134,18 @@ class EtcdSection(DocumentedSection):
     """`HOST[:PORT]` of each member of etcd. The default port is 2379."""
     prefix: Annotated[str, StringConstraints(max_length=200)] = "/wgmap/"
     """Prefix of all keys, ending in `/`. Each cluster needs its own, and it can't be changed."""
-    ca: Path | None = None
+    ca: Path
     """File of the authority that has signed etcd's certificates (PEM)."""
-    certificate: Path | None = None
+    certificate: Path
     """File of the client certificate (PEM). Its common name is the etcd user."""
-    key: Path | None = None
-    """File of its private key (PEM). The three files are required unless etcd is on loopback."""
+    key: Path
+    """File of its private key (PEM). The three files are required even on loopback, because
+    whoever can write to etcd owns the cluster."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
         if not self.prefix.endswith("/"):
             raise ValueError(f'prefix must end in "/", as in "{self.prefix}/"')
-        files = (self.ca, self.certificate, self.key)
-        if any(files) and not all(files):
-            raise ValueError("ca, certificate and key go together")
-        if not any(files) and not all(map(_is_loopback, self.endpoints)):
-            raise ValueError("set ca, certificate and key, because etcd is on another machine")
         return self
 
     @property
@@ -157,10 +153,8 @@ class EtcdSection(DocumentedSection):
         """The endpoints, each with its port."""
         return tuple(dict.fromkeys(host.with_default_port(ETCD_PORT) for host in self.endpoints))
 
-    def read_tls(self) -> EtcdTls | None:
-        """Read and check the three files, or return None without TLS. Raises ConfigError."""
-        if self.ca is None or self.certificate is None or self.key is None:
-            return None
+    def read_tls(self) -> EtcdTls:
+        """Read and check the three files. Raises ConfigError."""
         try:
             tls = EtcdTls(*map(Path.read_bytes, (self.ca, self.certificate, self.key)))
         except OSError as error:
@@ -177,11 +171,6 @@ class EtcdSection(DocumentedSection):
             problem = "are not a certificate and its unencrypted key in PEM format"
             raise ConfigError(f"{self.certificate} and {self.key} {problem}") from error
         return tls
-
-
-def _is_loopback(endpoint: HostPort) -> bool:
-    literal = endpoint.literal
-    return literal.address.is_loopback if literal else endpoint.host == "localhost"
 
 
 class OverlaySection(DocumentedSection):

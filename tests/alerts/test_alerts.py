@@ -94,7 +94,7 @@ CASES = {
     "host cloned": Case(
         faults.cloned,
         {"WgmapAgentProblem": "a1"},
-        {"ms1": "a1 is cloned.*join --new", "a1": "two hosts have the keys.*join --new"},
+        {"ms1": "^healthy", "a1": "two hosts have the keys.*join --new"},
     ),
 }
 

@@ -491,14 +491,15 @@ def test_what_no_two_may_share_is_named(name: str, other: str) -> None:
 
 def test_on_etcd_the_mesh_is_not_validated() -> None:
     mesh = {"map_server_mesh_port": GOOD["map_server_control_port"], "map_server_raft_port": 0}
-    assert SETTINGS.wrong_settings(GOOD | mesh | {"map_server_etcd_endpoints": ["::1"]}) == []
+    etcd = {"map_server_etcd_endpoints": ["::1"], **dict.fromkeys(SETTINGS.ETCD_FILES, __file__)}
+    assert SETTINGS.wrong_settings(GOOD | mesh | etcd) == []
 
 
 @pytest.mark.parametrize(
     ("endpoint", "given", "missing"),
-    [("etcd1", 3, 0), ("etcd1", 0, 3), ("127.0.0.1:2379", 0, 0), ("localhost", 2, 1)],
+    [("etcd1", 3, 0), ("etcd1", 0, 3), ("127.0.0.1:2379", 0, 3), ("localhost", 2, 1)],
 )
-def test_etcd_needs_all_three_files_unless_it_is_on_loopback(
+def test_etcd_needs_all_three_files_even_on_loopback(
     endpoint: str, given: int, missing: int
 ) -> None:
     files = dict.fromkeys(SETTINGS.ETCD_FILES, "") | dict.fromkeys(

@@ -63,8 +63,8 @@ def test_a_prefix_takes_one_cluster(
         ({"key": "/nonexistent"}, 2, "/nonexistent: No such file"),
         ({"key": "/etc/passwd"}, 2, "are not a certificate and its unencrypted key"),
         ({"ca": "/etc/passwd"}, 2, "etcd.ca"),
-        ({"key": None}, 2, "go together"),
-        ({"endpoints": ["192.0.2.9"], "ca": None, "certificate": None, "key": None}, 2, "set ca"),
+        ({"key": None}, 2, "etcd.key"),
+        ({"ca": None, "certificate": None, "key": None}, 2, "etcd.ca"),
     ],
 )
 def test_a_mistake_in_the_section_founds_nothing(

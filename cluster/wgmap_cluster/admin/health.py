@@ -59,7 +59,6 @@ class ClusterFacts(NamedTuple):
     servers: list[ServerView]
     notes: Mapping[str, ServerNote | None]  # each server's last status, even if unreachable
     restoring: bool
-    clones: Mapping[str, str]  # by the name of a cloned peer: a description of its two hosts
     refusals: Mapping[str, Refusal] = {}  # by the name of the server at the other end
     removed: str | None = None  # this server's name, if it was removed from the cluster
     joining: Collection[str] = ()  # the servers that have no vote yet
@@ -190,9 +189,6 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     if cluster.restoring:
         description = "a backup is being restored, so agents cannot register"
         yield Problem(description, "wait; if wgmap restore was interrupted, run it again")
-    for peer, detail in sorted(cluster.clones.items()):
-        fix = f"run wgmap-agent join --new on the copy of {peer}"
-        yield Problem(f"{peer} is cloned; {detail}", fix)
     yield from cluster.port_problems
     yield from cluster.group_problems
     current_notes = {name: note for name, note in notes.items() if name not in unreachable}

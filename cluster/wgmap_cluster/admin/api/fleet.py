@@ -8,6 +8,7 @@ from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import DEVICES, OFFLINE, ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.health import unheld_problem
 from wgmap_cluster.log.interface import Problem
+from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
 
@@ -66,6 +67,7 @@ class FleetSummary:
         for group in fleet.first(UNHELD, instance, MAX_WARNINGS):
             what, fix = unheld_problem(self._machine.state, group)
             warnings.append({"instance": group.instance, "what": what, "fix": fix})
+        warnings += self._clone_warnings(instance)[:MAX_WARNINGS]
         for usage in fleet.low_pools(instance)[:MAX_WARNINGS]:
             label = self._machine.state.instance_label(usage.instance)
             level = f"has {usage.free} of {usage.capacity} addresses left"
@@ -83,3 +85,15 @@ class FleetSummary:
             "revoked": fleet.count("revoked", instance),
             "warnings": warnings,
         }
+
+    def _clone_warnings(self, instance: int | None) -> list[WarningView]:
+        """Describe cloned hosts. They are no problem of the cluster: any host can claim that."""
+        state = self._machine.state
+        warnings: list[WarningView] = []
+        for (number, name), detail in sorted(clones(state).items()):
+            if instance in (None, number):
+                peer = f"{name} of {state.instance_label(number)}" if number else name
+                what = f"{peer} is cloned; {detail}"
+                fix = f"run wgmap-agent join --new on the copy of {peer}"
+                warnings.append({"instance": number, "what": what, "fix": fix})
+        return warnings

@@ -18,7 +18,6 @@ from wgmap_cluster.admin.health import (
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, voter_names
-from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.messages import CountersView
@@ -160,10 +159,6 @@ class Status:
             servers=servers,
             notes=notes,
             restoring=restoring,
-            clones={
-                f"{name} of {state.instance_label(instance)}" if instance else name: detail
-                for (instance, name), detail in clones(state).items()
-            },
             refusals=refusals,
             removed=removed,
             joining=joining,

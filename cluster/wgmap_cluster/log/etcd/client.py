@@ -92,11 +92,8 @@ class Connection:
         except ConfigError as error:
             raise EtcdError(endpoint, Status.UNAUTHENTICATED, str(error)) from error
         target = f"dns:///{endpoint}"
-        if tls is None:
-            self._channel = grpc.aio.insecure_channel(target, _CHANNEL_OPTIONS)
-        else:
-            credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.certificate)
-            self._channel = grpc.aio.secure_channel(target, credentials, _CHANNEL_OPTIONS)
+        credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.certificate)
+        self._channel = grpc.aio.secure_channel(target, credentials, _CHANNEL_OPTIONS)
         self._transact = rpc.KVStub(self._channel).Txn
 
     async def transact(self, request: rpc.TxnRequest, timeout_s: float) -> rpc.TxnResponse:

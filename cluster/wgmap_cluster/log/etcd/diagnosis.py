@@ -24,7 +24,7 @@ def certificate_expiry(settings: EtcdSection) -> datetime | None:
     """Return when the client certificate expires, or None if there is no readable one."""
     try:
         tls = settings.read_tls()
-        return tls and x509.load_pem_x509_certificate(tls.certificate).not_valid_after_utc
+        return x509.load_pem_x509_certificate(tls.certificate).not_valid_after_utc
     except (ConfigError, ValueError):
         return None
 
@@ -37,7 +37,7 @@ def explain(settings: EtcdSection, error: EtcdError, expiry: datetime | None) ->
             "compact and defragment etcd, run etcdctl alarm disarm, and give etcd"
             " --auto-compaction-retention=1h (docs/etcd.md)",
         )
-    if error.status is Status.UNAUTHENTICATED and settings.certificate:
+    if error.status is Status.UNAUTHENTICATED:
         return Problem(f"etcd cannot be used: {error.detail}", "correct the files in [etcd]")
     if error.is_refusal:
         return Problem(

@@ -46,7 +46,6 @@ INTERFACE = re.compile(r"[^\s/:]{1,15}")
 BATCH = re.compile(r"[1-9][0-9]*%?")
 DOMAIN = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
 LISTEN = re.compile(r"/.+|.+:[0-9]{1,5}")
-LOOPBACK = re.compile(r"::1|(localhost|127[0-9.]+|\[::1\])(:[0-9]+)?")
 ETCD_PREFIX = re.compile(r"/[A-Za-z0-9._/-]+/")
 ETCD_FILES = ("map_server_etcd_ca", "map_server_etcd_certificate", "map_server_etcd_key")
 MESH_SETTINGS = ("map_server_mesh_port", "map_server_mesh_interface", "map_server_raft_port")
@@ -187,11 +186,9 @@ def _optional_file(value: Any) -> str | None:
 
 def _missing_credentials(settings: dict[str, Any]) -> list[str]:
     """Return a sentence for each file that the connection to etcd lacks."""
-    endpoints = settings.get("map_server_etcd_endpoints") or []
-    has_some = any(settings.get(name) for name in ETCD_FILES)
-    if not endpoints or (not has_some and all(map(LOOPBACK.fullmatch, endpoints))):
+    if not settings.get("map_server_etcd_endpoints"):
         return []
-    reason = "etcd needs all three PEM files, or none if it is on loopback"
+    reason = "etcd needs all three PEM files, even on loopback"
     return [f"{name}: {reason}" for name in ETCD_FILES if settings.get(name) == ""]
 
 

@@ -25,7 +25,7 @@ def cluster(state: str = "follower", **of_ms5: Any) -> ClusterFacts:
         )
         for name, note in notes.items()
     ]
-    return ClusterFacts("ms1", servers, notes, restoring=False, clones={})
+    return ClusterFacts("ms1", servers, notes, restoring=False)
 
 
 @pytest.mark.parametrize(

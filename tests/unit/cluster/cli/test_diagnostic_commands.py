@@ -209,16 +209,15 @@ async def test_doctor_finds_what_is_wrong_with_the_cluster(cluster: Cluster) -> 
     assert "no leader" in (await findings(cluster))[1]["quorum"]["detail"]
 
 
-async def test_status_and_doctor_name_peers_whose_keys_two_hosts_have(cluster: Cluster) -> None:
+async def test_a_clone_is_a_warning_that_no_other_tenant_sees(cluster: Cluster) -> None:
     assert "cloned" not in (await wgmap(cluster, "status")).out
-    assert "cluster" not in (await findings(cluster))[1]
     await cluster.apply(
         Note("cloned", "a2", "two hosts have its keys: 192.0.2.12", state_machine.ORIGIN, 0)
     )
-    [problem] = (await good(cluster, "status"))["problems"]
-    assert problem["what"] == "a2 is cloned; two hosts have its keys: 192.0.2.12"
-    assert "degraded: a2 is cloned" in (await wgmap(cluster, "status")).out
-    assert (await findings(cluster))[1]["cluster"]["verdict"] == "warn"
+    ended = await wgmap(cluster, "status", "--check")
+    assert ended.code == 0
+    assert "warning: a2 is cloned; two hosts have its keys: 192.0.2.12" in ended.out
+    assert [len(cluster.api.fleet_summary.summarize(n)["warnings"]) for n in (0, 7)] == [1, 0]
 
 
 async def test_a_test_alert_that_cannot_work_says_why(cluster: Cluster) -> None:

@@ -15,7 +15,7 @@ map_server_staleness_s: 1.0
 map_server_etcd_endpoints: []
 map_server_etcd_prefix: /wgmap/
 
-# PEM files on the control host: all three, or none if etcd is on loopback.
+# PEM files on the control host; etcd needs all three.
 map_server_etcd_ca: ""
 map_server_etcd_certificate: ""
 map_server_etcd_key: ""

@@ -4,7 +4,7 @@
 
 - name: Install the credentials for etcd
   ansible.builtin.include_tasks: credentials.yml
-  when: map_server_etcd_endpoints | length > 0 and map_server_etcd_ca | length > 0
+  when: map_server_etcd_endpoints | length > 0
 
 - name: Write the configuration
   ansible.builtin.template:
