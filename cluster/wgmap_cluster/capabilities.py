@@ -39,7 +39,7 @@ def drop(needed: Mapping[Path, int] | None = None) -> None:
     if kept:
         _LOG.warning(
             "CAP_DAC_OVERRIDE is kept for another user's directory; run the server as that user",
-            directory=closed[0],
+            path=closed[0],
         )
 
 

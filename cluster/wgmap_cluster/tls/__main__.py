@@ -47,7 +47,11 @@ def main() -> int:
 async def _run(listener: Listener, listening: socket.socket) -> None:
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
+    # aiohttp leaves some errors to the loop, such as a host name that it cannot decode. Anybody
+    # could fill the journal with them. A failure of one of our own tasks ends the process.
+    task.get_loop().set_exception_handler(lambda _loop, _context: None)
     with on_shutdown_signal(task.cancel):
+        assert listening.family == socket.AF_INET6, "the sandbox relies on it"
         sandbox.enter()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(watchdog.heartbeat())
