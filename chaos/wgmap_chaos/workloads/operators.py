@@ -20,7 +20,7 @@ RETRY_S = 1.0
 BACKUP_TIMEOUT_S = 60.0
 MIN_SILENT = 4  # clients that never ask; with fewer, none is revoked
 # The admin API answers 503 for both uncertain and failed proposals. Only the text tells them apart.
-NOT_APPLIED = "no quorum took it"
+NOT_APPLIED = "not done: no quorum"
 
 
 class Operators:

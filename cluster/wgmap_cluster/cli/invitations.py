@@ -66,7 +66,7 @@ def invite(client: Client, **options: Any) -> Report:
     """
     created: InvitedView = client.change("POST", "/v1/invitations", given(options))
     hosts = "one host" if options["uses"] == 1 else f"{options['uses']} hosts"
-    terms = f"{hosts}, within {format_duration(options['valid_s'])}"
+    terms = f"{hosts}, within {format_duration(created['valid_s'])}"
     notice = f"invitation {created['id']}: {terms}; on the host: sudo wgmap-agent join"
     return Report(created, created["invitation"], notice=notice)
 

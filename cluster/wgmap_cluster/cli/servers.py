@@ -51,7 +51,7 @@ def invite_server(client: Client, name: str, replace: bool, valid_s: int) -> Rep
     """
     body = {"name": name, "replace": replace, "valid_s": valid_s}
     created: InvitedView = client.change("POST", "/v1/server-invitations", body)
-    terms = f"server {name}, within {format_duration(valid_s)}"
+    terms = f"server {name}, within {format_duration(created['valid_s'])}"
     notice = f"invitation {created['id']}: {terms}; on its machine: sudo wgmap-server join"
     return Report(created, created["invitation"], notice=notice)
 

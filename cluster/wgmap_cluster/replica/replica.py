@@ -225,7 +225,7 @@ class Replica:
                 DeletePeer(peer.name, peer.instance, origin, if_abandoned=True)
                 for peer in clock.abandoned
             ]
-            await self._propose(command)
+            await self._propose(await self._proposer.complete(self.machine.state, command))
             await asyncio.gather(*map(self._propose, deletions))
 
     async def _keep_addresses(self) -> None:

@@ -4,6 +4,9 @@ A ``Join`` command in the log enrols the host, and ``JoinServer`` adds a map ser
 that the state machine would refuse, or has already applied, is answered from the tables instead, so
 that nobody can fill the log with commands that change nothing. ``wgmap.protocol.joining`` defines
 the messages.
+
+The search for a host's addresses usually ends at once. In a crowded pool it goes on in the
+background, one piece at a time, and its instance's other joins are dropped until it has ended.
 """
 
 import re
@@ -18,9 +21,11 @@ from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.responder.actions import PROPOSAL_TIMEOUT_S, Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
-from wgmap_cluster.state import commands
-from wgmap_cluster.state.commands import Join, JoinServer, Origin, Reason
-from wgmap_cluster.state.machine import RULES
+from wgmap_cluster.responder.shares import TenantTime, Turns
+from wgmap_cluster.state import commands, searches
+from wgmap_cluster.state.commands import Command, Join, JoinServer, Origin, Reason
+from wgmap_cluster.state.machine import decide
+from wgmap_cluster.state.pools import Search
 from wgmap_cluster.state.rows import Author, ServerEndpoint
 from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
@@ -43,10 +48,13 @@ class PendingJoin(NamedTuple):
 class Joining:
     """Proposes joins and answers the hosts."""
 
-    def __init__(self, follower: Follower, counters: Counter[str]) -> None:
+    def __init__(self, follower: Follower, counters: Counter[str], time: TenantTime) -> None:
         self._follower = follower
         self._counters = counters
         self._pending: dict[int, PendingJoin] = {}  # by proposal number
+        self._searches: dict[int, tuple[Search[Command], Source]] = {}  # by instance
+        self._time = time
+        self._turns = Turns(time)
         self._last_number = 0  # It counts down, because registrations use the positive numbers.
 
     def serve(self, invitation: str, data: bytes, source: Source, now: float) -> Iterator[Action]:
@@ -59,10 +67,46 @@ class Joining:
         except ValueError as error:
             raise RefusedError("malformed") from error
         instance = self._follower.tables.invitations[invitation].instance
+        if instance in self._searches:
+            raise RefusedError("join_limited")
+        search = searches.complete(self._follower.tables, command)
+        yield from self._advance(instance, search, source, now)
+
+    def tick(self, now: float) -> list[Action]:
+        """Continue the search of the instance whose turn it is."""
+        if (instance := self._turns.pop(now)) is None:
+            return []
+        try:
+            with self._time.piece(instance, now):
+                return list(self._advance(instance, *self._searches.pop(instance), now))
+        except RefusedError as refused:
+            self._counters[f"rejected.{refused.reason}"] += 1
+            return []
+
+    def next_due(self) -> float:
+        """Return the time at which ``tick`` has work to do, or infinity."""
+        return self._turns.next_due()
+
+    def _advance(
+        self, instance: int, search: Search[Command], source: Source, now: float
+    ) -> Iterator[Action]:
+        """Do one piece of a search. After the last one, answer the host or propose its join."""
+        command = searches.advance(search)
+        if command is None:
+            self._searches[instance] = search, source
+            self._turns.add(instance, now)
+            return
+        assert isinstance(command, Join | JoinServer)
         answer = self._answer_from_tables(command)
         if answer is not None:
             yield Send(source, encode(answer))
-            return
+        else:
+            yield from self._propose(command, source, instance, now)
+
+    def _propose(
+        self, command: Join | JoinServer, source: Source, instance: int, now: float
+    ) -> Iterator[Propose]:
+        invitation = command.invitation
         if not self._follower.is_attached:
             raise RefusedError("join_no_replica")
         self._pending = {
@@ -116,9 +160,11 @@ class Joining:
         """Return the answer, or None if the command would change the state and needs a commit."""
         state = self._follower.tables
         try:
-            if RULES[type(command)](state, command).rows:
+            if decide(state, command).rows:
                 return None
         except commands.RefusedError as error:
+            if error.refused.reason in {Reason.RACED, Reason.RESTORING}:
+                return Answer(Status.UNAVAILABLE)  # The host asks again.
             return Answer(Status.REFUSED, str(error))
         if isinstance(command, JoinServer):
             return Answer(Status.JOINED, SavedMembership.of(state, state.index).encode())

@@ -91,7 +91,7 @@ class Service:
         )
         self.searches = Searches(self.follower, self.counters)
         self.names = DnsServer(self.follower, self.counters, self.budget)
-        self._joining = Joining(self.follower, self.counters)
+        self._joining = Joining(self.follower, self.counters, self.budget.request_time)
         self._reports = Reports(self.follower, gate)
         self._devices = Devices(self.follower, self.counters, self.budget)
         self._holders = Holders(self.follower, self.counters, gate)
@@ -298,6 +298,7 @@ class Service:
         actions += self._refreshes.tick(now)
         actions += self._registrations.tick(now)
         actions += self._reports.tick(now)
+        actions += self._joining.tick(now)
         if self.follower.is_attached and now >= self._next_note_at:
             self._next_note_at = now + NOTE_EVERY_S
             actions.append(self._build_note(now))
@@ -310,6 +311,7 @@ class Service:
             self._refreshes.next_due(),
             self._registrations.next_due(),
             self._reports.next_due(),
+            self._joining.next_due(),
             now if self.follower.has_retired else inf,
             self._next_note_at if self.follower.is_attached else inf,
         )

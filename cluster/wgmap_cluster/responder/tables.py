@@ -1,7 +1,7 @@
 """The responder's copy of the replicated tables, with the indexes that lookups need.
 
-``Tables`` extends the state machine's ``State`` by longest-prefix matching, and by a sorted list of
-enrolled prefixes, which shows the holes in a mapping and the extent of a negative answer.
+``Tables`` extends the state machine's ``State`` by longest-prefix matching, and finds the holes in
+a mapping and the extent of a negative answer.
 """
 
 from collections import deque
@@ -13,13 +13,18 @@ from socket import AF_INET, AF_INET6, inet_ntop, inet_pton
 import pytricia
 from sortedcontainers import SortedList
 
+from wgmap_cluster.state.prefix_index import (
+    AFTER_ALL_LENGTHS,
+    FAMILY_BY_SIZE,
+    prefix_of,
+    sort_key,
+    upper_bound,
+)
 from wgmap_cluster.state.prefixes import around, is_host
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation, tombstone
 from wgmap_cluster.state.state import State
 
 MAX_SCANNED_PREFIXES = 256  # in one search; the next prefix is assumed to be another peer's
-_AFTER_ALL_LENGTHS = b"\xff"  # Appended to an address, it sorts after all keys of that address.
-_FAMILY_BY_SIZE = {4: AF_INET, 16: AF_INET6}
 
 
 class AddressSpace:
@@ -29,27 +34,20 @@ class AddressSpace:
     which ``Tables`` finds by an exact match instead.
 
     A sorted list holds the enrolled prefixes. Holes depend on these alone, so one peer's
-    registration never changes another peer's records. The sort key is the address followed by the
-    length, which puts a prefix directly before the prefixes inside it.
+    registration never changes another peer's records.
     """
 
     __slots__ = ("_bits", "_enrolled", "_owners", "_trie")
 
-    def __init__(self, size: int, owners: dict[bytes, int]) -> None:
-        """``size`` is the bytes in an address. ``owners`` maps enrolled prefixes to their peers."""
+    def __init__(self, size: int, owners: dict[bytes, int], enrolled: SortedList) -> None:
+        """``size`` is the bytes in an address. The other two are indexes that ``State`` keeps."""
         self._owners = owners
         self._bits = 8 * size
-        self._enrolled = SortedList()
-        self._trie = pytricia.PyTricia(self._bits, _FAMILY_BY_SIZE[size], True)
+        self._enrolled = enrolled
+        self._trie = pytricia.PyTricia(self._bits, FAMILY_BY_SIZE[size], True)
 
     def __len__(self) -> int:
         return len(self._enrolled) + len(self._trie)
-
-    def index_enrolled(self, prefix: bytes) -> None:
-        """Update the sorted list after a prefix was added to ``owners`` or removed from it."""
-        self._enrolled.discard(_sort_key(prefix))
-        if prefix in self._owners:
-            self._enrolled.add(_sort_key(prefix))
 
     def put(self, mapping: Mapping) -> None:
         """Add or replace a mapping that is wider than a host."""
@@ -74,8 +72,8 @@ class AddressSpace:
         """
         value = int.from_bytes(address)
         widest = around(address, min_length)
-        before = self._enrolled.irange(_sort_key(widest), address, (False, False), reverse=True)
-        after = self._enrolled.irange(address + _AFTER_ALL_LENGTHS, self._upper_bound(widest))
+        before = self._enrolled.irange(sort_key(widest), address, (False, False), reverse=True)
+        after = self._enrolled.irange(address + AFTER_ALL_LENGTHS, upper_bound(widest))
         length = min_length
         for keys in (before, after):
             for neighbour in islice(self._foreign_prefixes(keys, own), 1):
@@ -98,7 +96,7 @@ class AddressSpace:
             if not candidates or len(pieces) >= max_pieces:
                 break
             prefix = candidates.popleft()
-            inside = self._enrolled.irange(_sort_key(prefix), self._upper_bound(prefix))
+            inside = self._enrolled.irange(sort_key(prefix), upper_bound(prefix))
             hole = next(self._foreign_prefixes(inside, own), None)
             if hole is None:
                 pieces.append(prefix)
@@ -115,19 +113,9 @@ class AddressSpace:
     def _foreign_prefixes(self, keys: Iterable[bytes], own: Collection[int]) -> Iterator[bytes]:
         """Yield the prefixes for those sort keys that belong to no peer in ``own``."""
         for count, key in enumerate(keys):
-            prefix = key[-1:] + key[:-1]
+            prefix = prefix_of(key)
             if count == MAX_SCANNED_PREFIXES or self._owners[prefix] not in own:
                 yield prefix
-
-    def _upper_bound(self, prefix: bytes) -> bytes:
-        """Return a sort key that is greater than the keys of all prefixes inside ``prefix``."""
-        host_mask = (1 << (self._bits - prefix[0])) - 1
-        last_address = int.from_bytes(prefix[1:]) | host_mask
-        return last_address.to_bytes(self._bits // 8) + _AFTER_ALL_LENGTHS
-
-
-def _sort_key(prefix: bytes) -> bytes:
-    return prefix[1:] + prefix[:1]
 
 
 class Tables(State):
@@ -137,14 +125,6 @@ class Tables(State):
         super().__init__()
         self.index = 0
         self._spaces: dict[tuple[int, int], AddressSpace] = {}  # by instance and address size
-
-    def _index_peer(self, peer: Peer | None, by: int) -> None:
-        """Add a peer to the indexes if ``by`` is positive, and otherwise remove it."""
-        super()._index_peer(peer, by)
-        if peer is None or peer.spec.is_device:
-            return
-        for prefix in peer.spec.prefixes:
-            self.space(peer.instance, len(prefix) - 1).index_enrolled(prefix)
 
     def _index_mapping(self, place: Place, old: Mapping | None, new: Mapping | None) -> None:
         super()._index_mapping(place, old, new)
@@ -159,7 +139,8 @@ class Tables(State):
         """Return the address space of an instance, for addresses of ``size`` bytes."""
         space = self._spaces.get((instance, size))
         if space is None:
-            space = AddressSpace(size, self._owners.setdefault(instance, {}))
+            owners = self._owners.setdefault(instance, {})
+            space = AddressSpace(size, owners, self._sorted_prefixes[instance, size])
             self._spaces[instance, size] = space
         return space
 
@@ -235,7 +216,7 @@ class Tables(State):
 
     def covering_mappings(self, place: Place) -> list[Mapping]:
         """Return the mappings that are wider than a prefix and contain it, narrowest first."""
-        wider = (other for other in self._mapping_lengths.covering(place) if other != place)
+        wider = (other for other in self._mapping_networks.covering(place) if other != place)
         return [mapping for mapping in map(self.mappings.get, wider) if mapping is not None]
 
     def free_rows(self, count: int) -> bool:
@@ -255,4 +236,4 @@ def _pack_address(address: str) -> bytes:
 
 def format_control_address(peer: Peer) -> str:
     """Return a peer's control address as text, in the form that the socket API uses."""
-    return inet_ntop(_FAMILY_BY_SIZE[len(peer.control_address)], peer.control_address)
+    return inet_ntop(FAMILY_BY_SIZE[len(peer.control_address)], peer.control_address)

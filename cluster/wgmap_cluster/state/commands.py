@@ -44,13 +44,16 @@ from wgmap_cluster.state.rows import (
     Signature,
     SigningKeyBytes,
     Token,
+    TokenId,
     Word,
     unpack,
 )
 
 VERSION = 1  # the newest that this server reads
 MAX_SERVERS = 32
-MAX_ENROLLED = 500  # peers in one command: a few ms to apply
+MAX_ENROLLED = 500  # peers in one command
+MAX_ENROLLED_PREFIXES = 3 * MAX_ENROLLED  # of those peers together
+MAX_INVITATIONS = 256  # that one command lists
 MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it at the same time
 MAX_REPORTS = 32  # in one RecordReports; each has up to 700 bytes
 MAX_BATCH = 2048  # peers in one Renew or Expire
@@ -59,6 +62,9 @@ Time = Annotated[float, Meta(ge=0, le=2**52)]  # of the replicated clock
 # The servers' Unix time when a command was proposed (``stream.proposer``); 0 if it is unknown.
 WallTime = Annotated[int, Meta(ge=0, le=2**52)]
 Text = Annotated[str, Meta(max_length=256)]
+# The position in a pool at which the proposer has found free addresses; 0 if it has found none.
+HostNumber = Long
+InvitationIds = Annotated[tuple[Name, ...], Meta(max_length=MAX_INVITATIONS)]
 
 
 class CommandError(ValueError):
@@ -97,6 +103,7 @@ class Origin(Struct, frozen=True, array_like=True):
     wall: Text
     address: Text = ""  # of a client of the API over TCP
     author: Author = Author.OPERATOR
+    token: TokenId | None = None  # The command takes effect only while this token exists.
 
 
 class Command(Struct, frozen=True, array_like=True):
@@ -133,6 +140,7 @@ class NewPeer(Struct, frozen=True, array_like=True):
     spec: PeerSpec
     control_key: Key = b""
     control_address: Address = b""  # only without a key, from which it is otherwise derived
+    host_number: HostNumber = 0
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
@@ -164,6 +172,7 @@ class SetPeer(Command, frozen=True, tag=3):
     origin: Origin
     if_match: Long | None = None
     move_to: Word | None = None  # an instance
+    host_number: HostNumber = 0
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
@@ -259,11 +268,12 @@ class RecordReports(Command, frozen=True, tag=41):
 
 
 class Expire(Command, frozen=True, tag=7):
-    """Advance the replicated clock, and remove the mappings of listed peers that have expired."""
+    """Advance the replicated clock, and end the listed mappings and invitations that are due."""
 
     clock: Time
     peers: Annotated[tuple[Long, ...], Meta(max_length=MAX_BATCH)] = ()
     wall_s: WallTime = 0
+    invitations: InvitationIds = ()
 
 
 class JoinServer(Command, frozen=True, tag=8):
@@ -334,6 +344,7 @@ class SetInstance(Command, frozen=True, tag=10):
     max_peers: Word | None = None
     domain: Text | None = None
     max_bytes: Long | None = None
+    free_number: Word = 0  # for a new instance, as the proposer has found it
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
@@ -355,17 +366,24 @@ class CreateToken(Command, frozen=True, tag=23):
 
 
 class RevokeToken(Command, frozen=True, tag=24):
-    """Delete a token, and withdraw the open invitations that were made with it."""
+    """Delete a token, which ends the invitations that were made with it."""
 
     name: Name
     origin: Origin
-    keep_invitations: bool = False
+
+
+class KeepInvitations(Command, frozen=True, tag=27):
+    """Let open invitations outlive the revocation of the token that made them."""
+
+    invitations: InvitationIds
+    origin: Origin
 
 
 class PutPolicyPiece(Command, frozen=True, tag=25):
     """Upload a piece of a policy. It has no effect before ``SetPolicy``."""
 
     piece: PolicyPiece
+    origin: Origin
 
 
 class SetPolicy(Command, frozen=True, tag=26):
@@ -442,6 +460,7 @@ class Join(Command, frozen=True, tag=16):
     host: Name  # its own host name
     origin: Origin
     wall_s: WallTime = 0
+    host_number: HostNumber = 0
 
 
 class Withdraw(Command, frozen=True, tag=17):
@@ -561,6 +580,8 @@ class Reason(StrEnum):
     UNKNOWN_SERVER = "no such server"
     UNKNOWN_INSTANCE = "no such instance"
     UNKNOWN_TOKEN = "no such token"  # noqa: S105  # a message
+    TOKEN_REVOKED = "the token has just been revoked"  # noqa: S105  # a message
+    RACED = "other requests keep taking the next free number; try again"
     IN_USE = "it is still in use"
     REVOKED = "the peer is revoked"
     SUSPENDED = "the peer is suspended"

@@ -44,7 +44,7 @@ class DisjointPrefixes:
     def count_taken(self, host: Place) -> int:
         """Count addresses that are all taken, from this one on. It may be fewer than there are.
 
-        A long row of single addresses takes few steps, so a full pool does not stall the log.
+        A long row of single addresses takes few steps, so the search of a full pool is short.
         """
         prefix = self.prefix_at(host)
         if prefix != host[1]:

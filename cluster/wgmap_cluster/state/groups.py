@@ -13,14 +13,13 @@ from msgspec.structs import replace
 from wgmap_cluster.state.commands import Reason, RefusedError
 from wgmap_cluster.state.group_index import GroupIndex
 from wgmap_cluster.state.peer_spec import PeerSpec, describe_prefixes
-from wgmap_cluster.state.pools import Pool, search, search_steps
+from wgmap_cluster.state.pools import Numbering, Pool, Search
 from wgmap_cluster.state.prefixes import (
     Prefixes,
     count_from,
     covers,
     host,
     is_covered,
-    is_host,
     nth_host,
     overlaps,
     problem,
@@ -131,23 +130,25 @@ def _refuse_other_owner(state: State, peer: Peer, owners: Iterable[int], reason:
 
 
 class Admission:
-    """Checks the peers of one command against the state and each other, and numbers its devices.
-
-    The searches for free addresses share one budget of steps, however many devices there are.
-    """
+    """Checks the peers of one command against the state and each other, and numbers devices."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._earlier = GroupIndex()  # the groups, members and devices that were admitted
         self._earlier_prefixes = State()  # all peers that were admitted inside a pool
         self._allocations: dict[int, Allocation] = {}  # by group
-        self._steps_taken = 0
 
     def rows(self) -> list[Row]:
         """Return the rows that record the addresses that devices were given."""
         return list(self._allocations.values())
 
-    def admit(self, peer: Peer, old: Peer | None = None) -> Peer:
+    def search(self, peer: Peer) -> Search[int]:
+        """Return the ``host_number`` with which to admit a peer next. Raises RefusedError."""
+        if not peer.spec.needs_addresses:
+            return 0
+        return (yield from self._numbering(self._require_group(peer), peer).search())
+
+    def admit(self, peer: Peer, old: Peer | None = None, host_number: int = 0) -> Peer:
         """Return a new or changed peer, with addresses if it is a device without any.
 
         Raises RefusedError.
@@ -158,7 +159,7 @@ class Admission:
         self._check_key(peer, old)
         if peer.spec.is_device:
             self._check_exit(peer, old)
-            peer = self._admit_device(peer)
+            peer = self._admit_device(peer, host_number)
         elif peer.spec.group:
             self._check_member(peer)
         elif peer.spec.as_group is not None:
@@ -241,17 +242,20 @@ class Admission:
             advice = f"make it one with wgmap group set {group.name} --exit"
             raise RefusedError(Reason.INVALID, f"group {group.name} is no exit; {advice}")
 
-    def _admit_device(self, device: Peer) -> Peer:
+    def _admit_device(self, device: Peer, host_number: int) -> Peer:
         group = self._require_group(device)
         pools = group.spec.pools
         if not pools:
             advice = "set one with wgmap group set --gateway-key"
             raise RefusedError(Reason.INVALID, f"group {group.name} has no gateway key; {advice}")
         self._check_device_prefixes(device, group)
-        if any(map(is_host, device.spec.prefixes)):
+        if not device.spec.needs_addresses:
             return device
-        networks = device.spec.prefixes
-        spec = replace(device.spec, prefixes=(*networks, *self._allocate(group, networks)))
+        advice = "widen its pool with wgmap group set --prefix, or delete devices"
+        if_full = f"no address of group {group.name} is free; {advice}"
+        addresses, number = self._numbering(group, device).take(host_number, if_full)
+        self._allocations[group.number] = Allocation(group.instance, number, group.number)
+        spec = replace(device.spec, prefixes=(*device.spec.prefixes, *addresses))
         return replace(device, spec=spec.normalize())
 
     def _check_device_prefixes(self, device: Peer, group: Peer) -> None:
@@ -273,35 +277,28 @@ class Admission:
                 if owner := state.first_owner_inside(place):
                     raise self._overlap(prefix, owner)
 
-    def _allocate(self, group: Peer, networks: Prefixes) -> Prefixes:
-        """Return the next free address of each pool, outside a new device's own ``networks``."""
-        state = self._state
+    def _numbering(self, group: Peer, device: Peer) -> Numbering:
+        """Return the numbering of a group's pools, in which a device's own networks are taken."""
         key = allocation_key(group.instance, group.number)
-        allocation = self._allocations.get(group.number) or state.allocations.get(key)
-        found = search(
-            Pool.of(group.spec.pools),
+        allocation = self._allocations.get(group.number) or self._state.allocations.get(key)
+        pools = group.spec.pools
+        return Numbering(
+            Pool.of(pools),
             allocation.last if allocation else 0,
-            search_steps(state, group.instance) - self._steps_taken,
-            lambda address: self._count_taken(group, networks, address),
+            lambda address: self._count_taken(pools, device, address),
         )
-        if found is None:
-            advice = "widen its pool with wgmap group set --prefix, or delete devices"
-            raise RefusedError(Reason.LIMIT, f"no address of group {group.name} is free; {advice}")
-        self._steps_taken += found.steps
-        self._allocations[group.number] = Allocation(group.instance, found.number, group.number)
-        return found.addresses
 
-    def _count_taken(self, group: Peer, networks: Prefixes, address: bytes) -> int:
+    def _count_taken(self, pools: Prefixes, device: Peer, address: bytes) -> int:
         """Count addresses that are all taken, from this one on; 0 means that it is free."""
-        for network in networks:
+        for network in device.spec.prefixes:
             if covers(network, address):
                 return count_from(address, network)
-        place = group.instance, address
+        place = device.instance, address
         for index in (self._state.groups, self._earlier):
             if count := index.device_prefixes.count_taken(place):
                 return count
         for state in (self._state, self._earlier_prefixes):
             (_, prefix), owner = state.owner(place)
-            if owner and not any(covers(prefix, pool) for pool in group.spec.pools):
+            if owner and not any(covers(prefix, pool) for pool in pools):
                 return count_from(address, prefix)
         return 0

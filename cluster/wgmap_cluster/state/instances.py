@@ -5,7 +5,7 @@ nothing else. An instance without any overlay has only plain LISP clients, and n
 """
 
 from hashlib import sha256
-from itertools import combinations, count
+from itertools import combinations
 
 import msgspec
 from msgspec.structs import replace
@@ -54,7 +54,9 @@ def set_instance(state: State, command: commands.SetInstance) -> Applied:
             raise RefusedError(Reason.INVALID, "a new instance needs a name")
         if existing := state.instance_named(command.name):
             return _add_again(existing, command)
-        number = next(free for free in count(cluster.last_instance + 1) if not state.instance(free))
+        number = max(command.free_number, cluster.last_instance + 1)
+        if state.instance(number):
+            raise RefusedError(Reason.RACED)
         cluster = replace(cluster, last_instance=number)
     old = state.instance(number)
     base = old or Instance(number, first_audit=cluster.last_audit + 1)
@@ -115,13 +117,8 @@ def _check_addresses(state: State, new: Instance) -> None:
         if not is_covered(prefix, overlay):
             detail = f"the pool {text(prefix)} is outside the overlay; add it with --overlay"
             raise RefusedError(Reason.INVALID, detail)
-    former = state.overlay(new.number)
-    if former and all(is_covered(prefix, overlay) for prefix in former):
-        return  # The overlay has only grown, so the peers need no scan.
-    enrolled = state.enrolled_prefixes(new.number)
-    stranded = min((prefix for prefix in enrolled if not is_covered(prefix, overlay)), default=None)
-    if stranded is not None:
-        name = state.peers[enrolled[stranded]].name
+    if stranded := state.first_prefix_outside(new.number, overlay):
+        name = state.peers[state.enrolled_prefixes(new.number)[stranded]].name
         detail = f"{text(stranded)} of peer {name} would be outside the overlay; change that first"
         raise RefusedError(Reason.IN_USE, detail)
 

@@ -3,10 +3,13 @@
 An invitation expires by the earlier of two clocks. The replicated clock never goes back, but stops
 without a leader. The wall time in the commands covers such an outage, but may be wrong, so it can
 only shorten an invitation's life.
+
+It also ends with the token that made it. ``end_reason`` judges all of this at each join. The
+leader's next ``Expire`` then closes the row, which gives the invitation's room back.
 """
 
-from collections.abc import Iterable, Iterator
-from itertools import count
+from collections.abc import Iterator
+from hashlib import sha256
 
 from msgspec.structs import replace
 
@@ -14,7 +17,7 @@ from wgmap_cluster.state import commands, groups, peers
 from wgmap_cluster.state.audit import Entry, record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.pools import find_free_addresses, pool_of
+from wgmap_cluster.state.pools import host_numbering, pool_of
 from wgmap_cluster.state.rows import (
     DEFAULT_INSTANCE,
     Allocation,
@@ -27,6 +30,7 @@ from wgmap_cluster.state.rows import (
 from wgmap_cluster.state.state import State
 
 MAX_KEYS = 16_384  # of all invitations together: each key is a WireGuard peer on every server
+MAX_FOR_ONE_PEER = 32  # open invitations, all of which the end of that peer must withdraw
 KEPT_S = 86400.0  # after an invitation ends, so that a late host learns why it cannot join
 TENANT_SHARE = 4  # A tenant may hold a quarter of the keys that the others have left.
 # Other software trusts hosts with these names, so only an operator can assign them.
@@ -47,7 +51,7 @@ def invite(state: State, command: commands.Invite) -> Applied:
         entry = ("invite server", command.id, name)
     else:
         replaced, spec = _check_host_invitation(state, command, spec)
-        _check_share(state, command)
+        _check_share(state, command, replaced)
         options = *spec.describe_options(), *groups.describe_group(state, spec)
         detail = "; ".join((f"{name}, {command.uses} to join", *options))
         entry = ("invite", command.id, detail, command.instance)
@@ -61,14 +65,22 @@ def invite(state: State, command: commands.Invite) -> Applied:
         expires=state.cluster.clock + command.valid_s,
         uses=command.uses,
         replaces=replaced.number if replaced else 0,
-        deadline=command.wall_s + command.valid_s if command.wall_s else 0.0,
+        deadline=_deadline(state, command),
         for_server=command.for_server,
-        creator=command.origin.operator,
+        token=command.origin.token,
     )
-    earlier = (old for old in state.invitations.values() if old.for_server and old.name == name)
-    superseded = withdraw_all(state, earlier) if command.for_server else []
+    superseded = withdraw_for(state, None, name) if command.for_server else []
     audit_rows = record(state, command.origin, entry)
-    return Applied((*superseded, *_make_room(state, len(command.keys)), invitation, *audit_rows))
+    return Applied((*superseded, *_make_room(state, invitation), invitation, *audit_rows))
+
+
+def _deadline(state: State, command: commands.Invite) -> float:
+    """Return the Unix time at which a new invitation or its token expires, or 0 if unknown."""
+    ends = [command.wall_s + command.valid_s] if command.wall_s else []
+    token = state.token(command.origin.token) if command.origin.token else None
+    if token is not None and token.expires_at is not None:
+        ends.append(float(token.expires_at))
+    return min(ends, default=0.0)
 
 
 def _check_server_invitation(state: State, command: commands.Invite) -> None:
@@ -116,21 +128,45 @@ def _check_host_invitation(
     return None, spec
 
 
-def _check_share(state: State, command: commands.Invite) -> None:
+def _check_share(state: State, command: commands.Invite, replaced: Peer | None) -> None:
     """Keep a tenant from taking the room for invitations that others need."""
-    if state.instances.keys() <= {DEFAULT_INSTANCE.number}:
-        return  # There are no others.
-    own = len(command.keys)
-    others = 0
-    for row in state.invitations.values():
-        if end_reason(state, row):
-            continue
-        if row.instance == command.instance:
-            own += len(row.keys)
-        else:
-            others += len(row.keys)
-    if TENANT_SHARE * own > MAX_KEYS - others:
+    index = state.invitation_index
+    if index.open_keys[command.instance] + len(command.keys) > _share(state, command.instance):
         raise RefusedError(Reason.INVITATIONS, _NO_ROOM_ADVICE)
+    rivals = index.open_for(command.instance, command.name, replaced.number if replaced else 0)
+    if len(rivals) >= MAX_FOR_ONE_PEER:
+        detail = f"{command.name} has {len(rivals)}; withdraw some (wgmap invitation list)"
+        raise RefusedError(Reason.INVITATIONS, detail)
+
+
+def _share(state: State, instance: int) -> int:
+    """Return how many keys an instance's invitations may have."""
+    if state.instances.keys() <= {DEFAULT_INSTANCE.number}:
+        return MAX_KEYS  # There are no others.
+    index = state.invitation_index
+    others = index.all_open_keys - index.open_keys[instance]
+    return (MAX_KEYS - others) // TENANT_SHARE
+
+
+def _make_room(state: State, new: Invitation) -> Iterator[Tombstone]:
+    """Return tombstones for closed invitations until the new one fits; raises RefusedError.
+
+    An instance beyond its share gives up its own. The hosts of others may still need their tunnels,
+    to ask again for an answer that was lost.
+    """
+    index = state.invitation_index
+    needed = len(new.keys)
+    beyond_share = min(needed, index.keys[new.instance] + needed - _share(state, new.instance))
+    beyond_limit = len(state.invited) + needed - MAX_KEYS
+    freed: dict[str, int] = {}  # keys, by invitation
+    for excess, instance in ((beyond_share, new.instance), (beyond_limit, None)):
+        for closed in index.closed(instance):
+            if sum(freed.values()) >= excess:
+                break
+            freed[closed] = len(state.invitations[closed].keys)
+    if sum(freed.values()) < beyond_limit:
+        raise RefusedError(Reason.INVITATIONS, _NO_ROOM_ADVICE)
+    return (tombstone(state.invitations[closed]) for closed in freed)
 
 
 def withdraw(state: State, command: commands.Withdraw) -> Applied:
@@ -140,14 +176,29 @@ def withdraw(state: State, command: commands.Withdraw) -> Applied:
         raise RefusedError(Reason.NO_INVITATION, command.invitation)
     if not invitation.uses:
         return Applied(subjects=0)
-    instance = None if invitation.for_server else invitation.instance
-    entry = ("withdraw invitation", invitation.id, invitation.name, instance)
+    entry = ("withdraw invitation", invitation.id, invitation.name, instance_of(invitation))
     return Applied((_withdrawn(state, invitation), *record(state, command.origin, entry)))
 
 
-def withdraw_all(state: State, invitations: Iterable[Invitation]) -> list[Invitation]:
-    """Return the changed rows that end those of the invitations that are open."""
-    return [_withdrawn(state, row) for row in invitations if not end_reason(state, row)]
+def withdraw_for(state: State, instance: int | None, name: str, peer: int = 0) -> list[Invitation]:
+    """Return the rows that end the invitations for a name or a peer. A server has no instance."""
+    found = state.invitation_index.open_for(instance, name, peer)
+    return [_withdrawn(state, state.invitations[invitation]) for invitation in found]
+
+
+def keep(state: State, command: commands.KeepInvitations) -> Applied:
+    """Separate open invitations from their token. They still expire when it would have."""
+    listed = filter(None, map(state.invitations.get, dict.fromkeys(command.invitations)))
+    kept = [replace(row, token=None) for row in listed if row.token and not end_reason(state, row)]
+    if not kept:
+        return Applied(subjects=0)
+    entries = (("keep invitation", row.id, row.name, instance_of(row)) for row in kept)
+    return Applied((*kept, *record(state, command.origin, *entries)), len(kept))
+
+
+def instance_of(invitation: Invitation) -> int | None:
+    """Return the instance that may see an invitation, or None if it is for a map server."""
+    return None if invitation.for_server else invitation.instance
 
 
 def _withdrawn(state: State, invitation: Invitation) -> Invitation:
@@ -170,40 +221,31 @@ def end_reason(state: State, invitation: Invitation) -> tuple[Reason, str] | Non
         return Reason.USED, f"{invitation.last} joined with it"
     if invitation.expires <= state.cluster.clock:
         return Reason.EXPIRED, ""
+    if _has_lost_token(state, invitation):
+        return Reason.WITHDRAWN, "its token was revoked"
     return None
 
 
-def expire_overdue(state: State, command: commands.Expire) -> Iterator[Invitation]:
-    """Yield the invitations that are past their deadline, as expired by the replicated clock.
+def after_expiry(state: State, invitation: Invitation, command: commands.Expire) -> Row | None:
+    """Return the row that closes or deletes an invitation at a command's time, if one is due."""
+    if invitation.expires + KEPT_S <= command.clock:
+        return tombstone(invitation)
+    if invitation.expired or not invitation.uses:
+        return None
+    if invitation.expires <= command.clock or _is_overdue(invitation, command.wall_s):
+        # By the replicated clock it stays expired, even if the wall time goes back.
+        return replace(invitation, expires=min(invitation.expires, command.clock), expired=True)
+    if not invitation.is_closed and _has_lost_token(state, invitation):
+        return _withdrawn(state, invitation)
+    return None
 
-    They thus stay expired if the wall time goes back.
-    """
-    for invitation in state.invitations.values():
-        if invitation.expires > command.clock and _is_overdue(invitation, command.wall_s):
-            yield replace(invitation, expires=command.clock)
+
+def _has_lost_token(state: State, invitation: Invitation) -> bool:
+    return invitation.token is not None and state.token(invitation.token) is None
 
 
 def _is_overdue(invitation: Invitation, wall_s: int) -> bool:
     return 0 < invitation.deadline <= wall_s
-
-
-def delete_old(state: State, clock: float) -> Iterator[Tombstone]:
-    """Yield tombstones for the invitations that expired at least KEPT_S before ``clock``."""
-    return (tombstone(row) for row in state.invitations.values() if row.expires + KEPT_S <= clock)
-
-
-def _make_room(state: State, new_keys: int) -> Iterator[Tombstone]:
-    """Yield tombstones for ended invitations until the new keys fit; raises RefusedError."""
-    excess = sum(len(row.keys) for row in state.invitations.values()) + new_keys - MAX_KEYS
-    if excess <= 0:
-        return
-    ended = (row for row in state.invitations.values() if end_reason(state, row))
-    for invitation in sorted(ended, key=lambda row: (row.expires, row.id)):
-        yield tombstone(invitation)
-        excess -= len(invitation.keys)
-        if excess <= 0:
-            return
-    raise RefusedError(Reason.INVITATIONS, _NO_ROOM_ADVICE)
 
 
 def join(state: State, command: commands.Join) -> Applied:
@@ -211,16 +253,19 @@ def join(state: State, command: commands.Join) -> Applied:
     invitation = state.invitations.get(command.invitation)
     if invitation is None or invitation.for_server:
         raise RefusedError(Reason.NO_INVITATION, command.invitation)
-    if not invitation.uses:  # It may have been stolen, so it tells nothing about any key.
-        raise RefusedError(Reason.WITHDRAWN)
-    if known := state.peers.get(state.keys.get(command.control_key, 0)):
+    known = state.peers.get(state.keys.get(command.control_key, 0))
+    # An invitation that has ended repeats its answer to a host that joined with it. One that was
+    # taken back may have been stolen, so it tells nothing about any key.
+    is_taken_back = not invitation.uses or _has_lost_token(state, invitation)
+    if known is None or known.invitation != invitation.id or is_taken_back:
+        require_open(state, invitation, command.wall_s)
+    if known is not None:
         # Anybody may know a public key, so it must reveal nothing about another instance.
         if known.instance != invitation.instance:
             raise RefusedError(Reason.KEY_TAKEN)
         if known.revoked:
             raise RefusedError(Reason.REVOKED, known.name)
         return Applied(subjects=0)
-    require_open(state, invitation, command.wall_s)
     if invitation.replaces:
         peer = state.peers.get(invitation.replaces)  # Another peer may have its former name.
         if peer is None or peer.instance != invitation.instance:
@@ -230,7 +275,8 @@ def join(state: State, command: commands.Join) -> Applied:
         rows = peers.set_peer(state, change).rows
     else:
         name, rows = _enrol_host(state, invitation, command)
-    return Applied((*rows, replace(invitation, joined=invitation.joined + 1, last=name)))
+    marked = (replace(row, invitation=invitation.id) if type(row) is Peer else row for row in rows)
+    return Applied((*marked, replace(invitation, joined=invitation.joined + 1, last=name)))
 
 
 def _enrol_host(
@@ -241,17 +287,21 @@ def _enrol_host(
     host_number = 1
     allocation: tuple[Allocation, ...] = ()
     if not spec.prefixes:
-        prefixes, host_number = find_free_addresses(state, invitation.instance)
+        label = state.instance_label(invitation.instance)
+        advice = f"add a range with wgmap instance set {label} --pool, or delete peers"
+        if_full = f"no address of instance {label} is free; {advice}"
+        numbering = host_numbering(state, invitation.instance)
+        prefixes, host_number = numbering.take(command.host_number, if_full)
         spec = replace(spec, prefixes=prefixes)
         allocation = (Allocation(invitation.instance, host_number),)
-    name = _expand_name(state, invitation, command.host, host_number)
+    name = _expand_name(state, invitation, command, host_number)
     peer = commands.NewPeer(name, invitation.instance, spec, command.control_key)
     enrolled = peers.enrol(state, commands.Enrol((peer,), command.origin))
     return name, (*enrolled.rows, *allocation)
 
 
-def _expand_name(state: State, invitation: Invitation, host: str, number: int) -> str:
-    """Fill in the placeholders, and append a number if the result is taken or reserved."""
+def _expand_name(state: State, invitation: Invitation, command: commands.Join, number: int) -> str:
+    """Fill in the placeholders, and append a suffix if the result is taken or reserved."""
     if "{" not in invitation.name:
         return invitation.name
 
@@ -260,6 +310,6 @@ def _expand_name(state: State, invitation: Invitation, host: str, number: int) -
         is_reserved = name in state.servers or name.lower() in RESERVED_NAMES
         return not is_reserved and (holder is None or holder.revoked)
 
-    name = invitation.name.replace("{n}", str(number)).replace("{host}", host)[:45]
-    numbered = (f"{name}-{suffix}" for suffix in count(number))
-    return name if is_free(name) else next(filter(is_free, numbered))
+    name = invitation.name.replace("{n}", str(number)).replace("{host}", command.host)[:45]
+    unique = f"{name}-{sha256(command.control_key).hexdigest()[:8]}"
+    return next(filter(is_free, (name, f"{name}-{number}")), unique)

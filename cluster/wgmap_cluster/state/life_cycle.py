@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Origin, Reason, RefusedError
-from wgmap_cluster.state.invitations import withdraw_all
+from wgmap_cluster.state.invitations import withdraw_for
 from wgmap_cluster.state.peers import check_revision, cut_off, with_new_id
 from wgmap_cluster.state.registration import expires_at
 from wgmap_cluster.state.rows import Cause, Peer, Row, tombstone
@@ -85,14 +85,7 @@ def _end(state: State, peer: Peer, new: Row, cause: Cause, origin: Origin) -> Ap
     rows.append(new)
     if cause is not Cause.SUSPENDED:
         # With an invitation for this name, the host could come back under another key.
-        for_peer = (
-            row
-            for row in state.invitations.values()
-            if row.instance == peer.instance
-            and not row.for_server
-            and (row.replaces == peer.number or row.name.lower() == peer.name.lower())
-        )
-        rows += withdraw_all(state, for_peer)
+        rows += withdraw_for(state, peer.instance, peer.name, peer.number)
     entry = _ACTIONS[cause], peer.name, f"number {cluster.last_revocation}", peer.instance
     return Applied((*rows, *record(state, origin, entry, cluster=cluster)))
 

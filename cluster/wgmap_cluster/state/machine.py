@@ -75,6 +75,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.Invite: invitations.invite,
     commands.Join: invitations.join,
     commands.Withdraw: invitations.withdraw,
+    commands.KeepInvitations: invitations.keep,
 }
 _HEADER = msgspec.msgpack.Decoder(tuple[int, int, int])  # format, index, version of the rows
 
@@ -267,6 +268,9 @@ def decide(state: State, command: commands.Command) -> Applied:
         raise RefusedError(Reason.NOT_FOUNDED)
     if state.cluster.restoring and not isinstance(command, DURING_RESTORE):
         raise RefusedError(Reason.RESTORING)
+    origin: commands.Origin | None = getattr(command, "origin", None)
+    if origin is not None and origin.token is not None and state.token(origin.token) is None:
+        raise RefusedError(Reason.TOKEN_REVOKED)
     applied = RULES[type(command)](state, command)
     if not state.cluster.restoring:  # A backup may have an instance whose limit was lowered.
         quota.check(state, applied.rows)

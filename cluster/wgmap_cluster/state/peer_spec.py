@@ -68,6 +68,11 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
         return self.as_group is None and not self.device_key
 
     @property
+    def needs_addresses(self) -> bool:
+        """Whether the peer is a device that gets the next free addresses of its group's pools."""
+        return self.is_device and not any(map(is_host, self.prefixes))
+
+    @property
     def kind(self) -> PeerKind:
         """The word for the peer in messages and in the API."""
         if self.is_host:

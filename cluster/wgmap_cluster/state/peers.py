@@ -33,11 +33,15 @@ from wgmap_cluster.state.state import State
 
 # Of each instance. An agent that has missed more learns of the rest when it looks its peers up.
 MAX_REVOCATIONS = 10_000
+MAX_DISPLACED = 512  # mappings that one command may take from other peers
 MAX_SPARE_FLOORS = 10_000  # of each instance: version floors beyond its number of prefixes
 
 
 def enrol(state: State, command: commands.Enrol) -> Applied:
     """Enrol all peers of a batch, or none. A refusal has the position of the first invalid peer."""
+    if sum(len(peer.spec.prefixes) for peer in command.peers) > commands.MAX_ENROLLED_PREFIXES:
+        detail = f"a batch may have {commands.MAX_ENROLLED_PREFIXES} prefixes; send smaller ones"
+        raise RefusedError(Reason.LIMIT, detail)
     added: list[Peer] = []
     claimed = set[object]()
     growth = Counter[int]()  # by instance
@@ -45,7 +49,7 @@ def enrol(state: State, command: commands.Enrol) -> Applied:
     admission = groups.Admission(state)
     for position, requested in enumerate(command.peers):
         try:
-            peer = _make_row(state, requested, last_number + 1, admission)
+            peer = _admit(state, requested, last_number + 1, admission)
             claim_in_batch(peer, claimed)
             if peer.number > last_number:
                 growth[peer.instance] += 1
@@ -57,9 +61,8 @@ def enrol(state: State, command: commands.Enrol) -> Applied:
             added.append(peer)
     if not added:
         return Applied(subjects=0)
-    displaced = {mapping.key: mapping for peer in added for mapping in _displaced_by(state, peer)}
     cluster = replace(state.cluster, last_peer=last_number)
-    rows = list(withdraw(state, displaced.values()))
+    rows = list(withdraw(state, _displaced_by(state, *added)))
     for peer in added:
         rows += [*_claim_name(state, peer), peer]
     rows += admission.rows()
@@ -68,16 +71,14 @@ def enrol(state: State, command: commands.Enrol) -> Applied:
     return Applied(tuple(rows), len(added))
 
 
-def _make_row(
-    state: State, requested: commands.NewPeer, number: int, admission: groups.Admission
-) -> Peer:
-    """Return the row for a new peer, or the existing row if it has the same values."""
+def new_row(state: State, requested: commands.NewPeer, number: int) -> Peer:
+    """Return the row for a new peer, before any comparison with others. Raises RefusedError."""
     control_address = requested.control_address
     if requested.spec.is_host and bool(requested.control_key) == bool(control_address):
         raise RefusedError(Reason.INVALID, "either a control key or a control address")
     if requested.control_key:
         control_address = derive_address(state, requested.control_key)
-    peer = Peer(
+    return Peer(
         number,
         requested.name,
         requested.control_key,
@@ -87,14 +88,21 @@ def _make_row(
         id=peer_id(state.cluster.id, number),
         enrolled_at=state.cluster.clock,
     )
+
+
+def _admit(
+    state: State, requested: commands.NewPeer, number: int, admission: groups.Admission
+) -> Peer:
+    """Return the row for a new peer, or the existing row if it has the same values."""
+    peer = new_row(state, requested, number)
     existing = state.peer(peer.name, peer.instance)
     if existing is None or existing.revoked:
         require_instance(state, peer.instance)
-        peer = admission.admit(peer)
+        peer = admission.admit(peer, host_number=requested.host_number)
         check_conflicts(state, peer)
         return peer
     spec = peer.spec
-    if spec.is_device and not any(map(is_host, spec.prefixes)):
+    if spec.needs_addresses:
         addresses = filter(is_host, existing.spec.prefixes)
         spec = replace(spec, prefixes=(*spec.prefixes, *addresses)).normalize()
     identity = peer.name, peer.control_address, spec
@@ -173,7 +181,7 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
     if new.instance != old.instance and (group := state.group_of(old)) and new.spec.group:
         raise RefusedError(Reason.IN_USE, f"{old.name} must leave group {group.name} first")
     admission = groups.Admission(state)
-    new = admission.admit(new, old)
+    new = admission.admit(new, old, command.host_number)
     rows += admission.rows()
     check_conflicts(state, new)
     if new.instance != old.instance:
@@ -411,18 +419,26 @@ def _will_own(state: State, peer: Peer, mapping: Mapping) -> bool:
     return max(own_lengths, default=-1) > next(other_lengths, -1)
 
 
-def _displaced_by(state: State, peer: Peer) -> list[Mapping]:
-    """Return the mappings of other peers inside the prefixes that a peer is about to own.
-
-    Enrolling a more-specific prefix takes it from its present owner. Peers with still wider
-    prefixes can have no mapping there, and to visit them all would let a tenant stall the log.
-    """
+def _displaced_by(state: State, *peers: Peer) -> list[Mapping]:
+    """Return the mappings of others that these peers are about to own. Raises RefusedError."""
     displaced: dict[Place, Mapping] = {}
-    for prefix in peer.spec.prefixes:
-        _, owner = state.owner((peer.instance, prefix))
-        if owner == peer.number:
-            continue
-        for place, mapping in state.peer_mappings.get(owner, {}).items():
-            if place not in displaced and covers(prefix, mapping.prefix):
-                displaced[place] = mapping
-    return [mapping for mapping in displaced.values() if _will_own(state, peer, mapping)]
+    for peer in peers:
+        for prefix in peer.spec.prefixes:
+            displaced |= _mappings_inside(state, peer, prefix)
+            if len(displaced) > MAX_DISPLACED:
+                detail = f"this takes over {MAX_DISPLACED} mappings from other peers"
+                raise RefusedError(Reason.LIMIT, f"{detail}; add fewer prefixes at a time")
+    return list(displaced.values())
+
+
+def _mappings_inside(state: State, peer: Peer, prefix: bytes) -> dict[Place, Mapping]:
+    """Return the mappings that a peer's more-specific prefix takes from its present owner.
+
+    Peers with still wider prefixes can have no mapping there, and narrower prefixes keep theirs.
+    """
+    (_, wider), owner = state.owner((peer.instance, prefix))
+    if owner == peer.number:
+        return {}
+    mappings = state.peer_mappings.get(owner, {})
+    inside = (place for place in mappings if covers(prefix, place[1]))
+    return {place: mappings[place] for place in inside if state.owner(place)[0][1] == wider}

@@ -32,7 +32,8 @@ def put_piece(state: State, command: commands.PutPolicyPiece) -> Applied:
     piece = command.piece
     require_instance(state, piece.instance)
     current = state.policies.get(piece.instance)
-    if current is not None and current.digest == piece.digest:
+    is_in_force = current is not None and current.digest == piece.digest
+    if is_in_force or piece in state.pieces_of(piece.instance):
         return Applied(subjects=0)
     kept = {piece.digest, current.digest if current else b""}
     return Applied((*_discard_pieces(state, piece.instance, kept), piece))

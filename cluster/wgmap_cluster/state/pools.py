@@ -4,19 +4,18 @@ The ranges of each family form one sequence, whose addresses are numbered from 1
 address of the same *host number* in each family, so the smaller family limits the pool.
 """
 
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Generator
+from typing import NamedTuple, TypeAlias, TypeVar
 
 from wgmap_cluster.state.commands import Reason, RefusedError
 from wgmap_cluster.state.prefixes import Prefixes, count_from, nth_host, overlaps, size
 from wgmap_cluster.state.rows import Allocation, Place
 from wgmap_cluster.state.state import State
 
-MAX_SEARCH_STEPS = 1 << 18  # for a free address; a step skips one address or one enrolled prefix
-# A tenant could fill its pool with 64 addresses for each peer, and stall the log with each search.
-TENANT_STEPS = 4096
-TENANT_STEPS_PER_PEER = 2  # one address of each family
+STEPS_PER_PIECE = 64  # of a search, between two of its pauses
 MAX_HOSTS = 1 << 53  # so that JSON and the rows hold every host number exactly
+Result = TypeVar("Result")
+Search: TypeAlias = Generator[None, None, Result]  # It pauses after each bounded piece of work.
 
 
 class Pool(NamedTuple):
@@ -49,12 +48,46 @@ class Pool(NamedTuple):
         )
 
 
-class Found(NamedTuple):
-    """A free address of each family, their host number, and the steps that passed taken ones."""
+class Numbering(NamedTuple):
+    """The host numbers of a pool. A proposer calls ``search``, and the rule then calls ``take``."""
 
-    addresses: Prefixes
-    number: int
-    steps: int
+    pool: Pool
+    last: int  # the number that was assigned last
+    count_taken: Callable[[bytes], int]  # how many addresses are taken, from the given one on
+
+    def search(self) -> Search[int]:
+        """Return a host number that is free in each family, or 0.
+
+        The search starts after the last number, so a freed address is reused only after all others.
+        """
+        capacity = self.pool.capacity
+        skipped = 0
+        while True:
+            for _ in range(STEPS_PER_PIECE):
+                if skipped >= capacity:
+                    return 0
+                number = (self.last + skipped) % capacity + 1
+                taken = self._count_taken_numbers(number)
+                if not taken:
+                    return number
+                skipped += min(taken, capacity + 1 - number)
+            yield
+
+    def take(self, found: int, if_full: str) -> tuple[Prefixes, int]:
+        """Return a free address of each family, and their host number. Raises RefusedError.
+
+        Proposers that search at the same time find the same number. Those that lose it get the one
+        after the last, if that is free, so hosts that join together seldom need a second attempt.
+        """
+        for number in (found, self.last + 1):
+            if 0 < number <= self.pool.capacity and not self._count_taken_numbers(number):
+                addresses = (_locate(ranges, number)[0] for ranges in self.pool.families)
+                return tuple(sorted(addresses)), number
+        raise RefusedError(Reason.RACED) if found else RefusedError(Reason.LIMIT, if_full)
+
+    def _count_taken_numbers(self, first: int) -> int:
+        located = (_locate(ranges, first) for ranges in self.pool.families)
+        return max(min(self.count_taken(address), left) for address, left in located)
 
 
 def pool_of(state: State, instance: int) -> Pool:
@@ -71,46 +104,13 @@ def pool_of(state: State, instance: int) -> Pool:
     return Pool.of(ranges)
 
 
-def find_free_addresses(state: State, instance: int) -> tuple[Prefixes, int]:
-    """Return one free address of each family, and their host number. Raises RefusedError."""
-    found = search(
+def host_numbering(state: State, instance: int) -> Numbering:
+    """Return the numbering of the hosts that join an instance."""
+    return Numbering(
         pool_of(state, instance),
         state.allocations.get(instance, Allocation(instance, 0)).last,
-        search_steps(state, instance),
         lambda address: _count_taken(state, (instance, address)),
     )
-    if found is None:
-        label = state.instance_label(instance)
-        advice = f"add a range with wgmap instance set {label} --pool, or delete peers"
-        raise RefusedError(Reason.LIMIT, f"no address of instance {label} is free; {advice}")
-    return found.addresses, found.number
-
-
-def search_steps(state: State, instance: int) -> int:
-    """Return the number of steps that one command may take in search of free addresses."""
-    if not instance:
-        return MAX_SEARCH_STEPS
-    return min(MAX_SEARCH_STEPS, TENANT_STEPS + TENANT_STEPS_PER_PEER * state.peer_counts[instance])
-
-
-def search(pool: Pool, last: int, steps: int, count_taken: Callable[[bytes], int]) -> Found | None:
-    """Find a host number that is free in each family, or return None.
-
-    The search starts after the ``last`` number, so a freed address is reused only after all others.
-    ``count_taken`` says how many addresses are taken, from the given one on.
-    """
-    capacity = pool.capacity
-    skipped = 0
-    for step in range(steps):
-        if skipped >= capacity:
-            break
-        number = (last + skipped) % capacity + 1
-        found = [_locate(ranges, number) for ranges in pool.families]
-        taken = max(min(count_taken(host), left) for host, left in found)
-        if not taken:
-            return Found(tuple(sorted(host for host, _ in found)), number, step)
-        skipped += min(taken, capacity + 1 - number)
-    return None
 
 
 def _usable(pool_range: bytes) -> int:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from wgmap_cluster.state import commands, holding
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
-from wgmap_cluster.state.invitations import delete_old, expire_overdue
+from wgmap_cluster.state.invitations import after_expiry
 from wgmap_cluster.state.peers import withdraw
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Registration, Row, next_version
@@ -128,7 +128,8 @@ def expire(state: State, command: commands.Expire) -> Applied:
 
     A listed peer that has renewed its registration in the meantime keeps its mappings.
     """
-    rows: list[Row] = [*delete_old(state, command.clock), *expire_overdue(state, command)]
+    listed = filter(None, map(state.invitations.get, dict.fromkeys(command.invitations)))
+    rows = [row for invitation in listed if (row := after_expiry(state, invitation, command))]
     for number in dict.fromkeys(command.peers):
         last = state.registrations.get(number)
         if last is not None and last.ttl_minutes and expires_at(last) <= command.clock:

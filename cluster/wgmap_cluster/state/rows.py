@@ -123,6 +123,7 @@ class Peer(Base, frozen=True, tag=2):
     enrolled_at: float = 0.0  # replicated clock; set again by resuming, moving and a new key
     report: HostReport | None = None  # A new report does not change the revision.
     was_moved: bool = False  # to another instance, which only the cluster's operators can do
+    invitation: str = ""  # the ID of the invitation with which its host has joined
 
     @property
     def is_active(self) -> bool:
@@ -249,6 +250,13 @@ class Instance(Base, frozen=True, tag=8):
 DEFAULT_INSTANCE = Instance(0, name="default")
 
 
+class TokenId(Struct, frozen=True, gc=False, array_like=True):
+    """The name of a token, and the digest that tells it from a later token of that name."""
+
+    name: Name
+    digest: Digest
+
+
 class Invitation(Base, frozen=True, tag=9):
     """An invitation for hosts to join. It stays for a day after it expires, to explain refusals."""
 
@@ -265,9 +273,15 @@ class Invitation(Base, frozen=True, tag=9):
     last: str = ""  # the peer that joined last
     deadline: float = 0.0  # Unix time at which it expires at the latest; 0: none
     for_server: bool = False  # It admits the map server ``name``, and no host.
-    creator: str = ""  # ``Origin.operator``
+    token: TokenId | None = None  # It was made with this token, and ends with it.
+    expired: bool = False  # set by the first ``Expire`` that lists it after its time
 
     key = property(attrgetter("id"))
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the row shows its end. ``invitations.end_reason`` knows of that earlier."""
+        return self.expired or self.joined >= self.uses
 
 
 class Allocation(Base, frozen=True, tag=10):
@@ -317,6 +331,11 @@ class Token(Base, frozen=True, tag=12):
     expires_at: Long | None = None  # Unix time
 
     key = property(attrgetter("name"))
+
+    @property
+    def id(self) -> TokenId:
+        """The value by which commands and invitations refer to the token."""
+        return TokenId(self.name, self.digest)
 
     @property
     def operator(self) -> str:

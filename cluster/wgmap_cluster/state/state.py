@@ -14,7 +14,15 @@ from sortedcontainers import SortedDict, SortedList
 
 from wgmap_cluster.state.footprint import Footprint, PricedRow
 from wgmap_cluster.state.group_index import GroupIndex
-from wgmap_cluster.state.prefixes import MESH_BITS, around, covers, is_host
+from wgmap_cluster.state.invitation_index import InvitationIndex
+from wgmap_cluster.state.prefix_index import (
+    FAMILY_BY_SIZE,
+    Networks,
+    prefix_of,
+    sort_key,
+    upper_bound,
+)
+from wgmap_cluster.state.prefixes import MESH_BITS, around, covers
 from wgmap_cluster.state.rows import (
     DEFAULT_INSTANCE,
     NO_VERSION,
@@ -36,6 +44,7 @@ from wgmap_cluster.state.rows import (
     Server,
     SigningKey,
     Token,
+    TokenId,
     Tombstone,
     VersionFloor,
     newest,
@@ -44,35 +53,6 @@ from wgmap_cluster.state.rows import (
 
 _NUMBERS_PER_STEP = 256
 _BY_INSTANCE = attrgetter("instance")
-
-
-class PrefixLengths:
-    """The prefix lengths in use in a table. A longest-prefix match tries only these few."""
-
-    def __init__(self) -> None:
-        """Start without any prefix."""
-        self._counts: dict[tuple[int, int], Counter[int]] = defaultdict(Counter)
-        self._longest_first: dict[tuple[int, int], tuple[int, ...]] = {}
-
-    def count(self, place: Place, delta: int) -> None:
-        """Record that a prefix was added (``delta`` is 1) or removed (-1)."""
-        instance, prefix = place
-        space = (instance, len(prefix))  # one address family of one instance
-        length = prefix[0]
-        counts = self._counts[space]
-        before = counts[length]
-        counts[length] = before + delta
-        if not (before and counts[length]):
-            self._longest_first[space] = tuple(sorted(+counts, reverse=True))
-
-    def covering(self, place: Place) -> Iterator[Place]:
-        """Yield the covering prefix of each length in use, the longest first."""
-        instance, prefix = place
-        for length in self._longest_first.get((instance, len(prefix)), ()):
-            if length == prefix[0]:
-                yield place
-            elif length < prefix[0]:
-                yield instance, around(prefix[1:], length)
 
 
 class Counts(NamedTuple):
@@ -159,12 +139,15 @@ class State:
         self.floor_counts: Counter[int] = Counter()  # by instance: the number of version floors
         self.groups = GroupIndex()
         self._footprints = defaultdict[int, Footprint](Footprint)  # by instance
+        self.invitation_index = InvitationIndex()
+        self._instance_names = {DEFAULT_INSTANCE.name: DEFAULT_INSTANCE.number}
         self._numbers = SortedList()  # of all peers
         self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
-        self._sorted_prefixes: dict[int, SortedList] = {}  # see ``first_owner_inside``
-        self._enrolled_lengths = PrefixLengths()
-        self._mapping_lengths = PrefixLengths()
-        self._floor_lengths = PrefixLengths()
+        # The ``sort_key`` of each enrolled prefix, by instance and bytes in an address.
+        self._sorted_prefixes = defaultdict[tuple[int, int], SortedList](SortedList)
+        self._enrolled_networks = Networks()
+        self._mapping_networks = Networks()
+        self._floor_networks = Networks()
 
     def put(self, row: Row) -> None:
         """Insert or replace a row, or apply a tombstone, and update the indexes."""
@@ -203,6 +186,8 @@ class State:
             self.cluster = new or Cluster()
         elif kind is Invitation:
             self._index_invitation(old, new)
+        elif kind is Instance:
+            self._index_instance(old, new)
         elif kind is Audit:
             _index_number(self.audit_numbers, old, new)
             _index_number(self.audit_authors, old, new, attrgetter("author"))
@@ -210,7 +195,7 @@ class State:
         elif kind is Revocation:
             self._index_revocation(old, new)
         elif kind is VersionFloor and (old is None) != (new is None):
-            self._floor_lengths.count(key, 1 if new else -1)
+            self._floor_networks.update(key, 1 if new else -1)
             self.floor_counts[key[0]] += 1 if new else -1
 
     def free_peers(self) -> None:
@@ -247,10 +232,19 @@ class State:
                 self.data_keys[after] = tuple(sorted((*self.data_keys.get(after, ()), peer)))
 
     def _index_invitation(self, old: Invitation | None, new: Invitation | None) -> None:
-        for address in old.addresses if old else ():
-            del self.invited[address]
+        if old is not None:
+            self.invitation_index.update(old, -1)
+            for address in old.addresses:
+                del self.invited[address]
         if new is not None:
+            self.invitation_index.update(new, 1)
             self.invited |= dict.fromkeys(new.addresses, new.id)
+
+    def _index_instance(self, old: Instance | None, new: Instance | None) -> None:
+        if old is not None and old.number:
+            self._instance_names.pop(old.name, None)
+        if new is not None and new.name:
+            self._instance_names[new.name] = new.number
 
     def _index_revocation(self, old: Revocation | None, new: Revocation | None) -> None:
         _index_number(self.revocation_numbers, old, new)
@@ -290,15 +284,13 @@ class State:
             return
         owners = self._owners.setdefault(peer.instance, {})
         for prefix in peer.spec.prefixes:
-            self._enrolled_lengths.count((peer.instance, prefix), delta)
-            if delta < 0:
-                owners.pop(prefix, None)
-            else:
+            self._enrolled_networks.update((peer.instance, prefix), delta)
+            in_order = self._sorted_prefixes[peer.instance, len(prefix) - 1]
+            if owners.pop(prefix, None) is not None:
+                in_order.remove(sort_key(prefix))
+            if delta > 0:
                 owners[prefix] = peer.number
-        if (in_order := self._sorted_prefixes.get(peer.instance)) is not None:
-            for prefix in peer.spec.prefixes:
-                change = in_order.discard if delta < 0 else in_order.add
-                change(_in_address_order(prefix))
+                in_order.add(sort_key(prefix))
 
     def _index_mapping(self, place: Place, old: Mapping | None, new: Mapping | None) -> None:
         if old is not None and (new is None or new.peer != old.peer):
@@ -311,7 +303,7 @@ class State:
         if (old is None) != (new is None):
             delta = -1 if new is None else 1
             self.mapping_counts[place[0]] += delta
-            self._mapping_lengths.count(place, delta)
+            self._mapping_networks.update(place, delta)
 
     def walk(self, kinds: Collection[type[Row]], limit: int) -> Iterator[tuple[Row, ...]]:
         """Yield the rows of some tables in batches of up to ``limit``, each read on demand.
@@ -385,7 +377,13 @@ class State:
 
     def instance_named(self, name: str) -> Instance | None:
         """Return the instance with a name, or None."""
-        return next((row for row in self.all_instances() if row.name == name), None)
+        number = self._instance_names.get(name)
+        return None if number is None else self.instance(number)
+
+    def token(self, token_id: TokenId) -> Token | None:
+        """Return a token, or None if it was revoked. It may have expired."""
+        token = self.tokens.get(token_id.name)
+        return token if token is not None and token.digest == token_id.digest else None
 
     def instance_label(self, number: int) -> str:
         """Return the name of an instance, or else its number."""
@@ -428,8 +426,9 @@ class State:
 
     def owners(self, place: Place) -> Iterator[tuple[Place, int]]:
         """Yield each enrolled prefix that covers a prefix, with its peer, the longest first."""
-        for covering in self._enrolled_lengths.covering(place):
-            if (peer := self._owners[place[0]].get(covering[1])) is not None:
+        owners = self.enrolled_prefixes(place[0])
+        for covering in self._enrolled_networks.covering(place):
+            if (peer := owners.get(covering[1])) is not None:
                 yield covering, peer
 
     def owner(self, place: Place) -> tuple[Place, int]:
@@ -441,26 +440,30 @@ class State:
         return (place, exact) if exact else next(self.owners(place), (place, 0))
 
     def first_owner_inside(self, place: Place) -> int:
-        """Return the peer of the first enrolled prefix that a network contains or equals, or 0.
-
-        Only devices with a network need the sorted index, so an instance gets it on first use.
-        """
+        """Return the peer of the first enrolled prefix that a network contains or equals, or 0."""
         instance, network = place
-        owners = self.enrolled_prefixes(instance)
-        if is_host(network):
-            return owners.get(network, 0)
-        if instance not in self._sorted_prefixes:
-            self._sorted_prefixes[instance] = SortedList(map(_in_address_order, owners))
-        for key in islice(self._sorted_prefixes[instance].irange(_in_address_order(network)), 1):
-            prefix = key[-1:] + key[1:-1]
-            if covers(network, prefix):
-                return owners[prefix]
-        return 0
+        first = self._first_prefix_from(instance, sort_key(network))
+        return self._owners[instance][first] if covers(network, first) else 0
+
+    def first_prefix_outside(self, instance: int, networks: Collection[bytes]) -> bytes:
+        """Return an enrolled prefix that none of the networks contains or equals, or b""."""
+        for address_bytes in FAMILY_BY_SIZE:
+            start = bytes(address_bytes + 1)
+            while prefix := self._first_prefix_from(instance, start):
+                covering = [network for network in networks if covers(network, prefix)]
+                if not covering:
+                    return prefix
+                start = upper_bound(covering[0])
+        return b""
+
+    def _first_prefix_from(self, instance: int, start: bytes) -> bytes:
+        """Return the first enrolled prefix of a family from a ``sort_key`` on, or b""."""
+        return prefix_of(next(self._sorted_prefixes[instance, len(start) - 1].irange(start), b""))
 
     def match(self, place: Place) -> Mapping | None:
         """Return the most specific mapping that covers a prefix, if it applies to that prefix."""
         candidates = (
-            self.mappings.get(covering) for covering in self._mapping_lengths.covering(place)
+            self.mappings.get(covering) for covering in self._mapping_networks.covering(place)
         )
         mapping = next(filter(None, candidates), None)
         return mapping if mapping and self.serves(mapping, place) else None
@@ -480,7 +483,7 @@ class State:
     def last_version(self, place: Place) -> int:
         """Return the newest version that a mapping of a prefix may have had before."""
         version = NO_VERSION
-        for covering in self._floor_lengths.covering(place):
+        for covering in self._floor_networks.covering(place):
             if covering in self.version_floors:
                 version = newest(version, self.version_floors[covering].version)
         # The cluster's floor is only a fallback. Versions wrap around, and it may be too far from
@@ -508,11 +511,6 @@ class State:
         """Return the sizes of the tables."""
         revoked = len(self.peers) - sum(self.peer_counts.values())
         return Counts(len(self.peers) - revoked, revoked, len(self.mappings), len(self.servers))
-
-
-def _in_address_order(prefix: bytes) -> bytes:
-    """Return a sort key of family, address and length: a network precedes the prefixes in it."""
-    return bytes((len(prefix),)) + prefix[1:] + prefix[:1]
 
 
 def _index_number(

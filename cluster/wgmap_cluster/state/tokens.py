@@ -4,7 +4,6 @@ from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.instances import require_instance
-from wgmap_cluster.state.invitations import withdraw_all
 from wgmap_cluster.state.rows import tombstone
 from wgmap_cluster.state.state import State
 
@@ -28,12 +27,9 @@ def create_token(state: State, command: commands.CreateToken) -> Applied:
 
 
 def revoke_token(state: State, command: commands.RevokeToken) -> Applied:
-    """Delete a token. Its invitations end too, or a thief would outlive the revocation."""
+    """Delete a token. Its invitations, and its commands under way, are refused from then on."""
     token = state.tokens.get(command.name)
     if token is None:
         raise RefusedError(Reason.UNKNOWN_TOKEN, f"{command.name}; see wgmap token list")
-    made = (row for row in state.invitations.values() if row.creator == token.operator)
-    withdrawn = [] if command.keep_invitations else withdraw_all(state, made)
-    detail = f"invitations withdrawn: {len(withdrawn)}"
-    audit_rows = record(state, command.origin, ("revoke token", token.name, detail, token.instance))
-    return Applied((tombstone(token), *withdrawn, *audit_rows))
+    audit_rows = record(state, command.origin, ("revoke token", token.name, "", token.instance))
+    return Applied((tombstone(token), *audit_rows))

@@ -17,6 +17,7 @@ from wgmap import __version__
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_cluster.log.interface import MemberStatus, OperatorsLog, Outcome, Proposal
+from wgmap_cluster.state import searches
 from wgmap_cluster.state.commands import (
     VERSION,
     Command,
@@ -29,6 +30,7 @@ from wgmap_cluster.state.commands import (
     version_of,
 )
 from wgmap_cluster.state.rows import Author
+from wgmap_cluster.state.state import State
 
 RETRY_DEADLINE_S = 1.5  # for all attempts at one command together
 MAX_ATTEMPTS = 3
@@ -85,18 +87,29 @@ class Proposer:
         wall = datetime.now(UTC).isoformat(timespec="seconds")
         return Origin(self.name, operator, wall, author=author)
 
+    async def complete(self, state: State, command: Command) -> Command:
+        """Return a command with the results of its ``searches``. Other tasks run meanwhile."""
+        search = searches.complete(state, self._with_wall_time(command))
+        while (completed := searches.advance(search)) is None:  # noqa: ASYNC110  # It does work.
+            await asyncio.sleep(0)
+        return completed
+
     async def propose(self, command: Command, deadline_s: float = 1.5) -> Proposal:
         """Commit a command and wait until it is applied here; see ``OperatorsLog.propose``.
 
         Raises UpgradeRequiredError, or CommandError if the command is too large for the log. In
         both cases nothing was proposed.
         """
-        if isinstance(command, Expire | Invite | Join | JoinServer):
-            command = msgspec.structs.replace(command, wall_s=self._wall_s())
+        command = self._with_wall_time(command)
         version = version_of(command)
         if version > 1:
             require_version_support(version, self._log.status().others)
         return await self._log.propose(encode(command), deadline_s)
+
+    def _with_wall_time(self, command: Command) -> Command:
+        if isinstance(command, Expire | Invite | Join | JoinServer):
+            return msgspec.structs.replace(command, wall_s=self._wall_s())
+        return command
 
     def _wall_s(self) -> int:
         """Return the median Unix time of the connected servers, which outvotes a wrong clock."""

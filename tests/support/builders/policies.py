@@ -35,4 +35,5 @@ def policy_rows(text: str, instance: int = 0) -> list[Row]:
 def policy_commands(text: str, instance: int = 0) -> list[Command]:
     """Return the commands that upload a policy; the last one puts it in force."""
     rows = pieces(text, instance)
-    return [*map(PutPolicyPiece, rows), SetPolicy(instance, rows[0].digest, "", ORIGIN)]
+    uploads = [PutPolicyPiece(row, ORIGIN) for row in rows]
+    return [*uploads, SetPolicy(instance, rows[0].digest, "", ORIGIN)]

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from wgmap.addresses import control_address, prefix_to_bytes
+from wgmap_cluster.state import searches
 from wgmap_cluster.state.commands import (
     Bootstrap,
     Command,
@@ -29,6 +30,7 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.registration import Effect, classify, find_peer, sorted_mappings
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Row, Server, ServerEndpoint
+from wgmap_cluster.state.state import State
 
 CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
 CLUSTER_ID = b"c" * 16
@@ -144,6 +146,14 @@ def register(
     )
 
 
+def completed(state: State, command: Command) -> Command:
+    """Return a command with the results of its proposer's searches."""
+    search = searches.complete(state, command)
+    while (result := searches.advance(search)) is None:
+        pass
+    return result
+
+
 class Registered(NamedTuple):
     """The classification of a registration, and its peer's state afterwards."""
 
@@ -163,7 +173,7 @@ class Driver:
             self.done(bootstrap())
 
     def apply(self, command: Command) -> Done | Refused:
-        return self.apply_bytes(encode(command))
+        return self.apply_bytes(encode(completed(self.machine.state, command)))
 
     def apply_bytes(self, data: bytes) -> Done | Refused:
         self.log.append(data)

@@ -260,13 +260,21 @@ def test_many_senders_leave_room_for_the_report_of_another_tenant() -> None:
     assert recorded[-1] == tables.packed(tables.control(victim))
 
 
-def test_the_search_for_an_address_grows_with_the_peers_and_not_their_prefixes(
-    driver: Driver, monkeypatch: pytest.MonkeyPatch
+def test_the_search_of_a_crowded_pool_goes_on_in_the_background(
+    network: tables.Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pools, "TENANT_STEPS", 8)
-    driver.done(enrol("a1", 1, *(f"10.66.0.{host}/32" for host in range(1, 60)), instance=HOSTILE))
-    with pytest.raises(commands.RefusedError, match="add a range"):
-        pools.find_free_addresses(driver.machine.state, HOSTILE)
+    make_work_cost(monkeypatch, 0.0)
+    monkeypatch.setattr(pools, "STEPS_PER_PIECE", 20)
+    taken = (f"10.66.0.{host}/32" for host in range(1, 60))
+    network.change(tables.enrolled("a1", *taken, instance=HOSTILE))
+    assert not join(network, HOSTILE_TUNNELS[0], "hostile")
+    assert join(network, VICTIM_TUNNEL, "victim")
+    assert network.service.next_tick(network.now) <= network.now
+    pieces = [network.service.tick(network.now) for _ in range(2)]
+    first, (proposal,) = ([each for each in piece if isinstance(each, Propose)] for piece in pieces)
+    assert not first
+    assert isinstance(proposal.command, commands.Join)
+    assert proposal.command.host_number == 60
 
 
 def test_an_audit_row_is_short_whatever_a_peer_has(driver: Driver) -> None:

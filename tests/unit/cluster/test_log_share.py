@@ -1,6 +1,5 @@
 """A tenant has a share of the log, through its hosts and through its tokens."""
 
-
 import pytest
 from msgspec.structs import replace
 

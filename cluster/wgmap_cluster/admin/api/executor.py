@@ -1,4 +1,8 @@
-"""Runs an operator's command through the replicated log, and turns a refusal into an error."""
+"""Runs an operator's command through the replicated log, and turns a refusal into an error.
+
+Each command is first decided on this process's copy of the state, as a part of its request. One
+that is refused or changes nothing thus costs only its caller, and never enters the log (ADR 28).
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
@@ -7,18 +11,29 @@ from wgmap.errors import (
     ChangedError,
     ConfigError,
     ConflictError,
+    ForbiddenError,
     LimitError,
     NotFoundError,
     UnavailableError,
     WgmapError,
 )
 from wgmap_cluster.log.interface import OperatorsLog, Outcome
-from wgmap_cluster.state.commands import Command, CommandError, Done, Reason, Refused
-from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.commands import (
+    Command,
+    CommandError,
+    Done,
+    Reason,
+    Refused,
+    RefusedError,
+    decode,
+    encode,
+)
+from wgmap_cluster.state.machine import Machine, decide
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.proposer import Proposer
 
 BARRIER_TIMEOUT_S = 1.5
+MAX_ATTEMPTS = 32  # An attempt is repeated only if another request has taken its free number.
 Execute: TypeAlias = Callable[[Command], Awaitable[Done]]  # the type of Executor.execute
 
 # Every other reason is a ConflictError.
@@ -29,6 +44,8 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
     Reason.LIMIT: LimitError,
     Reason.INVITATIONS: LimitError,
     Reason.CHANGED: ChangedError,
+    Reason.TOKEN_REVOKED: ForbiddenError,
+    Reason.RACED: UnavailableError,
     Reason.RESTORING: UnavailableError,
     Reason.UNKNOWN_PEER: NotFoundError,
     Reason.UNKNOWN_SERVER: NotFoundError,
@@ -42,28 +59,48 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
 class Executor:
     """Proposes the commands of all resources on behalf of one server."""
 
-    def __init__(self, server_name: str, log: OperatorsLog) -> None:
+    def __init__(self, server_name: str, machine: Machine, log: OperatorsLog) -> None:
+        self._machine = machine
+        self._log = log
         self._proposer = Proposer(server_name, log)
 
     async def execute(self, command: Command) -> Done:
-        """Propose a command, and return once this server has applied it.
+        """Decide a command, propose it if it changes rows, and wait until it is applied here.
 
         Raises ConfigError if the command is invalid in itself, ConflictError or NotFoundError if it
         does not fit the state, and UnavailableError without a quorum. In the last case the command
         may still take effect, as the message says; repeating it is harmless.
         """
+        await _read_barrier(self._log)
+        result: Done | Refused = Refused(Reason.RACED)
+        for _ in range(MAX_ATTEMPTS):
+            result = await self._attempt(command)
+            if isinstance(result, Done):
+                return result
+            if result.reason is not Reason.RACED:
+                break
+        assert isinstance(result, Refused)
+        refusal = _ERRORS.get(result.reason, ConflictError)(str(result))
+        refusal.position = result.position
+        raise refusal
+
+    async def _attempt(self, command: Command) -> Done | Refused:
         try:
-            proposal = await self._proposer.propose(command)
+            command = decode(encode(command))  # Only decoding checks the limits of the fields.
+            command = await self._proposer.complete(self._machine.state, command)
+            applied = decide(self._machine.state, command)
+            return await self._commit(command) if applied.rows else Done(applied.subjects)
         except CommandError as error:
             raise ConfigError(str(error)) from error
+        except RefusedError as error:
+            return error.refused
+
+    async def _commit(self, command: Command) -> Done | Refused:
+        proposal = await self._proposer.propose(command)
         cause = f" ({proposal.reason})" if proposal.reason else ""
         match proposal.outcome, proposal.result:
-            case Outcome.APPLIED, Done() as done:
-                return done
-            case Outcome.APPLIED, Refused() as refused:
-                refusal = _ERRORS.get(refused.reason, ConflictError)(str(refused))
-                refusal.position = refused.position
-                raise refusal
+            case Outcome.APPLIED, Done() | Refused() as result:
+                return result
             case Outcome.NOT_APPLIED, _:
                 raise UnavailableError(f"not done: no quorum took it{cause}; try again")
             case Outcome.UNKNOWN, _:
@@ -75,9 +112,13 @@ class Executor:
 
 async def catch_up(machine: Machine, log: OperatorsLog) -> None:
     """Wait for every change that any server has acknowledged. Raises UnavailableError."""
+    await _read_barrier(log)
+    require_complete(machine.state)
+
+
+async def _read_barrier(log: OperatorsLog) -> None:
     if await log.read_barrier(BARRIER_TIMEOUT_S) is None:
         raise UnavailableError("not done: no quorum answered; try again")
-    require_complete(machine.state)
 
 
 def require_complete(state: State) -> None:

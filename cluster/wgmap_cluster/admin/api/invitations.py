@@ -20,7 +20,7 @@ from wgmap_cluster.endpoints import invited_server
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
-from wgmap_cluster.state.invitations import end_reason
+from wgmap_cluster.state.invitations import end_reason, instance_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Role
@@ -68,6 +68,7 @@ class InvitedView(TypedDict):
 
     id: str
     invitation: str  # the secret text for the host, which is shown only this once
+    valid_s: int  # less than requested if the token expires earlier
 
 
 class Invitations:
@@ -90,6 +91,7 @@ class Invitations:
         """Create an invitation. The response is the only copy of its secret.
 
         A repetition makes another invitation. Of those for one name, only one can be used.
+        An invitation ends at the latest with the token that made it.
         """
         body.check_rights(caller)
         state = self._machine.state
@@ -116,12 +118,16 @@ class Invitations:
         servers.sort(key=lambda row: row.retiring or row.name not in connected)
         chosen = servers[: joining.MAX_SERVERS]
         secret = secrets.token_bytes(16)
-        expires_at = int(time.clock_gettime(time.CLOCK_REALTIME)) + body.valid_s
+        wall_s = int(time.clock_gettime(time.CLOCK_REALTIME))
+        valid_s = body.valid_s
+        token = state.token(origin.token) if origin.token else None
+        if token is not None and token.expires_at is not None:
+            valid_s = min(valid_s, max(token.expires_at - wall_s, 0))
         tunnels = min(body.uses, MAX_TUNNELS)
         control_network = int.from_bytes(state.cluster.control_prefix[1:9])
         invitation = joining.Invitation(
             secret,
-            expires_at,
+            wall_s + valid_s,
             tunnels,
             control_network,
             tuple(map(invited_server, chosen)),
@@ -134,14 +140,14 @@ class Invitations:
             instance=instance,
             spec=body.merge_into(PeerSpec(), group_finder(state, instance)),
             keys=tuple(bytes(key.public) for key in invitation.private_keys()),
-            valid_s=body.valid_s,
+            valid_s=valid_s,
             uses=body.uses,
             replaces=body.replace,
             origin=origin,
             for_server=bool(server),
         )
         await self._execute(command)
-        return {"id": command.id, "invitation": invitation.write()}
+        return {"id": command.id, "invitation": invitation.write(), "valid_s": valid_s}
 
     def list_invitations(
         self, instance: InstanceRef | None = None, caller: Caller = ROOT
@@ -152,7 +158,7 @@ class Invitations:
         return [
             self._view(row)
             for row in state.invitations.values()
-            if selected is None or _instance_of(row) == selected
+            if selected is None or instance_of(row) == selected
         ]
 
     async def withdraw_invitation(
@@ -160,7 +166,7 @@ class Invitations:
     ) -> InvitationView:
         """Withdraw an invitation. Hosts that have joined with it stay enrolled."""
         row = self._machine.state.invitations.get(invitation)
-        if caller.is_tenant and (row is None or not caller.sees(_instance_of(row))):
+        if caller.is_tenant and (row is None or not caller.sees(instance_of(row))):
             raise NotFoundError(f"{Reason.NO_INVITATION}: {invitation}")
         await self._execute(Withdraw(invitation, origin))
         return self._view(self._machine.state.invitations[invitation])
@@ -180,7 +186,3 @@ class Invitations:
             "last": row.last or None,
             "expires_s": None if closed else row.expires - state.cluster.clock,
         }
-
-
-def _instance_of(row: rows.Invitation) -> int | None:
-    return None if row.for_server else row.instance

@@ -197,7 +197,8 @@ class Policies:
             digest = sha256(data).digest()
             for position, start in enumerate(range(0, len(data), POLICY_PIECE_BYTES)):
                 piece = data[start : start + POLICY_PIECE_BYTES]
-                await self._execute(PutPolicyPiece(PolicyPiece(number, digest, position, piece)))
+                row = PolicyPiece(number, digest, position, piece)
+                await self._execute(PutPolicyPiece(row, origin))
             old = self._document(number) or Document()
             summary = _summarize(old.rule_set, new.rule_set)
             return await self._switch(SetPolicy(number, digest, summary, origin, revision))

@@ -58,7 +58,7 @@ class AdminApi:
         """
         self.name = config.server.name
         staleness_s = config.server.staleness_s
-        execute = Executor(self.name, log).execute
+        execute = Executor(self.name, machine, log).execute
         self.machine = machine
         self.counters = Counter[str]()  # of this process; see ``metrics.ADMIN``
         self._log = log
@@ -77,7 +77,7 @@ class AdminApi:
         self.mappings = Mappings(machine, log, staleness_s)
         self.instances = Instances(machine, execute, self.fleet)
         self.policies = Policies(machine, log, execute, confirmations)
-        self.tokens = Tokens(machine, confirmations)
+        self.tokens = Tokens(machine, log, execute, confirmations)
         self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)
         self.backups = Backups(config.server, machine, log, execute)

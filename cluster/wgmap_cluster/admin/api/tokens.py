@@ -11,9 +11,17 @@ from wgmap.config import Section
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
+from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import InstanceRef, validity
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.state.commands import CreateToken, Origin, RevokeToken
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.commands import (
+    MAX_INVITATIONS,
+    CreateToken,
+    KeepInvitations,
+    Origin,
+    RevokeToken,
+)
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role, Token
 
@@ -30,7 +38,7 @@ def _check_name(name: str) -> str:
 TokenName: TypeAlias = Annotated[
     str, AfterValidator(_check_name), Field(json_schema_extra={"pattern": f"^{_NAME_PATTERN}$"})
 ]
-KeepInvitations: TypeAlias = Annotated[
+KeepsInvitations: TypeAlias = Annotated[
     bool, Field(description="Do not withdraw the invitations that were made with the token.")
 ]
 
@@ -70,8 +78,12 @@ class CreatedTokenView(TokenView):
 class Tokens:
     """The handlers of /v1/tokens and /v1/whoami."""
 
-    def __init__(self, machine: Machine, confirmations: Confirmations) -> None:
+    def __init__(
+        self, machine: Machine, log: OperatorsLog, execute: Execute, confirmations: Confirmations
+    ) -> None:
         self._machine = machine
+        self._log = log
+        self._execute = execute
         self._confirmations = confirmations
 
     def routes(self) -> list[Route]:
@@ -100,15 +112,23 @@ class Tokens:
         return {**self._view(token), "token": secret, "unconfirmed": result["unconfirmed"]}
 
     async def revoke_token(
-        self, name: TokenName, origin: Origin, keep_invitations: KeepInvitations = False
+        self, name: TokenName, origin: Origin, keep_invitations: KeepsInvitations = False
     ) -> ConfirmedView:
         """Revoke a token, and list the servers that have applied the revocation.
 
         A server that has not applied it within twice the staleness limit has lost its lease, and
         shows token holders nothing but its own status.
         """
-        command = RevokeToken(name, origin, keep_invitations)
-        return await self._confirmations.execute(command, name, for_agents=False)
+        if keep_invitations:
+            await self._keep_invitations(name, origin)
+        return await self._confirmations.execute(RevokeToken(name, origin), name, for_agents=False)
+
+    async def _keep_invitations(self, name: str, origin: Origin) -> None:
+        await catch_up(self._machine, self._log)
+        invitations = self._machine.state.invitations.values()
+        made = tuple(row.id for row in invitations if row.token and row.token.name == name)
+        for start in range(0, len(made), MAX_INVITATIONS):
+            await self._execute(KeepInvitations(made[start : start + MAX_INVITATIONS], origin))
 
     def _rights_view(self, name: str, role: Role, instance: int | None) -> RightsView:
         row = None if instance is None else self._machine.state.instance(instance)

@@ -18,7 +18,7 @@ from wgmap_cluster.admin import metering, tokens
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TOKEN, Connections
-from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, OPERATOR, problem
+from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, TOKEN, problem
 from wgmap_cluster.rate_limit import ProcessorBudget, RateLimiter, SourceLimiter, source_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
@@ -68,7 +68,7 @@ class Guard:
             return self._unauthorized(request, "the token has expired; ask for a new one")
         if refusal := self._check_limits(request, holder):
             return _too_many(refusal)
-        request[OPERATOR] = holder.operator
+        request[TOKEN] = holder
         request[CALLER] = Caller(holder.role, holder.instance)
         request[AUTHORIZE] = lambda: self._authorize(holder, request.path)
         with self._connections.serving(request.protocol):

@@ -32,14 +32,14 @@ from wgmap_cluster.admin.api.route import Pieces, Route, parse
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.state.commands import Origin
-from wgmap_cluster.state.rows import Author
+from wgmap_cluster.state.rows import Author, Token
 
 ROWS_PER_PIECE = 200  # of a long array; other requests are served between the pieces
 WRITE_S = 30.0  # timeout for writing one piece of a response
 READ_BYTES = 64 * 1024
 READ_S = 60.0  # timeout for reading one piece of a request
 MAX_ETAG_DIGITS = 18  # so that the number fits 63 bits
-OPERATOR = web.RequestKey("operator", str)  # set if the request has a valid token
+TOKEN = web.RequestKey("token", Token)  # set if the request has a valid token
 CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler runs without them
 # The last check of a token, just before the handler runs.
 AUTHORIZE: web.RequestKey[Callable[[], Awaitable[None]]] = web.RequestKey("authorize")
@@ -122,6 +122,7 @@ def _origin(request: web.Request) -> Origin:
         address=request.remote or "",
         author=Author.TENANT if request[CALLER].is_tenant else Author.OPERATOR,
     )
+        token=request[TOKEN].id if TOKEN in request else None,
 
 
 def _caller_name(request: web.Request) -> str:
@@ -129,9 +130,8 @@ def _caller_name(request: web.Request) -> str:
 
     The name is for the audit trail and grants nothing. It is empty if the client has hung up.
     """
-    caller: str | None = request.get(OPERATOR)
-    if caller is not None:
-        return caller
+    if TOKEN in request:
+        return request[TOKEN].operator
     connection = request.get_extra_info("socket")
     if connection is None:
         return ""

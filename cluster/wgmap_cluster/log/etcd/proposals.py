@@ -11,8 +11,9 @@ from wgmap_cluster.log.etcd.follower import Follower
 from wgmap_cluster.log.etcd.keys import Keys
 from wgmap_cluster.log.interface import Outcome, Proposal
 
-MAX_ENTRY_BYTES = 256 * 1024  # By default, etcd takes 1.5 MiB in a request.
-MAX_ENTRY_COMMANDS = 256  # An entry is applied without a pause.
+# An entry is applied without a pause, in a time that is proportional to its size.
+MAX_ENTRY_BYTES = 32 * 1024
+MAX_ENTRY_COMMANDS = 256
 MAX_QUEUED = 10_000
 
 

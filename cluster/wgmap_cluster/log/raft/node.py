@@ -53,6 +53,7 @@ _LOG = Log("raft")
 _HOUSEKEEPING_S = 0.01
 # A snapshot transfer delays compaction until the log is this many times Settings.snapshot_bytes.
 _MAX_LOG_GROWTH = 4
+_START_APPLY_S = 5.0  # Ticks apply the rest of a long log, so the supervisor sees that it lives.
 _SLOW_SYNC_S = 0.1
 _COMMIT_FLUSH_S = 1.0  # On an idle server, the commit index on disk lags by at most this long.
 
@@ -115,7 +116,7 @@ class RaftNode(RaftCore):
         self._update_members()
         if not self.voters():
             self.expire_election_timer()  # A single server need not wait for a leader.
-        self.apply_committed()
+        self._apply_for(_START_APPLY_S)
 
     # Input and output.
     def receive(self, name: str, frame: bytes) -> None:
@@ -332,11 +333,15 @@ class RaftNode(RaftCore):
                     self.as_leader.replicate(node, room)
 
     def apply_committed(self) -> None:
-        """Apply committed entries in order, at most ``Settings.apply_batch`` in one call."""
+        """Apply committed entries in order, as many as the settings allow in one tick."""
+        self._apply_for(self.settings.apply_s)
+
+    def _apply_for(self, duration_s: float) -> None:
         start = self.last_applied + 1
         stop = min(self.commit_index + 1, start + self.settings.apply_batch)
         if start >= stop:
             return
+        deadline = now() + duration_s
         for entry in self.wal.slice(start, stop):
             command, index, term = entry
             proposal = self._apply(entry)
@@ -344,6 +349,8 @@ class RaftNode(RaftCore):
             self.proposals.on_applied(index, term, proposal)
             if command[:1] == MEMBERS_ENTRY:
                 self._update_members()
+            if now() >= deadline:
+                return
 
     def _apply(self, entry: Entry) -> Proposal:
         """Apply one entry. A bug in the state machine fails its proposal, not the server.

@@ -35,7 +35,8 @@ class Settings:
     batch_bytes: int = 64 * 1024  # entries in one AppendEntries
     window_bytes: int = MIB  # data in flight to one follower
     chunk_bytes: int = 64 * 1024  # snapshot data in one InstallSnapshot
-    apply_batch: int = 2_000  # entries applied in one tick
+    apply_batch: int = 2_000  # entries applied in one tick,
+    apply_s: float = 0.02  # unless they take longer than this: heartbeats wait for them
     # A busy leader delays its next tick by gather_s for each uncommitted entry, to batch more work
     # into one fsync. The delay is capped, because acknowledgements wait for it too.
     gather_s: float = 0.0003

@@ -89,7 +89,9 @@ class World:
     def start(self) -> None:
         self.fleet = Fleet(self.machine, lambda: self.presence)
         log = ClusterLog(self.machine)
-        self.peers = Peers(self.machine, log, Executor("ms1", log).execute, self.fleet)
+        self.peers = Peers(
+            self.machine, log, Executor("ms1", self.machine, log).execute, self.fleet
+        )
 
     def take(self, step: Step) -> None:
         action, choice, name, instance, tags = step

@@ -178,7 +178,7 @@ async def test_errors_of_the_state_machine(http: aiohttp.ClientSession) -> None:
 async def test_no_quorum(cluster: Cluster, http: aiohttp.ClientSession) -> None:
     cluster.log.quorum = False
     async with http.post("/v1/peers", json=A1) as response:
-        await check_problem(response, 503, "no leader")
+        await check_problem(response, 503, "no quorum")
 
 
 async def test_body_over_the_limit(http: aiohttp.ClientSession) -> None:

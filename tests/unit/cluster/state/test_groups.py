@@ -16,7 +16,7 @@ from support.builders.state_machine import (
     set_peer,
 )
 from wgmap_cluster.admin.backup import KEPT, ROWS_BYTES, RowConverter
-from wgmap_cluster.state import groups
+from wgmap_cluster.state import groups, pools
 from wgmap_cluster.state.commands import (
     Command,
     DeletePeer,
@@ -33,6 +33,7 @@ from wgmap_cluster.state.commands import (
     SetSuspended,
 )
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
+from wgmap_cluster.state.peers import new_row
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import is_newer, pack, table_of
 
@@ -85,13 +86,20 @@ def test_a_gateway_has_the_first_addresses_and_devices_get_the_next(driver: Driv
     assert prefixes_of(driver, "tv") == {"10.66.0.10/32", "fd66::1:a/128"}
 
 
+def search_pauses(driver: Driver) -> int:
+    """Count the pauses in the search for a new device's addresses."""
+    state = driver.machine.state
+    return len(list(groups.Admission(state).search(new_row(state, device("new", 11), 0))))
+
+
 def test_a_full_pool_is_refused_and_a_freed_address_is_found_in_few_steps(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(groups, "search_steps", lambda *_: 16)
+    monkeypatch.setattr(pools, "STEPS_PER_PIECE", 16)
     driver.done(add(*(device(f"d{number}", 1000 + number) for number in range(252))))
     assert "no address of group gw is free" in refusal(driver, add(device("late", 11)))
     driver.done(DeletePeer("d200", 0, ORIGIN))
+    assert not search_pauses(driver)
     driver.done(add(device("late", 11)))
     assert "10.66.0.203/32" in prefixes_of(driver, "late")
 
@@ -99,9 +107,9 @@ def test_a_full_pool_is_refused_and_a_freed_address_is_found_in_few_steps(
 def test_a_new_device_costs_one_step_however_many_there_are(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(groups, "search_steps", lambda *_: 1)
+    monkeypatch.setattr(pools, "STEPS_PER_PIECE", 1)
     driver.done(add(*(device(f"d{number}", 1000 + number) for number in range(100))))
-    driver.done(add(device("last", 11)))
+    assert not search_pauses(driver)
 
 
 def test_a_host_that_joins_gets_no_address_of_a_group(driver: Driver) -> None:

@@ -20,9 +20,10 @@ from support.builders.state_machine import (
     set_instance,
     set_peer,
 )
-from wgmap_cluster.state import invitations, pools
+from wgmap_cluster.state import invitations, pools, searches
 from wgmap_cluster.state.commands import (
     Command,
+    CreateToken,
     DeletePeer,
     Done,
     Expire,
@@ -31,13 +32,14 @@ from wgmap_cluster.state.commands import (
     Reason,
     Refused,
     Revoke,
+    RevokeToken,
     SetInstance,
     Withdraw,
 )
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.rows import Peer
+from wgmap_cluster.state.rows import Peer, Role, Token
 
 
 def invite(name: str = "{host}", number: int = 1, **fields: object) -> Invite:
@@ -191,9 +193,10 @@ def test_an_invitation_reveals_nothing_of_other_virtual_networks(driver: Driver)
 def test_the_search_for_an_address_skips_wide_prefixes(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pools, "MAX_SEARCH_STEPS", 3)
+    monkeypatch.setattr(pools, "STEPS_PER_PIECE", 3)
     driver.done(enrol("gateway", 90, "10.66.0.0/17", "fd66::8000/120"))
     driver.done(invite())
+    assert searches.advance(searches.complete(driver.machine.state, join(1))) is not None
     driver.done(join(1))
     assert texts(peer(driver, "web")) == ["10.66.129.0/32", "fd66::8100/128"]
 
@@ -279,6 +282,51 @@ def test_invitations_that_are_over_make_room(
     driver.done(join(1, invitation=2))
     driver.done(invite(number=4))
     assert [*driver.machine.state.invitations] == ["i1", "i3", "i4"]
+
+
+def test_a_tenants_new_invitations_displace_only_its_own(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(invitations, "MAX_KEYS", 8)
+    driver.done(set_instance(7))
+    driver.done(invite())
+    driver.done(join(1))
+    for number in range(2, 20):
+        driver.done(invite(number=number, instance=7, valid_s=1e6))
+        driver.done(join(number, invitation=number))
+    assert driver.done(join(1)).count == 0, "the host can still ask for its answer"
+
+
+def test_the_invitations_of_a_revoked_token_give_their_room_back(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(invitations, "MAX_KEYS", 1)
+    token = Token("stolen", key(1), Role.OPERATE)
+    driver.done(CreateToken(token, ORIGIN))
+    driver.done(invite(origin=replace(ORIGIN, token=token.id)))
+    driver.done(RevokeToken(token.name, ORIGIN))
+    driver.done(Expire(1.0))
+    driver.done(invite(number=2))
+    assert [*driver.machine.state.invitations] == ["i2"]
+
+
+def test_one_name_has_a_limited_number_of_invitations(driver: Driver) -> None:
+    for number in range(invitations.MAX_FOR_ONE_PEER):
+        driver.done(invite("web", number))
+    assert driver.refused(invite("WEB", 99)) is Reason.INVITATIONS
+    driver.done(invite("db", 99))
+
+
+def test_an_ended_invitation_answers_only_the_hosts_that_joined_with_it(driver: Driver) -> None:
+    driver.done(enrol("secret", 9, "10.66.9.9/32"))
+    driver.done(invite(uses=2))
+    driver.done(invite(number=2, valid_s=1.0))
+    driver.done(join(1))
+    driver.done(join(2))
+    driver.done(Expire(1.0))
+    assert driver.done(join(1)).count == 0
+    assert driver.refused(join(9)) is Reason.USED
+    assert driver.refused(join(9, invitation=2)) is Reason.EXPIRED
 
 
 NUMBERS = st.integers(1, 6)

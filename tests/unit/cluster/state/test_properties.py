@@ -262,7 +262,7 @@ def test_the_order_of_rows_affects_neither_indexes_nor_decisions(
             for row in rng.sample(rows, len(rows)):
                 other.state.put(row)
             assert indexes(other.state) == indexes(state)
-            assert other.apply(1, encode(command)) == driver.apply(command)
+            assert driver.apply(command) == other.apply(1, driver.log[-1])
             assert digest(other.copies()) == digest(driver.machine.copies())
             for peer in state.peers.values():
                 assert state.instance(peer.instance)

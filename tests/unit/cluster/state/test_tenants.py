@@ -41,10 +41,9 @@ def add(name: str) -> SetInstance:
     return SetInstance(None, ORIGIN, name=name)
 
 
-def invite(number: int, operator: str = "root") -> Invite:
-    origin = replace(ORIGIN, operator=operator)
+def invite(number: int) -> Invite:
     return Invite(
-        f"i{number}", "{host}", ACME, PeerSpec(), (key(1000 + number),), 60, 9, False, origin
+        f"i{number}", "{host}", ACME, PeerSpec(), (key(1000 + number),), 60, 9, False, ORIGIN
     )
 
 
@@ -190,13 +189,3 @@ def test_the_name_of_a_token_is_taken_until_it_is_revoked(driver: Driver) -> Non
     driver.done(RevokeToken(TOKEN.name, ORIGIN))
     assert driver.refused(RevokeToken(TOKEN.name, ORIGIN)) is Reason.UNKNOWN_TOKEN
     driver.done(successor)
-
-
-@pytest.mark.parametrize("keep", [False, True])
-def test_a_revoked_token_takes_its_invitations_with_it(driver: Driver, keep: bool) -> None:
-    driver.done(CreateToken(TOKEN, ORIGIN))
-    driver.done(invite(1, TOKEN.operator))
-    driver.done(invite(2, TOKEN.name))  # by a user of that name
-    driver.done(RevokeToken(TOKEN.name, ORIGIN, keep_invitations=keep))
-    is_open = [bool(row.uses) for row in driver.machine.state.invitations.values()]
-    assert is_open == [keep, True]

@@ -1,12 +1,13 @@
 """Commitment: messages before the leader's fsync, quorum counting and reverted disks."""
 
 from copy import deepcopy
+from itertools import pairwise
 
 import pytest
 from msgspec.structs import replace
 
 from support.sim.disk import PowerLossError
-from support.sim.raft_stepper import Rig
+from support.sim.raft_stepper import RecordingMachine, Rig
 from wgmap_cluster.log.interface import Outcome
 from wgmap_cluster.log.raft.messages import AppendEntries, AppendReply, Message, encode
 from wgmap_cluster.log.raft.replication import ContradictionError
@@ -223,3 +224,28 @@ def test_the_more_entries_wait_for_their_quorum_the_longer_a_leader_gathers() ->
     assert leader.gather_s() == leader.settings.gather_max_s
     rig.run(0.1)
     assert leader.gather_s() == rig.nodes["b"].gather_s() == 0
+
+
+def test_a_log_of_slow_entries_is_applied_in_short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The supervisor kills a replica whose loop stands still, so it would never start again."""
+    rig = Rig("a")
+    rig.run(1.0)
+    for _ in range(100):
+        rig.propose("a", b"slow")
+    rig.run(2.0)
+    apply = RecordingMachine.apply
+
+    def apply_slowly(machine: RecordingMachine, index: int, command: bytes) -> object:
+        rig.time += 1.0
+        return apply(machine, index, command)
+
+    monkeypatch.setattr(RecordingMachine, "apply", apply_slowly)
+    moments = [rig.time]
+    rig.crash("a")
+    for _ in range(110):
+        moments.append(rig.time)
+        rig.tick("a")
+    assert len(rig.machines["a"].commands) == 100
+    start_s, *turns_s = (later - earlier for earlier, later in pairwise(moments))
+    assert start_s < 10
+    assert max(turns_s) < 2

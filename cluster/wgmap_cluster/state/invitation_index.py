@@ -1,0 +1,65 @@
+"""The indexes of ``State`` by which rules find invitations without reading all of them."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from sortedcontainers import SortedList
+
+from wgmap_cluster.state.rows import Invitation
+
+
+class InvitationIndex:
+    """The IDs of invitations, always in an order that is the same on all servers.
+
+    *Open* here means that the row is not ``Invitation.is_closed``.
+    """
+
+    def __init__(self) -> None:
+        """Start without any invitation."""
+        self.keys = Counter[int]()  # by instance
+        self.open_keys = Counter[int]()  # by instance
+        self.all_open_keys = 0
+        self._by_instance = SortedList()  # instance, whether it is open, expiry, ID
+        self._closed = SortedList()  # expiry, ID
+        self._open_by_target: dict[object, set[str]] = {}
+
+    def update(self, row: Invitation, delta: int) -> None:
+        """Record that a row was added (``delta`` is 1) or removed (-1)."""
+        change = SortedList.add if delta > 0 else SortedList.remove
+        change(self._by_instance, (row.instance, not row.is_closed, row.expires, row.id))
+        self.keys[row.instance] += delta * len(row.keys)
+        if row.is_closed:
+            change(self._closed, (row.expires, row.id))
+            return
+        self.open_keys[row.instance] += delta * len(row.keys)
+        self.all_open_keys += delta * len(row.keys)
+        for target in _targets(None if row.for_server else row.instance, row.name, row.replaces):
+            ids = self._open_by_target.setdefault(target, set())
+            if delta > 0:
+                ids.add(row.id)
+            else:
+                ids.remove(row.id)
+            if not ids:
+                del self._open_by_target[target]
+
+    def of_instance(self, instance: int) -> Iterator[str]:
+        """Yield all invitations of an instance."""
+        return (key[-1] for key in self._by_instance.irange((instance,), (instance + 1,)))
+
+    def closed(self, instance: int | None = None) -> Iterator[str]:
+        """Yield the closed invitations of one instance or of all, in the order of their expiry."""
+        if instance is None:
+            return (key[-1] for key in self._closed)
+        return (key[-1] for key in self._by_instance.irange((instance,), (instance, True)))
+
+    def open_for(self, instance: int | None, name: str, peer: int = 0) -> list[str]:
+        """Return the open invitations for a name or a peer. A server has no instance."""
+        found = (self._open_by_target.get(target, ()) for target in _targets(instance, name, peer))
+        return sorted(set[str]().union(*found))
+
+
+def _targets(instance: int | None, name: str, peer: int) -> Iterator[object]:
+    if "{" not in name:
+        yield instance, name if instance is None else name.lower()
+    if peer:
+        yield instance, peer

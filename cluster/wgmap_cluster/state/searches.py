@@ -1,0 +1,111 @@
+"""The searches that a proposer makes on its own copy of the state, so that no rule has to (ADR 28).
+
+``complete`` writes their results into the command. A search is a generator that pauses after each
+bounded piece of work. The state may change during a pause, and again before the command is applied,
+so the rule checks each result.
+"""
+
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from wgmap_cluster.state import groups, invitations, peers, pools
+from wgmap_cluster.state.commands import (
+    MAX_INVITATIONS,
+    Command,
+    Enrol,
+    Expire,
+    Join,
+    RefusedError,
+    SetInstance,
+    SetPeer,
+)
+from wgmap_cluster.state.pools import STEPS_PER_PIECE, Search
+from wgmap_cluster.state.state import State
+
+
+def complete(state: State, command: Command) -> Search[Command]:
+    """Return the command with the results of its searches. Only ``machine.decide`` refuses it."""
+    with suppress(RefusedError):
+        match command:
+            case Enrol():
+                return (yield from _number_devices(state, command))
+            case SetPeer():
+                return (yield from _renumber_device(state, command))
+            case Join():
+                return (yield from _number_host(state, command))
+            case SetInstance(instance=None):
+                return _number_instance(state, command)
+            case Expire():
+                return (yield from _list_due_invitations(state, command))
+            case _:
+                pass
+    return command
+
+
+def advance(search: Search[Command]) -> Command | None:
+    """Do one piece of a search, and return the completed command if that was the last."""
+    try:
+        next(search)
+    except StopIteration as end:
+        completed: Command = end.value
+        return completed
+    return None
+
+
+def _number_devices(state: State, command: Enrol) -> Search[Enrol]:
+    if not any(requested.spec.needs_addresses for requested in command.peers):
+        return command
+    completed = list(command.peers)
+    admission = groups.Admission(state)
+    # The devices before an invalid peer keep their numbers, so that the rule refuses that peer.
+    with suppress(RefusedError):
+        for position, requested in enumerate(command.peers):
+            existing = state.peer(requested.name, requested.instance)
+            if existing is None or existing.revoked:
+                peer = peers.new_row(state, requested, state.cluster.last_peer + 1 + position)
+                number = yield from admission.search(peer)
+                completed[position] = replace(requested, host_number=number)
+                admission.admit(peer, host_number=number)
+                yield
+    return replace(command, peers=tuple(completed))
+
+
+def _renumber_device(state: State, command: SetPeer) -> Search[SetPeer]:
+    old = state.peers.get(command.number)
+    if old is None:
+        return command
+    instance = old.instance if command.move_to is None else command.move_to
+    number = yield from groups.Admission(state).search(
+        replace(old, instance=instance, spec=command.spec)
+    )
+    return replace(command, host_number=number)
+
+
+def _number_host(state: State, command: Join) -> Search[Join]:
+    invitation = state.invitations.get(command.invitation)
+    if invitation is None or invitation.replaces or invitation.spec.prefixes:
+        return command
+    if command.control_key in state.keys or invitations.end_reason(state, invitation):
+        return command
+    number = yield from pools.host_numbering(state, invitation.instance).search()
+    return replace(command, host_number=number)
+
+
+def _number_instance(state: State, command: SetInstance) -> SetInstance:
+    number = state.cluster.last_instance + 1
+    while number in state.instances:  # An operator has made this instance by its number.
+        number += 1
+    return replace(command, free_number=number)
+
+
+def _list_due_invitations(state: State, command: Expire) -> Search[Expire]:
+    due: list[str] = []
+    for step, invitation in enumerate(list(state.invitations.values()), 1):
+        if invitations.after_expiry(state, invitation, command) is not None:
+            due.append(invitation.id)
+        if len(due) == MAX_INVITATIONS:
+            break
+        if step % STEPS_PER_PIECE == 0:
+            yield
+    return replace(command, invitations=tuple(due))

@@ -1,0 +1,199 @@
+"""Applying a command takes the same work with small and with large tables (ADR 28).
+
+Work is counted, not timed: the lines of Python that run, and the memory that the rule needs, which
+shows a table that is copied or sorted in C. A new type of command needs a line in ``script``.
+"""
+
+import sys
+import tracemalloc
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from support.builders.groups import add, device, group
+from support.builders.policies import policy_commands, rule
+from support.builders.state_machine import (
+    ORIGIN,
+    Driver,
+    address_of,
+    bootstrap,
+    completed,
+    enrol,
+    invite_server,
+    join_server,
+    key,
+    load_snapshot,
+    register,
+    server,
+    set_instance,
+    set_peer,
+)
+from wgmap_cluster.state import audit, commands, invitations, machine, peers, quota, signing_keys
+from wgmap_cluster.state.commands import Command, Invite, RefusedError
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.rows import HostReport, Peer, Role, ServerEndpoint, Token
+
+SMALL = 10
+LARGE = 400
+TENANT = 1
+FORMER_TENANT = 2  # All of its peers are revoked.
+GATEWAY = 1  # the number of the tenant's group
+TOKEN = Token("portal", b"d" * 32, Role.OPERATE, TENANT)
+BY_TOKEN = replace(ORIGIN, token=TOKEN.id)
+POINTER_BYTES = 8
+
+
+class Work(NamedTuple):
+    lines: int
+    peak_bytes: int
+
+
+def invite(number: int, name: str = "{host}") -> Invite:
+    keys = (key(50_000 + number),)
+    return Invite(f"i{number}", name, TENANT, PeerSpec(), keys, 60, 1, False, BY_TOKEN)
+
+
+def filled(size: int) -> Driver:
+    """Return a cluster with ``size`` rows or more in each table that can grow.
+
+    The next addresses of hosts and of devices, the next names and instance numbers are all taken.
+    """
+    driver = Driver()
+    driver.done(set_instance(TENANT))
+    driver.done(set_instance(FORMER_TENANT))
+    driver.done(commands.CreateToken(TOKEN, ORIGIN))
+    driver.done(add(group("gw", "fd66::1:0/112", instance=TENANT)))
+    driver.done(enrol("web", 1, "10.66.200.1/32", instance=TENANT))
+    for number in range(1, size + 1):
+        taken = f"fd66::{number:x}/128", f"fd66::1:{number + 1:x}/128"
+        network = f"fd66::{number:x}:0:0:0/{80 + number % 48}"
+        driver.done(enrol(f"web-{size + number}", 1000 + number, *taken, network, instance=TENANT))
+        driver.done(register(1000 + number, 1, network, data=10_000 + number, instance=TENANT))
+        address = f"fd66::1:{0x8000 + number:x}/128"
+        driver.done(add(device(f"d{number}", 20_000 + number, address, instance=TENANT)))
+        for instance in (TENANT, FORMER_TENANT):
+            host = 100_000 * instance + number
+            address = f"fd66::2:{number:x}/128"
+            driver.done(enrol(f"gone{number}", host, address, instance=instance))
+            driver.done(register(host, 1, address, data=7, instance=instance))
+            driver.done(commands.Revoke(f"gone{number}", ORIGIN, instance=instance))
+        driver.done(set_instance(FORMER_TENANT + number, name=f"tenant{number}"))
+        driver.done(commands.CreateToken(replace(TOKEN, name=f"t{number}"), ORIGIN))
+        driver.done(invite(1000 + number))
+        for closed in range(4):
+            driver.done(invite(2000 + 4 * number + closed))
+            driver.done(commands.Withdraw(f"i{2000 + 4 * number + closed}", ORIGIN))
+    load_snapshot(driver.machine, driver.machine.snapshot())  # An index may be built on first use.
+    return driver
+
+
+def script(driver: Driver) -> Iterator[Command]:
+    """Yield the commands to measure. Each must change rows."""
+    state = driver.machine.state
+    web = state.keys[key(1)]
+    yield add(device("box", 2, "fd66::1:ff00/120", instance=TENANT))
+    yield set_peer(driver.machine, "box", instance=TENANT, prefixes=())
+    yield set_peer(driver.machine, "web", instance=TENANT, group=GATEWAY)
+    yield register(1, 1, "10.66.200.1/32", instance=TENANT)
+    yield commands.Hold(GATEWAY, web, 0)
+    yield commands.RecordReports(((address_of(key(1)), HostReport("1", (), b"", "")),))
+    yield replace(invite(1), valid_s=1)
+    yield commands.Expire(2.0, (web,))
+    yield commands.Renew((web,))
+    yield invite(2)
+    yield commands.Join("i2", key(3), "web", ORIGIN)
+    yield replace(invite(3, "web"), replaces=True)
+    yield commands.KeepInvitations(("i3",), ORIGIN)
+    yield commands.Withdraw("i1001", ORIGIN)
+    yield commands.SetSuspended("web", TENANT, True, ORIGIN)
+    yield commands.Revoke("web", ORIGIN, instance=TENANT)
+    yield commands.DeletePeer("box", TENANT, ORIGIN)
+    yield from policy_commands(rule("all", "*", "*", "*"), TENANT)
+    yield commands.Note("note", "", "", ORIGIN, TENANT)
+    yield commands.CreateToken(replace(TOKEN, name="new"), ORIGIN)
+    yield commands.RevokeToken(TOKEN.name, ORIGIN)
+    yield set_instance(TENANT, "10.66.0.0/17", "fd66::/64")
+    yield commands.SetInstance(None, ORIGIN, name="new")
+    yield commands.DeleteInstance(FORMER_TENANT, ORIGIN)
+    yield commands.RotateKey(1, key(4), b"", key(5), b"", signing_keys.server_keys(state))
+    yield invite_server("ms4")
+    yield join_server(server(4))
+    yield commands.SetEndpoints("ms4", server(4).mesh_key, (ServerEndpoint("ms4", 1),), 2, ORIGIN)
+    yield commands.SetObserved("ms4", server(4).mesh_key, bytes(4))
+    yield commands.RetireServer("ms4", ORIGIN)
+    yield commands.RemoveServer("ms4", ORIGIN)
+
+
+def restore_script(driver: Driver, size: int) -> Iterator[Command]:
+    """Yield the commands that only a new cluster takes. Its tables grow during the restore."""
+
+    def piece(number: int) -> Command:
+        peer = Peer(number, f"p{number}", key(1000 + number), number.to_bytes(16), 0, PeerSpec())
+        return commands.RestoreRows(key(1), number, msgspec.msgpack.encode([peer]))
+
+    yield bootstrap()
+    yield commands.RestoreBegin(key(1), bootstrap().control_prefix, ORIGIN)
+    for number in range(1, size):
+        driver.done(piece(number))
+    yield piece(size)
+    yield commands.RestoreEnd(key(1), size, "", ORIGIN)
+
+
+def measure(driver: Driver, command: Command) -> Work:
+    """Apply a command, and return the work that this takes after its proposer's searches."""
+    command = completed(driver.machine.state, command)
+    data = commands.encode(command)
+    lines = 0
+
+    def count(*_event: object) -> Any:
+        nonlocal lines
+        lines += 1
+        return count
+
+    tracemalloc.start()
+    with suppress(RefusedError):
+        machine.decide(driver.machine.state, command)
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    former = sys.gettrace()
+    sys.settrace(count)
+    result = driver.apply_bytes(data)
+    sys.settrace(former)
+    assert driver.changed(), (command, result)
+    return Work(lines, peak_bytes)
+
+
+def measure_all(size: int) -> list[tuple[type, Work]]:
+    with pytest.MonkeyPatch.context() as limits:  # Each new row must displace an old one.
+        limits.setattr(audit, "MAX_ROWS", 10 * size)
+        limits.setattr(quota, "INSTANCE_BYTES", 10**10)
+        limits.setattr(peers, "MAX_REVOCATIONS", size)
+        limits.setattr(invitations, "MAX_KEYS", 8 * size)
+        full = filled(size)
+        new = Driver(founded=False)
+        return [
+            *((type(command), measure(full, command)) for command in script(full)),
+            *((type(command), measure(new, command)) for command in restore_script(new, size)),
+        ]
+
+
+@pytest.fixture(scope="module")
+def measured() -> list[tuple[type, Work, Work]]:
+    pairs = zip(measure_all(SMALL), measure_all(LARGE), strict=True)
+    return [(kind, small, large) for (kind, small), (_, large) in pairs]
+
+
+@pytest.mark.parametrize("kind", machine.RULES)
+def test_the_work_of_a_command_does_not_depend_on_the_tables(
+    measured: list[tuple[type, Work, Work]], kind: type
+) -> None:
+    cases = [(small, large) for other, small, large in measured if other is kind]
+    assert cases, "add this command to the script"
+    for small, large in cases:
+        # Reading a table takes a line for each row, and copying it a pointer.
+        assert large.lines - small.lines < LARGE // 2
+        assert large.peak_bytes - small.peak_bytes < POINTER_BYTES * LARGE // 2
