@@ -208,7 +208,8 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
   one instance has a peer of that name; new peers and invitations are then in instance 0.
 - **Repetition.** Every change [can be repeated](../provisioning.md#repeat-a-request) without harm.
 - **Limits.** A token may send 50 requests per second, on 16 connections; beyond that the status is
-  429. A connection without a token is closed after one answer, or after 10 s.
+  429. All tokens of a tenant together have twice that, and may send 2 MB on one connection.
+  A connection without a token is closed after one answer, or after 10 s.
 - **Roles.** Only the methods below exist; there is no `HEAD` or `OPTIONS`. A client of the socket
   has the role `admin`, unless it names a lower one in the header `Wgmap-Role`.
 

@@ -4,7 +4,6 @@ from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from ipaddress import IPv6Address
 from math import inf
-from threading import Lock
 from time import thread_time
 from typing import TypeAlias
 
@@ -41,7 +40,7 @@ class RateLimiter:
         if len(self._full_at) >= self._max_keys:
             key = self._choose_bucket(key, now)
         full_at = max(self._full_at.get(key, now), now) + cost * self.interval_s
-        if full_at - now > self._burst_s:
+        if full_at > now + self._burst_s:  # A difference could round up, and refuse a burst of 1.
             return False
         self._full_at[key] = full_at
         return True
@@ -94,14 +93,13 @@ class Unlimited(RateLimiter):
 class ProcessorBudget(RateLimiter):
     """Limits processor time, for work whose price depends on a state that its sender can shape.
 
-    Do the work inside ``measure``, and only while ``debt_s`` is 0. Any thread may measure.
+    Do the work inside ``measure``, and only while ``debt_s`` is 0.
     """
 
     def __init__(self, share: float, burst_s: float) -> None:
         """Each key may use ``share`` of a processor, and ``burst_s`` seconds of it at once."""
         super().__init__(share * _MICROSECONDS, round(burst_s * _MICROSECONDS))
         self._share = share
-        self._charging = Lock()
 
     def left_s(self, key: Hashable, now: float) -> float:
         """Return the processor time that a key may use at once. It is negative in debt."""
@@ -120,8 +118,7 @@ class ProcessorBudget(RateLimiter):
     def charge_s(self, key: Hashable, now: float, used_s: float) -> None:
         """Charge processor time that was measured in another way."""
         if used_s > 0:
-            with self._charging:
-                self.charge(key, now, round(used_s * _MICROSECONDS))
+            self.charge(key, now, round(used_s * _MICROSECONDS))
 
 
 def processor_s() -> float:

@@ -184,7 +184,7 @@ async def test_a_restore_survives_the_death_of_the_leader(trio: Trio, other: Tri
     state = other.machines[via].state
     assert state.names == trio.machines[await trio.leader()].state.names
     assert state.peers[state.names[0]["p7"]].revoked
-    rows = other.apis[await other.leader()].audit_trail.list_audit(limit=1)
+    rows = list(other.apis[await other.leader()].audit_trail.list_audit(limit=1))
     assert [(row["action"], row["server"]) for row in rows] == [("restore", via)]
 
 

@@ -6,6 +6,7 @@ the size of the fleet. Only a search for a text or a wide prefix, or a combinati
 a whole list.
 
 The index is computed from the tables and from the replica's ``Presence``, and follows both.
+Changed peers wait by instance, so that no tenant waits or pays for the indexing of another.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice, product
@@ -39,8 +41,8 @@ from wgmap_cluster.stream.messages import Presence
 # follows, so a host that has gone is offline within three minutes.
 OFFLINE_AFTER_S = 140.0
 SWEEP_S = 5.0
-PEERS_PER_TURN = 500  # Then other requests are served.
-ENTRIES_PER_TURN = 2000  # likewise in a scan, which does far less for each peer
+PEERS_PER_TURN = 100  # Then other requests are served.
+ENTRIES_PER_TURN = 500  # likewise in a scan, which does far less for each peer
 LOW_POOL_PERCENT = 10  # of its addresses are free
 ALL = "all"
 ONLINE = "online"
@@ -118,8 +120,14 @@ class PoolUsage(NamedTuple):
 class Fleet:
     """The index. Call ``settle`` before a query that must reflect all changes."""
 
-    def __init__(self, machine: Machine, presence: Callable[[], Presence]) -> None:
-        """``presence`` returns the replica's last report."""
+    def __init__(
+        self,
+        machine: Machine,
+        presence: Callable[[], Presence],
+        measure: Callable[[int], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        """``presence`` returns the replica's last report; ``measure`` is ``Meter.measure``."""
+        self._measure = measure
         self._machine = machine
         self._presence = presence
         self._last_presence: Presence | None = None
@@ -129,7 +137,7 @@ class Fleet:
         self._clock = 0.0  # the replicated clock, and when it reached that value here
         self._clock_at = now()
         self._overlay: tuple[bytes, ...] = ()
-        self._dirty: dict[int, None] = {}  # peers to index again, the next one last
+        self._dirty: dict[int, dict[int, None]] = {}  # by instance: the peers to index again
         self._entries: dict[int, Entry] = {}  # by peer number
         self._lists: dict[_ListKey, list[Entry]] = {}  # None of them is empty.
         self._pools: dict[int, Pool] = {}  # by instance
@@ -150,24 +158,55 @@ class Fleet:
         while batch := list(islice(numbers, PEERS_PER_TURN)):
             for entry in filter(None, map(self._entries.get, batch)):
                 if (ONLINE in entry.facets) != self._is_heard(entry.peer):
-                    self._dirty[entry.peer.number] = None
+                    self._mark_peers(entry.peer.instance, [entry.peer.number])
             await asyncio.sleep(0)
         await self.settle()
 
-    async def settle(self) -> None:
-        """Index all changes so far."""
-        while self.step():  # noqa: ASYNC110  # It works, and waits for nothing.
-            await asyncio.sleep(0)
+    async def settle(self, instance: int | None = None) -> None:
+        """Index the changes so far, of one instance or of all. Later ones cannot prolong this."""
+        self._read_news()
+        entries = None
+        while entries is not self._entries:  # The index may start again meanwhile.
+            entries = self._entries
+            await self._update_all_marked(instance)
+            await self._update_all_marked(instance)  # An update may mark further peers.
 
-    def step(self) -> bool:
-        """Index a few changed peers, and return whether more are waiting."""
+    async def _update_all_marked(self, instance: int | None) -> None:
+        for owner in list(self._dirty) if instance is None else [instance]:
+            numbers = iter(list(self._dirty.get(owner, ())))
+            while batch := list(islice(numbers, PEERS_PER_TURN)):
+                # A tenant's own request is measured as a whole.
+                with self._measure(owner) if instance is None else nullcontext():
+                    self._update_marked(owner, batch)
+                await asyncio.sleep(0)
+                self._read_news()
+
+    def step(self, instance: int | None = None) -> None:
+        """Index a few changed peers, of one instance or of any."""
+        self._read_news()
+        left = PEERS_PER_TURN
+        for owner in list(self._dirty) if instance is None else [instance]:
+            while batch := list(islice(self._dirty.get(owner, ()), left)):
+                self._update_marked(owner, batch)
+                left -= len(batch)
+
+    def _update_marked(self, instance: int, numbers: list[int]) -> None:
+        """Index these peers, except those that another request has indexed meanwhile."""
+        marked = self._dirty.get(instance, {})
+        for number in numbers:
+            if number in marked:
+                del marked[number]
+                self._update(number)
+        if not marked:
+            self._dirty.pop(instance, None)
+
+    def _mark_peers(self, instance: int, numbers: Iterable[int]) -> None:
+        if marked := dict.fromkeys(numbers):
+            self._dirty.setdefault(instance, {}).update(marked)
+
+    def _read_news(self) -> None:
         self._read_presence()
         self._read_changes()
-        for _ in range(PEERS_PER_TURN):
-            if not self._dirty:  # An update may mark further peers.
-                break
-            self._update(self._dirty.popitem()[0])
-        return bool(self._dirty)
 
     def _read_presence(self) -> None:
         presence = self._presence()
@@ -199,26 +238,25 @@ class Fleet:
         self._lists.clear()
         self._pools.clear()
         self._pool_used.clear()
-        # In this order each insertion into a list is an append.
-        peers = sorted(
-            state.peers.values(),
-            key=lambda row: natural_order(row.name, row.instance),
-            reverse=True,
-        )
-        self._dirty = dict.fromkeys(peer.number for peer in peers)
+        self._dirty = {}
+        for instance, names in state.names.items():
+            self._mark_peers(instance, names.values())
 
     def _mark(self, state: State, rows: Collection[Row]) -> None:
         for row in filter_rows(rows, (Peer, Registration)):
-            self._dirty[row.key] = None
+            entry = self._entries.get(row.key)
+            # A peer that has moved changes the lists of two instances.
+            for peer in filter(None, (entry.peer if entry else None, state.peers.get(row.key))):
+                self._mark_peers(peer.instance, [peer.number])
         for row in filter_rows(rows, (Mapping,)):
             instance, prefix = row.key
             owner = state.peers.get(state.enrolled_prefixes(instance).get(prefix, 0))
             if owner is not None and owner.spec.as_group is not None:  # Its holder may be new.
-                self._dirty[owner.number] = None
+                self._mark_peers(instance, [owner.number])
         for row in filter_rows(rows, (Instance,)):
             former = self._pools.pop(row.key, None)
             if not isinstance(row, Tombstone) and former != self._pool(row.key):
-                self._dirty |= dict.fromkeys(state.names.get(row.key, {}).values())
+                self._mark_peers(row.key, state.names.get(row.key, {}).values())
 
     def _update(self, number: int) -> None:
         peer = self._machine.state.peers.get(number)
@@ -239,9 +277,9 @@ class Fleet:
         """Mark the groups that a host joins or leaves, and the devices in pools that change."""
         for peer in (old, new):
             if peer is not None and peer.spec.is_host and peer.spec.group:
-                self._dirty[peer.spec.group] = None
+                self._mark_peers(peer.instance, [peer.spec.group])
         if old is not None and new is not None and old.spec.pools != new.spec.pools:
-            self._dirty |= dict.fromkeys(self._machine.state.groups.devices(new.number))
+            self._mark_peers(new.instance, self._machine.state.groups.devices(new.number))
 
     def _facets(self, peer: Peer) -> Iterator[str]:
         state = self._machine.state
@@ -312,7 +350,7 @@ class Fleet:
     def is_online(self, peer: Peer) -> bool:
         """Return whether a peer is online, in agreement with the lists."""
         entry = self._entries.get(peer.number)
-        if entry is None or peer.number in self._dirty:
+        if entry is None or peer.number in self._dirty.get(peer.instance, ()):
             return self._is_heard(peer)
         return ONLINE in entry.facets
 

@@ -1,40 +1,30 @@
 """Compares two policies: their rules, and the rights of the pairs that are in contact."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Literal, TypeAlias
 
 import msgspec
-from typing_extensions import TypedDict
 
-from wgmap.addresses import prefix_to_bytes
-from wgmap.internet import DEFAULT_ROUTES
-from wgmap.protocol.grants import Service
 from wgmap_cluster.admin import metering
+from wgmap_cluster.admin.policy_jobs import Compare, Compared, LossView, Subject
 from wgmap_cluster.log.interface import OperatorsLog
-from wgmap_cluster.policy.access import Access, Flow, Party
+from wgmap_cluster.policy.ends import End
 from wgmap_cluster.policy.groups import judged_spec
-from wgmap_cluster.policy.rules import OWN, RuleSet
+from wgmap_cluster.policy.rules import RuleSet
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import PairsQuery, PairsReply
 
 MAX_LISTED = 1000  # pairs that lose something; further ones are only counted
+MAX_LISTED_GRANTS = 20_000  # of those pairs together; one pair can have thousands
 MAX_WARNED = 10  # names in one warning
 PAGE_TIMEOUT_S = 1.0
 PAIRS_PER_TURN = 64  # Then other requests are served.
+ITEMS_PER_JOB = 40_000  # peers, prefixes and tags of the pairs that one child compares
 
 
 RuleChanges: TypeAlias = dict[Literal["added", "changed", "removed"], list[str]]  # rules' names
-
-
-class LossView(TypedDict):
-    """A pair in contact whose source may open less than before."""
-
-    source: str
-    destination: str
-    loses: list[str]  # grants that the new policy no longer gives in full
-    keeps: list[str]  # all grants under the new policy
 
 
 def compare_rules(old: RuleSet, new: RuleSet) -> RuleChanges:
@@ -80,12 +70,23 @@ class Losses:
         unreachable_servers: The servers whose pairs are missing.
     """
 
-    def __init__(self, state: State, instance: int, old: RuleSet | None, new: RuleSet) -> None:
-        """``old`` is None if there is no policy so far."""
+    def __init__(
+        self,
+        state: State,
+        instance: int,
+        old: bytes | None,
+        new: bytes,
+        run: Callable[[Compare], Awaitable[Compared]],
+    ) -> None:
+        """Take two encoded policies; ``old`` is None if there is none so far."""
         self._state = state
         self._instance = instance
-        self._old = None if old is None else Access(old)
-        self._new = Access(new)
+        self._old = old
+        self._new = new
+        self._run = run
+        self._batch: list[tuple[Subject, Subject]] = []
+        self._batch_items = 0
+        self._comparing = asyncio.Lock()
         self._seen: set[tuple[int, int]] = set()
         self.listed: list[LossView] = []
         self.count = 0
@@ -95,6 +96,7 @@ class Losses:
         """Ask all servers for their pairs, and compare each pair in both directions."""
         servers = sorted(self._state.servers)
         await metering.gather(*(self._collect_from(log, server) for server in servers))
+        await self._compare_batch()
         self.listed.sort(key=lambda loss: (loss["source"], loss["destination"]))
         self.unreachable_servers.sort()
 
@@ -105,8 +107,11 @@ class Losses:
             if pair in self._seen or first is None or second is None:
                 continue
             self._seen.add(pair)
-            self._compare(first, second)
-            self._compare(second, first)
+            subjects = self._subject(first), self._subject(second)
+            self._batch.append(subjects)
+            self._batch_items += sum(1 + len(each.prefixes) + len(each.tags) for each in subjects)
+            if self._batch_items >= ITEMS_PER_JOB:
+                await self._compare_batch()
             if len(self._seen) % PAIRS_PER_TURN == 0:
                 await asyncio.sleep(0)
 
@@ -128,45 +133,17 @@ class Losses:
                 yield pair
             after = page.after
 
-    def _compare(self, source: Peer, destination: Peer) -> None:
-        specs = judged_spec(self._state, source), judged_spec(self._state, destination)
-        parties = tuple(map(self._new.party, specs))
-        kept = self._new.flows(*parties)
-        if self._old is None:
-            had = _all_flows(*parties)
-        else:
-            had = self._old.flows(*map(self._old.party, specs))
-        lost = [flow for flow in set(had) - set(kept) if not _is_kept(flow, kept)]
-        if not lost:
-            return
-        self.count += 1
-        if len(self.listed) < MAX_LISTED:
-            loss: LossView = {
-                "source": source.name,
-                "destination": destination.name,
-                "loses": list(map(str, sorted(lost))),
-                "keeps": list(map(str, kept)),
-            }
-            self.listed.append(loss)
+    def _subject(self, peer: Peer) -> Subject:
+        return Subject.of(End(peer.name, judged_spec(self._state, peer)))
 
-
-def _all_flows(source: Party, destination: Party) -> tuple[Flow, ...]:
-    """Return the flows between two peers without a policy."""
-    internet = tuple(map(prefix_to_bytes, DEFAULT_ROUTES)) if destination.profile.is_exit else ()
-    return tuple(
-        Flow(Service(), start, end)
-        for start in (OWN, *source.profile.networks)
-        for end in (OWN, *destination.profile.networks, *internet)
-        if not (start and end) or len(start) == len(end)
-    )
-
-
-def _is_kept(flow: Flow, kept: tuple[Flow, ...]) -> bool:
-    """Return whether flows allow all of one, also if its ports are now spread over several."""
-    low = flow.service.low
-    for other in sorted(kept, key=lambda other: other.service.low):
-        if other.covers(flow._replace(service=flow.service._replace(low=low, high=low))):
-            low = other.service.high + 1
-            if low > flow.service.high:
-                return True
-    return False
+    async def _compare_batch(self) -> None:
+        async with self._comparing:
+            grants = sum(len(loss["loses"]) + len(loss["keeps"]) for loss in self.listed)
+            room = MAX_LISTED - len(self.listed), MAX_LISTED_GRANTS - grants
+            job = Compare(self._old, self._new, self._batch, *room)
+            self._batch = []
+            self._batch_items = 0
+            if job.pairs:
+                listed, count = await self._run(job)
+                self.listed += listed
+                self.count += count

@@ -30,6 +30,8 @@ Item = TypeVar("Item")
 MAX_LINE = 2000  # characters; the TOML parser needs quadratic time for a long dotted key
 MAX_ITEMS = 128  # in one list
 MAX_SAME_KEYS = 8  # in the whole file
+# Blanks within a line. To cross lines, or to give blanks back, would take quadratic time.
+_GAP = r"[ \t]*+"
 _NAME = re.compile(NAME_PATTERN)
 _TAG = re.compile(TAG_PATTERN)
 _NETWORK = re.compile(r"[0-9A-Fa-f.:]+/[0-9]+")
@@ -72,7 +74,8 @@ class _Parser:
         rules = []
         for name, table in top.get("rules", {}).items():
             quoted = rf"""["']?{re.escape(name)}["']?"""
-            header = rf"\[\s*rules\s*\.\s*{quoted}\s*\]|(rules\.)?{quoted}\s*(\.|=\s*\{{)"
+            header = rf"\[{_GAP}rules{_GAP}\.{_GAP}{quoted}{_GAP}\]"
+            header += rf"|(rules\.)?{quoted}{_GAP}(\.|={_GAP}\{{)"
             with self._located(f"rule {name!s:.63}", header):
                 rules.append(self._rule(name, table))
         rule_set = RuleSet.of(rules)
@@ -81,7 +84,7 @@ class _Parser:
         access = Access(rule_set)
         checks = 0
         for position, table in enumerate(top.get("tests", [])):
-            with self._located(f"test {position + 1}", r"\[\[\s*tests\s*\]\]", position):
+            with self._located(f"test {position + 1}", rf"\[\[{_GAP}tests{_GAP}\]\]", position):
                 checks += self._run_test(access, table)
         return Checked(Document(self._text, rule_set), checks)
 
@@ -105,7 +108,7 @@ class _Parser:
             raise ConfigError("not valid TOML: it is nested too deeply") from error
         for key, value in top.items():
             if not isinstance(value, {"rules": dict, "tests": list}.get(key, ())):
-                with self._located(f"{key!r:.80}", rf"\[*\s*{re.escape(key)}\b"):
+                with self._located(f"{key!r:.80}", rf"\[*+{_GAP}{re.escape(key)}\b"):
                     raise ValueError("a policy has only [rules.NAME] and [[tests]]")
         return top
 
@@ -119,7 +122,7 @@ class _Parser:
         try:
             yield
         except ValueError as error:
-            starts = re.finditer(rf"^[ \t]*({header})", self._text, re.MULTILINE)
+            starts = re.finditer(rf"^{_GAP}({header})", self._text, re.MULTILINE)
             start = next(islice(starts, position, None), None)
             place = f" (line {self._line_of_key(start)})" if start else ""
             key = f"{self._key}: " if self._key else ""
@@ -128,7 +131,7 @@ class _Parser:
 
     def _line_of_key(self, header: re.Match[str]) -> int:
         """Return the line of the current key in the table of a header, or else the header's."""
-        pattern = re.compile(rf"^[ \t]*(\[|{re.escape(self._key)}[ \t]*=)", re.MULTILINE)
+        pattern = re.compile(rf"^{_GAP}(\[|{re.escape(self._key)}{_GAP}=)", re.MULTILINE)
         match = pattern.search(self._text, header.end()) if self._key else None
         offset = match.start() if match and match[1] != "[" else header.start()
         return self._text.count("\n", 0, offset) + 1

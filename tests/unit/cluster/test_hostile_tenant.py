@@ -1,11 +1,8 @@
 """A tenant with a token and a hostile host cannot take what the other tenants need."""
 
 import itertools
-import pkgutil
-import threading
 from collections import Counter
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -26,7 +23,6 @@ from wgmap.protocol import following
 from wgmap.protocol.joining import Request, encode
 from wgmap_cluster import rate_limit
 from wgmap_cluster.admin.api import revocations
-from wgmap_cluster.admin.http import auth
 from wgmap_cluster.agent_config import assignment
 from wgmap_cluster.responder import joining, lookups, reports
 from wgmap_cluster.responder.actions import RefusedError
@@ -154,61 +150,6 @@ def test_many_senders_leave_room_for_the_refreshes_of_another_tenant(
         refreshes.add(b"", (HOSTILE_TUNNELS[0], 4342), HOSTILE, 0.0)
     refreshes.add(b"", (VICTIM_TUNNEL, 4342), VICTIM, 0.0)
     assert len(refreshes) == lookups.MAX_REFRESHES + 1
-
-
-async def test_costly_requests_stop_only_the_requests_of_their_tenant(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(auth, "now", lambda: 0.0)
-    async with opening(tmp_path) as opened:
-        await opened.cluster.apply(set_instance(HOSTILE))
-        await opened.cluster.apply(set_instance(VICTIM))
-        hostile = await issue(opened.cluster, "hostile", Role.READ, HOSTILE)
-        victim = await issue(opened.cluster, "victim", Role.READ, VICTIM)
-        make_work_cost(monkeypatch, 10.0)
-        callers = hostile, hostile, victim, opened.tokens["read"]
-        statuses = [(await opened.ask("GET", "/v1/peers", token))[0] for token in callers]
-    assert statuses == [200, 429, 200, 200]
-
-
-class ThreadClock(threading.local):
-    """The processor time that each thread has used."""
-
-    used_s = 0.0
-
-
-@pytest.mark.parametrize(
-    ("method", "path", "costly"),
-    [
-        ("PUT", "/v1/policy", "policy.file.parse"),
-        ("PUT", "/v1/policy", "policy.rules.Document.encode"),
-        ("POST", "/v1/policy/diff", "admin.policy_diff.Losses._pairs"),
-        ("GET", "/v1/policy/why?source=a1&destination=a2", "admin.api.policies.explain"),
-    ],
-)
-async def test_a_tenant_pays_for_the_threads_and_tasks_of_its_requests(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str, path: str, costly: str
-) -> None:
-    clock = ThreadClock()
-    function = pkgutil.resolve_name(f"wgmap_cluster.{costly}")
-
-    def slow_function(*arguments: Any) -> Any:
-        clock.used_s += 10.0
-        return function(*arguments)
-
-    monkeypatch.setattr(auth, "now", lambda: 0.0)
-    monkeypatch.setattr(rate_limit, "thread_time", lambda: clock.used_s)
-    policy = {"text": ""}
-    async with opening(tmp_path) as opened:
-        await opened.cluster.apply(set_instance(HOSTILE))
-        await opened.cluster.apply(enrol("a1", 1, "10.66.0.1/32", instance=HOSTILE))
-        await opened.cluster.apply(enrol("a2", 2, "10.66.0.2/32", instance=HOSTILE))
-        token = await issue(opened.cluster, "hostile", Role.OPERATE, HOSTILE)
-        assert (await opened.ask("PUT", "/v1/policy", token, json=policy))[0] == 200
-        monkeypatch.setattr(f"wgmap_cluster.{costly}", slow_function)
-        body = None if method == "GET" else policy
-        statuses = [(await opened.ask(method, path, token, json=body))[0] for _ in range(2)]
-    assert statuses == [200, 429]
 
 
 def test_only_a_move_lets_a_host_follow_into_another_instance(driver: Driver) -> None:

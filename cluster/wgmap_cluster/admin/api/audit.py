@@ -1,6 +1,7 @@
 """The audit trail: the operators' changes, with their authors and times."""
 
 from bisect import bisect_left
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Annotated, TypeAlias
 
@@ -44,7 +45,7 @@ class AuditTrail:
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
-        return [Route("GET", "/v1/audit", self.list_audit, Role.READ)]
+        return [Route("GET", "/v1/audit", self.list_audit, Role.READ, list[AuditView])]
 
     def list_audit(
         self,
@@ -53,7 +54,7 @@ class AuditTrail:
         instance: InstanceRef | None = None,
         limit: AuditLimit = 100,
         caller: Caller = ROOT,
-    ) -> list[AuditView]:
+    ) -> Iterator[AuditView]:
         """List the operators' actions: the first after a number or a time, or else the newest."""
         state = self._machine.state
         trail = state.audit_trail(since or 0, caller.select_instance(state, instance))
@@ -65,7 +66,7 @@ class AuditTrail:
             trail = trail._replace(start=start)
         is_from_start = since is not None or since_time is not None
         rows = trail.first(limit) if is_from_start else trail.last(limit)
-        return [_audit_view(row, caller) for row in rows]
+        return (_audit_view(row, caller) for row in rows)
 
 
 def _audit_view(row: Audit, caller: Caller) -> AuditView:

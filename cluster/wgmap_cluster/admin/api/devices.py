@@ -106,7 +106,7 @@ class Devices:
         """Return the named group, or the only gateway. Raises NotFoundError or ConfigError."""
         if name is not None:
             return find_group(self._machine.state, instance, name)
-        await self._fleet.settle()
+        await self._fleet.settle(instance)
         gateways = self._fleet.first(GATEWAY, instance, 2)
         label = self._machine.state.instance_label(instance)
         if not gateways:

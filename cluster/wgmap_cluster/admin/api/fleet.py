@@ -50,19 +50,19 @@ class FleetSummary:
         self, instance: InstanceRef | None = None, caller: Caller = ROOT
     ) -> FleetView:
         """Count the peers of all instances or of one, and warn of groups and pools that fail."""
-        await self._fleet.settle()
+        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
         return self.summarize(caller.select_instance(self._machine.state, instance))
 
     def group_problems(self) -> list[Problem]:
         """Describe the groups that nobody holds. Tenants' groups are left to the warnings."""
-        self._fleet.step()
+        self._fleet.step(0)
         groups = self._fleet.first(UNHELD, 0, MAX_WARNINGS)
         return [unheld_problem(self._machine.state, group) for group in groups]
 
     def summarize(self, instance: int | None = None) -> FleetView:
         """Return the figures without waiting. Just after a start they may be incomplete."""
         fleet = self._fleet
-        fleet.step()
+        fleet.step(instance)
         warnings: list[WarningView] = []
         for group in fleet.first(UNHELD, instance, MAX_WARNINGS):
             what, fix = unheld_problem(self._machine.state, group)

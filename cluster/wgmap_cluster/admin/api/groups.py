@@ -116,7 +116,7 @@ class Groups:
         self, instance: InstanceRef | None = None, caller: Caller = ROOT
     ) -> Iterator[GroupView]:
         """List the groups in the natural order of their names."""
-        await self._fleet.settle()
+        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
         selected = caller.select_instance(self._machine.state, instance)
         entries = await self._fleet.select(["group"], selected)
         # The response is streamed, and meanwhile a group may be deleted or moved.
@@ -129,7 +129,7 @@ class Groups:
         self, name: NameField, instance: InstanceRef | None = None, caller: Caller = ROOT
     ) -> GroupView:
         """Show a group with its members and its pool. The ETag is its revision."""
-        await self._fleet.settle()
+        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
         return self._view(caller.find_peer(self._machine.state, name, instance, "group"))
 
     async def add_group(

@@ -142,13 +142,13 @@ class Instances:
 
     async def list_instances(self, caller: Caller = ROOT) -> Iterator[InstanceView]:
         """List the instances."""
-        await self._fleet.settle()
+        await self._fleet.settle(caller.instance)
         rows = self._machine.state.all_instances()
         return (self._view(row) for row in rows if caller.sees(row.number))
 
     async def show_instance(self, instance: InstanceRef, caller: Caller = ROOT) -> InstanceView:
         """Show an instance. The ETag is a hash of its settings."""
-        await self._fleet.settle()
+        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
         state = self._machine.state
         row = state.instance(caller.find_instance(state, instance))
         assert row is not None, "it was found"

@@ -2,6 +2,7 @@
 
 import secrets
 import time
+from collections.abc import Iterator
 from typing import Annotated
 
 from pydantic import Field, StrictBool, StringConstraints
@@ -82,7 +83,7 @@ class Invitations:
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
         return [
-            Route("GET", "/v1/invitations", self.list_invitations, Role.READ),
+            Route("GET", "/v1/invitations", self.list_invitations, Role.READ, list[InvitationView]),
             Route("POST", "/v1/invitations", self.invite, Role.OPERATE),
             Route("DELETE", "/v1/invitations/{invitation}", self.withdraw_invitation, Role.OPERATE),
         ]
@@ -151,15 +152,15 @@ class Invitations:
 
     def list_invitations(
         self, instance: InstanceRef | None = None, caller: Caller = ROOT
-    ) -> list[InvitationView]:
+    ) -> Iterator[InvitationView]:
         """List the open invitations, and those that ended within the last day."""
         state = self._machine.state
         selected = caller.select_instance(state, instance)
-        return [
+        return (
             self._view(row)
-            for row in state.invitations.values()
+            for row in list(state.invitations.values())
             if selected is None or instance_of(row) == selected
-        ]
+        )
 
     async def withdraw_invitation(
         self, invitation: NameField, origin: Origin, caller: Caller = ROOT

@@ -5,6 +5,7 @@ Only agents change mappings, by registering, so this resource is read-only.
 
 import ipaddress
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from operator import itemgetter
 from typing import Annotated, TypeAlias
 
@@ -128,10 +129,8 @@ class Mappings:
         """List mappings by address: one page, or all of them."""
         state = self._machine.state
         term = SearchTerm(search)
-        rows: Iterable[Mapping] = state.mappings.values()
-        if (selected := caller.select_instance(state, instance)) is not None:
-            peers = state.names.get(selected, {}).values()
-            rows = (row for peer in peers for row in state.peer_mappings.get(peer, {}).values())
+        selected = caller.select_instance(state, instance)
+        rows = list(state.mappings.values()) if selected is None else _mappings_of(state, selected)
 
         def matches(row: Mapping) -> bool:
             addresses = [locator.address for locator in row.locators]
@@ -143,12 +142,11 @@ class Mappings:
             matches,
             sort_key=lambda row: place_order(row.key),
             after=None if after is None else place_order(_parse_cursor(after)),
-            limit=limit or len(state.mappings),
         )
         if not limit:
             return (mapping_view(row, state) for row in matching)
-        views = [mapping_view(row, state) for row in matching[:limit]]
-        cursor = f"{views[-1]['instance']},{views[-1]['prefix']}" if len(matching) > limit else None
+        views = [mapping_view(row, state) for row in islice(matching, limit)]
+        cursor = f"{views[-1]['instance']},{views[-1]['prefix']}" if next(matching, None) else None
         return Page(views, total, cursor)
 
     def show_mapping(
@@ -196,6 +194,13 @@ class Mappings:
             "peer": peer_name(state, peer) if peer else None,
             "owner": peer_name(state, owner) if owner else None,
         }
+
+
+def _mappings_of(state: State, instance: int) -> Iterator[Mapping]:
+    """Yield the mappings of an instance. Its peers may change or move away meanwhile."""
+    for peer in list(state.names.get(instance, {}).values()):
+        rows = state.peer_mappings.get(peer, {}).values()
+        yield from [row for row in rows if row.instance == instance]
 
 
 def _parse_cursor(cursor: str) -> Place:

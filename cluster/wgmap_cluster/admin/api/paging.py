@@ -6,9 +6,10 @@ event loop every few hundred. A page may or may not reflect changes made during 
 
 import asyncio
 import contextlib
+import heapq
 import ipaddress
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 from typing import Annotated, Any, Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -34,7 +35,7 @@ PageSize: TypeAlias = Annotated[int, Field(ge=1, le=1000, description="Maximum n
 class Page(NamedTuple, Generic[RowT]):
     """One page of a list."""
 
-    rows: list[RowT]
+    rows: Iterable[RowT]  # They may be made only while they are sent.
     total: int  # the number of rows in all pages together
     after: str | None = None  # the cursor for the next page; None on the last page
 
@@ -74,17 +75,18 @@ async def scan(
     matches: Callable[[RowT], bool],
     sort_key: Callable[[RowT], Any],
     after: Any,
-    limit: int,
-) -> tuple[list[RowT], int]:
-    """Return the first matching rows whose sort key is above ``after``, and the count of matches.
+) -> tuple[Iterator[RowT], int]:
+    """Return the matching rows whose sort key is above ``after``, in order, and count all matches.
 
-    Up to ``limit + 1`` rows are returned: the extra row shows that another page follows.
+    ``table`` must tolerate changes between two rows. Each batch is sorted by itself, and the result
+    merges them on demand, so no step takes long.
     """
-    rows = iter(list(table))
-    matching: list[RowT] = []
+    rows = iter(table)
+    runs: list[list[RowT]] = []
+    total = 0
     while batch := list(islice(rows, ROWS_PER_TURN)):
-        matching += filter(matches, batch)
+        run = sorted(filter(matches, batch), key=sort_key)
+        total += len(run)
+        runs.append(run if after is None else run[bisect_right(run, after, key=sort_key) :])
         await asyncio.sleep(0)
-    matching.sort(key=sort_key)
-    first = 0 if after is None else bisect_right(matching, after, key=sort_key)
-    return matching[first : first + limit + 1], len(matching)
+    return iter(heapq.merge(*runs, key=sort_key)), total

@@ -467,7 +467,7 @@ class Peers:
 
         A search finds a part of a name or tag, a whole key, or the peers of an address or prefix.
         """
-        await self._fleet.settle()
+        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
         facets = list(map(tag_facet, tag))
         if state is not None:
             facets.append(state)
@@ -489,7 +489,7 @@ class Peers:
         if next(remaining, None):
             last, _ = page[-1]
             cursor = f"{last.peer.name},{last.peer.instance}"
-        return Page([self.view(peer) for _, peer in page], len(entries), cursor)
+        return Page((self.view(peer) for _, peer in page), len(entries), cursor)
 
     async def _search(
         self, term: SearchTerm, facets: list[str], instance: int | None
@@ -517,9 +517,9 @@ class Peers:
         self, name: NameField, instance: InstanceRef | None = None, caller: Caller = ROOT
     ) -> PeerDetailView:
         """Show a peer with its mappings. The ETag is its revision."""
-        self._fleet.step()
         state = self._machine.state
         peer = caller.find_peer(state, name, instance)
+        self._fleet.step(peer.instance)
         report = None if peer.revoked else peer.report
         # An outdated refusal may be about another instance, from which the peer was moved.
         current = None if agent_config.is_outdated(peer, state) else report

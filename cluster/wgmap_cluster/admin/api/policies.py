@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import sha256
 from operator import itemgetter
 from typing import Annotated, TypeAlias
@@ -16,18 +16,20 @@ from wgmap.config import Section
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
 from wgmap.internet import is_public
 from wgmap.protocol.grants import Service
-from wgmap_cluster.admin import metering, policy_diff
+from wgmap_cluster.admin import policy_diff
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up, require_complete
 from wgmap_cluster.admin.api.fields import InstanceRef
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.policy_diff import LossView, RuleChanges
+from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.admin.policy_child import PolicyChildren
+from wgmap_cluster.admin.policy_diff import RuleChanges
+from wgmap_cluster.admin.policy_jobs import Compared, Explain, LossView, Parse, Subject
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy import file
-from wgmap_cluster.policy.access import Access
 from wgmap_cluster.policy.ends import End, peer_with
-from wgmap_cluster.policy.explain import explain
+from wgmap_cluster.policy.explain import Explanation
 from wgmap_cluster.policy.rules import Document, RuleSet
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.state import policies
@@ -105,12 +107,18 @@ class Policies:
     """The handlers of /v1/policy."""
 
     def __init__(
-        self, machine: Machine, log: OperatorsLog, execute: Execute, confirmations: Confirmations
+        self,
+        machine: Machine,
+        log: OperatorsLog,
+        execute: Execute,
+        confirmations: Confirmations,
+        meter: Meter,
     ) -> None:
         self._machine = machine
         self._log = log
         self._execute = execute
         self._confirmations = confirmations
+        self._children = PolicyChildren(meter)
         self._tenant_limit = RateLimiter(*TENANT_RATE)
         self._busy_tenants: set[int | None] = set()
 
@@ -155,13 +163,15 @@ class Policies:
         async with self._admitted(caller):
             await catch_up(self._machine, self._log)
             number = self._find_instance(caller, instance)
-            new = await _parse(body, caller)
+            data = await self._parse(body, caller)
+            new = _decode(data)
             state = self._machine.state
             etag = policies.etag(state.policies.get(number))
             old = self._document(number)
             peers = (state.peers[peer] for peer in state.names.get(number, {}).values())
             enrolled = [peer for peer in peers if not peer.revoked]
-            losses = policy_diff.Losses(state, number, old.rule_set if old else None, new.rule_set)
+            compare = partial(self._children.run, caller.instance, result_type=Compared)
+            losses = policy_diff.Losses(state, number, self._content(number), data, compare)
             await losses.collect(self._log)
         return {
             "instance": number,
@@ -190,8 +200,7 @@ class Policies:
         async with self._admitted(caller):
             await catch_up(self._machine, self._log)
             number = self._find_instance(caller, instance)
-            new = await _parse(body, caller)
-            data = await metering.to_thread(new.encode)
+            data = await self._parse(body, caller)
             if len(data) > MAX_POLICY_PIECES * POLICY_PIECE_BYTES:
                 raise ConfigError("the policy is too large for the log; use fewer or wider rules")
             digest = sha256(data).digest()
@@ -200,7 +209,7 @@ class Policies:
                 row = PolicyPiece(number, digest, position, piece)
                 await self._execute(PutPolicyPiece(row, origin))
             old = self._document(number) or Document()
-            summary = _summarize(old.rule_set, new.rule_set)
+            summary = _summarize(old.rule_set, _decode(data).rule_set)
             return await self._switch(SetPolicy(number, digest, summary, origin, revision))
 
     async def remove_policy(
@@ -238,20 +247,21 @@ class Policies:
         else:
             far_end = self._find_end(number, destination)
         ends = self._find_end(number, source), far_end
-        document = self._document(number)
+        policy = self._content(number)
         view: WhyView = {
             "instance": number,
             "source": ends[0].name,
             "destination": ends[1].name,
             "service": service or None,
-            "has_policy": document is not None,
+            "has_policy": policy is not None,
             "allowed": True,
             "rules": [],
             "nearest": [],
         }
-        if document is None or ends[0].name == ends[1].name:
+        if policy is None or ends[0].name == ends[1].name:
             return view
-        result = await metering.to_thread(explain, Access(document.rule_set), *ends, wanted)
+        job = Explain(policy, Subject.of(ends[0]), Subject.of(ends[1]), wanted)
+        result = await self._children.run(caller.instance, job, Explanation)
         view["allowed"] = bool(result.allowed_by)
         view["rules"] = result.allowed_by
         view["nearest"] = [{"rule": near.rule, "lacks": near.lacks} for near in result.nearest]
@@ -280,10 +290,18 @@ class Policies:
         require_complete(self._machine.state)
         return caller.find_instance(self._machine.state, instance)
 
-    def _document(self, instance: int) -> Document | None:
+    async def _parse(self, body: PolicyFile, caller: Caller) -> bytes:
+        limits = file.TENANT_LIMITS if caller.is_tenant else file.OPERATOR_LIMITS
+        return await self._children.run(caller.instance, Parse(body.text, limits), bytes)
+
+    def _content(self, instance: int) -> bytes | None:
         state = self._machine.state
         row = state.policies.get(instance)
-        return None if row is None else _decode(policies.content(state, instance, row.digest))
+        return None if row is None else policies.content(state, instance, row.digest)
+
+    def _document(self, instance: int) -> Document | None:
+        content = self._content(instance)
+        return None if content is None else _decode(content)
 
     def _find_exit(self, instance: int, name: str, destination: str) -> End:
         """Return an address of the Internet behind an exit. Raises NotFoundError or ConfigError."""
@@ -307,11 +325,6 @@ class Policies:
                 return End.of(state, owner, address)
         label = state.instance_label(instance)
         raise NotFoundError(f"no peer of instance {label} has the name or address {given!r}")
-
-
-async def _parse(body: PolicyFile, caller: Caller) -> Document:
-    limits = file.TENANT_LIMITS if caller.is_tenant else file.OPERATOR_LIMITS
-    return (await metering.to_thread(file.parse, body.text, limits)).document
 
 
 def _summarize(old: RuleSet, new: RuleSet) -> str:

@@ -1,6 +1,7 @@
 """Suspend, resume, revoke and delete peers, and list the revocations that this has caused."""
 
 from bisect import bisect_right
+from itertools import accumulate
 from typing import Annotated, TypeAlias
 
 from pydantic import Field
@@ -20,6 +21,7 @@ from wgmap_cluster.state.commands import DeletePeer, Origin, Revoke, SetSuspende
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Peer, Revocation, Role
 
+MAX_TENANT_PREFIXES = 4000  # in one response, which is made in one step
 MAX_REVOCATIONS = 1000  # in one response
 # Per second and burst, for each tenant at each server. All agents of the cluster follow the numbers
 # of revocations, which have 32 bits.
@@ -143,6 +145,8 @@ class Revocations:
             start = bisect_right(numbers, since)
             rows = [state.revocations[number] for number in numbers[start : start + limit + 1]]
             last = numbers[-1] if numbers else 0
+            prefixes = list(accumulate(len(row.prefixes) for row in rows))
+            limit = min(limit, bisect_right(prefixes, MAX_TENANT_PREFIXES))
         else:
             rows = list(state.revoked_since(since, limit + 1))
             last = state.cluster.last_revocation

@@ -28,6 +28,7 @@ from wgmap_cluster.admin.api.servers import Servers
 from wgmap_cluster.admin.api.status import Status
 from wgmap_cluster.admin.api.tokens import Tokens
 from wgmap_cluster.admin.fleet import Fleet
+from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters
@@ -64,7 +65,8 @@ class AdminApi:
         self._log = log
         self._note = note
         self._lease_until = lease_until
-        self.fleet = Fleet(machine, presence)
+        self.meter = Meter()
+        self.fleet = Fleet(machine, presence, self.meter.measure)
         self.fleet_summary = FleetSummary(machine, self.fleet)
         self.status = Status(
             self.name, machine, log, voters, note, counters, fleet=self.fleet_summary
@@ -76,7 +78,7 @@ class AdminApi:
         self.revocations = Revocations(machine, log, confirmations)
         self.mappings = Mappings(machine, log, staleness_s)
         self.instances = Instances(machine, execute, self.fleet)
-        self.policies = Policies(machine, log, execute, confirmations)
+        self.policies = Policies(machine, log, execute, confirmations, self.meter)
         self.tokens = Tokens(machine, log, execute, confirmations)
         self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)

@@ -14,25 +14,25 @@ from aiohttp.typedefs import Handler
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import ForbiddenError, UnavailableError
-from wgmap_cluster.admin import metering, tokens
+from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.http import ui_files
-from wgmap_cluster.admin.http.connections import MAX_PER_TOKEN, Connections
+from wgmap_cluster.admin.http.connections import MAX_PER_TENANT, MAX_PER_TOKEN, Connections
 from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, TOKEN, problem
-from wgmap_cluster.rate_limit import ProcessorBudget, RateLimiter, SourceLimiter, source_of
+from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.rate_limit import RateLimiter, SourceLimiter, source_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
 
 REQUESTS = (50.0, 200)  # per second and burst, for each token
-# The part of a processor, and the burst in seconds, for all requests of one tenant. One request for
-# a long list can cost as much as a thousand others.
-TENANT_PROCESSOR = (0.25, 5.0)
+TENANT_REQUESTS = (100.0, 400)  # likewise for all tokens of one tenant
 FAILURES = (0.5, 10)  # likewise for each source's requests without a valid token; then 429
 LOGGED_FAILURES = ((0.1, 10), (1.0, 100))  # lines in the journal: of each source, and of all
 # A server without a quorum cannot know that a token is still valid, and shows only its own plight.
 DIAGNOSTIC_PATHS = frozenset(
     f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
 )
+_IS_LAST = web.RequestKey("is_last", bool)  # on its connection
 _LOG = Log("admin")
 
 
@@ -45,13 +45,15 @@ class Guard:
         connections: Connections,
         is_current: Callable[[], Awaitable[bool]],
         counters: Counter[str],
+        meter: Meter,
     ) -> None:
         """``is_current`` returns whether a quorum confirms this server's copy of the state."""
         self._machine = machine
         self._is_current = is_current
         self._connections = connections
         self._requests = RateLimiter(*REQUESTS)
-        self._processor = ProcessorBudget(*TENANT_PROCESSOR)
+        self._tenant_requests = RateLimiter(*TENANT_REQUESTS)
+        self._meter = meter
         self._failures = RateLimiter(*FAILURES)
         self._logged_failures = SourceLimiter(*LOGGED_FAILURES)
         self._counters = counters
@@ -74,18 +76,20 @@ class Guard:
         with self._connections.serving(request.protocol):
             if holder.instance is None:
                 return await handler(request)
-            return await metering.run(
-                lambda: self._processor.measure(holder.instance, now()), handler(request)
-            )
+            request[_IS_LAST] = self._connections.is_used_up(request.protocol)
+            return await self._meter.run(holder.instance, handler(request))
 
     def _check_limits(self, request: web.Request, holder: Token) -> str | None:
         """Count a request against its token's limits, and return why it is refused, or None."""
         if not self._requests.allows(holder.name, now()):
             return "too many requests with this token"
-        if self._processor.debt_s(holder.instance, now()):
+        tenant = holder.instance
+        if tenant is not None and not self._tenant_requests.allows(tenant, now()):
+            return "too many requests with the tokens of this instance"
+        if tenant is not None and self._meter.debt_s(tenant):
             return "this instance's requests cause too much work; ask for fewer rows"
         if not self._connections.claim(request.protocol, holder):
-            return f"this token has {MAX_PER_TOKEN} connections already"
+            return f"this token has {MAX_PER_TOKEN} connections, or its instance {MAX_PER_TENANT}"
         return None
 
     async def _authorize(self, holder: Token, path: str) -> None:
@@ -119,12 +123,12 @@ class Guard:
 
 
 async def close_unless_admitted(request: web.Request, response: web.StreamResponse) -> None:
-    """End the connection after an answer that no token's limit has counted.
+    """End the connection after an answer that no token's limit has counted, or that is its last.
 
     Otherwise any client could keep the process busy with pipelined requests or an endless body.
     This is a response hook because aiohttp answers some requests before any middleware.
     """
-    if CALLER not in request:
+    if CALLER not in request or request.get(_IS_LAST):
         response.headers["Connection"] = "close"
         request.protocol.close()
 

@@ -35,6 +35,7 @@ from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.rows import Author, Token
 
 ROWS_PER_PIECE = 200  # of a long array; other requests are served between the pieces
+PIECE_BYTES = 32 * 1024  # A piece also ends at this size, because a tenant can make its rows long.
 WRITE_S = 30.0  # timeout for writing one piece of a response
 READ_BYTES = 64 * 1024
 READ_S = 60.0  # timeout for reading one piece of a request
@@ -107,7 +108,10 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
     if "revision" in route.hints:
         arguments["revision"] = _parse_if_match(request.headers.get("If-Match", "*"))
     if "body" in route.hints:
-        data = await request.clone(client_max_size=route.max_body_bytes).read()
+        try:
+            data = await request.clone(client_max_size=route.max_body_bytes).read()
+        except (ConnectionError, web.RequestPayloadError) as error:
+            raise ConfigError("the body is malformed, or stopped before its end") from error
         arguments["body"] = parse(data, route.hints["body"])
     if "origin" in route.hints:
         arguments["origin"] = _origin(request)
@@ -170,7 +174,8 @@ async def _respond(route: Route, request: web.Request, result: Any) -> web.Strea
     if isinstance(result, AsyncGenerator):
         return await _stream_response(request, route.media, result)
     if isinstance(result, Page):
-        return web.json_response(result.rows, headers=_page_headers(request, result))
+        pieces = _encode_array(iter(result.rows))
+        return await _stream_response(request, route.media, pieces, _page_headers(request, result))
     headers = {"ETag": f'"{route.etag(result)}"'} if route.etag else {}
     status = HTTPStatus.CREATED if route.creates and result["changed"] else HTTPStatus.OK
     return web.json_response(result, headers=headers, status=status)
@@ -179,20 +184,34 @@ async def _respond(route: Route, request: web.Request, result: Any) -> web.Strea
 async def _encode_array(rows: Iterator[object]) -> Pieces:
     """Encode a JSON array piece by piece, because it may have a hundred thousand rows."""
     separator = "["
-    while batch := list(islice(rows, ROWS_PER_PIECE)):
-        yield (separator + ", ".join(map(json.dumps, batch))).encode()
+    while batch := list(_encode_piece(rows)):
+        yield (separator + ", ".join(batch)).encode()
         separator = ", "
     yield b"[]" if separator == "[" else b"]"
 
 
-async def _stream_response(request: web.Request, media: str, pieces: Pieces) -> web.StreamResponse:
+def _encode_piece(rows: Iterator[object]) -> Iterator[str]:
+    size = 0
+    for text in map(json.dumps, islice(rows, ROWS_PER_PIECE)):
+        yield text
+        size += len(text)
+        if size >= PIECE_BYTES:
+            return
+
+
+async def _stream_response(
+    request: web.Request, media: str, pieces: Pieces, headers: dict[str, str] | None = None
+) -> web.StreamResponse:
     """Send pieces as fast as the client reads, and yield to the event loop between them."""
-    response = web.StreamResponse()
+    response = web.StreamResponse(headers=headers)
     response.content_type = media
     async with aclosing(pieces):
         # The headers wait for the first piece, so that an early error still gets its status.
         piece = await anext(pieces, None)
-        await response.prepare(request)
+        try:
+            await response.prepare(request)
+        except ConnectionError:  # The client has hung up.
+            return response
         while piece is not None:
             try:
                 async with asyncio.timeout(WRITE_S):

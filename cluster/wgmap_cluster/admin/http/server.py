@@ -91,8 +91,14 @@ class AdminServer:
     async def _open_tcp(self, cleanup: AsyncExitStack, context: SSLContext, port: Port) -> None:
         cleanup.callback(port.close)
         self._api.status.watch(port)
-        connections = Connections(self._api.machine)
-        guard = Guard(self._api.machine, connections, self._api.is_current, self._api.counters)
+        connections = Connections(self._api.machine, self._api.meter)
+        guard = Guard(
+            self._api.machine,
+            connections,
+            self._api.is_current,
+            self._api.counters,
+            self._api.meter,
+        )
         runner = await self._start_runner(cleanup, guard)
 
         async def serve() -> None:

@@ -108,6 +108,7 @@ PARAMETERS = {
 @pytest.fixture
 async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Opened]:
     monkeypatch.setattr(auth, "REQUESTS", (1.0, 10_000))
+    monkeypatch.setattr(auth, "TENANT_REQUESTS", (1.0, 10_000))
     monkeypatch.setattr(policies, "TENANT_RATE", (1.0, 10_000))
     monkeypatch.setattr(auth, "FAILURES", (1.0, 10_000))
     async with opening(tmp_path) as made:

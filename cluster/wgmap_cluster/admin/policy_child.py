@@ -1,0 +1,82 @@
+"""Runs each of the ``policy_jobs`` in a process of its own, which the kernel ends at its limits.
+
+Nobody can tell what a policy costs before it is evaluated. A thread could not be ended, and would
+hold the interpreter's lock. At most two children run: one for the operators, one for the tenants.
+"""
+
+import asyncio
+import sys
+from asyncio.subprocess import PIPE
+from collections import defaultdict
+from contextlib import suppress
+from typing import TypeVar
+
+import msgspec
+
+from wgmap.errors import ConfigError, UnavailableError
+from wgmap_cluster.admin import policy_jobs
+from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.admin.policy_jobs import Allowance, Answer, Job
+
+TENANT_ALLOWANCE = Allowance(processor_s=3.0, memory_bytes=128 << 20)
+OPERATOR_ALLOWANCE = Allowance(processor_s=60.0, memory_bytes=512 << 20)
+Result = TypeVar("Result")
+
+
+class PolicyChildren:
+    """Starts the children in turns, and charges their processor time to their tenants."""
+
+    def __init__(self, meter: Meter) -> None:
+        self._meter = meter
+        self._queues = defaultdict[int | None, asyncio.Lock](asyncio.Lock)
+        self._tenants_turn = asyncio.Lock()
+
+    async def run(self, tenant: int | None, job: Job, result_type: type[Result]) -> Result:
+        """Return the result of a job. ``tenant`` is None for an operator of the cluster.
+
+        Raises ConfigError for an invalid or too costly policy, and UnavailableError.
+        """
+        # In the request's own task, a tenant in debt would keep the turn while its steps wait.
+        answer = await asyncio.create_task(self._run_in_turn(tenant, job))
+        if answer.error:
+            raise ConfigError(answer.error)
+        return msgspec.msgpack.decode(answer.result, type=result_type)
+
+    async def _run_in_turn(self, tenant: int | None, job: Job) -> Answer:
+        async with self._queues[tenant]:
+            if tenant is None:
+                return await run_child(job, OPERATOR_ALLOWANCE)
+            await asyncio.sleep(self._meter.debt_s(tenant))
+            used_s = TENANT_ALLOWANCE.processor_s  # unless the child lives to tell
+            try:
+                async with self._tenants_turn:
+                    answer = await run_child(job, TENANT_ALLOWANCE)
+                used_s = answer.used_s
+            finally:
+                self._meter.charge(tenant, used_s)
+            return answer
+
+
+async def run_child(job: Job, allowance: Allowance) -> Answer:
+    """Run one job in a new process. Raises ConfigError at a limit, and UnavailableError."""
+    command = sys.executable, "-P", "-m", policy_jobs.__name__
+    try:
+        child = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
+    except OSError as error:
+        detail = f"no process can be started for the policy ({error.strerror}); try again"
+        raise UnavailableError(f"not done: {detail}") from error
+    try:
+        output, _ = await child.communicate(msgspec.msgpack.encode((job, allowance)))
+    finally:
+        with suppress(ProcessLookupError):
+            child.kill()
+        await child.wait()
+    if child.returncode in policy_jobs.EXITS_AT_A_LIMIT:
+        raise ConfigError(
+            f"the policy takes more than {allowance.processor_s:g} s or"
+            f" {allowance.memory_bytes >> 20} MB to evaluate; use fewer or simpler rules and tests"
+        )
+    if child.returncode:
+        detail = f"the policy's process ended with {child.returncode}; see this server's journal"
+        raise UnavailableError(f"not done: {detail}")
+    return msgspec.msgpack.decode(output, type=Answer)

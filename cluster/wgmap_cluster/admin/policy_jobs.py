@@ -1,0 +1,197 @@
+"""The work on policies that runs in a child of the admin process, and that child's program.
+
+It reads a job from its input, limits itself, and writes an ``Answer``. A policy is passed as the
+bytes of ``Document.encode``. Each job pays for this module's imports, so they are few.
+"""
+
+import os
+import resource
+import signal
+import sys
+from time import process_time
+from typing import NamedTuple, Self, TypeAlias
+
+import msgspec
+from msgspec import Struct
+from typing_extensions import TypedDict
+
+from wgmap.addresses import prefix_to_bytes
+from wgmap.errors import ConfigError
+from wgmap.internet import DEFAULT_ROUTES
+from wgmap.protocol.grants import Service
+from wgmap_cluster.policy import file
+from wgmap_cluster.policy.access import Access, Flow, Party
+from wgmap_cluster.policy.ends import End
+from wgmap_cluster.policy.explain import Explanation, explain
+from wgmap_cluster.policy.rules import OWN, Document
+from wgmap_cluster.state.peer_spec import PeerSpec
+
+_OUT_OF_MEMORY = 12  # an exit code
+EXITS_AT_A_LIMIT = (_OUT_OF_MEMORY, -signal.SIGPROF)
+
+
+class Allowance(NamedTuple):
+    """The limits of one job."""
+
+    processor_s: float
+    memory_bytes: int
+
+
+class Answer(Struct):
+    """The encoded result of a job, or the text of its ConfigError."""
+
+    result: bytes = b""
+    error: str = ""
+    used_s: float = 0.0  # processor time
+
+
+class Subject(NamedTuple):
+    """An ``End`` with only the settings that rules test, so that no secret reaches the child."""
+
+    name: str
+    prefixes: tuple[bytes, ...]
+    tags: tuple[str, ...]
+    is_exit: bool
+    address: bytes
+
+    @classmethod
+    def of(cls, end: End) -> Self:
+        """Convert an end."""
+        return cls(end.name, end.spec.prefixes, end.spec.tags, end.spec.is_exit, end.address)
+
+    def end(self) -> End:
+        """Convert it back."""
+        spec = PeerSpec(self.prefixes, tags=self.tags, is_exit=self.is_exit)
+        return End(self.name, spec, self.address)
+
+
+class LossView(TypedDict):
+    """A pair in contact whose source may open less than before."""
+
+    source: str
+    destination: str
+    loses: list[str]  # grants that the new policy no longer gives in full
+    keeps: list[str]  # all grants under the new policy
+
+
+class Compared(NamedTuple):
+    """The first losses, and the number of all."""
+
+    listed: list[LossView]
+    total: int
+
+
+class Parse(Struct, tag=True):
+    """Parse, index and test a policy file."""
+
+    text: str
+    limits: file.Limits
+
+    def run(self) -> bytes:
+        """Return the encoded policy. Raises ConfigError."""
+        return file.parse(self.text, self.limits).document.encode()
+
+
+class Explain(Struct, tag=True):
+    """Find the rules that allow a connection, or the nearest ones."""
+
+    policy: bytes
+    source: Subject
+    destination: Subject
+    service: Service | None
+
+    def run(self) -> Explanation:
+        """Return those rules."""
+        return explain(
+            _access(self.policy), self.source.end(), self.destination.end(), self.service
+        )
+
+
+class Compare(Struct, tag=True):
+    """Find what some pairs lose, in either direction, when one policy replaces another."""
+
+    old: bytes | None  # None if there is no policy so far
+    new: bytes
+    pairs: list[tuple[Subject, Subject]]
+    max_listed: int
+    max_grants: int  # After these, no further loss is listed.
+
+    def run(self) -> Compared:
+        """Return the losses."""
+        old = None if self.old is None else _access(self.old)
+        new = _access(self.new)
+        listed: list[LossView] = []
+        count = 0
+        grants = 0
+        for source, destination in (*self.pairs, *(pair[::-1] for pair in self.pairs)):
+            specs = source.end().spec, destination.end().spec
+            parties = tuple(map(new.party, specs))
+            kept = new.flows(*parties)
+            had = _all_flows(*parties) if old is None else old.flows(*map(old.party, specs))
+            lost = [flow for flow in set(had) - set(kept) if not _is_kept(flow, kept)]
+            count += bool(lost)
+            if lost and len(listed) < self.max_listed and grants < self.max_grants:
+                grants += len(lost) + len(kept)
+                loss: LossView = {
+                    "source": source.name,
+                    "destination": destination.name,
+                    "loses": list(map(str, sorted(lost))),
+                    "keeps": list(map(str, kept)),
+                }
+                listed.append(loss)
+        return Compared(listed, count)
+
+
+Job: TypeAlias = Parse | Explain | Compare
+
+
+def _access(policy: bytes) -> Access:
+    return Access(Document.decode(policy).rule_set)
+
+
+def _all_flows(source: Party, destination: Party) -> tuple[Flow, ...]:
+    """Return the flows between two peers without a policy."""
+    internet = tuple(map(prefix_to_bytes, DEFAULT_ROUTES)) if destination.profile.is_exit else ()
+    return tuple(
+        Flow(Service(), start, end)
+        for start in (OWN, *source.profile.networks)
+        for end in (OWN, *destination.profile.networks, *internet)
+        if not (start and end) or len(start) == len(end)
+    )
+
+
+def _is_kept(flow: Flow, kept: tuple[Flow, ...]) -> bool:
+    """Return whether flows allow all of one, also if its ports are now spread over several."""
+    low = flow.service.low
+    for other in sorted(kept, key=lambda other: other.service.low):
+        if other.covers(flow._replace(service=flow.service._replace(low=low, high=low))):
+            low = other.service.high + 1
+            if low > flow.service.high:
+                return True
+    return False
+
+
+def answer(job: Job) -> Answer:
+    """Run a job in this process."""
+    try:
+        return Answer(result=msgspec.msgpack.encode(job.run()))
+    except ConfigError as error:
+        return Answer(error=str(error))
+
+
+def main() -> None:
+    """Run the job on the standard input within its allowance."""
+    job, allowance = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[Job, Allowance])
+    resource.setrlimit(resource.RLIMIT_DATA, (allowance.memory_bytes, allowance.memory_bytes))
+    # The signal of this timer has no handler, so it ends the process even inside a C function.
+    signal.setitimer(signal.ITIMER_PROF, allowance.processor_s)
+    try:
+        result = answer(job)
+    except MemoryError:
+        os._exit(_OUT_OF_MEMORY)  # An orderly exit would need memory.
+    result.used_s = process_time()
+    sys.stdout.buffer.write(msgspec.msgpack.encode(result))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,178 @@
+"""A tenant has a share of the admin process, however many requests and tokens it has."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import Mock
+
+import aiohttp
+import pytest
+
+from support.builders.state_machine import Driver, enrol, set_instance
+from support.builders.tls_api import Opened, issue, opening
+from wgmap_cluster import rate_limit
+from wgmap_cluster.admin import fleet, metering
+from wgmap_cluster.admin.api import paging
+from wgmap_cluster.admin.api.caller import Caller
+from wgmap_cluster.admin.api.fleet import FleetSummary
+from wgmap_cluster.admin.fleet import ALL, Fleet
+from wgmap_cluster.admin.http import auth, connections, routing
+from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.state.rows import Role
+from wgmap_cluster.stream.messages import NO_PRESENCE
+
+HOSTILE = 1
+VICTIM = 2
+REQUESTS = 5  # the burst of a tenant in these tests
+
+
+@pytest.fixture(autouse=True)
+def stopped_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(auth, "now", lambda: 0.0)
+    monkeypatch.setattr(metering, "now", lambda: 0.0)
+    monkeypatch.setattr(rate_limit, "thread_time", lambda: 0.0)
+
+
+@pytest.fixture
+async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Opened]:
+    monkeypatch.setattr(auth, "TENANT_REQUESTS", (1.0, REQUESTS))
+    async with opening(tmp_path) as made:
+        for name, instance in (("first", HOSTILE), ("second", HOSTILE), ("victim", VICTIM)):
+            await made.cluster.apply(set_instance(instance))
+            made.tokens[name] = await issue(made.cluster, name, Role.OPERATE, instance)
+        yield made
+
+
+async def statuses(opened: Opened, *names: str) -> list[int]:
+    return [(await opened.ask("GET", "/v1/peers", opened.tokens[name]))[0] for name in names]
+
+
+async def work(steps: list[str], letter: str, length: int) -> None:
+    for _ in range(length):
+        steps.append(letter)
+        await asyncio.sleep(0)
+
+
+async def test_many_requests_and_tasks_of_a_tenant_get_one_turn() -> None:
+    meter = Meter()
+    steps: list[str] = []
+    await asyncio.gather(
+        *(meter.run(HOSTILE, work(steps, "h", 5)) for _ in range(10)),
+        meter.run(HOSTILE, metering.gather(*(work(steps, "h", 5) for _ in range(10)))),
+        meter.run(VICTIM, work(steps, "v", 10)),
+        work(steps, ".", 1000),  # an operator's request
+    )
+    order = "".join(steps)
+    assert max(map(len, order.split("."))) == 1
+    assert max(map(len, order.replace(".", "").split("v")[:-1])) == 1
+
+
+async def test_debt_stops_the_requests_that_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps: list[str] = []
+    monkeypatch.setattr(rate_limit, "MAX_DEBT_S", 1e6)
+    monkeypatch.setattr(rate_limit, "thread_time", lambda: 1000.0 * steps.count("h"))
+    monkeypatch.setattr(metering, "TOTAL_PROCESSOR", (1.0, 1e6))
+    meter = Meter()
+    hostile = asyncio.gather(*(meter.run(HOSTILE, work(steps, "h", 5)) for _ in range(10)))
+    await meter.run(VICTIM, work(steps, "v", 10))
+    assert steps.count("h") == 1
+    hostile.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await hostile
+
+
+async def test_only_the_tenant_in_debt_is_refused(opened: Opened) -> None:
+    opened.cluster.api.meter.charge(HOSTILE, 10.0)
+    assert await statuses(opened, "first", "victim", "read") == [429, 200, 200]
+
+
+async def test_only_the_requests_of_tenants_are_metered(
+    opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = Mock(wraps=opened.cluster.api.meter.run)
+    monkeypatch.setattr(opened.cluster.api.meter, "run", run)
+    await statuses(opened, "first", "read", "victim")
+    assert [call.args[0] for call in run.call_args_list] == [HOSTILE, VICTIM]
+
+
+async def test_the_tokens_of_a_tenant_share_one_rate(opened: Opened) -> None:
+    names = *["first"] * REQUESTS, "second", "victim"
+    assert await statuses(opened, *names) == [200] * REQUESTS + [429, 200]
+
+
+async def test_the_tokens_of_a_tenant_share_its_connections(
+    opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "MAX_PER_TENANT", 1)
+    async with (
+        opened.session(opened.tokens["first"]) as session,
+        session.get("/v1/events?follow=1"),
+    ):
+        assert await statuses(opened, "second", "victim", "read") == [429, 200, 200]
+
+
+async def test_only_an_operator_may_send_without_end_on_a_connection(
+    opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "USED_UP_BYTES", 2000)
+    monkeypatch.setattr(connections, "MAX_RECEIVED_BYTES", 4000)
+
+    async def is_last(session: aiohttp.ClientSession, size: int) -> bool:
+        async with session.get("/v1/whoami", headers={"Padding": "x" * size}) as response:
+            await response.read()
+            return response.headers.get("Connection") == "close"
+
+    async with opened.session(opened.tokens["first"]) as session:
+        assert [await is_last(session, 1000) for _ in range(3)] == [False, True, False]
+        with pytest.raises(aiohttp.ClientConnectionError):
+            await is_last(session, 5000)
+    async with opened.session(opened.tokens["read"]) as session:
+        assert [await is_last(session, size) for size in (1000, 5000)] == [False, False]
+
+
+async def test_each_tenant_pays_for_the_index_of_its_own_peers() -> None:
+    driver = Driver()
+    measure = Mock(return_value=nullcontext())
+    index = Fleet(driver.machine, lambda: NO_PRESENCE, measure)
+    await index.settle()
+    for instance in (HOSTILE, VICTIM):
+        driver.done(set_instance(instance))
+        driver.done(enrol("a1", instance, instance=instance))
+    await FleetSummary(driver.machine, index).show_fleet(caller=Caller(Role.READ, VICTIM))
+    assert (index.count(ALL, HOSTILE), index.count(ALL, VICTIM)) == (0, 1)
+    await index.sweep()
+    measure.assert_called_once_with(HOSTILE)
+
+
+async def test_endless_changes_do_not_hold_up_an_operators_list(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(fleet, "PEERS_PER_TURN", 1)
+    driver = Driver()
+    settling = asyncio.create_task(Fleet(driver.machine, lambda: NO_PRESENCE).settle())
+    for number in range(1, 30):
+        driver.done(enrol(f"a{number}", number))
+        if number % 2 == 0:
+            await asyncio.sleep(0)
+    assert settling.done()
+
+
+async def test_no_step_sorts_a_whole_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paging, "ROWS_PER_TURN", 10)
+    steps: list[str] = []
+
+    def sort_key(row: int) -> int:
+        steps.append("k")
+        return -row
+
+    scanning = paging.scan(range(100), bool, sort_key, after=-50)
+    (rows, total), _ = await asyncio.gather(scanning, work(steps, ".", 20))
+    assert max(map(len, "".join(steps).split("."))) < 20
+    assert (list(rows), total) == (list(range(49, 0, -1)), 99)
+
+
+async def test_long_rows_make_short_pieces() -> None:
+    rows = iter(["x" * routing.PIECE_BYTES] * 3)
+    pieces = [piece async for piece in routing._encode_array(rows)]
+    assert max(map(len, pieces)) < 2 * routing.PIECE_BYTES
