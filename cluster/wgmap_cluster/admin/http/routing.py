@@ -125,8 +125,8 @@ def _origin(request: web.Request) -> Origin:
         wall=datetime.now(UTC).isoformat(timespec="seconds"),
         address=request.remote or "",
         author=Author.TENANT if request[CALLER].is_tenant else Author.OPERATOR,
-    )
         token=request[TOKEN].id if TOKEN in request else None,
+    )
 
 
 def _caller_name(request: web.Request) -> str:
