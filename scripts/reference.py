@@ -209,7 +209,8 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
 - **Repetition.** Every change [can be repeated](../provisioning.md#repeat-a-request) without harm.
 - **Limits.** A token may send 50 requests per second, on 16 connections; beyond that the status is
   429. All tokens of a tenant together have twice that, and may send 2 MB on one connection.
-  A connection without a token is closed after one answer, or after 10 s.
+  A connection without a token is closed after one answer, or after 10 s. A tenant also gets
+  429 beyond [its share of the log](../tenants.md#shares). `Retry-After` has the seconds to wait.
 - **Roles.** Only the methods below exist; there is no `HEAD` or `OPTIONS`. A client of the socket
   has the role `admin`, unless it names a lower one in the header `Wgmap-Role`.
 

@@ -59,6 +59,16 @@ class ChangedError(ConflictError):
     http_status = 412
 
 
+class TooFastError(WgmapError):
+    """The caller has used up a rate. The same request may succeed after ``retry_after_s``."""
+
+    http_status = 429
+
+    def __init__(self, reason: str, retry_after_s: int) -> None:
+        super().__init__(f"not done: {reason}; try again in {retry_after_s} s")
+        self.retry_after_s = retry_after_s
+
+
 class UnavailableError(WgmapError):
     """There is no quorum, or a timeout expired. The same request may succeed later."""
 

@@ -24,7 +24,8 @@ from wgmap.net import unix
 
 READ_TIMEOUT_S = 30.0
 CONNECT_TIMEOUT_S = 3.0  # over TCP, including TLS; then the next server is tried
-MAX_RATE_LIMIT_WAITS = 5  # of a second each, in one request
+MAX_RATE_LIMIT_WAITS = 10  # in one request; each piece of a tenant's policy may need one
+MAX_RATE_LIMIT_WAIT_S = 300
 # A change waits for other servers. A revocation takes up to twice the largest staleness limit.
 CHANGE_TIMEOUT_S = 150.0
 CHUNK_BYTES = 64 * 1024
@@ -210,7 +211,7 @@ def _exchange(
             if response.status != HTTPStatus.TOO_MANY_REQUESTS:
                 break
             connection.close()
-            time.sleep(1)
+            time.sleep(_retry_after_s(response))
             connection = target.connect(timeout_s)
             response = _send(connection, method, path, body, headers)
         yield response
@@ -222,6 +223,11 @@ def _exchange(
         raise UnavailableError(f"{target}: incomplete answer ({error!r})") from error
     finally:
         connection.close()
+
+
+def _retry_after_s(response: http.client.HTTPResponse) -> int:
+    seconds = response.getheader("Retry-After", "")
+    return min(int(seconds), MAX_RATE_LIMIT_WAIT_S) if seconds.isdecimal() else 1
 
 
 def path_segment(name: str) -> str:

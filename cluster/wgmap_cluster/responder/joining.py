@@ -21,6 +21,7 @@ from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.responder.actions import PROPOSAL_TIMEOUT_S, Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
+from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.shares import TenantTime, Turns
 from wgmap_cluster.state import commands, searches
 from wgmap_cluster.state.commands import Command, Join, JoinServer, Origin, Reason
@@ -48,8 +49,11 @@ class PendingJoin(NamedTuple):
 class Joining:
     """Proposes joins and answers the hosts."""
 
-    def __init__(self, follower: Follower, counters: Counter[str], time: TenantTime) -> None:
+    def __init__(
+        self, follower: Follower, counters: Counter[str], time: TenantTime, gate: LogGate
+    ) -> None:
         self._follower = follower
+        self._gate = gate
         self._counters = counters
         self._pending: dict[int, PendingJoin] = {}  # by proposal number
         self._searches: dict[int, tuple[Search[Command], Source]] = {}  # by instance
@@ -127,6 +131,8 @@ class Joining:
         is_full = not has_room(MAX_IN_FLIGHT, len(self._pending), instance_joins)
         if is_full or invitation_joins >= MAX_IN_FLIGHT_PER_INVITATION:
             raise RefusedError("join_overload")
+        if not self._gate.admits(command, instance, invitation, now):
+            return
         self._last_number -= 1
         self._pending[self._last_number] = PendingJoin(command, source, now, instance)
         yield Propose(self._last_number, command)

@@ -91,7 +91,7 @@ class Service:
         )
         self.searches = Searches(self.follower, self.counters)
         self.names = DnsServer(self.follower, self.counters, self.budget)
-        self._joining = Joining(self.follower, self.counters, self.budget.request_time)
+        self._joining = Joining(self.follower, self.counters, self.budget.request_time, gate)
         self._reports = Reports(self.follower, gate)
         self._devices = Devices(self.follower, self.counters, self.budget)
         self._holders = Holders(self.follower, self.counters, gate)

@@ -136,7 +136,7 @@ def test_many_invitations_leave_room_for_the_joins_of_another_tenant(
     make_work_cost(monkeypatch, 0.0)
     attempts = itertools.product(HOSTILE_TUNNELS, range(joining.MAX_IN_FLIGHT_PER_INVITATION))
     served = [join(network, tunnel, f"{tunnel} {number}") for tunnel, number in attempts]
-    assert sum(served) == joining.MAX_IN_FLIGHT
+    assert 0 < sum(served) < joining.MAX_IN_FLIGHT
     assert join(network, VICTIM_TUNNEL, "victim")
 
 

@@ -1,17 +1,28 @@
 """A tenant has a share of the log, through its hosts and through its tokens."""
 
+import asyncio
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
 import pytest
 from msgspec.structs import replace
 
 from support.builders import tables
+from support.builders.admin_cluster import found
+from support.builders.state_machine import ORIGIN, enrol, set_instance
+from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
 from wgmap.protocol import following
+from wgmap_cluster.admin.api import executor
 from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.cli import client
 from wgmap_cluster.log.etcd.log import SNAPSHOT_DIVISOR
+from wgmap_cluster.log.interface import Proposal
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.state import commands, quota
 from wgmap_cluster.state.machine import decide
-from wgmap_cluster.state.rows import Instance
+from wgmap_cluster.state.rows import Instance, Role
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream import log_share
 from wgmap_cluster.stream.messages import Propose, ProposeResult
@@ -119,3 +130,53 @@ def test_a_renewal_is_proposed_only_if_it_postpones_the_expiry() -> None:
     network.change(replace(tables.CLUSTER, clock=tables.CLUSTER.clock + 5))
     register(network, 2)
     assert [proposal.command for proposal in proposals(network.tick(1))] == [commands.Renew((2,))]
+
+
+async def test_a_token_beyond_the_share_waits_but_can_revoke(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits_s: list[float] = []
+    monkeypatch.setattr(log_share, "TENANT_RATE", (100.0, 10_000))
+    monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
+    monkeypatch.setattr(client, "time", Mock(sleep=waits_s.append))
+    async with opening(tmp_path) as opened:
+        await opened.cluster.apply(set_instance(ACME))
+        await opened.cluster.apply(enrol("cpe", 7, "10.66.0.1/32", instance=ACME))
+        token = await issue(opened.cluster, "acme", Role.OPERATE, ACME)
+        path = "/v1/peers/cpe"
+        callers = [*5 * [token], opened.tokens["operate"]]
+        statuses = [
+            (await opened.ask("PATCH", path, caller, json={"tags": [f"t{number}"]}))[0]
+            for number, caller in enumerate(callers)
+        ]
+        assert statuses == [200, 200, 200, 429, 429, 200]
+
+        target = client.UrlTarget("127.0.0.1", opened.port, opened.trusting)
+        patient = client.Client([target], token=token)
+        await asyncio.to_thread(patient.change, "PATCH", path, {"tags": ["late"]})
+        assert len(waits_s) == 1
+        assert (await opened.ask("POST", f"{path}/revoke", token))[0] == 200
+
+
+async def test_an_operator_waits_behind_one_command_of_a_tenant(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await found(tmp_path / "admin.sock")
+    await cluster.apply(set_instance(ACME))
+    await issue(cluster, "acme", Role.OPERATE, ACME)
+    state = cluster.machine.state
+    propose = cluster.log.propose
+
+    async def propose_later(*arguments: Any) -> Proposal:
+        await asyncio.sleep(0)
+        return await propose(*arguments)
+
+    monkeypatch.setattr(cluster.log, "propose", propose_later)
+    origin = replace(ORIGIN, token=state.tokens["acme"].id)
+    flood = [
+        replace(enrol(f"a{host}", host, f"10.66.0.{host}/32", instance=ACME), origin=origin)
+        for host in range(1, 5)
+    ]
+    execute = executor.Executor("ms1", cluster.machine, cluster.log).execute
+    await asyncio.gather(*map(execute, [*flood, enrol("own", 9, "10.66.0.9/32")]))
+    assert [peer.name for peer in state.peers.values()] == ["a1", "own", "a2", "a3", "a4"]

@@ -2,11 +2,19 @@
 
 Each command is first decided on this process's copy of the state, as a part of its request. One
 that is refused or changes nothing thus costs only its caller, and never enters the log (ADR 28).
+
+A tenant pays for any other with its share of the log. Its commands run one at a time, so that
+others never wait behind more than one from each server.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from math import ceil
 from typing import TypeAlias
+from weakref import WeakValueDictionary
 
+from wgmap.clock import now
 from wgmap.errors import (
     ChangedError,
     ConfigError,
@@ -14,6 +22,7 @@ from wgmap.errors import (
     ForbiddenError,
     LimitError,
     NotFoundError,
+    TooFastError,
     UnavailableError,
     WgmapError,
 )
@@ -21,15 +30,21 @@ from wgmap_cluster.log.interface import OperatorsLog, Outcome
 from wgmap_cluster.state.commands import (
     Command,
     CommandError,
+    DeletePeer,
     Done,
+    Origin,
     Reason,
     Refused,
     RefusedError,
+    Revoke,
+    SetSuspended,
+    Withdraw,
     decode,
     encode,
 )
 from wgmap_cluster.state.machine import Machine, decide
 from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.log_share import LogShare, price_of
 from wgmap_cluster.stream.proposer import Proposer
 
 BARRIER_TIMEOUT_S = 1.5
@@ -63,18 +78,24 @@ class Executor:
         self._machine = machine
         self._log = log
         self._proposer = Proposer(server_name, log)
+        self._share = LogShare()
+        self._locks = WeakValueDictionary[int, asyncio.Lock]()  # by tenant
 
     async def execute(self, command: Command) -> Done:
         """Decide a command, propose it if it changes rows, and wait until it is applied here.
 
         Raises ConfigError if the command is invalid in itself, ConflictError or NotFoundError if it
         does not fit the state, and UnavailableError without a quorum. In the last case the command
-        may still take effect, as the message says; repeating it is harmless.
+        may still take effect, as the message says; repeating it is harmless. Raises TooFastError
+        while a tenant has used up its share of the log.
         """
         await _read_barrier(self._log)
+        tenant = _tenant_of(self._machine.state, command)
+        lock = self._locks.setdefault(tenant, asyncio.Lock()) if tenant else nullcontext()
         result: Done | Refused = Refused(Reason.RACED)
         for _ in range(MAX_ATTEMPTS):
-            result = await self._attempt(command)
+            async with lock:
+                result = await self._attempt(command, tenant)
             if isinstance(result, Done):
                 return result
             if result.reason is not Reason.RACED:
@@ -84,16 +105,24 @@ class Executor:
         refusal.position = result.position
         raise refusal
 
-    async def _attempt(self, command: Command) -> Done | Refused:
+    async def _attempt(self, command: Command, tenant: int) -> Done | Refused:
         try:
             command = decode(encode(command))  # Only decoding checks the limits of the fields.
             command = await self._proposer.complete(self._machine.state, command)
             applied = decide(self._machine.state, command)
-            return await self._commit(command) if applied.rows else Done(applied.subjects)
+            if not applied.rows:
+                return Done(applied.subjects)
+            self._pay(tenant, price_of(command, applied.rows), is_urgent=_ends_access(command))
+            return await self._commit(command)
         except CommandError as error:
             raise ConfigError(str(error)) from error
         except RefusedError as error:
             return error.refused
+
+    def _pay(self, tenant: int, price: int, *, is_urgent: bool) -> None:
+        wait_s = self._share.take(self._machine.state, tenant, price, now(), is_urgent=is_urgent)
+        if wait_s:
+            raise TooFastError("this instance has used up its share of changes", ceil(wait_s))
 
     async def _commit(self, command: Command) -> Done | Refused:
         proposal = await self._proposer.propose(command)
@@ -108,6 +137,19 @@ class Executor:
                 raise UnavailableError(f"{text}; try again")
             case _:
                 raise TypeError(f"an operator's command has the result {proposal.result!r:.80}")
+
+
+def _tenant_of(state: State, command: Command) -> int:
+    """Return the instance of a command's token, or 0 if it comes from the cluster's operators."""
+    origin: Origin | None = getattr(command, "origin", None)
+    token = state.token(origin.token) if origin and origin.token else None
+    return (token.instance or 0) if token else 0
+
+
+def _ends_access(command: Command) -> bool:
+    if isinstance(command, SetSuspended):
+        return command.suspended
+    return isinstance(command, Revoke | DeletePeer | Withdraw)
 
 
 async def catch_up(machine: Machine, log: OperatorsLog) -> None:

@@ -23,7 +23,7 @@ from pydantic import ValidationError
 from wgmap.clock import now
 from wgmap.config import describe_validation_error
 from wgmap.daemon.log import Log
-from wgmap.errors import ConfigError, ForbiddenError, UnavailableError, WgmapError
+from wgmap.errors import ConfigError, ForbiddenError, TooFastError, UnavailableError, WgmapError
 from wgmap.net import unix
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.openapi import PROBLEM_JSON, Problem
@@ -250,6 +250,10 @@ async def problems(request: web.Request, handler: Handler) -> web.StreamResponse
     """Turn the errors of handlers, and of aiohttp itself, into error responses."""
     try:
         return await handler(request)
+    except TooFastError as error:
+        response = problem(error.http_status, str(error))
+        response.headers["Retry-After"] = str(error.retry_after_s)
+        return response
     except WgmapError as error:
         return problem(error.http_status, str(error), error.position)
     except LogError as error:  # The replica has logged the cause, and this server is stopping.

@@ -52,7 +52,7 @@ def test_nothing_grows_beyond_the_limit(full: Driver) -> None:
         set_peer(full.machine, "other", move_to=ACME),
         register(1, 2, "10.66.1.0/25", "10.66.1.128/25", instance=ACME),
         commands.Invite("i", "a4", ACME, PeerSpec(), (key(4),), 60, 1, False, ORIGIN),
-        commands.PutPolicyPiece(rows.PolicyPiece(ACME, bytes(32), 0, b"rules")),
+        commands.PutPolicyPiece(rows.PolicyPiece(ACME, bytes(32), 0, b"rules"), ORIGIN),
     ]
     assert {full.refused(command) for command in growing} == {Reason.LIMIT}
     full.done(set_instance(ACME, max_bytes=0))
