@@ -20,6 +20,7 @@ from wgmap.clock import now
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
 from wgmap.net.udp import MAX_DATAGRAM, open_socket
+from wgmap.protocol import parts
 from wgmap_cluster.state.rows import Mapping, Peer, Revocation, Row, tombstone
 from wgmap_cluster.stream.messages import Frame
 
@@ -89,8 +90,13 @@ async def _wait_for_revocation(subscriber: socket.socket, peer: Peer) -> None:
 
 async def _receive(subscriber: socket.socket) -> object:
     """Return the next message, and acknowledge it if it is a notification."""
-    data = await asyncio.get_running_loop().sock_recv(subscriber, MAX_DATAGRAM)
+    reassembly = parts.Reassembly()
+    data = None
+    while data is None:
+        datagram = await asyncio.get_running_loop().sock_recv(subscriber, MAX_DATAGRAM)
+        data = reassembly.add(datagram, RESPONDER)
     message = codec.decode(data)
     if isinstance(message, MapNotify):
-        subscriber.sendto(codec.acknowledgement(data), RESPONDER)
+        for datagram in parts.split(codec.acknowledgement(data)):
+            subscriber.sendto(datagram, RESPONDER)
     return message

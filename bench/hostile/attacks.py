@@ -14,7 +14,7 @@ from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import NOTIFIES, Eid, MapRegister, MapRequest, Record, RequestRecord
 from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import NOTHING_HELD, TRACED, SyncToken
-from wgmap.protocol import joining, nat_probe
+from wgmap.protocol import joining, nat_probe, parts
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
@@ -140,6 +140,12 @@ def _registers(prefixes: int, endpoints: int) -> Iterator[bytes]:
         yield data[:4] + nonce.to_bytes(8) + data[12:]
 
 
+def _first_parts() -> Iterator[bytes]:
+    """Begin messages and end none, so that each part evicts another."""
+    long_messages = (number.to_bytes(2) * parts.PACKET_BYTES for number in range(1000))
+    return itertools.cycle([parts.split(message)[0] for message in long_messages])
+
+
 def _query(name: bytes) -> bytes:
     return b"\0\1\1\0\0\1" + bytes(6) + name + b"\0\0\1\0\1"
 
@@ -184,6 +190,7 @@ ATTACKS = (
     Attack(
         "dense registrations of 64 KB", _repeat(_dense(b"\x30\0\0\1" + _RECORD, _MAX_BYTES)), 20
     ),
+    Attack("parts of messages that never end", _first_parts, 4000),
     Attack("DNS queries of 255 bytes", _repeat(_query(b"\1a" * 124 + b"\5wgmap")), 1000, "dns"),
     Attack("DNS queries of 64 KB", _repeat(_query(b"\1a" * 32_000)), 100, "dns"),
     Attack("requests to join", _joins, 100, sender=INVITED),

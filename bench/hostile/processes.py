@@ -21,7 +21,7 @@ from wgmap.lisp.codec import MAX_DATAGRAM, TYPE_MAP_NOTIFY, acknowledgement
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import rawport
 from wgmap.net.udp import RECEIVE_BUFFER_BYTES, open_socket
-from wgmap.protocol import nat_probe
+from wgmap.protocol import nat_probe, parts
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.responder.__main__ import NICE
 from wgmap_cluster.responder.cookies import SECRET_BYTES, Cookies
@@ -75,11 +75,12 @@ def run_agents() -> None:
     udp = open_socket(ipaddress.IPv4Address(0), LISP_PORT)
     udp.setblocking(True)
     udp.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
+    reassembly = parts.Reassembly()
     while True:
-        data, [(_, _, packet_info)], _, _ = udp.recvmsg(MAX_DATAGRAM, 64)
+        datagram, [(_, _, packet_info)], _, _ = udp.recvmsg(MAX_DATAGRAM, 64)
         destination = packet_info[8:12]  # ipi_addr, see ip(7)
-        message_type = data[0] >> 4
-        if message_type == TYPE_MAP_NOTIFY and destination not in offline:
+        data = None if destination in offline else reassembly.add(datagram, destination)
+        if data and data[0] >> 4 == TYPE_MAP_NOTIFY:
             send_from(udp, destination, acknowledgement(data))
 
 
@@ -98,4 +99,5 @@ def run_attacker(attack: Attack) -> None:
 def send_from(udp: socket.socket, source: bytes, data: bytes) -> None:
     """Send to the attacked responder from any packed loopback address."""
     packet_info = (socket.IPPROTO_IP, IP_PKTINFO, bytes(4) + source + bytes(4))
-    udp.sendmsg([data], [packet_info], 0, (ATTACKED, PORTS["lisp"]))
+    for datagram in parts.split(data):
+        udp.sendmsg([datagram], [packet_info], 0, (ATTACKED, PORTS["lisp"]))

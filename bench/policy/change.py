@@ -23,6 +23,7 @@ from wgmap.clock import now
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, MapNotify
 from wgmap.net.udp import MAX_DATAGRAM, open_socket
+from wgmap.protocol import parts
 from wgmap_chaos.workloads.lisp import message_type
 from wgmap_cluster.stream.messages import Frame
 
@@ -47,6 +48,7 @@ class Agents:
         loop = asyncio.get_running_loop()
         addresses = (FIRST_CONTROL_ADDRESS + agent for agent in range(count))
         self._sockets = [stack.enter_context(open_socket(each, LISP_PORT)) for each in addresses]
+        self._reassembly = parts.Reassembly()
         self._replies = 0
         self._notifications: list[Notification] = []
         for agent, sock in enumerate(self._sockets):
@@ -77,10 +79,13 @@ class Agents:
         sock = self._sockets[agent]
         with suppress(BlockingIOError):
             while True:
-                data = sock.recv(MAX_DATAGRAM)
+                data = self._reassembly.add(sock.recv(MAX_DATAGRAM), agent)
+                if data is None:
+                    continue
                 if message_type(data) == codec.TYPE_MAP_NOTIFY:
                     self._notifications.append(Notification(now(), agent, data))
-                    sock.sendto(codec.acknowledgement(data), RESPONDER)
+                    for datagram in parts.split(codec.acknowledgement(data)):
+                        sock.sendto(datagram, RESPONDER)
                 else:
                     self._replies += 1
 

@@ -16,6 +16,7 @@ import pytest
 
 from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
+from support.fragments import no_room_for_fragments
 from support.lab import COMMAND_S, Lab, program, running_lab
 from support.lanes import slow
 from support.netns import Namespace, netbed
@@ -191,6 +192,18 @@ def test_fragments_are_judged_as_their_datagram(site: Site, family: int) -> None
     ends = site.web.netns, site.db.netns, str(site.db.eids[family])
     assert attempt(*ends, "udp/5432", size=5000) is ARRIVED
     assert attempt(*ends, "udp/22", size=5000) is PROHIBITED
+
+
+def test_a_right_ends_at_a_host_whose_store_of_fragments_is_full(site: Site) -> None:
+    """So many grants make each message about web longer than a packet."""
+    ports = (f"tcp/{port}" for port in range(10_000, 10_240, 2))
+    wait_until(lambda: outcome(site.web, site.db, "tcp/5432") is ARRIVED, "the port is open")
+    with no_room_for_fragments(site.lab, site.db.netns):
+        site.apply(rule("database", "web", "db", "icmp", *ports))
+        wait_until(lambda: outcome(site.web, site.db, "tcp/10238") is ARRIVED, "db has the grants")
+        assert outcome(site.web, site.db, "tcp/5432") is PROHIBITED
+    site.apply(POLICY)
+    wait_until(lambda: outcome(site.web, site.db, "tcp/5432") is ARRIVED, "the port is open again")
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from support.fragments import no_room_for_fragments
 from support.lab import COMMAND_S, program, running_lab
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
@@ -23,6 +24,7 @@ from wgmap_agent.daemon.service import SUSPENDED
 from wgmap_agent.host import control_client
 from wgmap_chaos.lab.observation import agent_status
 from wgmap_chaos.lab.ping import first_reply_ms, ping
+from wgmap_cluster.state.prefixes import MAX_PREFIXES
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 WAIT_S = 60.0
@@ -37,6 +39,22 @@ def collect_replies(lines: Iterable[str], answered: set[int], is_done: Event) ->
             return
         if reply := re.search(r"icmp_seq=(\d+) ttl", line):
             answered.add(int(reply[1]))
+
+
+def test_a_router_gets_64_prefixes_while_no_store_takes_a_fragment(tmp_path: Path) -> None:
+    """The answer to its join, its assignment, its registration and its mapping are all long."""
+    addresses = [f"fd66::200:{number}" for number in range(MAX_PREFIXES + 1)]
+    prefixes = [f"--prefix={address}" for address in addresses]
+    with running_lab(tmp_path, "--servers", "1", "--agents", "1", "--hosts", "1") as lab:
+        host = lab.file.hosts[0]
+        other = lab.file.agents[0]
+        join = program("wgmap-agent"), "join", "--state-dir", str(host.state_dir)
+        with no_room_for_fragments(lab, lab.file.servers[0].netns, host.netns, other.netns):
+            invitation = lab.wgmap("invite", "router", *prefixes[:-1])
+            inside = "ip", "netns", "exec", host.netns, *join
+            subprocess.run(inside, input=invitation, text=True, timeout=COMMAND_S, check=True)
+            lab.wgmap("peer", "set", "router", *prefixes[1:])
+            wait_until(lambda: first_reply_ms(other.netns, addresses[-1], 1.0), "a reply", WAIT_S)
 
 
 def test_a_host_follows_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  # one life of a host

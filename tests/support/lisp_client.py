@@ -28,6 +28,7 @@ from wgmap.lisp.messages import (
     MapNotify,
     MapReply,
 )
+from wgmap.protocol import parts
 from wgmap.protocol.nat_probe import PROBE_BYTES, Proof
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
@@ -76,6 +77,7 @@ class Voice:
         self._agent = agent
         self._lisp = LispClient(agent.control, _nonces, MAX_REGISTER_NONCE)
         self.key = agent.control.packed + KEY[16:]  # a data key belongs to one peer
+        self._reassembly = parts.Reassembly()
         self._socket = socket_in(agent.netns, socket.AF_INET6)
         interface = agent.control_interface.encode()
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface)
@@ -118,10 +120,14 @@ class Voice:
             is_answered = select.select([udp], [], [], TIMEOUT_S)[0]
             return probe.read(udp.recv(PROBE_BYTES)) if is_answered else None
 
-    def send(self, server: ServerEntry, datagram: bytes) -> None:
-        """Send a datagram once, ignoring errors."""
+    def send(self, server: ServerEntry, message: bytes) -> None:
+        """Send a message once, ignoring errors."""
         with contextlib.suppress(OSError):
-            self._socket.sendto(datagram, (str(server.control), LISP_PORT))
+            self._send_to(str(server.control), message)
+
+    def _send_to(self, address: str, message: bytes) -> None:
+        for datagram in parts.split(message):
+            self._socket.sendto(datagram, (address, LISP_PORT))
 
     def register(
         self, server: ServerEntry, datagram: bytes, wait_s: float = TIMEOUT_S
@@ -162,10 +168,13 @@ class Voice:
         while (left := end - now()) > 0:
             if not select.select([self._socket], [], [], left)[0]:
                 return
-            data, (address, *_) = self._socket.recvfrom(65535)
+            datagram, (address, *_) = self._socket.recvfrom(65535)
+            data = self._reassembly.add(datagram, address)
+            if data is None:
+                continue
             message = self._lisp.receive(data)
             if isinstance(message, Notification):
-                self._socket.sendto(message.ack, (address, LISP_PORT))
+                self._send_to(address, message.ack)
                 continue
             if server is not None and address != str(server.control):
                 continue

@@ -33,7 +33,7 @@ _SYNC = bytes((MessageType.SYNC,))
 
 
 class Message(NamedTuple):
-    """A map server's datagram, and the control address of its sender."""
+    """A map server's whole message, and the control address of its sender."""
 
     source: IPv6Address
     data: bytes

@@ -25,6 +25,7 @@ from wgmap.protocol.devices import (
     decode_to_gateway,
     encode,
 )
+from wgmap.protocol.parts import Reassembly
 from wgmap_agent.core.schedule import Timers
 
 POLL_INTERVAL_S = 0.5  # from one answer about changes to the next query
@@ -87,6 +88,7 @@ class ServerClient:
         self._counters = counters
         self._rng = rng
         self._datagrams: list[tuple[IPv6Address, bytes]] = []
+        self._reassembly = Reassembly()  # Only answers can be long.
         self._pending: dict[type, dict[Query, _Pending]] = {DeviceQuery: {}, PairQuery: {}}
         self._refreshes: OrderedDict[Query, OnAnswer] = OrderedDict()  # not yet sent
         self._pending_refreshes = 0
@@ -143,10 +145,13 @@ class ServerClient:
         self._datagrams = []
         return datagrams
 
-    def on_datagram(self, now: float, source: IPv6Address, data: bytes) -> None:
+    def on_datagram(self, now: float, source: IPv6Address, datagram: bytes) -> None:
         """Handle a datagram from a LISP port in the control tunnel."""
         if source not in self._servers():
             self._counters["messages_invalid"] += 1
+            return
+        data = self._reassembly.add(datagram, source)
+        if data is None:
             return
         try:
             message = decode_to_gateway(data)

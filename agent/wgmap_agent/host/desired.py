@@ -278,6 +278,7 @@ async def base_state(
         + firewall.destination_chains(config.data.interface, destinations)
         + _pool_chain(config, agent)
         + firewall.control_chain(config.control.interface)
+        + firewall.fragment_chain(config.control.interface)
         + firewall.tunnel_chain(kernel.names, *ports)
         + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)
     )

@@ -3,8 +3,8 @@
 It decides which packets go to WireGuard and which to the agent, keeps the overlay's packets off
 other interfaces in both directions and the tunnels' packets out of the overlay, and limits the rate
 of messages from each sender. From the tunnels it admits only packets for this host's prefixes, and
-it forwards nothing into or out of the control interface. It accepts nothing that another table
-drops, and tracks no connections.
+on the control interface it forwards nothing and takes no fragments. It accepts nothing that another
+table drops, and tracks no connections.
 
 Interfaces are matched by name, so a ruleset that was saved with this table loads without them.
 """
@@ -54,6 +54,7 @@ _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours
 # After NAT and the chains of other programs, so that none of them sees or changes our mark.
 LAST_PRIORITY = 10_000
+BEFORE_DEFRAGMENTATION = -450  # Connection tracking stores fragments at the priority -400.
 # Packets to these never leave their link, even if the overlay is a default route.
 LINK_SCOPE = tuple(
     map(
@@ -188,6 +189,15 @@ def control_chain(control: str) -> str:
     """
     drops = f'iifname "{control}" drop', f'oifname "{control}" drop'
     return base_chain("control", "forward", "filter", *drops)
+
+
+def fragment_chain(control: str) -> str:
+    """Return the chain that drops fragments from the interface ``control``.
+
+    The kernel has one store for those of all senders, so long messages come in parts instead.
+    """
+    drop = f'iifname "{control}" exthdr frag exists drop'
+    return base_chain("fragments", "prerouting", BEFORE_DEFRAGMENTATION, drop)
 
 
 def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: int) -> str:

@@ -12,17 +12,21 @@ from typing import Generic
 from wgmap.clock import now
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.messages import LISP_PORT
+from wgmap.protocol.parts import Reassembly
 from wgmap_agent.core.fair_queues import FairQueues, M, Message
 
 READ_AHEAD = 64  # datagrams that are read from the socket for each message that is taken
 _parse_address = lru_cache(64)(IPv6Address)  # Cached, because a first packet waits for it.
 
 
-def receive_from_server(control: socket.socket) -> Message | None:
-    """Read a datagram from the control socket; None if it is not a server's. Raises OSError."""
-    data, (address, port, *_) = control.recvfrom(MAX_DATAGRAM)
+def receive_from_server(reassembly: Reassembly, control: socket.socket) -> Message | None:
+    """Read a datagram; return the server's message that it completes, if any. Raises OSError."""
+    datagram, (address, port, *_) = control.recvfrom(MAX_DATAGRAM)
     # Other programs on a server's host share its address, but not the LISP port.
-    return Message(_parse_address(address), data) if port == LISP_PORT else None
+    if port != LISP_PORT:
+        return None
+    data = reassembly.add(datagram, address)
+    return None if data is None else Message(_parse_address(address), data)
 
 
 class Inbox(Generic[M]):

@@ -31,6 +31,7 @@ from wgmap.net import rawport, resolver, udp
 from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.received import Received
 from wgmap.net.resolver import Addresses, Resolver
+from wgmap.protocol import parts
 from wgmap.protocol.following import Answer
 from wgmap.wg import probe
 from wgmap.wg.device import DeviceError, DeviceState
@@ -194,7 +195,8 @@ class Loop:
 
     def _open_inboxes(self, stack: AsyncExitStack) -> None:
         self._server_queues = ServerQueues(self._counters)
-        server_inbox = Inbox(self._control, receive_from_server, self._server_queues)
+        receive = partial(receive_from_server, parts.Reassembly(self._counters))
+        server_inbox = Inbox(self._control, receive, self._server_queues)
         self._server_inbox = stack.enter_context(closing(server_inbox))
         self._data_inboxes: list[Inbox[Received]] = []
         for port in self._data_ports.values():
@@ -385,7 +387,7 @@ class Loop:
         for endpoint, message in replies.early:
             self._send_early(endpoint, message())
         for address, data in replies.datagrams:
-            self._try_send("datagrams", self._control.sendto, data, (str(address), LISP_PORT))
+            self._send_to_server(address, data)
         for nat_probe in replies.probes:
             if port := self._data_ports.get(nat_probe.source.version):
                 self._try_send("probes", port.send_from, *nat_probe)
@@ -395,6 +397,10 @@ class Loop:
             self._server_queues.drop_overtaken(address)
         self.enforcement.update()  # Our own first packet need not wait for this.
         return bool(replies.early or replies.deliver or replies.datagrams or replies.errors)
+
+    def _send_to_server(self, address: IPv6Address, message: bytes) -> None:
+        for datagram in parts.split(message):
+            self._try_send("datagrams", self._control.sendto, datagram, (str(address), LISP_PORT))
 
     def _send_early(self, endpoint: Endpoint, message: bytes) -> None:
         if port := self._data_ports.get(endpoint.address.version):

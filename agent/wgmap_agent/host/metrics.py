@@ -21,6 +21,8 @@ COUNTERS = (
     MetricSpec("datagram_repeated", "Messages from servers or agents whose copy was waiting."),
     MetricSpec("datagram_unexpected_type", "Messages of an unexpected type from map servers."),
     MetricSpec("datagram_unknown_source", "Datagrams whose source is not a map server."),
+    MetricSpec("parts_evicted", "Parts of incomplete messages that made room for newer ones."),
+    MetricSpec("parts_malformed", "Parts of long messages that were not valid."),
     MetricSpec("early_rejected", "Early messages that were not authentic, or not for this host."),
     MetricSpec("handshake_completed", "Completed handshakes with peers."),
     MetricSpec(

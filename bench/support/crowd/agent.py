@@ -25,6 +25,7 @@ from wgmap.lisp.sync_token import (
     SyncToken,
     marked,
 )
+from wgmap.protocol import parts
 from wgmap.protocol.nat_probe import Proof
 from wgmap_agent.core import discovery, lookups, registration, servers, subscriptions
 from wgmap_agent.core.nonces import SEQUENCE_BITS
@@ -64,6 +65,7 @@ class SimulatedAgent:
         self._timers = context.timers
         self._rng = context.rng
         self._counters = context.counters
+        self._reassembly = context.reassembly
         self._server = server
         self._transmit = transmit
         self._on_registered = on_registered
@@ -160,11 +162,15 @@ class SimulatedAgent:
     def on_datagram(self, now: float, datagram: bytes) -> None:
         """Handle a datagram from the server."""
         if self._tunnel is None:
-            self._on_message(now, datagram)
+            self._on_lisp_datagram(now, datagram)
         elif proof := self._probe.read(datagram):
             self._on_proof(now, proof)
         elif payload := inner.payload(self._tunnel.receive(now, datagram)):
-            self._on_message(now, payload[1])
+            self._on_lisp_datagram(now, payload[1])
+
+    def _on_lisp_datagram(self, now: float, datagram: bytes) -> None:
+        if message := self._reassembly.add(datagram, self):
+            self._on_message(now, message)
 
     def _on_message(self, now: float, data: bytes) -> None:
         # No record is decoded, because this process shares the cores with the server.
@@ -184,11 +190,12 @@ class SimulatedAgent:
         self._counters["messages"] += 1
         data = marked(message, self._token._replace(since=since))
         own = self.member.control_address
-        if self._tunnel is None or self._server is None:
-            self._transmit(own.packed, data)
-        else:
-            ports = (LISP_PORT, LISP_PORT)
-            self._tunnel.send(now, inner.datagram(own, self._server.control, ports, data))
+        for datagram in parts.split(data):
+            if self._tunnel is None or self._server is None:
+                self._transmit(own.packed, datagram)
+            else:
+                ports = (LISP_PORT, LISP_PORT)
+                self._tunnel.send(now, inner.datagram(own, self._server.control, ports, datagram))
 
     def _send_on_underlay(self, datagram: bytes) -> None:
         self._transmit(self._address.packed, datagram)

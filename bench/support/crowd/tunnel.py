@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from wgmap.protocol.parts import Reassembly
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.schedule import NEVER, Timers
 from wgmap_chaos.workloads import noise
@@ -27,11 +28,12 @@ MAX_STAGED = 128
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The timers, random numbers and counters that all agents of a crowd share."""
+    """The timers, random numbers, counters and reassembly that all agents of a crowd share."""
 
     timers: Timers = field(default_factory=Timers)
     rng: random.Random = field(default_factory=lambda: random.Random(1))
     counters: Counter[str] = field(default_factory=Counter)
+    reassembly: Reassembly = field(default_factory=Reassembly)
 
 
 class ControlTunnel:

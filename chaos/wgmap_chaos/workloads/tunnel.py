@@ -8,6 +8,7 @@ from ipaddress import IPv6Address
 
 from wgmap.clock import now
 from wgmap.lisp.messages import LISP_PORT
+from wgmap.protocol import parts
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_chaos.workloads import inner
 from wgmap_chaos.workloads.noise import INITIATION, RESPONSE, Handshake, NoiseError, Session, answer
@@ -15,7 +16,7 @@ from wgmap_chaos.workloads.noise import INITIATION, RESPONSE, Handshake, NoiseEr
 REKEY_S = 110.0  # a session is good for 120 s at most (section 6.2)
 SILENT_S = 1.0  # without a reply for this long, the server may have rebooted
 RETRY_S = 0.5  # between two initiations
-MAX_QUEUED = 8  # packets that wait for the handshake; the oldest is dropped
+MAX_QUEUED = 8  # messages that wait for the handshake; the oldest is dropped
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,19 +48,19 @@ class Tunnel:
         self._established_at = float("-inf")
         self._initiated_at = float("-inf")
         self._unanswered_since: float | None = None  # the time of the oldest unanswered packet
-        self._queued: deque[bytes] = deque(maxlen=MAX_QUEUED)
+        self._queued: deque[tuple[bytes, int]] = deque(maxlen=MAX_QUEUED)  # with their ports
+        self._reassembly = parts.Reassembly()
 
     def send(self, data: bytes, port: int = LISP_PORT) -> None:
-        """Send a datagram to a port of the server, after a handshake where one is due."""
-        packet = inner.datagram(self._address, self.server.control, (LISP_PORT, port), data)
+        """Send a message to a port of the server, after a handshake where one is due."""
         if self._session is None or self._needs_handshake():
-            self._queued.append(packet)
+            self._queued.append((data, port))
             self._initiate()
             return
-        self._transmit(packet)
+        self._transmit(data, port)
 
     def receive(self, datagram: bytes) -> bytes | None:
-        """Process a datagram from the server's endpoint; return the LISP message in it, if any."""
+        """Process a datagram from the server's endpoint; return any LISP message that it ends."""
         try:
             if datagram[:1] == bytes([RESPONSE]):
                 self._finish(datagram)
@@ -74,7 +75,9 @@ class Tunnel:
             return None
         self._unanswered_since = None
         payload = inner.payload(packet)
-        return payload[1] if payload is not None and payload[0] == LISP_PORT else None
+        if payload is None or payload[0] != LISP_PORT:
+            return None
+        return self._reassembly.add(payload[1], self.server.control)
 
     def _needs_handshake(self) -> bool:
         time = now()
@@ -93,7 +96,7 @@ class Tunnel:
             return
         self._establish(self._handshake.finish(datagram))
         while self._queued:
-            self._transmit(self._queued.popleft())
+            self._transmit(*self._queued.popleft())
 
     def _answer(self, initiation: bytes) -> None:
         """Answer a handshake from the server, which has rebooted or whose session has expired."""
@@ -107,8 +110,10 @@ class Tunnel:
         self._established_at = now()
         self._unanswered_since = None
 
-    def _transmit(self, packet: bytes) -> None:
+    def _transmit(self, data: bytes, port: int) -> None:
         assert self._session is not None, "asked before"
         if self._unanswered_since is None:
             self._unanswered_since = now()
-        self._send(self._session.seal(packet), self.server.endpoint)
+        for datagram in parts.split(data) if port == LISP_PORT else [data]:
+            packet = inner.datagram(self._address, self.server.control, (LISP_PORT, port), datagram)
+            self._send(self._session.seal(packet), self.server.endpoint)

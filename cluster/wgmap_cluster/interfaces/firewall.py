@@ -44,7 +44,7 @@ class FirewallError(WgmapError):
 def render_rules(control: ControlSection, spec: TunnelSpec) -> str:
     """Return the rules of a control interface in nft's syntax.
 
-    Only the first fragment of a datagram is filtered, because the others are useless without it.
+    Fragments are neither stored nor relayed: long messages travel in ``wgmap.protocol.parts``.
     """
     relay = relay_range(spec.key.public)
     data_ports = ", ".join(map(str, control.relay_ports))
@@ -77,8 +77,8 @@ table {control_table} {{
     }}
     chain in {{
         type filter hook ingress device "{spec.interface}" priority filter; policy drop
+        exthdr frag exists drop
         ip6 daddr {relay} goto relay
-        frag frag-off != 0 accept
         meta l4proto ipv6-icmp accept
         udp dport {{ {DNS_PORT}, {LISP_PORT} }} accept
     }}

@@ -34,7 +34,7 @@ class TunnelSpec:
 
     ``prefix`` is routed through the interface. If it is None, the caller routes each peer.
     That route has the smallest MTU, because a narrow path may drop larger packets without an ICMP
-    error. The kernel fragments longer messages inside the tunnel.
+    error. Longer messages travel in ``wgmap.protocol.parts``.
     """
 
     interface: str

@@ -20,7 +20,7 @@ class RefusedError(Exception):
 
 
 class Send(Struct, frozen=True):
-    """Send a datagram from the LISP control port (4342)."""
+    """Send a message from the LISP control port (4342), in the datagrams of ``Service.split``."""
 
     destination: Source
     datagram: bytes

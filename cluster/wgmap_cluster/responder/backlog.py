@@ -27,7 +27,7 @@ from wgmap.lisp.codec import (
     TYPE_MAP_REQUEST,
 )
 from wgmap.protocol import following
-from wgmap_cluster.responder.limits import packet_count
+from wgmap.protocol.parts import packet_count
 from wgmap_cluster.responder.lookups import REFRESH_BIT
 from wgmap_cluster.responder.shares import Room, TenantTime, Turns
 from wgmap_cluster.stream.messages import Source

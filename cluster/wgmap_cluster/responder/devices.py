@@ -24,13 +24,14 @@ from wgmap.protocol.devices import (
     encode,
 )
 from wgmap.protocol.grants import MAX_GRANTS, NOTHING, Service
+from wgmap.protocol.parts import packet_count
 from wgmap_cluster.policy.access import Flow, networks_of
 from wgmap_cluster.policy.ends import End, allowed_services, peer_with
 from wgmap_cluster.policy.groups import judged_spec
 from wgmap_cluster.policy.rules import OWN
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.limits import Budget, packet_count
+from wgmap_cluster.responder.limits import Budget
 from wgmap_cluster.responder.tables import format_control_address
 from wgmap_cluster.state.prefixes import host, is_covered, is_host
 from wgmap_cluster.state.rows import Peer

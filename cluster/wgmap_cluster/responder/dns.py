@@ -19,11 +19,12 @@ from dns.rdataclass import IN
 from dns.rdatatype import AAAA, OPT, PTR, A
 
 from wgmap.protocol.dns import DOMAIN, MAX_ADDRESSES, MAX_BYTES
+from wgmap.protocol.parts import packet_count
 from wgmap_cluster.policy.ends import peer_with
 from wgmap_cluster.responder.actions import RefusedError
 from wgmap_cluster.responder.devices import is_served
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.limits import Budget, packet_count
+from wgmap_cluster.responder.limits import Budget
 from wgmap_cluster.state.prefixes import host, is_host
 from wgmap_cluster.state.rows import Peer
 

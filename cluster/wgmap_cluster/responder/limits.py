@@ -20,7 +20,6 @@ from wgmap_cluster.state.rows import Peer
 # The extra price, in typical registrations, of a change with a prefix that is wider than a host.
 # The prefix has to be split around other peers' prefixes again, which takes up to 5 ms.
 WIDE_PREFIX_PRICE = 16
-PACKET_BYTES = 1232  # the UDP payload of one packet in a control tunnel, whose route has 1,280
 MAX_REQUEST_BYTES = 1500  # of a Map-Request; 32 IPv6 records with an instance ID take 1,024
 MAX_JOIN_BYTES = 1024  # of a join request; that of a server has up to 620
 MAX_REPORT_BYTES = 1024  # of an agent's report, which has up to 700
@@ -141,11 +140,6 @@ def change_price(mapping_count: int) -> int:
     An agent may have to replace a route and an element of its filter for every prefix.
     """
     return 1 + mapping_count // 16
-
-
-def packet_count(size: int) -> int:
-    """Return the number of packets that carry a datagram of ``size`` bytes, at least 1."""
-    return 1 + size // PACKET_BYTES
 
 
 def decoding_price(size: int, record_count: int) -> int:

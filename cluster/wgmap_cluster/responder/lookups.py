@@ -19,11 +19,12 @@ from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import Encapsulated, MapRequest
 from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
+from wgmap.protocol.parts import packet_count
 from wgmap_cluster.policy.access import Verdict
 from wgmap_cluster.responder.actions import Action, RefusedError, Requeue, Send
 from wgmap_cluster.responder.answers import encode_mapping, join_records, without_key
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES, Budget, decoding_price, packet_count
+from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES, Budget, decoding_price
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import Trace
 from wgmap_cluster.responder.shares import Room

@@ -34,6 +34,7 @@ from wgmap.addresses import host_prefix, prefix_from_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import NOTHING_HELD
+from wgmap.protocol.parts import packet_count
 from wgmap_cluster.policy.access import Verdict
 from wgmap_cluster.policy.groups import announced_spec
 from wgmap_cluster.rate_limit import RateLimiter
@@ -45,7 +46,6 @@ from wgmap_cluster.responder.limits import (
     Settings,
     change_price,
     notification_price,
-    packet_count,
 )
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.reviews import Reviews

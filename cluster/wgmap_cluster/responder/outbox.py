@@ -25,6 +25,7 @@ from wgmap.lisp.codec import encode, map_notify_header
 from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
 from wgmap.protocol import following
+from wgmap.protocol.parts import packet_count
 from wgmap_cluster.agent_config import is_outdated
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import (
@@ -34,7 +35,7 @@ from wgmap_cluster.responder.answers import (
     mark_partial,
 )
 from wgmap_cluster.responder.follower import SERVER_SET, Follower
-from wgmap_cluster.responder.limits import Budget, catch_up_price, packet_count
+from wgmap_cluster.responder.limits import Budget, catch_up_price
 from wgmap_cluster.responder.shares import Room, Timetable
 from wgmap_cluster.responder.tables import format_control_address
 from wgmap_cluster.state.rows import Mapping, Peer

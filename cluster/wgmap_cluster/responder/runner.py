@@ -127,10 +127,11 @@ class Responder:
                 async with asyncio.timeout(min(max(delay_s, MIN_SLEEP_S), MAX_SLEEP_S)):
                     await self._tick_now.wait()
 
-    def _on_datagram(self, data: bytes, socket_address: SocketAddress) -> None:
+    def _on_datagram(self, payload: bytes, socket_address: SocketAddress) -> None:
         source = (socket_address[0], socket_address[1])
         received_at = now()
-        if not self._service.admit(data, source, received_at):
+        data = self._service.reassemble(payload, source)
+        if data is None or not self._service.admit(data, source, received_at):
             return
         datagram = QueuedDatagram(data, source, received_at, self._service.instance_at(source[0]))
         if self._may_skip_backlog(datagram):
@@ -206,7 +207,8 @@ class Responder:
     def _execute(self, actions: Iterable[Action]) -> None:
         for action in actions:
             if isinstance(action, Send):
-                self._udp.send(action.datagram, action.destination)
+                for datagram in self._service.split(action):
+                    self._udp.send(datagram, action.destination)
             elif isinstance(action, Requeue):
                 data, source, deadline = action
                 instance = self._service.instance_at(source[0])

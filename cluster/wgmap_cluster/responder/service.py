@@ -21,9 +21,10 @@ from wgmap.lisp.codec import (
 )
 from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
-from wgmap.protocol import devices, following, holding
+from wgmap.protocol import devices, following, holding, parts
+from wgmap.protocol.parts import packet_count
 from wgmap_cluster.rate_limit import RateLimiter
-from wgmap_cluster.responder.actions import Action, RefusedError
+from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.devices import Devices
 from wgmap_cluster.responder.dns import DnsServer
@@ -34,7 +35,6 @@ from wgmap_cluster.responder.limits import (
     REPORT_PRICE,
     Budget,
     Settings,
-    packet_count,
     register_price,
 )
 from wgmap_cluster.responder.log_gate import LogGate
@@ -96,12 +96,36 @@ class Service:
         self._devices = Devices(self.follower, self.counters, self.budget)
         self._holders = Holders(self.follower, self.counters, gate)
         self._join_limit = RateLimiter(*settings.joins)
+        self._reassembly = parts.Reassembly(self.counters)
         self._next_note_at = 0.0
         self._heard_this_period: set[int] = set()
         self._heard_last_period: set[int] = set()  # without those that were heard again
         self._period_ends_at = 0.0
 
     # --------------------------------------------------------------------------- datagrams
+
+    def reassemble(self, datagram: bytes, source: Source) -> bytes | None:
+        """Return the message that a datagram is or completes, for ``admit``, and otherwise None.
+
+        Only peers may send parts, since a request to join fits one packet. ``admit`` charges for
+        the whole message: a part does not show on which of its sender's accounts it belongs.
+        """
+        if not datagram.startswith(parts.MESSAGE):
+            return datagram
+        peer = self._find_sender(datagram, source)
+        if peer is None:
+            self.counters["rejected.unknown_source"] += 1
+            return None
+        return self._reassembly.add(datagram, peer.number, peer.instance)
+
+    def split(self, send: Send) -> list[bytes]:
+        """Return the datagrams that carry a message. A plain LISP client knows no parts."""
+        if len(send.datagram) <= parts.PACKET_BYTES:
+            return [send.datagram]
+        tables = self.follower.tables
+        peer = tables.peer_at(send.destination[0])
+        is_plain_client = peer and not (peer.control_key and tables.supports_keys(peer))
+        return [send.datagram] if is_plain_client else parts.split(send.datagram)
 
     def admit(self, data: bytes, source: Source, now: float) -> bool:
         """Charge a datagram to its sender, and return whether it may be served.

@@ -41,6 +41,7 @@ from wgmap.protocol.joining import (
     encode,
     read,
 )
+from wgmap.protocol.parts import Reassembly
 from wgmap.protocol.search import ForkError
 from wgmap.protocol.search_client import find_cluster
 from wgmap.wg import probe
@@ -210,6 +211,7 @@ async def _exchange(
 ) -> Answer | None:
     """Ask the servers in turn until one decides. Return the last answer, or None if none came."""
     loop = asyncio.get_running_loop()
+    reassembly = Reassembly()
     answer = None
     for server in cycle(invitation.servers):
         if now() >= deadline:
@@ -219,10 +221,18 @@ async def _exchange(
                 await loop.sock_sendto(
                     udp, request, (str(invitation.control_address(server)), LISP_PORT)
                 )
-                answer = decode(await loop.sock_recv(udp, MAX_DATAGRAM), Answer)
+                answer = decode(await _receive(udp, reassembly), Answer)
         if answer is not None and answer.status is not Status.UNAVAILABLE:
             break
     return answer
+
+
+async def _receive(udp: socket.socket, reassembly: Reassembly) -> bytes:
+    """Return the next whole message of any server. Raises OSError."""
+    while True:
+        datagram, source = await asyncio.get_running_loop().sock_recvfrom(udp, MAX_DATAGRAM)
+        if message := reassembly.add(datagram, source):
+            return message
 
 
 def _no_answer_message(invitation: Invitation) -> str:

@@ -189,10 +189,11 @@ async def test_agents_reach_the_map_service_and_no_other_port_of_the_server(site
         assert passes(sender, other), "without the rules it is open"
         firewall = await site.firewall()
         assert not passes(sender, other, wait_s=SILENCE_S)
-        assert not passes(sender, other, bytes(4000), wait_s=SILENCE_S)
         with udp(site.server, own, LISP_PORT) as service:
-            assert passes(sender, service)
-            assert passes(sender, service, bytes(4000)), "in fragments"
+            sender.sendto(bytes(4000), other.getsockname())
+            sender.sendto(bytes(4000), service.getsockname())
+            assert passes(sender, service), "no fragments have arrived before it"
+            assert "FRAG6: inuse 0 " in site.server.run("cat", "/proc/net/sockstat6")
     firewall.close()
 
 

@@ -36,7 +36,7 @@ from wgmap.lisp.messages import (
     Record,
 )
 from wgmap.net import rawport, udp
-from wgmap.protocol import following, nat_probe
+from wgmap.protocol import following, nat_probe, parts
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 CONTROL_PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")
@@ -73,6 +73,7 @@ class MapServer:
         self._nonces = itertools.count(1 << 40)
         self._acknowledged: dict[tuple[IPv6Address, int], asyncio.Event] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._reassembly = parts.Reassembly()
         self._make_tunnel(bed)
         with namespace.entered():
             self._socket = udp.open_socket(self.address, LISP_PORT, self.interface)
@@ -139,11 +140,12 @@ class MapServer:
     def _drain(self) -> None:
         while True:
             try:
-                data, sender = self._socket.recvfrom(65535)
+                datagram, sender = self._socket.recvfrom(65535)
             except (BlockingIOError, ConnectionError):
                 return
             peer = self.peers.get(IPv6Address(sender[0]))
-            if peer is not None and not self.silent and not data.startswith(following.MESSAGE):
+            data = self._reassembly.add(datagram, sender)
+            if peer and data and not self.silent and not data.startswith(following.MESSAGE):
                 self._handle(peer, codec.decode(data))
 
     def _handle(self, peer: Enrolled, message: Message) -> None:
@@ -217,7 +219,8 @@ class MapServer:
         if self.silent:
             return
         try:
-            self._socket.sendto(codec.encode(message), (str(address), LISP_PORT))
+            for datagram in parts.split(codec.encode(message)):
+                self._socket.sendto(datagram, (str(address), LISP_PORT))
         except OSError:
             return  # This is like a loss in the network.
 

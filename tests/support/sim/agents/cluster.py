@@ -151,6 +151,12 @@ class Responder(ServerHost):
         self.is_cut_off = True
         self.set_lease(0.0)
 
+    def _split(self, agent: IPv6Address, message: bytes, /) -> list[bytes]:
+        return self.service.split(Send((str(agent), LISP_PORT), message))
+
+    def _reassemble(self, agent: IPv6Address, datagram: bytes) -> bytes | None:
+        return self.service.reassemble(datagram, (str(agent), LISP_PORT))
+
     def on_lisp(self, agent: IPv6Address, message: bytes) -> None:
         sender = str(agent), LISP_PORT
         if self.service.admit(message, sender, self.world.now):

@@ -13,7 +13,7 @@ from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Device, Payload
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, relay_address
 from wgmap.net.received import Received
-from wgmap.protocol import nat_probe, search
+from wgmap.protocol import nat_probe, parts, search
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core import packet as ip
@@ -271,7 +271,8 @@ class Host(Machine):
     def send_lisp(self, server: IPv6Address, message: bytes) -> None:
         """Send a LISP message through the control tunnel."""
         label = LISP_LABELS[message[0] >> 4]
-        self.control.send(Payload(self.control_address, server, message, label))
+        for datagram in parts.split(message):
+            self.control.send(Payload(self.control_address, server, datagram, label))
 
     def send_from_data_port(
         self, destination: Endpoint, message: bytes, source: IPAddress | None = None
@@ -345,6 +346,6 @@ class Host(Machine):
     def _on_control_packet(self, payload: Payload) -> None:
         if isinstance(payload.content, Datagram):
             self.receive(payload.content)
-        elif self.is_running:
+        elif self._loop is not None:
             assert isinstance(payload.source, IPv6Address)
-            self.call(self.agent.on_server_message, payload.source, payload.content)
+            self._loop.on_control_datagram(payload.source, payload.content)

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Callable
 from dataclasses import replace
+from ipaddress import IPv6Address
 from typing import TYPE_CHECKING, TypeVarTuple
 
 from support.sim.agents import kernel
@@ -10,6 +11,7 @@ from support.sim.agents.tls import TlsLinks
 from support.sim.agents.wireguard import Device
 from support.sim.agents.world import EPOCH, Timer
 from wgmap.internet import DEFAULT_ROUTES
+from wgmap.protocol.parts import Reassembly
 from wgmap.wg.device import DeviceState, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.agent import Agent
@@ -48,6 +50,7 @@ class Loop:
             base[Kind.ROUTE, prefix] = base[Kind.ROUTE, identity.overlay[0]]
         base[Kind.DEVICE, Interface.CONTROL] = DeviceEntry(host.control.key, host.control.port)
         context = Context(host.settings, random.Random(host.world.rng.getrandbits(64)), self._epoch)
+        self._reassembly = Reassembly(context.counters)
         # The core changes its ``Saved`` in place, but only ``Effects.save`` reaches the disk.
         self.agent = Agent(context, identity, host.data_secret, replace(host.saved), base)
         self.agent.set_exit_versions(frozenset([4] if host.is_exit else []))
@@ -68,6 +71,11 @@ class Loop:
             method(self._world.now, *arguments)
             self._flush()
             self._host.check_invariants()
+
+    def on_control_datagram(self, server: IPv6Address, datagram: bytes) -> None:
+        message = self._reassembly.add(datagram, server)
+        if message is not None:
+            self.call(self.agent.on_server_message, server, message)
 
     def _call_periodic(
         self, method: Callable[[float, *Arguments], object], *arguments: *Arguments

@@ -7,11 +7,12 @@ from ipaddress import IPv6Address, ip_address
 from support.builders.endpoints import first_endpoint
 from support.fakes.reflector import reflect
 from support.sim.agents.host import CONTROL_PORT, Host
+from support.sim.agents.kernel import TUNNEL_MTU
 from support.sim.agents.keys import control_key_of
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Device, Payload
 from wgmap.addresses import HostPort, IPAddress, host_prefix, relay_address
-from wgmap.protocol import search
+from wgmap.protocol import parts, search
 from wgmap.wg.device import PeerConfig
 from wgmap_agent.core.types import ServerInfo
 
@@ -55,6 +56,7 @@ class ServerHost(Machine):
         self.device = Device(self, "ctl", self.info.control_key, CONTROL_PORT, self._on_packet)
         self.is_relay = True
         self.relayed = 0
+        self._reassembly = parts.Reassembly()
 
     @property
     def is_dead(self) -> bool:
@@ -79,7 +81,14 @@ class ServerHost(Machine):
 
     def send_lisp(self, agent: IPv6Address, label: str, message: bytes) -> None:
         """Send a LISP message to a control address; ``label`` ends its ``Datagram.kind``."""
-        self.device.send(Payload(self.info.control_address, agent, message, label))
+        for datagram in self._split(agent, message):
+            self.device.send(Payload(self.info.control_address, agent, datagram, label))
+
+    def _split(self, _agent: IPv6Address, message: bytes, /) -> list[bytes]:
+        return parts.split(message)
+
+    def _reassemble(self, agent: IPv6Address, datagram: bytes) -> bytes | None:
+        return self._reassembly.add(datagram, agent)
 
     @abstractmethod
     def on_lisp(self, agent: IPv6Address, message: bytes) -> None:
@@ -106,7 +115,8 @@ class ServerHost(Machine):
     def _on_packet(self, payload: Payload) -> None:
         if isinstance(payload.content, bytes):
             assert isinstance(payload.source, IPv6Address)
-            self.on_lisp(payload.source, payload.content)
-        elif self.is_relay:
+            if message := self._reassemble(payload.source, payload.content):
+                self.on_lisp(payload.source, message)
+        elif self.is_relay and payload.content.size <= TUNNEL_MTU:  # It drops fragments.
             self.relayed += 1
             self.device.send(payload)

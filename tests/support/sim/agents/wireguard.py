@@ -31,6 +31,7 @@ from support.sim.agents.kernel import TUNNEL_MTU
 from support.sim.agents.network import Datagram, Machine
 from support.sim.agents.world import Timer
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
+from wgmap.protocol.parts import PACKET_BYTES
 from wgmap.wg.device import DeviceState, PeerConfig, PeerState
 from wgmap.wg.keys import PublicKey
 
@@ -225,6 +226,8 @@ class Device:
 
     def send(self, payload: Payload) -> None:
         """Send a packet to the peer that has its destination, after a handshake if necessary."""
+        if self.name == "ctl" and isinstance(payload.content, bytes):
+            assert len(payload.content) <= PACKET_BYTES, "a control interface drops fragments"
         peer = self.find_peer(payload.destination)
         if peer is None:
             self._log("has no peer for", payload.destination)

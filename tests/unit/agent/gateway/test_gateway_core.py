@@ -10,6 +10,7 @@ import pytest
 
 from wgmap.addresses import Endpoint, prefix_to_bytes
 from wgmap.protocol import devices as protocol
+from wgmap.protocol import parts
 from wgmap.protocol.devices import (
     ChangeQuery,
     Changes,
@@ -195,7 +196,8 @@ class World:
                 member = self.standby
             case _:
                 return
-        member.core.client.on_datagram(self.now, server, protocol.encode(answer))
+        for datagram in parts.split(protocol.encode(answer)):
+            member.core.client.on_datagram(self.now, server, datagram)
 
 
 @pytest.fixture
@@ -335,6 +337,15 @@ def test_an_answer_from_before_the_last_changes_is_ignored(world: World) -> None
         world.holder.core.client.on_datagram(world.now, source, answer)
         world.run(TICK_S)
         assert bool(world.holder.peers) == is_admitted
+
+
+def test_an_answer_in_several_parts_admits_a_device() -> None:
+    world = World()
+    key = world.enrol(10)
+    grants = " ".join(f"tcp/{port},to=198.51.100.0/24" for port in range(1, 200, 2))
+    world.devices[key.public] = Device("d10", world.devices[key.public].prefixes, grants)
+    world.connect(key)
+    assert world.holder.peers
 
 
 def test_nobody_is_admitted_before_the_first_changes() -> None:

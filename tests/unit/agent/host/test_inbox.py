@@ -4,10 +4,12 @@ import select
 import socket
 from collections import Counter
 from contextlib import closing
+from functools import partial
 
 import pytest
 
 from support.waiting import TIMEOUT_S
+from wgmap.protocol.parts import Reassembly, split
 from wgmap_agent.core.fair_queues import Message, ServerQueues
 from wgmap_agent.host import inbox
 from wgmap_agent.host.inbox import Inbox, receive_from_server
@@ -24,22 +26,25 @@ def is_readable(source: Inbox[Message], wait_s: float = 0.0) -> bool:
 def test_the_inbox_is_readable_until_the_servers_messages_are_taken(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    receive = partial(receive_from_server, Reassembly())
+    long = bytes(5000)
     with (
         socket.socket(socket.AF_INET6, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as control,
         socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as server,
         socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as other_program,
-        closing(Inbox(control, receive_from_server, ServerQueues(Counter()))) as source,
+        closing(Inbox(control, receive, ServerQueues(Counter()))) as source,
     ):
         control.bind((LOOPBACK, 0))
         server.bind((LOOPBACK, 0))
         monkeypatch.setattr(inbox, "LISP_PORT", server.getsockname()[1])
         assert not is_readable(source)
-        for sender, data in ((other_program, b"forged"), (server, b"first"), (server, b"second")):
-            sender.sendto(data, control.getsockname())
+        for sender, data in ((other_program, b"forged"), (server, b"first"), (server, long)):
+            for datagram in split(data):
+                sender.sendto(datagram, control.getsockname())
         taken: list[bytes] = []
         while len(taken) < 2:
             assert is_readable(source, TIMEOUT_S)
             if message := source.take():
                 taken.append(message.data)
-        assert taken == [b"first", b"second"]
+        assert taken == [b"first", long]
         assert not is_readable(source)

@@ -1,0 +1,148 @@
+"""Long messages in control tunnels, which travel in parts and never in IP fragments (ADR 29).
+
+The kernel has one store for the fragments of all senders, and any of them can keep it full. So a
+sender passes each message through ``split``, and a receiver each datagram through a ``Reassembly``,
+in which every sender has a share.
+
+A part names its message by a digest. A sender therefore keeps no state, and the parts of a repeated
+message fill the gaps of its earlier copies. An old part can complete no other message, so nothing
+has to expire.
+"""
+
+import struct
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from hashlib import sha256
+from math import ceil
+from typing import NamedTuple
+
+from wgmap.protocol import extension
+
+MESSAGE = extension.header(1905)  # the type and sub-type, which start each part
+PACKET_BYTES = 1232  # the UDP payload of one packet in a control tunnel, whose route has 1,280
+MAX_MESSAGE_BYTES = 65_535
+_DIGEST_BYTES = 16  # A peer chooses much of what servers say about it, and must find no collision.
+_HEADER = struct.Struct(f"!2s{_DIGEST_BYTES}sHH")  # MESSAGE, digest, index, number of parts
+CONTENT_BYTES = PACKET_BYTES - _HEADER.size
+MAX_PARTS = ceil(MAX_MESSAGE_BYTES / CONTENT_BYTES)
+
+# The parts of incomplete messages that a receiver holds.
+MAX_HELD_PER_SENDER = 2 * MAX_PARTS  # The network may mix a message with the next one.
+MAX_HELD_PER_TENANT = 4096
+MAX_HELD = 4 * MAX_HELD_PER_TENANT
+
+
+def packet_count(size: int) -> int:
+    """Return the number of packets that carry a message of ``size`` bytes, at least 1."""
+    return 1 if size <= PACKET_BYTES else ceil(size / CONTENT_BYTES)
+
+
+def split(message: bytes) -> list[bytes]:
+    """Return the datagrams that carry a message: itself if it fits one packet, else its parts."""
+    if len(message) <= PACKET_BYTES:
+        return [message]
+    digest = _digest(message)
+    starts = range(0, len(message), CONTENT_BYTES)
+    return [
+        _HEADER.pack(MESSAGE, digest, index, len(starts)) + message[start : start + CONTENT_BYTES]
+        for index, start in enumerate(starts)
+    ]
+
+
+def _digest(message: bytes) -> bytes:
+    return sha256(message).digest()[:_DIGEST_BYTES]
+
+
+class _MessageId(NamedTuple):
+    tenant: int
+    sender: Hashable
+    digest: bytes
+    part_count: int
+
+    def shares(self) -> tuple[tuple[Hashable, int], ...]:
+        """Return the owner and limit of each share that the message takes, the narrowest first."""
+        return (
+            ((self.tenant, self.sender), MAX_HELD_PER_SENDER),
+            (self.tenant, MAX_HELD_PER_TENANT),
+            ("all", MAX_HELD),
+        )
+
+
+@dataclass(slots=True)
+class _Share:
+    """The incomplete messages of a sender, of a tenant, or of all."""
+
+    # The one that has got no part for the longest time comes first.
+    messages: OrderedDict[_MessageId, None] = field(default_factory=OrderedDict)
+    held: int = 0  # parts
+
+
+class Reassembly:
+    """Puts messages together. ``len()`` counts the parts that it holds.
+
+    A new part is never refused. A full share loses its own stalest message instead, which to the
+    protocols is packet loss. The counters are ``parts_evicted`` and ``parts_malformed``.
+    """
+
+    def __init__(self, counters: Counter[str] | None = None) -> None:
+        self._counters = Counter[str]() if counters is None else counters
+        self._contents: dict[_MessageId, dict[int, bytes]] = {}  # by index
+        self._shares = defaultdict[Hashable, _Share](_Share)  # by owner; none is empty
+
+    def __len__(self) -> int:
+        return sum(map(len, self._contents.values()))
+
+    def add(self, datagram: bytes, sender: Hashable, tenant: int = 0) -> bytes | None:
+        """Return the message that a datagram is or completes, and otherwise None.
+
+        ``sender`` must be authentic, such as the source address in a control tunnel.
+        """
+        if not datagram.startswith(MESSAGE):
+            return datagram
+        try:
+            return self._add_part(datagram, sender, tenant)
+        except ValueError:
+            self._counters["parts_malformed"] += 1
+            return None
+
+    def _add_part(self, part: bytes, sender: Hashable, tenant: int) -> bytes | None:
+        if not _HEADER.size < len(part) <= PACKET_BYTES:
+            raise ValueError("a part is empty or too long")
+        _, digest, index, count = _HEADER.unpack_from(part)
+        if not index < count <= MAX_PARTS:
+            raise ValueError("a part's index or number is too great")
+        message_id = _MessageId(tenant, sender, digest, count)
+        contents = self._contents.setdefault(message_id, {})
+        if index in contents:
+            return None
+        contents[index] = part[_HEADER.size :]
+        self._charge_part(message_id)
+        if len(contents) < count:
+            return None
+        self._remove(message_id)
+        message = b"".join(contents[each] for each in range(count))
+        if len(message) > MAX_MESSAGE_BYTES or _digest(message) != digest:
+            raise ValueError("the parts do not make the message that they name")
+        return message
+
+    def _charge_part(self, message_id: _MessageId) -> None:
+        """Count a new part in its shares. The narrowest makes room first, which spares others."""
+        for owner, limit in message_id.shares():
+            share = self._shares[owner]
+            share.messages[message_id] = None
+            share.messages.move_to_end(message_id)
+            share.held += 1
+            if share.held > limit:
+                self._counters["parts_evicted"] += self._remove(next(iter(share.messages)))
+
+    def _remove(self, message_id: _MessageId) -> int:
+        """Forget a message, and return how many of its parts were held."""
+        held = len(self._contents.pop(message_id))
+        for owner, _ in message_id.shares():
+            share = self._shares[owner]
+            del share.messages[message_id]
+            share.held -= held
+            if not share.messages:
+                del self._shares[owner]
+        return held

@@ -1,0 +1,45 @@
+"""Real agents and responders exchange their longest messages in tunnels that carry no fragments."""
+
+import pytest
+
+from support.sim.agents.cluster import Cluster
+from support.sim.agents.network import Fault
+from support.sim.agents.wireguard import Payload
+from wgmap.protocol.parts import PACKET_BYTES
+from wgmap_agent.core.servers import MAX_SERVERS
+from wgmap_cluster.state.prefixes import MAX_PREFIXES
+
+
+@pytest.mark.parametrize("lossy", ["register", "reply", "push", "ack"])
+def test_a_peer_with_64_prefixes_registers_and_is_reached(lossy: str) -> None:
+    lab = Cluster(delay=0.005)
+    router = lab.start_host(1, *(f"10.66.{100 + each}.0/24" for each in range(MAX_PREFIXES - 1)))
+    caller = lab.start_host(2)
+    callee = lab.start_host(3)
+    loss = Fault(f"ctl.data.{lossy}", skip=3, count=2)
+    lab.network.faults.append(loss)
+    lab.start()
+    lab.time_ping(caller, router)
+    lab.time_ping(router, callee)
+    lab.run(5)
+    assert loss.matched > loss.skip
+    for host in (caller, callee):
+        assert len(host.data.peers[router.data_key].allowed_ips) == MAX_PREFIXES
+    assert not lab.servers[0].service._notifier.outboxes
+
+
+def test_an_agent_that_knows_one_server_learns_of_32() -> None:
+    lab = Cluster(servers=MAX_SERVERS)
+    host = lab.add_host(100, "192.0.2.100")
+    host.servers = host.servers[:1]
+    host.start()
+    lab.run(2)
+    assert len(host.control.peers) == MAX_SERVERS
+
+
+def test_the_simulator_refuses_a_datagram_that_would_need_fragments() -> None:
+    lab = Cluster()
+    host = lab.start_host(1)
+    server = lab.servers[0].info.control_address
+    with pytest.raises(AssertionError, match="fragments"):
+        host.control.send(Payload(host.control_address, server, bytes(PACKET_BYTES + 1)))

@@ -1,0 +1,45 @@
+"""Whose parts a responder holds, in which share, and who gets parts from it."""
+
+import pytest
+
+from support.builders.tables import Network, control, enrolled
+from wgmap.lisp.messages import LISP_PORT
+from wgmap.protocol import devices, dns, parts
+from wgmap_cluster.responder.actions import Send
+from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
+
+LONG = bytes(2000)
+FIRST, LAST = parts.split(LONG)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "share"), [(1, parts.MAX_HELD_PER_SENDER), (50, parts.MAX_HELD_PER_TENANT)]
+)
+def test_unfinished_messages_take_only_their_share(hosts: int, share: int) -> None:
+    hostile = [f"a{number}" for number in range(2, 2 + hosts)]
+    service = Network(enrolled("a1"), *(enrolled(name, instance=7) for name in hostile)).service
+    honest = control("a1"), LISP_PORT
+    service.reassemble(FIRST, honest)
+    for port in range(share + 100):
+        first, _ = parts.split(port.to_bytes(2) + LONG)
+        service.reassemble(first, (control(hostile[port % hosts]), port))
+    assert service.counters["parts_evicted"] == 100
+    assert service.reassemble(LAST, honest) == LONG
+
+
+def test_only_peers_may_send_parts() -> None:
+    service = Network(enrolled("a1", revoked=True)).service
+    for part in (FIRST, LAST):
+        assert service.reassemble(part, (control("a1"), LISP_PORT)) is None
+    assert service.counters["rejected.unknown_source"] == 2
+
+
+def test_all_but_plain_lisp_clients_get_parts() -> None:
+    service = Network(enrolled("a1"), enrolled("a2", plain=True)).service
+    agent, plain, joining = (Send((control(name), LISP_PORT), LONG) for name in ("a1", "a2", "a3"))
+    assert service.split(agent) == service.split(joining) == [FIRST, LAST]
+    assert service.split(plain) == [LONG]
+
+
+def test_the_messages_that_nobody_splits_fit_one_packet() -> None:
+    assert max(MAX_JOIN_BYTES, devices.MAX_QUERY_BYTES, dns.MAX_BYTES) <= parts.PACKET_BYTES
