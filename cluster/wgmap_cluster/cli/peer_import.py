@@ -19,7 +19,7 @@ from wgmap_cluster.admin.api.peers import Enrolment
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, parse
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
-from wgmap_cluster.state.commands import MAX_ENROLLED, MAX_ENROLLED_PREFIXES, Enrol, Origin, encode
+from wgmap_cluster.state.commands import MAX_ENROLLED, MAX_ENROLLED_WEIGHT, Enrol, Origin, encode
 from wgmap_cluster.state.pools import MAX_HOSTS
 
 STANDARD_INPUT = Path("-")
@@ -38,7 +38,7 @@ class PeerLine(NamedTuple):
     number: int
     text: bytes
     command_bytes: int  # an upper bound on the peer's size in a log command
-    prefixes: int
+    weight: int
 
 
 def import_file(client: Client, path: Path) -> tuple[int, int]:
@@ -88,7 +88,7 @@ def _validate_lines(lines: Iterator[bytes], source: str) -> Iterator[PeerLine]:
         line_numbers[peer.instance or 0, peer.name] = number
         largest = peer.peer(MAX_INSTANCE, lambda _name: _LARGEST_GROUP)
         command = Enrol((replace(largest, host_number=MAX_HOSTS),), _NO_ORIGIN)
-        yield PeerLine(number, text, len(encode(command)), len(largest.spec.prefixes))
+        yield PeerLine(number, text, len(encode(command)), largest.weight)
 
 
 def _parse_peer(text: bytes, line_numbers: dict[object, int]) -> Enrolment:
@@ -105,23 +105,23 @@ def _split_batches(lines: list[PeerLine]) -> Iterator[list[PeerLine]]:
     batch: list[PeerLine] = []
     body_bytes = _ENVELOPE_BYTES
     command_bytes = _ENVELOPE_BYTES
-    prefixes = 0
+    weight = 0
     for line in lines:
         line_bytes = len(line.text) + len(_SEPARATOR)
         is_full = (
             len(batch) >= MAX_BATCH_PEERS
             or body_bytes + line_bytes > MAX_BODY_BYTES
             or command_bytes + line.command_bytes > MAX_COMMAND_BYTES
-            or prefixes + line.prefixes > MAX_ENROLLED_PREFIXES
+            or weight + line.weight > MAX_ENROLLED_WEIGHT
         )
         if batch and is_full:
             yield batch
             batch = []
             body_bytes = _ENVELOPE_BYTES
             command_bytes = _ENVELOPE_BYTES
-            prefixes = 0
+            weight = 0
         batch.append(line)
-        prefixes += line.prefixes
+        weight += line.weight
         body_bytes += line_bytes
         command_bytes += line.command_bytes
     if batch:

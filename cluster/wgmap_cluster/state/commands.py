@@ -52,7 +52,8 @@ from wgmap_cluster.state.rows import (
 VERSION = 1  # the newest that this server reads
 MAX_SERVERS = 32
 MAX_ENROLLED = 500  # peers in one command
-MAX_ENROLLED_PREFIXES = 3 * MAX_ENROLLED  # of those peers together
+# Of a tenant's peers in one command. Heartbeats wait while it is applied, for up to about 0.1 s.
+MAX_ENROLLED_WEIGHT = 1500
 MAX_INVITATIONS = 256  # that one command lists
 MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it at the same time
 MAX_REPORTS = 32  # in one RecordReports; each has up to 700 bytes
@@ -146,6 +147,12 @@ class NewPeer(Struct, frozen=True, array_like=True):
         """Raise ValueError for a malformed field."""
         check(addresses=(self.control_address,), keys=(self.control_key,))
         self.spec.validate()
+
+    @property
+    def weight(self) -> int:
+        """The number of its prefixes. A device's count threefold, for all their further checks."""
+        prefixes = len(self.spec.prefixes) + (2 if self.spec.needs_addresses else 0)
+        return 3 * prefixes if self.spec.is_device else prefixes
 
 
 class Enrol(Command, frozen=True, tag=2):

@@ -15,9 +15,10 @@ from wgmap_cluster.state.audit import Entry, record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.instances import require_instance
 from wgmap_cluster.state.peer_spec import describe_prefixes
-from wgmap_cluster.state.prefixes import covers, is_covered, is_host, problem, text
+from wgmap_cluster.state.prefixes import covers, is_covered, is_host, last_address, problem, text
 from wgmap_cluster.state.quota import peer_limit
 from wgmap_cluster.state.rows import (
+    Author,
     Cause,
     Cluster,
     Mapping,
@@ -39,9 +40,10 @@ MAX_SPARE_FLOORS = 10_000  # of each instance: version floors beyond its number 
 
 def enrol(state: State, command: commands.Enrol) -> Applied:
     """Enrol all peers of a batch, or none. A refusal has the position of the first invalid peer."""
-    if sum(len(peer.spec.prefixes) for peer in command.peers) > commands.MAX_ENROLLED_PREFIXES:
-        detail = f"a batch may have {commands.MAX_ENROLLED_PREFIXES} prefixes; send smaller ones"
-        raise RefusedError(Reason.LIMIT, detail)
+    weight = sum(peer.weight for peer in command.peers)
+    if command.origin.author is Author.TENANT and weight > commands.MAX_ENROLLED_WEIGHT:
+        limit = f"{commands.MAX_ENROLLED_WEIGHT} prefixes, where a device's count threefold"
+        raise RefusedError(Reason.LIMIT, f"a batch may have {limit}; send smaller ones")
     added: list[Peer] = []
     claimed = set[object]()
     growth = Counter[int]()  # by instance
@@ -437,8 +439,11 @@ def _mappings_inside(state: State, peer: Peer, prefix: bytes) -> dict[Place, Map
     Peers with still wider prefixes can have no mapping there, and narrower prefixes keep theirs.
     """
     (_, wider), owner = state.owner((peer.instance, prefix))
-    if owner == peer.number:
+    mappings = state.peer_mappings.get(owner)
+    if owner == peer.number or not mappings:
         return {}
-    mappings = state.peer_mappings.get(owner, {})
-    inside = (place for place in mappings if covers(prefix, place[1]))
+    first = prefix[1:]
+    last = last_address(prefix)
+    nearby = [place for place in mappings if first <= place[1][1:] <= last]  # cheaper than covers
+    inside = (place for place in nearby if covers(prefix, place[1]))
     return {place: mappings[place] for place in inside if state.owner(place)[0][1] == wider}

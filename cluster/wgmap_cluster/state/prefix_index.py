@@ -8,7 +8,7 @@ from socket import AF_INET, AF_INET6
 
 import pytricia
 
-from wgmap_cluster.state.prefixes import is_host, size
+from wgmap_cluster.state.prefixes import is_host, last_address
 from wgmap_cluster.state.rows import Place
 
 AFTER_ALL_LENGTHS = b"\xff"  # Appended to an address, it sorts after all keys of that address.
@@ -62,5 +62,4 @@ def prefix_of(key: bytes) -> bytes:
 
 def upper_bound(prefix: bytes) -> bytes:
     """Return a value between the sort keys of the prefixes inside ``prefix``, and later ones."""
-    last_address = int.from_bytes(prefix[1:]) + size(prefix) - 1
-    return last_address.to_bytes(len(prefix) - 1) + AFTER_ALL_LENGTHS
+    return last_address(prefix) + AFTER_ALL_LENGTHS

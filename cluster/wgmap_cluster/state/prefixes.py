@@ -64,6 +64,11 @@ def covers(wide: bytes, prefix: bytes) -> bool:
     return int.from_bytes(wide[1:]) >> host_bits == int.from_bytes(prefix[1:]) >> host_bits
 
 
+def last_address(prefix: bytes) -> bytes:
+    """Return the highest address in a prefix."""
+    return (int.from_bytes(prefix[1:]) + size(prefix) - 1).to_bytes(len(prefix) - 1)
+
+
 def is_covered(prefix: bytes, networks: Iterable[bytes]) -> bool:
     """Return whether one of the networks contains or equals a prefix."""
     return any(covers(network, prefix) for network in networks)
@@ -81,6 +86,8 @@ def count_from(address: bytes, prefix: bytes) -> int:
 
 def overlaps(first: bytes, second: bytes) -> bool:
     """Return whether two prefixes share an address."""
+    if first[1] != second[1] and first[0] >= 8 and second[0] >= 8:
+        return False  # The first byte settles most comparisons, and a batch makes thousands.
     return covers(first, second) or covers(second, first)
 
 

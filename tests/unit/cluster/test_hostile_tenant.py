@@ -13,6 +13,7 @@ from support.builders.state_machine import (
     ORIGIN,
     Driver,
     enrol,
+    new,
     prefix,
     register,
     set_instance,
@@ -31,7 +32,7 @@ from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Instance, Invitation, Role
+from wgmap_cluster.state.rows import Author, Instance, Invitation, Role
 from wgmap_cluster.stream.messages import Propose
 
 HOSTILE = 1
@@ -216,6 +217,27 @@ def test_the_search_of_a_crowded_pool_goes_on_in_the_background(
     assert not first
     assert isinstance(proposal.command, commands.Join)
     assert proposal.command.host_number == 60
+
+
+def test_a_batch_has_a_limited_number_of_prefixes(driver: Driver) -> None:
+    batch = tuple(
+        new(f"a{row}", row, *(f"10.66.{row}.{host}/32" for host in range(60)), instance=HOSTILE)
+        for row in range(1, commands.MAX_ENROLLED_WEIGHT // 60 + 2)
+    )
+    origin = replace(ORIGIN, author=Author.TENANT)
+    assert driver.refused(commands.Enrol(batch, origin)) is Reason.LIMIT
+    driver.done(commands.Enrol(batch[1:], origin))
+
+
+def test_a_short_command_cannot_displace_many_mappings(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peers, "MAX_DISPLACED", 2)
+    driver.done(enrol("wide", 1, "10.66.0.0/24", instance=HOSTILE))
+    driver.done(register(1, 1, *(f"10.66.0.{host}/32" for host in range(4)), instance=HOSTILE))
+    assert driver.refused(enrol("a", 2, "10.66.0.0/30", instance=HOSTILE)) is Reason.LIMIT
+    driver.done(enrol("a", 2, "10.66.0.0/31", instance=HOSTILE))
+    assert len(driver.machine.state.mappings) == 2
 
 
 def test_an_audit_row_is_short_whatever_a_peer_has(driver: Driver) -> None:

@@ -244,7 +244,7 @@ def test_a_log_of_slow_entries_is_applied_in_short_turns(monkeypatch: pytest.Mon
     rig.crash("a")
     for _ in range(110):
         moments.append(rig.time)
-        rig.tick("a")
+        rig.nodes["a"].tick()
     assert len(rig.machines["a"].commands) == 100
     start_s, *turns_s = (later - earlier for earlier, later in pairwise(moments))
     assert start_s < 10
