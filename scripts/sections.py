@@ -13,6 +13,7 @@ from wgmap_agent.config import DataSection
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.gateway.core import MAX_DEVICES
 from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection
+from wgmap_cluster.rate_limit import TENANT_SHARE
 from wgmap_cluster.state.commands import MAX_SERVERS
 from wgmap_cluster.state.instances import MAX_INSTANCES
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
@@ -420,7 +421,13 @@ def _limits() -> str:
         ("tunnels of a host at a time", f"{Settings().max_tunnels:,}", "fixed"),
         ("devices of a gateway at a time", f"{MAX_DEVICES:,}", "fixed"),
         ("hosts without UDP", f"{MAX_ADMITTED:,}", "fixed; each host connects to every server"),
+        ("of those, of one tenant", f"{MAX_ADMITTED // TENANT_SHARE:,}", "fixed"),
         ("relayed traffic of a host", f"{control.relay_rate} MB/s", "`control.relay_rate`"),
+        (
+            "relayed traffic of a tenant",
+            f"{control.relay_total / TENANT_SHARE} MB/s",
+            "a quarter of `control.relay_total`",
+        ),
         ("relayed traffic of a server", f"{control.relay_total} MB/s", "`control.relay_total`"),
     )
     return table(("what", "at most", "setting"), rows)

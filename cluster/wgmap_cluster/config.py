@@ -82,7 +82,8 @@ class ControlSection(DocumentedSection):
     relay_rate: Megabytes = 10
     """Limit on the relayed traffic from one agent, in megabytes per second."""
     relay_total: Megabytes = 50
-    """Limit on the relayed traffic from all agents together, in megabytes per second."""
+    """Limit on the relayed traffic from all agents together, in megabytes per second. Those of
+    one tenant get a quarter of it."""
     insecure_listen: EndpointField | None = None
     """ADDRESS:PORT to serve LISP on without WireGuard; for load tests and plain LISP clients.
     Such a server has no mesh, so no other can join it."""

@@ -13,6 +13,7 @@ MIN_SWEEP_INTERVAL_S = 1.0  # A sweep takes milliseconds, and may free nothing.
 # Debt is capped because others wait for it too: a peer's subscribers, and an operator who takes its
 # prefixes away.
 MAX_DEBT_S = 10.0
+TENANT_SHARE = 4  # A tenant may have a quarter of what the hosts of all instances share.
 RESERVE_DIVISOR = 16  # Beyond the capacity of a full queue, an instance may hold this part of it.
 _MICROSECONDS = 1_000_000  # in a second
 _IPV6_SOURCE_BYTES = 7  # A customer usually has a /56 (RFC 6177).

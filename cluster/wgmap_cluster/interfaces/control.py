@@ -34,6 +34,7 @@ from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity, LastH
 from wgmap_cluster.interfaces.setup import interface_index, run_with_device
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Invitation, Peer
+from wgmap_cluster.stream import link_owners
 from wgmap_cluster.stream.messages import NO_PRESENCE
 from wgmap_cluster.stream.watch import follow
 
@@ -225,8 +226,13 @@ class ControlPeers:
         machine: Machine,
         endpoints_file: Path,
         relay: PublicKey | None = None,
+        tls_directory: Path | None = None,
     ) -> None:
-        """``endpoints_file`` keeps endpoints across a reboot. For ``relay``, see ControlPlan."""
+        """``endpoints_file`` keeps endpoints across a reboot. For ``relay``, see ControlPlan.
+
+        ``tls_directory`` has the socket of the TLS listener, if there is one.
+        """
+        self._tls_directory = tls_directory
         self._open_device = open_device
         self._machine = machine
         self._endpoints_file = endpoints_file
@@ -248,7 +254,7 @@ class ControlPeers:
     async def count_reachable(self) -> int | None:
         """Count the agents with a handshake in the last 180 s, and update ``presence``.
 
-        Returns None if the device is unreadable.
+        It also tells the TLS listener whose links it has. Returns None if the device is unreadable.
         """
         if self._device is None:
             return None
@@ -258,8 +264,21 @@ class ControlPeers:
             self.presence = await asyncio.to_thread(
                 self._last_heard.update, self._plan.peer_keys(), dump, clock.now(), unix_time
             )
+            if self._tls_directory:
+                owners = self._endpoint_owners(dump, unix_time)
+                await asyncio.to_thread(link_owners.send, self._tls_directory, owners)
             return await asyncio.to_thread(self._plan.count_reachable, dump, unix_time)
         return None
+
+    def _endpoint_owners(self, dump: Dump, unix_time: float) -> Iterator[tuple[Endpoint, int]]:
+        """Yield the endpoint and the instance of each peer with a session. Raises DeviceError."""
+        for number, key in self._plan.peer_keys():
+            row = self._machine.state.peers.get(number)
+            peer = dump.peer(key)
+            if row is None or peer is None or peer.endpoint is None:
+                continue
+            if unix_time - (peer.last_handshake or 0) < SESSION_TIMEOUT_S:
+                yield peer.endpoint, row.instance
 
     async def read_tables(self) -> None:
         """Replace the plan's rows by those in the tables."""

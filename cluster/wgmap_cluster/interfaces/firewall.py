@@ -5,7 +5,9 @@ control key could reach every port of this host, bypassing the host's own firewa
 
 The relay forwards WireGuard packets from one control tunnel into another, inside the kernel and
 without making the host a router. WireGuard's allowed IPs choose the outgoing tunnel. They also
-authenticate the source address, which contains the sender's instance (see ``relay_prefix``).
+authenticate the source address, which contains the sender's instance (see ``relay_prefix``). A
+packet must be within the limits of its sender, of its tenant, and of the server, in that order, so
+that the excess of one uses up nothing of the next.
 """
 
 import asyncio
@@ -16,7 +18,7 @@ from asyncio.subprocess import PIPE
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
-from wgmap.addresses import relay_range
+from wgmap.addresses import relay_prefix, relay_range
 from wgmap.daemon.log import Log
 from wgmap.errors import WgmapError
 from wgmap.lisp.messages import LISP_PORT
@@ -24,6 +26,7 @@ from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP, RECEIVE_BYTES, 
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.setup import RETRY_S, TunnelSpec
+from wgmap_cluster.rate_limit import TENANT_SHARE
 
 TABLES = ("netdev wgmap_control", "inet wgmap_ports")  # family and name
 MAX_SENDERS = 262_144  # with a rate limit each; packets of further senders are not relayed
@@ -47,16 +50,17 @@ def render_rules(control: ControlSection, spec: TunnelSpec) -> str:
     Fragments are neither stored nor relayed: long messages travel in ``wgmap.protocol.parts``.
     """
     relay = relay_range(spec.key.public)
+    main = relay_prefix(spec.key.public)  # of instance 0
     data_ports = ", ".join(map(str, control.relay_ports))
     # nft cannot compare two fields, but it can look them up in a set of all equal pairs.
     equal_bytes = ", ".join(f"{value} . {value}" for value in range(256))
     same_instance = " ".join(f"{pair} @equal_bytes" for pair in _INSTANCE_BYTES)
+    tenant_rate = f"{(control.relay_total << 10) // TENANT_SHARE} kbytes/second"
     relay_rule = f"""
         ip6 saddr {relay} {same_instance} \
             udp sport {{ {data_ports} }} udp dport {{ {data_ports} }} \
             add @senders {{ ip6 saddr limit rate {control.relay_rate} mbytes/second }} \
-            limit rate {control.relay_total} mbytes/second \
-            counter name relayed fwd to "{spec.interface}"
+            goto relay_share
 """
     redirect_chain = f"""
     chain in {{
@@ -70,7 +74,16 @@ table {control_table} {{
     counter relayed {{ }}
     counter relay_dropped {{ }}
     set senders {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
+    set tenants {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set equal_bytes {{ typeof {_INSTANCE_BYTES[0]}; elements = {{ {equal_bytes} }} }}
+    chain relay_share {{
+        ip6 saddr != {main} \
+            add @tenants {{ ip6 saddr & {main.netmask} limit rate over {tenant_rate} }} \
+            counter name relay_dropped drop
+        limit rate {control.relay_total} mbytes/second \
+            counter name relayed fwd to "{spec.interface}"
+        counter name relay_dropped drop
+    }}
     chain relay {{
         {relay_rule if control.relay else ""}
         counter name relay_dropped drop

@@ -92,8 +92,9 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
             control = None
             if not config.control.insecure_listen:
                 opening = partial(open_interface, config.control.interface)
+                tls_directory = directory if config.control.tls_port else None
                 control = ControlPeers(
-                    opening, machine, directory / ENDPOINTS_FILE, relay_key(config)
+                    opening, machine, directory / ENDPOINTS_FILE, relay_key(config), tls_directory
                 )
             mesh = await _open_mesh(config, saved, spec, network, machine) if spec else None
             replica = Replica(config, machine, engine, voters, control, mesh.plan if mesh else None)

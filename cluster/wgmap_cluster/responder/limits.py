@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 from wgmap.addresses import IPAddress
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.rate_limit import ProcessorBudget, Rate, RateLimiter, Unlimited
+from wgmap_cluster.rate_limit import TENANT_SHARE, ProcessorBudget, Rate, RateLimiter, Unlimited
 from wgmap_cluster.responder.actions import RefusedError
-from wgmap_cluster.responder.shares import TENANT_SHARE, TenantTime
+from wgmap_cluster.responder.shares import TenantTime
 from wgmap_cluster.state.rows import Peer
 
 # The extra price, in typical registrations, of a change with a prefix that is wider than a host.

@@ -19,9 +19,8 @@ from itertools import count
 from math import inf
 from typing import Generic, TypeVar
 
-from wgmap_cluster.rate_limit import ProcessorBudget, has_room, processor_s
+from wgmap_cluster.rate_limit import TENANT_SHARE, ProcessorBudget, has_room, processor_s
 
-TENANT_SHARE = 4  # A tenant may have a quarter.
 BURST_S = 0.25  # of processor time, which a tenant may use at once while nobody else waits
 PIECE_S = 0.02  # A tenant's work on several records or notifications stops after this time.
 _UNMEASURED = nullcontext()

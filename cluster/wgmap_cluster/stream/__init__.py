@@ -3,4 +3,5 @@
 ``Machine.changes`` holds the recent changes once, and each consumer is a position in them.
 ``watch`` serves consumers in the same process. ``messages`` is the protocol between the replica and
 the other processes. ``proposer`` is the opposite direction: it submits commands to the log.
+``link_owners`` is the little that the TLS listener learns.
 """

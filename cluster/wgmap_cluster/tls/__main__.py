@@ -15,6 +15,7 @@ from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ExitCode, WgmapError
 from wgmap_cluster import watchdog
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.stream import link_owners
 from wgmap_cluster.tls import certificate, sandbox
 from wgmap_cluster.tls.listener import Listener
 
@@ -34,8 +35,10 @@ def main() -> int:
         os.nice(NICE)
     SSLProtocol.max_size = TLS_BUFFER_BYTES
     try:
-        control = load(options.config, ServerConfig).control
-        listener = Listener(certificate.make_context(control), control.port)
+        config = load(options.config, ServerConfig)
+        control = config.control
+        owners = link_owners.listen(config.server.state_dir)
+        listener = Listener(certificate.make_context(control), control.port, owners)
         with contextlib.suppress(asyncio.CancelledError):
             asyncio.run(_run(listener, socket.socket(fileno=options.socket_fd)))
     except WgmapError as error:

@@ -3,16 +3,22 @@
 A connection is *anonymous* until WireGuard answers through it, which shows that the client has the
 key of a peer or an invitation. Then it is *admitted*. Each kind has a pool of its own, so anonymous
 clients displace only each other. ``rate_limit.source_of`` defines a *source*.
+
+A tenant may have many sources, and one key can get any number of connections admitted. So an
+admitted connection is *unclaimed*, and the first to be displaced, until the replica has named its
+instance (``stream.link_owners``). A tenant keeps at most a quarter of the places.
 """
 
 import errno
 import socket
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from wgmap.addresses import Endpoint
 from wgmap.net.tls_link import MAX_UNSENT_BYTES
-from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.rate_limit import TENANT_SHARE, RateLimiter
 
 MAX_ANONYMOUS = 1024
 MAX_ADMITTED = 4096
@@ -39,6 +45,8 @@ class Connection(socket.socket):
         """Take over the descriptor of ``accepted``."""
         super().__init__(fileno=accepted.detach())
         self.source = source
+        self.endpoint: Endpoint | None = None  # from which WireGuard gets its messages
+        self.instance = 0  # until it is claimed
         self.credit_bytes = ANONYMOUS_CREDIT_BYTES
         self.expires_at = 0.0
         self._on_close = on_close
@@ -115,6 +123,7 @@ class Connections:
         self._max_admitted = max_admitted
         self._anonymous = Pool()
         self._admitted = Pool()
+        self._unclaimed = Pool()  # a part of the admitted ones
         self._arrivals = RateLimiter(*CONNECTION_RATE)
 
     def accept(self, now: float, accepted: socket.socket, source: bytes) -> Connection | None:
@@ -141,6 +150,18 @@ class Connections:
             credit_bytes = connection.credit_bytes + size + FRAMING_BYTES
             connection.credit_bytes = min(credit_bytes, ADMITTED_CREDIT_BYTES)
 
+    def on_owners(self, instances: Mapping[Endpoint, int]) -> None:
+        """Assign unclaimed connections to their instances, and end those beyond a share."""
+        held = Counter(connection.instance for connection in self._admitted.all())
+        for connection in self._unclaimed.all():
+            if connection.endpoint is None or connection.endpoint not in instances:
+                continue
+            self._unclaimed.discard(connection)
+            instance = connection.instance = instances[connection.endpoint]
+            held[instance] += 1
+            if instance and TENANT_SHARE * held[instance] > self._max_admitted:
+                self._end(connection)
+
     def expire(self, now: float) -> None:
         """End the connections through which WireGuard has not answered in time."""
         for connection in (*self._anonymous.all(), *self._admitted.all()):
@@ -148,8 +169,13 @@ class Connections:
                 self._end(connection)
 
     def _admit(self, connection: Connection) -> None:
-        """Admit a connection. In a full pool it takes a place only from a much busier source."""
-        if len(self._admitted) >= self._max_admitted:
+        """Admit a connection. In a full pool it displaces an unclaimed one.
+
+        If there is none, it takes a place only from a much busier source.
+        """
+        if len(self._admitted) >= self._max_admitted and self._unclaimed:
+            self._end(self._unclaimed.oldest_of_busiest_source())
+        elif len(self._admitted) >= self._max_admitted:
             displaced = self._admitted.oldest_of_busiest_source()
             # With a difference of one, two sources would displace each other without end.
             if self._admitted.count(displaced.source) < self._admitted.count(connection.source) + 2:
@@ -158,6 +184,7 @@ class Connections:
             self._end(displaced)
         self._anonymous.discard(connection)
         self._admitted.add(connection)
+        self._unclaimed.add(connection)
         connection.credit_bytes = ADMITTED_CREDIT_BYTES
 
     def _end(self, connection: Connection) -> None:
@@ -167,3 +194,4 @@ class Connections:
     def _forget(self, connection: Connection) -> None:
         self._anonymous.discard(connection)
         self._admitted.discard(connection)
+        self._unclaimed.discard(connection)

@@ -12,21 +12,23 @@ import socket
 from contextlib import closing
 from functools import partial
 from hashlib import blake2s
-from ipaddress import IPv4Address, IPv4Network, ip_address
+from ipaddress import IPv4Address, ip_address
 from ssl import SSLContext
 from typing import NoReturn
 
 from aiohttp import web
 
+from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.net import tls_link
 from wgmap_cluster.rate_limit import RateLimiter, source_of
+from wgmap_cluster.stream import link_owners
+from wgmap_cluster.stream.link_owners import SOURCE_NETWORK
 from wgmap_cluster.tls.connections import Connection, Connections
 
-# WireGuard limits handshakes by address, so each source gets an address of its own in this network.
-SOURCE_NETWORK = IPv4Network("127.128.0.0/10")
-MESSAGE_RATE = (5000.0, 5000)  # of one source: per second, and burst; beyond that, TCP slows down
+# Of one tenant, or else of one source: per second, and burst. Beyond that, TCP slows down.
+MESSAGE_RATE = (5000.0, 5000)
 HANDSHAKE_COST = 50  # in messages, because WireGuard computes several Diffie-Hellman functions
 EXPIRY_INTERVAL_S = 1.0
 ACCEPT_RETRY_S = 1.0
@@ -38,9 +40,10 @@ _HTTP_LOG = logging.Logger("wgmap.tls.http", logging.CRITICAL)  # noqa: LOG001  
 class Listener:
     """Serves the TLS links of one map server."""
 
-    def __init__(self, tls: SSLContext, control_port: int) -> None:
-        """``control_port`` is the UDP port of this server's control interface."""
+    def __init__(self, tls: SSLContext, control_port: int, owners: socket.socket) -> None:
+        """``control_port`` is the control interface's. ``owners`` is from ``link_owners``."""
         self._tls = tls
+        self._owners = owners
         self._control_port = control_port
         self._connections = Connections()
         self._message_limit = RateLimiter(*MESSAGE_RATE)
@@ -52,6 +55,7 @@ class Listener:
         listening.setblocking(False)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._expire_connections())
+            tasks.create_task(self._learn_owners())
             while True:
                 try:
                     accepted, (address, *_) = await loop.sock_accept(listening)
@@ -69,6 +73,12 @@ class Listener:
         while True:
             await asyncio.sleep(EXPIRY_INTERVAL_S)
             self._connections.expire(now())
+
+    async def _learn_owners(self) -> NoReturn:
+        loop = asyncio.get_running_loop()
+        while True:
+            datagram = await loop.sock_recv(self._owners, link_owners.MAX_DATAGRAM_BYTES)
+            self._connections.on_owners(link_owners.decode(datagram))
 
     async def _start_tls(self, connection: Connection) -> None:
         handler = partial(self._serve_request, connection)
@@ -95,6 +105,7 @@ class Listener:
         address = self._loopback_address(connection.source)
         try:
             with closing(tls_link.open_device_socket(address, self._control_port)) as udp:
+                connection.endpoint = Endpoint(address, udp.getsockname()[1])
                 await tls_link.carry(
                     websocket,
                     udp,
@@ -115,8 +126,9 @@ class Listener:
     async def _on_client_message(self, connection: Connection, message: bytes) -> None:
         self._connections.on_client_message(connection, len(message))
         cost = 1 if message.startswith(tls_link.DATA) else HANDSHAKE_COST
-        self._message_limit.charge(connection.source, now(), cost)
-        if debt_s := self._message_limit.debt_s(connection.source, now()):
+        payer = connection.instance or connection.source
+        self._message_limit.charge(payer, now(), cost)
+        if debt_s := self._message_limit.debt_s(payer, now()):
             await asyncio.sleep(debt_s)  # The unread messages make TCP slow the client down.
 
     async def _on_device_message(self, connection: Connection, message: bytes) -> None:

@@ -214,6 +214,22 @@ async def test_one_sender_cannot_fill_the_relay(site: Site, limit: str) -> None:
     firewall.close()
 
 
+@pytest.mark.slow
+async def test_the_hosts_of_a_tenant_get_a_quarter_of_the_relay(site: Site) -> None:
+    firewall = await site.firewall(ControlSection(relay_total=1))
+    a = await site.agent("a", "192.0.2", 7)
+    b = await site.agent("b", "198.51.100", 7)
+    began = time.monotonic()
+    with a.udp(a.relay, DATA_PORT) as first, b.udp(b.relay, DATA_PORT) as second:
+        while site.counted("relay_dropped")[0] < 100:
+            for _ in range(250):
+                first.sendto(bytes(1200), second.getsockname())
+                second.sendto(bytes(1200), first.getsockname())
+    _, size = site.counted("relayed")
+    assert 0 < size < (1 + time.monotonic() - began) * MEGABYTE / 4
+    firewall.close()
+
+
 async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,9 +25,9 @@ from wgmap.protocol.joining import Request, encode
 from wgmap_cluster import rate_limit
 from wgmap_cluster.admin.api import revocations
 from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.rate_limit import TENANT_SHARE
 from wgmap_cluster.responder import joining, lookups, reports
 from wgmap_cluster.responder.actions import RefusedError
-from wgmap_cluster.responder.shares import TENANT_SHARE
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports

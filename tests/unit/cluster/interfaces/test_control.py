@@ -33,6 +33,7 @@ from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Invitation, Peer
 from wgmap_cluster.state.state import State
+from wgmap_cluster.stream import link_owners
 
 CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
 HOME = Endpoint(ipaddress.ip_address("192.0.2.11"), 51822)
@@ -334,6 +335,20 @@ async def test_reachable_is_who_is_enrolled_and_shook_hands(rig: Rig) -> None:
         rig.restore(row(1), row(2))
         await rig.has(1, 2)
         assert await rig.peers.count_reachable() == 0, "it lost its session"
+
+
+async def test_the_tls_listener_learns_the_instances_of_its_links(rig: Rig, tmp_path: Path) -> None:
+    rig.peers = ControlPeers(rig.device.open, rig.machine, rig.saved, tls_directory=tmp_path)
+    link = Endpoint(link_owners.SOURCE_NETWORK[5], 40000)
+    async with rig.running(1, 2):
+        rig.put(structs.replace(row(2), instance=7))
+        for number in (1, 2):
+            rig.seen(number, handshake=1e12)
+        rig.device.peers[key(2)] = replace(rig.device.peers[key(2)], endpoint=link)
+        assert await rig.peers.count_reachable() == 2, "the listener need not run"
+        with link_owners.listen(tmp_path) as listener:
+            await rig.peers.count_reachable()
+            assert link_owners.decode(listener.recv(100)) == {link: 7}
 
 
 class TestAfterReboot:

@@ -31,8 +31,9 @@ from wgmap.protocol import devices, following, joining
 from wgmap.protocol.grants import Service
 from wgmap_cluster import rate_limit
 from wgmap_cluster.policy import access
+from wgmap_cluster.rate_limit import TENANT_SHARE
 from wgmap_cluster.responder import outbox, runner, verdicts
-from wgmap_cluster.responder.shares import BURST_S, PIECE_S, TENANT_SHARE, PeerCache, Room
+from wgmap_cluster.responder.shares import BURST_S, PIECE_S, PeerCache, Room
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import Instance, Invitation, Peer, Row

@@ -5,8 +5,10 @@ import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
@@ -20,8 +22,9 @@ from wgmap.net import tls_link
 from wgmap.protocol import nat_probe, search
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.stream import link_owners
 from wgmap_cluster.tls import certificate, connections
-from wgmap_cluster.tls.listener import SOURCE_NETWORK, Listener
+from wgmap_cluster.tls.listener import Listener
 
 INITIATION = tls_link.INITIATION.ljust(148, b"i")
 RESPONSE = tls_link.RESPONSE.ljust(92, b"r")
@@ -32,13 +35,14 @@ DATA = tls_link.DATA.ljust(1452, b"d")
 class Site:
     """A listener, and the socket of the control port behind it."""
 
-    def __init__(self, stack: AsyncExitStack) -> None:
+    def __init__(self, stack: AsyncExitStack, directory: Path) -> None:
         self.stack = stack
         self.control = self.open_udp()
         listening = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.port: int = listening.getsockname()[1]
         context = certificate.make_context(ControlSection())
-        self.listener = Listener(context, self.control.getsockname()[1])
+        owners = stack.enter_context(link_owners.listen(directory))
+        self.listener = Listener(context, self.control.getsockname()[1], owners)
         self.start(self.listener.serve(listening))
 
     def open_udp(self) -> socket.socket:
@@ -91,7 +95,7 @@ async def has_ended(websocket: Any) -> bool:
 
 
 @pytest.fixture
-async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     monkeypatch.setattr(connections, "ADMISSION_TIMEOUT_S", 10 * TIMEOUT_S)
     for name in ("https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)
@@ -104,7 +108,7 @@ async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
 
     monkeypatch.setattr(connections, "Connection", Recorded)
     async with AsyncExitStack() as stack:
-        yield Site(stack)
+        yield Site(stack, tmp_path)
     # The listener's side of each connection closes in later turns of the loop.
     await eventually(lambda: all(each.fileno() < 0 for each in accepted), "all sockets are closed")
 
@@ -127,6 +131,24 @@ async def assert_link_works(site: Site, host: str, address: Any) -> None:
 
 async def test_a_link_carries_the_devices_messages_both_ways(site: Site) -> None:
     await assert_link_works(site, "ms1.example", tls_link.LOOPBACK)
+
+
+async def test_the_links_of_a_tenant_share_places_and_one_rate(site: Site, tmp_path: Path) -> None:
+    site.listener._connections = connections.Connections(max_admitted=8)
+    websockets = [await site.connect(f"127.0.0.{host}") for host in (2, 3, 4)]
+    owners = []
+    for websocket in websockets:
+        await websocket.send_bytes(INITIATION)
+        _, (address, port) = await receive(site.control)
+        site.control.sendto(RESPONSE, (address, port))
+        await websocket.receive_bytes(timeout=TIMEOUT_S)
+        owners.append((Endpoint(ip_address(address), port), 7))
+    link_owners.send(tmp_path, owners)
+    assert await has_ended(websockets.pop())
+    limit = site.listener._message_limit = Mock(wraps=site.listener._message_limit)
+    for websocket in websockets:
+        assert await site.count_passing(websocket, 1) == 1
+    assert [call.args[0] for call in limit.charge.call_args_list] == [7, 7]
 
 
 async def test_a_proxy_gets_the_name_and_its_password_appears_in_no_error(
@@ -216,7 +238,7 @@ async def test_each_source_has_its_own_address_at_the_control_port(site: Site) -
     for source in ("127.0.0.2", "127.0.0.2", "127.0.0.3"):
         await (await site.connect(source)).send_bytes(INITIATION)
         _, (address, _) = await receive(site.control)
-        assert Endpoint.parse(f"{address}:1").address in SOURCE_NETWORK
+        assert Endpoint.parse(f"{address}:1").address in link_owners.SOURCE_NETWORK
         seen.append(address)
     assert seen[0] == seen[1] != seen[2]
 

@@ -1,0 +1,63 @@
+"""The replica tells the TLS listener to which instance each link belongs.
+
+The listener has no key, so it cannot see who is in a tunnel. The control interface can: the
+endpoint of such a peer is the link's socket on loopback. The replica repeats all these endpoints
+whenever it has read the interface, in datagrams to a Unix socket. Nothing travels the other way.
+"""
+
+import socket
+import struct
+from collections.abc import Iterable
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Network
+from itertools import islice
+from pathlib import Path
+
+from wgmap.addresses import Endpoint
+from wgmap.errors import WgmapError
+from wgmap.net import unix
+
+SOCKET_NAME = "tls.sock"  # in the state directory
+# WireGuard limits handshakes by address, so each source gets an address of its own in this network.
+SOURCE_NETWORK = IPv4Network("127.128.0.0/10")
+_OWNER = struct.Struct("!IHI")  # address, port, instance
+_OWNERS_PER_DATAGRAM = 4096
+MAX_DATAGRAM_BYTES = _OWNERS_PER_DATAGRAM * _OWNER.size
+
+
+def listen(directory: Path) -> socket.socket:
+    """Open the listener's non-blocking socket in the state directory. Raises WgmapError."""
+    path = directory / SOCKET_NAME
+    sock = _open()
+    try:
+        path.unlink(missing_ok=True)
+        with unix.short_path(path) as name:
+            sock.bind(name)
+        path.chmod(0o600)
+    except OSError as error:
+        sock.close()
+        advice = "the server's user must be able to write to server.state_dir"
+        raise WgmapError(f"{path}: {error.strerror}; {advice}") from error
+    return sock
+
+
+def send(directory: Path, owners: Iterable[tuple[Endpoint, int]]) -> None:
+    """Send the instances of those endpoints that are links. A busy listener gets them next time."""
+    entries = (
+        _OWNER.pack(int(address), port, instance)
+        for (address, port), instance in owners
+        if address in SOURCE_NETWORK
+    )
+    with suppress(OSError), _open() as sock, unix.short_path(directory / SOCKET_NAME) as name:
+        while datagram := b"".join(islice(entries, _OWNERS_PER_DATAGRAM)):
+            sock.sendto(datagram, name)
+
+
+def decode(datagram: bytes) -> dict[Endpoint, int]:
+    """Return the instances in a datagram, by endpoint."""
+    entries = _OWNER.iter_unpack(datagram)
+    return {Endpoint(IPv4Address(address), port): instance for address, port, instance in entries}
+
+
+def _open() -> socket.socket:
+    return socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
