@@ -5,9 +5,10 @@ An exit also has the Internet as a network, but only as a destination.
 Rules only add, so the result does not depend on their order, except for the limit MAX_GRANTS.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from functools import cached_property, lru_cache
-from itertools import islice, product
+from itertools import accumulate, islice, product
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -20,6 +21,7 @@ from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import covers, is_covered, is_host, overlaps
 
 DEFAULT_CACHE_SIZE = 256  # pairs of profiles; 10 MB with the largest verdicts
+NETWORK_GRANTS_CACHE_SIZE = 64  # verdicts, for all instances together
 _NON_PUBLIC = tuple(map(prefix_to_bytes, NON_PUBLIC))
 
 
@@ -47,7 +49,14 @@ class Flow(NamedTuple):
         return str(Grant(self.service, source, destination))
 
 
-class Profile(Struct, frozen=True, gc=False, cache_hash=True):
+def _span(prefix: bytes) -> tuple[int, int]:
+    """Return numbers for the first and last address of a prefix. The families do not overlap."""
+    bits = 8 * (len(prefix) - 1)
+    first = (1 << bits) + int.from_bytes(prefix[1:])
+    return first, first | ((1 << (bits - prefix[0])) - 1)
+
+
+class Profile(Struct, frozen=True, dict=True, cache_hash=True):
     """The properties of a peer that selectors test. Most peers share theirs with many others."""
 
     tags: frozenset[str]  # only those that a selector names
@@ -68,7 +77,18 @@ class Profile(Struct, frozen=True, gc=False, cache_hash=True):
 
     def has_part(self, part: bytes) -> bool:
         """Return whether the end of a flow has any address at such a peer."""
-        return part == OWN or any(overlaps(part, network) for network in self.networks)
+        if part == OWN:
+            return True
+        first, last = _span(part)
+        starts, reaches = self._spans
+        count = bisect_right(starts, last)
+        return count > 0 and reaches[count - 1] >= first
+
+    @cached_property
+    def _spans(self) -> tuple[list[int], list[int]]:
+        """The networks' first addresses in order, and the highest address up to each network."""
+        spans = sorted(map(_span, self.networks))
+        return [first for first, _ in spans], list(accumulate((last for _, last in spans), max))
 
 
 class Party(NamedTuple):
@@ -80,6 +100,14 @@ class Party(NamedTuple):
     def equal_keys(self, other: "Party") -> tuple[str, ...]:
         """Return the keys for which both peers have the same value."""
         return tuple([key for key, value in self.values.items() if other.values.get(key) == value])
+
+
+class _NetworkGrants(NamedTuple):
+    """The grants of the flows that have the same network as their end at the peer."""
+
+    span: tuple[int, int]
+    inside: list[str]  # for a prefix inside it: the source is left out, so more texts are equal
+    around: list[str]  # for a wider prefix
 
 
 class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
@@ -105,33 +133,43 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
         is_routed = any(not is_host(own) and covers(own, prefix) for own in spec.prefixes)
         if not is_routed:
             return self._own_grants if is_own else None
-        grants = _format(self, prefix, is_own=is_own)
-        return grants if grants or is_own else None
+        first, last = _span(prefix)
+        words = set(self._own_grants.split() if is_own else ())
+        for (start, end), inside, around in _network_grants(self):
+            if start <= last and first <= end:
+                words.update(inside if start <= first and last <= end else around)
+        return " ".join(sorted(words)) if words or is_own else None
 
     @cached_property
     def _own_grants(self) -> str:
-        return _format(self, None, is_own=True)
+        words = {str(flow) for flow in self.inbound if flow.source == OWN}
+        words |= {_reply_grant(flow) for flow in self.outbound if flow.destination == OWN}
+        return " ".join(sorted(words))
 
 
 UNRESTRICTED = Verdict(is_unrestricted=True)
 
 
-def _format(verdict: Verdict, routed: bytes | None, *, is_own: bool) -> str:
-    """Return the grants for a routed prefix, or for an own address, which may be routed too."""
-
-    def applies(end: bytes) -> bool:
-        return is_own if end == OWN else routed is not None and overlaps(end, routed)
-
-    words = set()
+@lru_cache(maxsize=NETWORK_GRANTS_CACHE_SIZE)
+def _network_grants(verdict: Verdict) -> list[_NetworkGrants]:
+    """Return the grants for the peer's networks. To format them for each record takes too long."""
+    ends = {flow.source for flow in verdict.inbound}
+    ends |= {flow.destination for flow in verdict.outbound}
+    by_end = {end: _NetworkGrants(_span(end), [], []) for end in ends - {OWN}}
     for flow in verdict.inbound:
-        if applies(flow.source):
-            # A source that has the whole prefix is left out, so that more texts are equal.
-            is_whole = routed and flow.source and covers(flow.source, routed)
-            words.add(str(flow._replace(source=OWN) if is_whole else flow))
+        if grants := by_end.get(flow.source):
+            grants.inside.append(str(flow._replace(source=OWN)))
+            grants.around.append(str(flow))
     for flow in verdict.outbound:
-        if applies(flow.destination):
-            words.add(str(Grant(flow.service, is_reply=True)))
-    return " ".join(sorted(words))
+        if grants := by_end.get(flow.destination):
+            word = _reply_grant(flow)
+            grants.inside.append(word)
+            grants.around.append(word)
+    return list(by_end.values())
+
+
+def _reply_grant(flow: Flow) -> str:
+    return str(Grant(flow.service, is_reply=True))
 
 
 def networks_of(spec: PeerSpec) -> tuple[bytes, ...]:
@@ -158,7 +196,8 @@ def _flows_of(
     ends = destination.parts(rule.destinations, is_destination=True)
     for start, end in product(source.parts(rule.sources), ends):
         if not (start and end) or len(start) == len(end):  # A packet has one address family.
-            yield from (Flow(service, start, end) for service in rule.services)
+            for service in rule.services:
+                yield Flow(service, start, end)
 
 
 class Access:

@@ -9,7 +9,7 @@ could speak for any of them anyway.
 
 from collections.abc import Container, Iterator
 from functools import lru_cache
-from itertools import islice, product
+from itertools import product
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -113,16 +113,18 @@ def _equal_keys(access: Access, first: Party | Pool, second: Party | Pool) -> tu
 
 @lru_cache(maxsize=MERGED_CACHE_SIZE)
 def _merge(parts: tuple[_Part, ...]) -> Verdict | None:
-    inbound: dict[Flow, None] = {}
-    outbound: dict[Flow, None] = {}
+    inbound: set[Flow] = set()
+    outbound: set[Flow] = set()
     for verdict, subject_pools, agent_pools in parts:
-        inbound |= dict.fromkeys(_in_pools(verdict.inbound, subject_pools, agent_pools))
-        outbound |= dict.fromkeys(_in_pools(verdict.outbound, agent_pools, subject_pools))
-    return Verdict(_first_flows(inbound), _first_flows(outbound)) if inbound or outbound else None
+        _fill(inbound, _in_pools(verdict.inbound, subject_pools, agent_pools))
+        _fill(outbound, _in_pools(verdict.outbound, agent_pools, subject_pools))
+    return Verdict(tuple(sorted(inbound)), tuple(sorted(outbound))) if inbound or outbound else None
 
 
-def _first_flows(flows: dict[Flow, None]) -> tuple[Flow, ...]:
-    return tuple(sorted(islice(flows, MAX_GRANTS)))
+def _fill(flows: set[Flow], candidates: Iterator[Flow]) -> None:
+    """Add flows until there are MAX_GRANTS. Many pools at both ends would give a million."""
+    while len(flows) < MAX_GRANTS and (flow := next(candidates, None)):
+        flows.add(flow)
 
 
 def _in_pools(
