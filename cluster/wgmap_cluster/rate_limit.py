@@ -100,12 +100,6 @@ class ProcessorBudget(RateLimiter):
     def __init__(self, share: float, burst_s: float) -> None:
         """Each key may use ``share`` of a processor, and ``burst_s`` seconds of it at once."""
         super().__init__(share * _MICROSECONDS, round(burst_s * _MICROSECONDS))
-        self._share = share
-
-    def left_s(self, key: Hashable, now: float) -> float:
-        """Return the processor time that a key may use at once. It is negative in debt."""
-        refill_s = max(0.0, self._full_at.get(key, now) - now)
-        return self._share * (self._burst_s - refill_s)
 
     @contextmanager
     def measure(self, key: Hashable, now: float, free_s: float = 0.0) -> Iterator[None]:

@@ -15,6 +15,7 @@ import errno
 import json
 import socket
 from asyncio.subprocess import PIPE
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
@@ -30,6 +31,10 @@ from wgmap_cluster.rate_limit import TENANT_SHARE
 
 TABLES = ("netdev wgmap_control", "inet wgmap_ports")  # family and name
 MAX_SENDERS = 262_144  # with a rate limit each; packets of further senders are not relayed
+# For a tenant that floods the responder: packets a second from all its hosts, and from each.
+THROTTLED_TENANT_RATE = 6000
+THROTTLED_HOST_RATE = 1000
+THROTTLE_S = 600
 REPAIR_PAUSE_S = 0.05  # A fight with another program over the rules must not saturate a processor.
 _SOURCE_BIT = 64  # offsets in the IPv6 header (RFC 8200, section 3)
 _DESTINATION_BIT = 192
@@ -75,7 +80,15 @@ table {control_table} {{
     counter relay_dropped {{ }}
     set senders {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set tenants {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
+    map throttled {{ type ipv6_addr : mark; timeout {THROTTLE_S}s; }}
+    set throttled_hosts {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
+    set throttled_tenants {{ type mark; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set equal_bytes {{ typeof {_INSTANCE_BYTES[0]}; elements = {{ {equal_bytes} }} }}
+    chain throttle {{
+        add @throttled_hosts {{ ip6 saddr {_over(THROTTLED_HOST_RATE)} }} drop
+        add @throttled_tenants {{ meta mark {_over(THROTTLED_TENANT_RATE)} }} drop
+        meta mark set 0
+    }}
     chain relay_share {{
         ip6 saddr != {main} \
             add @tenants {{ ip6 saddr & {main.netmask} limit rate over {tenant_rate} }} \
@@ -92,6 +105,7 @@ table {control_table} {{
         type filter hook ingress device "{spec.interface}" priority filter; policy drop
         exthdr frag exists drop
         ip6 daddr {relay} goto relay
+        meta mark set ip6 saddr map @throttled jump throttle
         meta l4proto ipv6-icmp accept
         udp dport {{ {DNS_PORT}, {LISP_PORT} }} accept
     }}
@@ -100,6 +114,25 @@ table {ports_table} {{
     {redirect_chain if control.also_port else ""}
 }}
 """
+
+
+def _over(rate: int) -> str:
+    return f"limit rate over {rate}/second burst {rate // 4} packets"
+
+
+async def throttle(tenants: Mapping[int, Iterable[bytes]]) -> None:
+    """Limit the packets of these tenants and no others, for THROTTLE_S. Raises FirewallError.
+
+    ``tenants`` has the control addresses of each instance. Relayed packets are not affected.
+    """
+    elements = ", ".join(
+        f"{socket.inet_ntop(socket.AF_INET6, address)} : {instance}"
+        for instance, addresses in tenants.items()
+        for address in addresses
+    )
+    name = f"{TABLES[0]} throttled"
+    addition = f"add element {name} {{ {elements} }}\n" if elements else ""
+    await _run_nft("-f", "-", stdin=f"flush map {name}\n{addition}")
 
 
 class Firewall:

@@ -99,7 +99,7 @@ async def _run(
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
     with on_shutdown_signal(task.cancel):
-        await responder.run()
+        await responder.run(has_firewall=control is not None)
 
 
 if __name__ == "__main__":

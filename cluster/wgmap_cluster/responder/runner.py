@@ -17,6 +17,7 @@ from wgmap.net.udp import SocketAddress, UdpEndpoint
 from wgmap_cluster import watchdog
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.backlog import Backlog, QueuedDatagram, is_lookup
+from wgmap_cluster.responder.floods import Floods
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.stream.messages import SOCKET_NAME, Link, ToFollower, ToReplica, connect
 
@@ -52,6 +53,7 @@ class Responder:
         self._dns = dns and UdpEndpoint(dns, self._on_query, READS_PER_TURN, self._on_batch_read)
         self._request_time = service.budget.request_time
         self._backlog = Backlog(service.counters, self._request_time)
+        self._floods = Floods(service.follower)
         self._replica_socket = state_dir / SOCKET_NAME
         self._link: Link[ToReplica, ToFollower] | None = None
         self._is_reading = False  # True once the first snapshot has arrived
@@ -61,14 +63,16 @@ class Responder:
         self._last_source = ""  # the address that was served last
         self._tick_now = asyncio.Event()
 
-    async def run(self) -> NoReturn:
-        """Serve until cancelled."""
+    async def run(self, *, has_firewall: bool = False) -> NoReturn:
+        """Serve until cancelled. Only a server with control tunnels has a firewall."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._run_timers())
                 tasks.create_task(collector.collect(GC_INTERVAL_S, max_new=GC_MAX_NEW_OBJECTS))
                 tasks.create_task(self._follow_replica())
                 tasks.create_task(watchdog.heartbeat())
+                if has_firewall:
+                    tasks.create_task(self._floods.run())
         finally:
             self._udp.stop()
             if self._dns:
@@ -130,10 +134,12 @@ class Responder:
     def _on_datagram(self, payload: bytes, socket_address: SocketAddress) -> None:
         source = (socket_address[0], socket_address[1])
         received_at = now()
+        instance = self._service.instance_at(source[0])
+        self._floods.count(instance, received_at)
         data = self._service.reassemble(payload, source)
         if data is None or not self._service.admit(data, source, received_at):
             return
-        datagram = QueuedDatagram(data, source, received_at, self._service.instance_at(source[0]))
+        datagram = QueuedDatagram(data, source, received_at, instance)
         if self._may_skip_backlog(datagram):
             self._serve(datagram, received_at)
             self._service.lookup_latency.observe(now() - received_at)
@@ -143,8 +149,9 @@ class Responder:
     def _on_query(self, data: bytes, socket_address: SocketAddress) -> None:
         source = (socket_address[0], socket_address[1])
         received_at = now()
+        instance = self._service.instance_at(source[0])
+        self._floods.count(instance, received_at)
         if self._service.names.admit(data, source[0], received_at):
-            instance = self._service.instance_at(source[0])
             self._backlog.add(QueuedDatagram(data, source, received_at, instance, is_dns=True))
 
     def _may_skip_backlog(self, datagram: QueuedDatagram) -> bool:

@@ -180,6 +180,15 @@ class Tables(State):
         """Return the numbers of an instance's peers."""
         return list(self.names.get(instance, {}).values())
 
+    def control_addresses(self, instance: int) -> list[bytes]:
+        """Return the addresses of the control tunnels of an instance's peers and invitations."""
+        peers = (self.peers[number] for number in self.numbers_in(instance))
+        addresses = [peer.control_address for peer in peers if peer.control_key]
+        for invitation in self.invitations.values():
+            if invitation.instance == instance:
+                addresses += invitation.addresses
+        return addresses
+
     def last_revocation(self, instance: int, before: float = inf) -> int:
         """Return the number of an instance's last revocation below a number, or else 0."""
         numbers = self.revocation_numbers.get(instance)

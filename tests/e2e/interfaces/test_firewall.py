@@ -6,6 +6,7 @@
 import asyncio
 import ipaddress
 import json
+import select
 import socket
 import subprocess
 import time
@@ -30,7 +31,7 @@ from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT, ControlSection
-from wgmap_cluster.interfaces.firewall import Firewall, render_rules
+from wgmap_cluster.interfaces.firewall import Firewall, render_rules, throttle
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.supervisor import sockets as supervisor_sockets
 
@@ -227,6 +228,37 @@ async def test_the_hosts_of_a_tenant_get_a_quarter_of_the_relay(site: Site) -> N
                 second.sendto(bytes(1200), first.getsockname())
     _, size = site.counted("relayed")
     assert 0 < size < (1 + time.monotonic() - began) * MEGABYTE / 4
+    firewall.close()
+
+
+async def test_the_hosts_of_a_throttled_tenant_share_one_rate(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rate = 4
+    monkeypatch.setattr("wgmap_cluster.interfaces.firewall.THROTTLED_TENANT_RATE", rate)
+    firewall = await site.firewall()
+    a = await site.agent("a", "192.0.2", 7)
+    b = await site.agent("b", "198.51.100", 7)
+    with site.server.entered():
+        await throttle({7: [a.control.packed, b.control.packed]})
+        await firewall.apply()  # The addresses are no damage that it repairs.
+    began = time.monotonic()
+    with udp(site.server, site.spec.address, LISP_PORT) as service:
+        for agent in (a, b):
+            with agent.udp(agent.control) as sender:
+                for _ in range(50):
+                    sender.sendto(b"flood", service.getsockname())
+            with agent.udp(agent.relay) as last:
+                last.sendto(b"counted", (str(agent.relay + 1), DATA_PORT))
+        wait_until(lambda: site.counted("relay_dropped")[0] == 2, "all packets have arrived")
+        arrived = 0
+        while select.select([service], [], [], 0)[0]:
+            arrived += service.recv(100) == b"flood"
+        assert 0 < arrived <= rate * (1 + time.monotonic() - began)
+        with site.server.entered():
+            await throttle({7: [a.control.packed]})
+        with b.udp(b.control) as sender:
+            assert all(passes(sender, service) for _ in range(5 * rate))
     firewall.close()
 
 

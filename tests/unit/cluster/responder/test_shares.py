@@ -3,6 +3,7 @@
 Both clocks are simulated: they advance with each rule that is evaluated, and each packet sent.
 """
 
+import asyncio
 import dataclasses
 from collections.abc import Callable
 from itertools import permutations
@@ -27,12 +28,14 @@ from support.builders.tables import (
     request,
     revocation,
 )
+from support.waiting import TIMEOUT_S
 from wgmap.protocol import devices, following, joining
 from wgmap.protocol.grants import Service
 from wgmap_cluster import rate_limit
+from wgmap_cluster.interfaces import firewall
 from wgmap_cluster.policy import access
 from wgmap_cluster.rate_limit import TENANT_SHARE
-from wgmap_cluster.responder import outbox, runner, verdicts
+from wgmap_cluster.responder import floods, outbox, runner, verdicts
 from wgmap_cluster.responder.shares import BURST_S, PIECE_S, PeerCache, Room
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
@@ -246,6 +249,21 @@ def test_many_records_make_no_long_piece(server: Server) -> None:
     assert server.used_s == pytest.approx(2 * one_record_s)
 
 
+def test_many_networks_do_not_multiply_the_work_for_grants(monkeypatch: pytest.MonkeyPatch) -> None:
+    networks = [f"10.99.{number}.0/24" for number in range(60)]
+    ports = [f"tcp/{2 * number + 1}" for number in range(100)]
+    network = Network(
+        *policy_rows(rule("r", "* 10.99.0.0/16", "*", *ports)),
+        enrolled("a1"),
+        enrolled("a2", *networks),
+        *(mapped("a2", each) for each in networks),
+    )
+    formatted = Mock(return_value="tcp/1")
+    monkeypatch.setattr(access.Flow, "__str__", formatted)
+    network.ask("a1", "10.99.0.1/32")
+    assert len(ports) <= formatted.call_count <= 2 * len(ports)
+
+
 def test_parked_notifications_make_no_long_piece(server: Server) -> None:
     server.subscribe_all(TENANT)
     server.change(*(moved(TENANT, position) for position in (2, 4, 5)))
@@ -264,6 +282,24 @@ def test_a_tenant_pays_for_its_rows_in_the_stream(
         look_up(server, instance, 1)
     server.serve(STEP_S)
     assert server.recipients == [address(OTHER_TENANT, 1)]
+
+
+async def test_the_firewall_gets_all_addresses_of_a_flooding_tenant(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    calls = asyncio.Queue[dict[int, list[bytes]]]()
+    monkeypatch.setattr(firewall, "throttle", calls.put)
+    monkeypatch.setattr(floods, "FLOOD_RATE", (1.0, 10))
+    server = Server(monkeypatch)
+    monkeypatch.setattr(floods, "now", lambda: server.now)
+    for instance, count in ((0, 20), (TENANT, 20), (OTHER_TENANT, 5)):
+        for _ in range(count):
+            server.receive(instance, 1, b"junk")
+    task = asyncio.create_task(server.runner._floods.run())
+    throttled = await asyncio.wait_for(calls.get(), TIMEOUT_S)
+    task.cancel()
+    tunnels = [*(address(TENANT, position) for position in (*MEMBERS, 3)), TUNNEL]
+    assert throttled == {TENANT: list(map(packed, tunnels))}
 
 
 # ---------------------------------------------------------------------------- notifications

@@ -1,0 +1,55 @@
+"""Has the kernel drop the datagrams of a tenant that sends far more than its share can serve.
+
+All instances share the sockets' buffers, and even to discard a datagram the responder must read
+it. A control address does not show its instance, so the firewall is told the addresses of a tenant
+once that floods. In normal times it knows none, and costs nothing.
+"""
+
+import asyncio
+from typing import NoReturn
+
+from wgmap.clock import now
+from wgmap.daemon.log import Log
+from wgmap_cluster.interfaces import firewall
+from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.responder.follower import Follower
+
+# Datagrams of one tenant: per second, and burst. The firewall passes fewer, so a throttled tenant
+# exceeds this only with new addresses, or after the rules were loaded again.
+FLOOD_RATE = (8000.0, 12_000)
+PAUSE_S = 1.0  # between two calls of nft
+_LOG = Log("responder.floods")
+
+
+class Floods:
+    """Counts the datagrams of each tenant, and throttles those that flood."""
+
+    def __init__(self, follower: Follower) -> None:
+        self._follower = follower
+        self._limit = RateLimiter(*FLOOD_RATE)
+        self._flooded_at: dict[int, float] = {}  # by instance
+        self._has_flood = asyncio.Event()
+
+    def count(self, instance: int, time_s: float) -> None:
+        """Count a datagram that was read, whatever becomes of it."""
+        if instance and not self._limit.allows(instance, time_s):
+            self._flooded_at[instance] = time_s
+            self._has_flood.set()
+
+    async def run(self) -> NoReturn:
+        """Tell the firewall about floods until cancelled."""
+        while True:
+            await self._has_flood.wait()
+            since = now() - firewall.THROTTLE_S
+            self._flooded_at = {tenant: at for tenant, at in self._flooded_at.items() if at > since}
+            tables = self._follower.tables
+            addresses = {tenant: tables.control_addresses(tenant) for tenant in self._flooded_at}
+            names = ",".join(map(tables.instance_label, addresses))
+            try:
+                await firewall.throttle(addresses)
+            except firewall.FirewallError as error:
+                _LOG.warning("flooding tenants cannot be throttled", instances=names, reason=error)
+            else:
+                _LOG.warning("flooding tenants are throttled", instances=names)
+            await asyncio.sleep(PAUSE_S)
+            self._has_flood.clear()
