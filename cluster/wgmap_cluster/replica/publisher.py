@@ -27,9 +27,10 @@ from wgmap.daemon.stream_server import StreamServer
 from wgmap.net import unix
 from wgmap_cluster.log.interface import LogError, Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import OperatorsVoters, RefusedError
+from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import CLONED, clones
 from wgmap_cluster.state.commands import Join, JoinServer, Note, Refused
-from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.machine import Machine, decide
 from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import TABLES, Audit, Author, VersionFloor, filter_rows
 from wgmap_cluster.stream.messages import (
@@ -284,6 +285,9 @@ class Session:
             author = Author.TENANT if isinstance(command, Join) else Author.OPERATOR
             origin = self._publisher.proposer.origin(f"invitation {command.invitation}", author)
             command = msgspec.structs.replace(command, origin=origin)
+            if result := await self._decide_join(request.number, command):
+                self.send(result)
+                return
         try:
             proposal = await self._publisher.proposer.propose_with_retry(command)
             applied = proposal.outcome is Outcome.APPLIED
@@ -294,6 +298,20 @@ class Session:
             self._publisher.counters["registration.needs_upgrade"] += 1
             _LOG.warning("a command cannot be committed", reason=error)
         self.send(ProposeResult(request.number, applied, reason))
+
+    async def _decide_join(self, number: int, command: Join | JoinServer) -> ProposeResult | None:
+        """Return the result of a join that must not enter the log, or None.
+
+        The responder cannot tell: it has no audit trail, and the host also asks other servers.
+        """
+        if await self._publisher.log.read_barrier(BARRIER_TIMEOUT_S) is None:
+            return ProposeResult(number, applied=False)
+        try:
+            rows = decide(self._machine.state, command).rows
+        except commands.RefusedError as error:
+            reason, detail, _ = error.refused
+            return ProposeResult(number, applied=False, refused=reason, detail=detail)
+        return None if rows else ProposeResult(number, applied=True)
 
     async def _on_call(self, request: Call) -> None:
         """Call a method of the log, and send the result after the changed rows."""

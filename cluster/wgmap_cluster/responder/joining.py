@@ -24,7 +24,7 @@ from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
 from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.shares import TenantTime, Turns
 from wgmap_cluster.state import commands, searches
-from wgmap_cluster.state.commands import Command, Join, JoinServer, Origin, Reason
+from wgmap_cluster.state.commands import Command, Join, JoinServer, Origin, Reason, Refused
 from wgmap_cluster.state.machine import decide
 from wgmap_cluster.state.pools import Search
 from wgmap_cluster.state.rows import Author, ServerEndpoint
@@ -157,10 +157,10 @@ class Joining:
         """Answer the host whose join was committed or has failed. Other results are ignored."""
         if (pending := self._pending.pop(result.number, None)) is None:
             return
-        answer = self._answer_from_tables(pending.command) or Answer(Status.UNAVAILABLE)
-        if result.refused is Reason.EXPIRED:  # The tables may not show that yet.
-            answer = Answer(Status.REFUSED, str(Reason.EXPIRED))
-        yield Send(pending.source, encode(answer))
+        answer = self._answer_from_tables(pending.command)
+        if answer is None and result.refused:  # The tables do not show every reason.
+            answer = _refusal(Refused(result.refused, result.detail))
+        yield Send(pending.source, encode(answer or Answer(Status.UNAVAILABLE)))
 
     def _answer_from_tables(self, command: Join | JoinServer) -> Answer | None:
         """Return the answer, or None if the command would change the state and needs a commit."""
@@ -169,13 +169,17 @@ class Joining:
             if decide(state, command).rows:
                 return None
         except commands.RefusedError as error:
-            if error.refused.reason in {Reason.RACED, Reason.RESTORING}:
-                return Answer(Status.UNAVAILABLE)  # The host asks again.
-            return Answer(Status.REFUSED, str(error))
+            return _refusal(error.refused)
         if isinstance(command, JoinServer):
             return Answer(Status.JOINED, SavedMembership.of(state, state.index).encode())
         peer = state.peers[state.keys[command.control_key]]
         return Answer(Status.JOINED, agent_config.render_identity(peer, state))
+
+
+def _refusal(refused: Refused) -> Answer:
+    if refused.reason in {Reason.RACED, Reason.RESTORING}:
+        return Answer(Status.UNAVAILABLE)  # The host asks again.
+    return Answer(Status.REFUSED, str(refused))
 
 
 def sanitize_host_name(host_name: str) -> str:

@@ -90,6 +90,7 @@ class ProposeResult(Message, frozen=True, tag=5):
     number: int
     applied: bool
     refused: Reason | None = None
+    detail: str = ""  # of the refusal of a join, for its host
 
 
 class Cloned(Message, frozen=True, tag=11):

@@ -10,7 +10,7 @@ from support.builders.state_machine import CLUSTER_ID, key, prefix
 from support.waiting import TIMEOUT_S
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, Locator, MapRegister, Record
-from wgmap_cluster.state.commands import Offer, Register
+from wgmap_cluster.state.commands import Join, Offer, Register
 from wgmap_cluster.state.rows import Locator as Row
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import (
@@ -72,7 +72,7 @@ class Client:
                 await self._something.wait()
             return value
 
-    async def propose(self, command: Register) -> ProposeResult:
+    async def propose(self, command: Register | Join) -> ProposeResult:
         """Propose a command and wait for its result."""
         self.proposed += 1
         number = self.proposed

@@ -14,8 +14,10 @@ from support.builders.state_machine import (
     ORIGIN,
     bootstrap,
     enrol,
+    key,
     load_snapshot,
     register,
+    set_instance,
     set_peer,
 )
 from support.fakes.log import MemoryLog
@@ -29,6 +31,7 @@ from wgmap_cluster.replica.publisher import RESPONDER_TABLES, Publisher
 from wgmap_cluster.state import audit, commands
 from wgmap_cluster.state.commands import Command, Reason, Register, Revoke
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import TABLES
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import (
@@ -107,6 +110,20 @@ async def test_the_changes_of_a_command_come_before_its_end(bench: Bench, client
     assert client.state.registrations[1].nonce == 7
     refused = await client.propose(register(1, 8, "10.67.0.0/24"))
     assert refused == ProposeResult(2, applied=False, refused=Reason.NOT_OWNER)
+
+
+async def test_a_join_that_only_the_replica_can_refuse_does_not_enter_the_log(
+    bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "TENANT_ROWS", 1)
+    await bench.do(set_instance(1))
+    await bench.do(commands.Invite("i", "{host}", 1, PeerSpec(), (key(9),), 60, 9, False, ORIGIN))
+    before = len(bench.log.commands)
+    joins = (commands.Join("i", key(host), "web", ORIGIN) for host in (2, 2, 3))
+    results = [await client.propose(join) for join in joins]
+    assert [result.applied for result in results] == [True, True, False]
+    assert "audit trail" in results[-1].detail
+    assert len(bench.log.commands) == before + 1
 
 
 async def test_without_a_quorum_nothing_is_applied(bench: Bench, client: Client) -> None:
