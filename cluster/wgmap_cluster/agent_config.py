@@ -56,7 +56,7 @@ def assignment(peer: Peer, state: State) -> Assignment:
         prefixes=peer.spec.prefixes,
         overlay=(*overlay, *outside_overlay),
         domain=instance.domain if instance else "",
-        was_moved=peer.was_moved,
+        moved_from=peer.moved_from,
         has_policy=peer.instance in state.policies,
         is_exit=peer.spec.is_exit or (group is not None and group.spec.is_exit),
         group=None if group is None else _membership(group),

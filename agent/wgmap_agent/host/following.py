@@ -65,7 +65,7 @@ def decide(
 
     ``local`` has the directly connected networks, and the addresses of the map servers.
     """
-    is_foreign = assigned.instance != config.agent.instance and not assigned.was_moved
+    is_foreign = config.agent.instance not in (assigned.instance, *assigned.moved_from)
     if is_foreign and files.identity is not None:
         refusal = "its key was enrolled in another instance; to go there, it must join again"
         return Decision(files, config, [refusal], [])
@@ -195,4 +195,4 @@ def make_report(config: AgentConfig, digest: bytes = b"", reasons: Collection[st
     """Return the report about the assignment with a digest, of which ``reasons`` refuse a part."""
     refusal = "".join(char if " " <= char <= "~" else "?" for char in "; ".join(reasons))
     routes = tuple(map(prefix_to_bytes, config.agent.routes))
-    return Report(0, __version__, routes, digest, refusal[:MAX_REFUSAL])
+    return Report(0, __version__, routes, digest, refusal[:MAX_REFUSAL], config.agent.instance)

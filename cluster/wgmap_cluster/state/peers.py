@@ -18,6 +18,7 @@ from wgmap_cluster.state.peer_spec import describe_prefixes
 from wgmap_cluster.state.prefixes import covers, is_covered, is_host, last_address, problem, text
 from wgmap_cluster.state.quota import peer_limit
 from wgmap_cluster.state.rows import (
+    MAX_MISSED_MOVES,
     Author,
     Cause,
     Cluster,
@@ -201,7 +202,8 @@ def _with_control_key(state: State, peer: Peer, key: bytes) -> Peer:
         raise RefusedError(Reason.INVALID, f"a {peer.spec.kind} has no control key")
     if not (peer.control_key and key):
         raise RefusedError(Reason.INVALID, "a peer enrolled by its address has no key")
-    return replace(peer, control_key=key, control_address=derive_address(state, key), report=None)
+    address = derive_address(state, key)
+    return replace(peer, control_key=key, control_address=address, report=None, moved_from=())
 
 
 def _with_mappings(state: State, old: Peer, new: Peer) -> list[Row]:
@@ -234,7 +236,8 @@ def record_reports(state: State, command: commands.RecordReports) -> Applied:
     for address, report in dict(command.reports).items():
         peer = state.peers.get(state.addresses.get(address, 0))
         if peer is not None and not peer.revoked and peer.report != report:
-            rows.append(replace(peer, report=report))
+            moved_from = () if report.instance == peer.instance else peer.moved_from
+            rows.append(replace(peer, report=report, moved_from=moved_from))
     return Applied(tuple(rows), len(rows))
 
 
@@ -242,7 +245,8 @@ def _move(state: State, old: Peer, new: Peer, origin: commands.Origin) -> list[R
     """Return the rows that move a peer. Neither instance's audit trail names the other."""
     check_room(state, new.instance)
     rows, cluster = cut_off(state, old, Cause.MOVED)
-    moved = with_new_id(state, replace(new, was_moved=True))
+    moved_from = (*new.moved_from, old.instance)[-MAX_MISSED_MOVES:]
+    moved = with_new_id(state, replace(new, moved_from=moved_from))
     rows += [*withdraw(state, _displaced_by(state, new)), moved]
     left = "move away", old.name, f"number {cluster.last_revocation}", old.instance
     return [*rows, *record(state, origin, left, _enrolment_entry(state, new), cluster=cluster)]

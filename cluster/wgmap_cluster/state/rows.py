@@ -31,6 +31,7 @@ Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]  # SHA-256
 POLICY_PIECE_BYTES = 16 * 1024
 MAX_POLICY_PIECES = 128
 MAX_LOCATORS = 8  # of a mapping
+MAX_MISSED_MOVES = 8  # between instances; a host that was offline during more must join again
 # The format pins these two limits, whatever ``wgmap.addresses`` allows.
 MAX_ENDPOINTS = 4  # of a server
 Host = Annotated[str, Meta(min_length=1, max_length=128)]  # an address or a DNS name
@@ -102,6 +103,7 @@ class HostReport(Struct, frozen=True, gc=False, array_like=True):
     routes: Prefixes  # the networks to which it offers to forward
     digest: Annotated[bytes, Meta(max_length=16)]  # of the last assignment that it has received
     refusal: Annotated[str, Meta(max_length=300)]  # why it has not applied all of that
+    instance: Word = 0  # in which the host is
 
 
 class Peer(Base, frozen=True, tag=2):
@@ -122,8 +124,10 @@ class Peer(Base, frozen=True, tag=2):
     suspended: bool = False  # It keeps its name and addresses, but has no mappings.
     enrolled_at: float = 0.0  # replicated clock; set again by resuming, moving and a new key
     report: HostReport | None = None  # A new report does not change the revision.
-    was_moved: bool = False  # to another instance, which only the cluster's operators can do
     invitation: str = ""  # the ID of the invitation with which its host has joined
+    # The consent of the cluster's operators that the host with ``control_key`` leaves one of these
+    # instances for this one. It ends with that key, and when the host reports that it has arrived.
+    moved_from: Annotated[tuple[Word, ...], Meta(max_length=MAX_MISSED_MOVES)] = ()
 
     @property
     def is_active(self) -> bool:

@@ -46,7 +46,7 @@ class Assignment(Struct, frozen=True, array_like=True):
     prefixes: Annotated[tuple[_Prefix, ...], Meta(max_length=64)]  # addresses and routed networks
     overlay: Annotated[tuple[_Prefix, ...], Meta(max_length=128)]
     domain: str  # empty: the default
-    was_moved: bool = False  # Only then may ``instance`` differ from the one that the host joined.
+    moved_from: tuple[int, ...] = ()  # A host leaves its instance only if that is one of these.
     has_policy: bool = False  # Then a peer may open only what its records grant.
     is_exit: bool = False  # The peer or its group may forward to the Internet.
     group: Membership | None = None
@@ -65,6 +65,7 @@ class Report(Struct, frozen=True, array_like=True, tag=1):
     digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)] = b""  # of its last assignment, if any
     # Why it has not applied all of that assignment; empty if it has.
     refusal: Annotated[str, Meta(max_length=MAX_REFUSAL, pattern=r"\A[ -~]*\Z")] = ""
+    instance: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  # in which the host is
 
 
 class Answer(Struct, frozen=True, array_like=True, tag=2):

@@ -32,7 +32,7 @@ from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Author, Instance, Invitation, Role
+from wgmap_cluster.state.rows import Author, HostReport, Instance, Invitation, Role
 from wgmap_cluster.stream.messages import Propose
 
 HOSTILE = 1
@@ -158,9 +158,28 @@ def test_only_a_move_lets_a_host_follow_into_another_instance(driver: Driver) ->
     driver.done(enrol("host", 2, "10.66.0.2/32", instance=VICTIM))
     driver.done(DeletePeer("host", VICTIM, ORIGIN))
     driver.done(enrol("host", 2, "10.66.0.2/32", instance=HOSTILE))
-    assert [assignment(peer, state).was_moved for peer in state.peers.values()] == [False]
+    assert [assignment(peer, state).moved_from for peer in state.peers.values()] == [()]
     driver.done(set_peer(driver.machine, "host", instance=HOSTILE, move_to=VICTIM))
-    assert [assignment(peer, state).was_moved for peer in state.peers.values()] == [True]
+    assert [assignment(peer, state).moved_from for peer in state.peers.values()] == [(HOSTILE,)]
+
+
+def test_the_consent_to_a_move_does_not_pass_to_another_key(driver: Driver) -> None:
+    state = driver.machine.state
+    driver.done(enrol("host", 2, "10.66.0.2/32", instance=VICTIM))
+    driver.done(set_peer(driver.machine, "host", instance=VICTIM, move_to=HOSTILE))
+    driver.done(set_peer(driver.machine, "host", instance=HOSTILE, control_key=key(3)))
+    assert assignment(state.peers[1], state).moved_from == ()
+
+
+def test_the_consent_to_a_move_lasts_until_the_host_has_arrived(driver: Driver) -> None:
+    state = driver.machine.state
+    driver.done(enrol("host", 2, "10.66.0.2/32"))
+    driver.done(set_peer(driver.machine, "host", move_to=VICTIM))
+    driver.done(set_peer(driver.machine, "host", instance=VICTIM, move_to=HOSTILE))
+    for reported, consent in ((0, (0, VICTIM)), (HOSTILE, ())):
+        report = HostReport("1", (), b"", "", reported)
+        driver.done(RecordReports(((state.peers[1].control_address, report),)))
+        assert assignment(state.peers[1], state).moved_from == consent
 
 
 def test_many_subscribers_evict_no_subscription_of_another_tenant() -> None:

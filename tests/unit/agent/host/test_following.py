@@ -46,7 +46,7 @@ def prefixes_of(decision: Decision) -> str:
 
 
 def test_a_host_takes_all_its_settings() -> None:
-    moved = replace(assignment("172.16.0.9/32", "172.16.0.0/16"), was_moved=True)
+    moved = replace(assignment("172.16.0.9/32", "172.16.0.0/16"), moved_from=(0,))
     decision = follow(replace(moved, name="cpe", instance=7, domain="acme.example"))
     config = decision.config
     assert (config.agent.name, config.agent.instance) == ("cpe", 7)
@@ -56,8 +56,9 @@ def test_a_host_takes_all_its_settings() -> None:
     assert follow(assignment()).files.identity == IDENTITY
 
 
-def test_a_tenant_that_enrols_a_former_key_of_another_does_not_get_the_host() -> None:
-    decision = follow(replace(assignment("10.66.0.3/32"), instance=7))
+@pytest.mark.parametrize("moved_from", [(), (5,)])
+def test_a_tenant_that_enrols_a_former_key_of_another_does_not_get_the_host(moved_from: tuple[int, ...]) -> None:
+    decision = follow(replace(assignment("10.66.0.3/32"), instance=7, moved_from=moved_from))
     assert decision.files.identity == IDENTITY
     assert decision.config.agent.instance == 0
     (refusal,) = decision.refusals
