@@ -52,7 +52,7 @@ def assignment(peer: Peer, state: State) -> Assignment:
         name=peer.name,
         instance=peer.instance,
         peer_id=peer.id,
-        suspended=peer.suspended,
+        suspended=peer.suspended or state.is_suspended(peer.instance),
         prefixes=peer.spec.prefixes,
         overlay=(*overlay, *outside_overlay),
         domain=instance.domain if instance else "",

@@ -1,7 +1,7 @@
 """An ISP with three tenants takes a customer through its whole life, on real hosts.
 
 All tenants have the same addresses and the same names. Root on a server only makes the instances
-and their tokens, and revokes one. Everything else is ``wgmap --server`` with a tenant's token, from
+and their tokens, and ends them. Everything else is ``wgmap --server`` with a tenant's token, from
 a machine that is neither a server nor a peer.
 """
 
@@ -169,6 +169,20 @@ def test_three_tenants_take_a_customer_through_its_life(isp: Lab) -> None:
     isp.wgmap("token", "revoke", "acme", check=False)  # A late confirmation is exit code 3.
     for server in isp.file.servers:
         check_tokens_at(server, revoked=acme, valid=blue)
+    suspend_and_delete(isp, "blue", blue_office, blue_shop)
+    wait_for_traffic(shop, OFFICE)
+
+
+def suspend_and_delete(isp: Lab, tenant: str, office: Agent, shop: Agent) -> None:
+    """A whole tenant does not pay its bill, pays it, and leaves."""
+    isp.wgmap("instance", "suspend", tenant, check=False)  # A late confirmation is exit code 3.
+    wait_for_cut(isp, office, SHOP)
+    isp.wgmap("instance", "resume", tenant, check=False)
+    wait_for_traffic(office, SHOP)
+    wait_until(lambda: show(isp, shop, "peers"), "there is a tunnel")
+    isp.wgmap("instance", "delete", tenant, "--with-peers", "--yes")
+    for host in (office, shop):
+        wait_until(lambda: not show(isp, host, "peers"), "its tunnel is gone")  # noqa: B023
 
 
 def check_tokens_at(server: ServerEntry, *, revoked: Tenant, valid: Tenant) -> None:

@@ -308,12 +308,18 @@ class Agent:
         self._reports.set(now, report)
 
     def start_over(self, now: float) -> None:
-        """Forget all peers and register again, because the servers have ended our peer ID."""
+        """Forget all peers and register again, after a suspension or under a new peer ID."""
         for tunnel in self._tunnels.all():
             self._tunnels.on(Event.WITHDRAWN, now, tunnel)
         self._known_peers.clear()
         self._saved_at = -NEVER  # Save at once, or a crash could bring these peers back.
         self._registration.register_again(now)
+
+    def set_suspended(self, now: float, *, is_suspended: bool) -> None:
+        """Process the map servers' word on whether this host, or its instance, is suspended."""
+        if is_suspended != self._saved.is_suspended:
+            self._saved.is_suspended = is_suspended
+            self.start_over(now)
 
     def set_policy(self, now: float, *, has_policy: bool) -> None:
         """Process the map servers' word on whether the instance has access rules."""

@@ -2,8 +2,8 @@
 
 A record is rejected, and counted as ``record_rejected_<reason>``, if it belongs to another
 instance, lies outside the overlay, overlaps our own prefixes, has our own key, names a revoked
-peer, or has no locator that WireGuard can use. Only map servers send records. These checks keep
-even a faulty server from diverting our traffic.
+peer, or has no locator that WireGuard can use. A suspended host takes all peers for revoked. Only
+map servers send records. These checks keep even a faulty server from diverting our traffic.
 
 A first packet waits for this code, so it uses plain loops, which are faster than generators.
 """
@@ -155,7 +155,8 @@ class RecordReader:
 
     def _check_peer(self, peer_id: int, locators: list[Locator]) -> str | None:
         """Return the reason for rejecting a peer with these usable locators, or None."""
-        if peer_id in self._revoked:
+        # A server that lags behind, or is cut off, still serves the hosts of a suspended instance.
+        if peer_id in self._revoked or self._saved.is_suspended:
             return "revoked_key"
         if not locators:
             return "no_usable_endpoint"

@@ -173,6 +173,7 @@ class Saved:
     group: Group | None = None  # as last assigned, like the next field
     is_exit: bool = False  # whether this peer or its group may forward to the Internet
     is_holder: bool = False  # whether the group's prefixes are this host's own
+    is_suspended: bool = False  # as last assigned; the host then accepts no peer
 
 
 class DeviceEntry(NamedTuple):

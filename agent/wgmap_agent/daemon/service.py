@@ -49,7 +49,7 @@ RESTART_ONLY = (  # A reload cannot change these settings.
 REFUSED = "this host has not taken all its settings from the map servers"
 REFUSED_FIX = "change them with `wgmap peer set`, or change this host's file and reload the agent"
 SUSPENDED = "this host is suspended, and reaches no peer"
-SUSPENDED_FIX = "ask the network's operator, who can run: wgmap peer resume"
+SUSPENDED_FIX = "ask the network's operator, who can run: wgmap peer resume, or instance resume"
 
 log = Log("agent")
 
@@ -142,8 +142,9 @@ class Service:
             return
         is_same_cluster = last is not None and last.cluster == answer.cluster
         has_new_id = last and is_same_cluster and last.assignment.peer_id != assigned.peer_id
-        if has_new_id or assigned.suspended or assigned.instance != self.config.agent.instance:
+        if has_new_id or assigned.instance != self.config.agent.instance:
             loop.agent.start_over(now())
+        loop.agent.set_suspended(now(), is_suspended=assigned.suspended)
         loop.agent.set_policy(now(), has_policy=assigned.has_policy)
         before = self.config
         group = self._follow(assigned, loop)

@@ -399,7 +399,7 @@ class RowConverter:
                     yield replace(row, last_revocation=last, version_floor=floor)
                 case Instance():
                     self._instance_names[row.number] = row.label
-                    yield row
+                    yield replace(row, resumed_at=min(row.resumed_at, self._clock))
                 case Peer():
                     self._hold_back(row)
                 case VersionFloor() | Allocation() | SigningKey():
@@ -441,6 +441,8 @@ class RowConverter:
                 self._last_revocation += 1
                 key = self._revoked_keys[peer.number]
                 yield revocation_of(peer, self._last_revocation, key, Cause.REVOKED)
-                yield replace(peer, revoked=True, suspended=False, revision=peer.revision + 1)
+                yield replace(
+                    peer, revoked=True, suspended=False, locked=False, revision=peer.revision + 1
+                )
             else:
                 yield peer

@@ -31,7 +31,6 @@ from wgmap_cluster.state.rows import (
     Peer,
     Registration,
     Row,
-    Tombstone,
     filter_rows,
 )
 from wgmap_cluster.state.state import State
@@ -60,7 +59,7 @@ _BY_ORDER = attrgetter("order")
 
 def peer_state(state: State, peer: Peer) -> PeerState:
     """Return a peer's state, which is also one of its facets."""
-    if not peer.is_active:
+    if not state.is_active(peer):
         return "revoked" if peer.revoked else "suspended"
     if not peer.spec.is_host:
         return "active"
@@ -254,9 +253,8 @@ class Fleet:
             if owner is not None and owner.spec.as_group is not None:  # Its holder may be new.
                 self._mark_peers(instance, [owner.number])
         for row in filter_rows(rows, (Instance,)):
-            former = self._pools.pop(row.key, None)
-            if not isinstance(row, Tombstone) and former != self._pool(row.key):
-                self._mark_peers(row.key, state.names.get(row.key, {}).values())
+            self._pools.pop(row.key, None)  # Its pool or its suspension may have changed.
+            self._mark_peers(row.key, state.names.get(row.key, {}).values())
 
     def _update(self, number: int) -> None:
         peer = self._machine.state.peers.get(number)
@@ -295,7 +293,11 @@ class Fleet:
             yield DEVICES
         if peer.spec.pools:
             yield GATEWAY
-        if peer.is_active and state.groups.members(peer.number) and state.holder(peer) is None:
+        if (
+            state.is_active(peer)
+            and state.groups.members(peer.number)
+            and state.holder(peer) is None
+        ):
             yield UNHELD
 
     def _count_used(self, peer: Peer) -> tuple[_PoolKey, int]:

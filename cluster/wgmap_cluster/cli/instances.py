@@ -1,4 +1,4 @@
-"""``wgmap instance``: add, list, change and delete tenants."""
+"""``wgmap instance``: add, list, change, suspend and delete tenants."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +10,7 @@ from wgmap_cluster.cli.command import (
     clear_list,
     combine,
     confirm,
+    confirmed_report,
     given,
     require_change,
     with_client,
@@ -26,6 +27,7 @@ COLUMNS = {
     "peers": "peers",
     "online": "online",
     "memory": "memory",
+    "state": "state",
     "mappings": "mappings",
     "max mappings": "max_mappings",
     "early packets": "early_packets",
@@ -80,7 +82,7 @@ instance_argument = click.argument("instance", help="Name or number of the insta
 
 @click.group("instance")
 def instances() -> None:
-    """Add, list, change and delete tenants.
+    """Add, list, change, suspend and delete tenants.
 
     Each instance has its own addresses, names of peers and invitations.
     """
@@ -133,14 +135,44 @@ def set_instance(
     return _report(client.change("PATCH", _path(instance), changes, etag))
 
 
+@instances.command("suspend")
+@instance_argument
+@with_client
+def suspend_instance(client: Client, instance: str) -> Report:
+    """Cut all peers of an instance off until it is resumed.
+
+    No host can join meanwhile, and the instance's tokens can only read.
+    """
+    return confirmed_report(client.change("POST", f"{_path(instance)}/suspend", {}), "suspended")
+
+
+@instances.command("resume")
+@instance_argument
+@with_client
+def resume_instance(client: Client, instance: str) -> Report:
+    """Let a suspended instance work again."""
+    return confirmed_report(client.change("POST", f"{_path(instance)}/resume", {}), "resumed")
+
+
 @instances.command("delete")
 @instance_argument
+@click.option("--with-peers", is_flag=True, help="Suspend it, and delete all its peers too.")
 @yes_option
 @with_client
-def delete_instance(client: Client, instance: str, yes: bool) -> Report:
-    """Delete an instance that has no peers, with its invitations and tokens."""
-    confirm(client, f"Delete the instance {instance}, with its invitations and tokens?", yes=yes)
-    return Report(client.change("DELETE", _path(instance), {}), f"instance {instance} is deleted")
+def delete_instance(client: Client, instance: str, with_peers: bool, yes: bool) -> Report:
+    """Delete an instance, with its invitations and tokens.
+
+    Without --with-peers it must have no peers. If the command is interrupted, run it again.
+    """
+    parts = "peers, invitations and tokens" if with_peers else "invitations and tokens"
+    confirm(client, f"Delete the instance {instance}, with its {parts}?", yes=yes)
+    query = "?with_peers=true" if with_peers else ""
+    view = client.change("DELETE", _path(instance) + query, {})
+    text = f"instance {instance} is deleted"
+    if count := view["unconfirmed_hosts"]:
+        notice = f"{count} of its hosts did not answer; any that run may keep tunnels to each other"
+        return Report(view, text, notice=notice)
+    return Report(view, text)
 
 
 def _path(instance: str) -> str:

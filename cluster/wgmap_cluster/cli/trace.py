@@ -112,7 +112,7 @@ def _fetch_source(client: Client, name: str, instance: int) -> "PeerView":
 
 def _source_step(peer: "PeerView", instance: int) -> Step:
     name = peer["name"]
-    if peer["revoked"] or peer["suspended"]:
+    if peer["state"] in {"revoked", "suspended"}:
         return Step("source", False, f"{name} is {peer['state']}")
     if peer["instance"] != instance:
         detail = f"{name} is in instance {peer['instance']}, which has addresses of its own"
@@ -145,8 +145,9 @@ def _enrolment_step(client: Client, resolved: "ResolveView") -> Step:
     query = {"search": eid, "limit": 1000, "instance": resolved["instance"]}
     matches: list[PeerView] = client.get("/v1/peers", query)
     owner = next((peer for peer in matches if peer["name"] == resolved["owner"]), None)
-    if owner is not None and owner["suspended"]:
-        return Step("enrolled", False, f"{owner['name']} is suspended: wgmap peer resume")
+    if owner is not None and owner["state"] == "suspended":
+        scope = "peer" if owner["suspended"] else "instance"
+        return Step("enrolled", False, f"{owner['name']} is suspended: wgmap {scope} resume")
     if owner is not None and not _is_free_in_pool(client, owner, eid):
         return Step("enrolled", True, _describe_last_seen(owner))
     matches = client.get("/v1/peers", query | {"state": "revoked"})

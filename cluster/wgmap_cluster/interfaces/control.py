@@ -1,7 +1,8 @@
 """Synchronizes the control interface's WireGuard peers with the enrolled peers and invitations.
 
 This runs in the replica process. A revoked peer loses its control tunnel here. A suspended peer
-keeps its tunnel, through which it learns of its state, but loses the relay.
+keeps its tunnel, through which it learns of its state, but loses the relay. So do all peers of a
+suspended instance.
 
 Agents normally start the handshakes. The server does so in three cases, by *resetting* a peer,
 which means removing it and adding it again with its last endpoint:
@@ -33,7 +34,7 @@ from wgmap_cluster import state_dir
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity, LastHeard
 from wgmap_cluster.interfaces.setup import interface_index, run_with_device
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Invitation, Peer
+from wgmap_cluster.state.rows import Instance, Invitation, Peer, filter_rows
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.stream.messages import NO_PRESENCE
 from wgmap_cluster.stream.watch import follow
@@ -62,6 +63,7 @@ class ControlPlan:
     def __init__(self, relay: PublicKey | None = None) -> None:
         """``relay`` is this server's control key, or None if the server does not relay."""
         self._relay = relay
+        self.suspended: set[int] = set()  # instances
         # The keys of each row, by peer number or invitation ID.
         self._keys_by_row: dict[int | str, tuple[PublicKey, ...]] = {}
         self._allowed_ips: dict[PublicKey, tuple[IPNetwork, ...]] = {}  # of all desired peers
@@ -82,7 +84,7 @@ class ControlPlan:
                 tunnels[PublicKey(key)] = (host_prefix(IPv6Address(address)),)
         elif row.control_key and not row.revoked:  # Plain LISP clients have no control key.
             addresses = [IPv6Address(row.control_address)]
-            if self._relay and not row.suspended:
+            if self._relay and not row.suspended and row.instance not in self.suspended:
                 addresses.append(relay_address(self._relay, addresses[0], row.instance))
             tunnels[PublicKey(row.control_key)] = tuple(map(host_prefix, addresses))
         former = {key: self._allowed_ips.get(key) for key in self._keys_by_row.get(row.key, ())}
@@ -106,8 +108,18 @@ class ControlPlan:
             self._dirty.discard(key)
             self._removed.add(key)
 
-    def replace(self, rows: Iterable[Peer | Invitation]) -> None:
-        """Replace all rows by those of a snapshot."""
+    def set_suspended(self, instance: int, hosts: Iterable[Peer], *, is_suspended: bool) -> None:
+        """Take the relay from the hosts of an instance, or give it back."""
+        if is_suspended:
+            self.suspended.add(instance)
+        else:
+            self.suspended.discard(instance)
+        for host in hosts:
+            self.put(host)
+
+    def replace(self, rows: Iterable[Peer | Invitation], suspended: Iterable[int] = ()) -> None:
+        """Replace all rows by those of a snapshot, in which these instances are suspended."""
+        self.suspended = set(suspended)
         for row_key in list(self._keys_by_row):
             self.remove(row_key)
         for row in rows:
@@ -285,19 +297,31 @@ class ControlPeers:
         async with self._plan_lock:
             state = self._machine.state
             rows: list[Peer | Invitation] = [*state.peers.values(), *state.invitations.values()]
-            await asyncio.to_thread(self._plan.replace, rows)
+            suspended = list(filter(state.is_suspended, state.instances))
+            await asyncio.to_thread(self._plan.replace, rows, suspended)
 
     async def _follow_tables(self) -> None:
-        async for change in follow(self._machine, Peer, Invitation):
+        async for change in follow(self._machine, Peer, Invitation, Instance):
             if change is None:
                 await self.read_tables()
             async with self._plan_lock:
                 for row in change.rows if change else ():
                     if isinstance(row, Peer | Invitation):
                         self._plan.put(row, clock.now())
+                    elif filter_rows([row], (Instance,)):
+                        await self._follow_suspension(row.key)
                     else:  # a tombstone
                         self._plan.remove(row.key)
             self._tables_changed.set()
+
+    async def _follow_suspension(self, instance: int) -> None:
+        state = self._machine.state
+        is_suspended = state.is_suspended(instance)
+        if is_suspended != (instance in self._plan.suspended):
+            hosts = [state.peers[host] for host in state.instance_index.keys(instance, "host")]
+            await asyncio.to_thread(
+                self._plan.set_suspended, instance, hosts, is_suspended=is_suspended
+            )
 
     async def _synchronize(self, device: Device) -> None:
         """Do a full sync, and then apply changes of the tables until the next one is due."""

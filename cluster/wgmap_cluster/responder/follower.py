@@ -69,6 +69,8 @@ def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
             old = tables.instance(number)
             if old and (old.overlay, old.domain) != (instance.overlay, instance.domain):
                 effects.reassigned_instances.add(number)
+            if tables.is_suspended(number) != instance.suspended:
+                effects.reassigned_instances.add(number)
         case Policy(number):
             effects.reviewed_instances.add(number)
             if deleted or number not in tables.policies:

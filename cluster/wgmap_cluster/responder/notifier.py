@@ -280,12 +280,15 @@ class Notifier:
             changes[mapping.peer].has_new_mapping = True
 
     def on_snapshot(self, previous: Tables, now: float) -> None:
-        """Review all policies, because a snapshot does not say what has changed."""
+        """Review all policies and suspensions, because a snapshot does not say what has changed."""
         current = self._tables.policies.keys()
         for instance in previous.policies.keys() | current:
             self._wake(instance, now).reviews.request_all()
         for instance in previous.policies.keys() ^ current if previous.index else ():
             self._wake(instance, now).waiting_broadcast().is_reassigned = True
+        for row in self._tables.instances.values():
+            if row.suspended != previous.is_suspended(row.number):
+                self._wake(row.number, now).waiting_broadcast().is_reassigned = True
 
     def _wake(self, instance: int, now: float) -> Agenda:
         """Let an instance wait for a turn, and return its agenda for the new work."""
@@ -468,7 +471,7 @@ class Notifier:
         self, agent: int, subject: int, change: PendingChange, now: float
     ) -> list[Action]:
         peer = self._tables.peers.get(agent)
-        if peer is None or not peer.is_active or agent == subject:
+        if peer is None or not self._tables.is_active(peer) or agent == subject:
             return []
         # A subscription outlives the move of either peer to another instance.
         withdrawn = [mapping for mapping in change.withdrawn if mapping.instance == peer.instance]

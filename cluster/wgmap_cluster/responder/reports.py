@@ -52,7 +52,9 @@ class Reports:
             raise RefusedError("report_no_lease", peer.name)
         tables = self._follower.tables
         assigned = assignment(peer, tables)
-        row = HostReport(report.version, report.routes, report.digest, report.refusal, report.instance)
+        row = HostReport(
+            report.version, report.routes, report.digest, report.refusal, report.instance
+        )
         is_current = report.digest == assigned.digest()
         is_recorded = is_current and row == peer.report
         own_reports = self._waiting_by_instance[peer.instance]

@@ -198,7 +198,7 @@ class Service:
             return self._joining.serve(invitation, data, source, now)
         if data.startswith(following.MESSAGE):
             return self._reports.serve(peer, data, source, now)
-        if peer.suspended:
+        if not self.follower.tables.is_active(peer):
             return self._reports.answer_suspended(peer, source)
         if data.startswith(holding.MESSAGE):
             return self._holders.serve(peer, data, now)
@@ -301,7 +301,7 @@ class Service:
             return self._publish_snapshot_changes(now)
         actions = self._notifier.on_changes(effects, now) if frame.rows else []
         actions += self._holders.on_changes(effects, now)
-        if effects.revocations or effects.reviewed_instances:
+        if effects.revocations or effects.reviewed_instances or effects.reassigned_instances:
             # Report the new index at once: an operator waits until every server has applied it.
             actions.append(self._build_note(now))
         return actions

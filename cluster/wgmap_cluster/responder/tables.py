@@ -147,12 +147,14 @@ class Tables(State):
     def peer_at(self, address: str) -> Peer | None:
         """Return the peer with this control address, or None unless it is known and active."""
         peer = self.peers.get(self.addresses.get(_pack_address(address), 0))
-        return peer if peer is not None and peer.is_active else None
+        return peer if peer is not None and self.is_active(peer) else None
 
     def suspended_agent_at(self, address: str) -> Peer | None:
         """Return the peer with this control address if it is suspended, and has an agent."""
         peer = self.peers.get(self.addresses.get(_pack_address(address), 0))
-        return peer if peer is not None and peer.suspended and peer.control_key else None
+        if peer is None or peer.revoked or self.is_active(peer):
+            return None
+        return peer if peer.control_key else None
 
     def peer_by_dns_name(self, name: str, instance: int) -> Peer | None:
         """Return the peer of an instance with this name, ignoring case (RFC 4343)."""

@@ -55,6 +55,7 @@ MAX_ENROLLED = 500  # peers in one command
 # Of a tenant's peers in one command. Heartbeats wait while it is applied, for up to about 0.1 s.
 MAX_ENROLLED_WEIGHT = 1500
 MAX_INVITATIONS = 256  # that one command lists
+MAX_DELETED = 500  # rows in one DeleteInstance
 MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it at the same time
 MAX_REPORTS = 32  # in one RecordReports; each has up to 700 bytes
 MAX_BATCH = 2048  # peers in one Renew or Expire
@@ -358,11 +359,21 @@ class SetInstance(Command, frozen=True, tag=10):
         check(prefixes=(*(self.overlay or ()), *(self.pool or ())))
 
 
+class SuspendInstance(Command, frozen=True, tag=50):
+    """Suspend or resume an instance with all its peers."""
+
+    instance: Word
+    suspended: bool
+    origin: Origin
+
+
 class DeleteInstance(Command, frozen=True, tag=20):
-    """Delete an instance without peers, with its invitations, tokens, policy and revocations."""
+    """Delete about ``max_rows`` rows of an instance, or its last ones and the instance itself."""
 
     instance: Word
     origin: Origin
+    with_peers: bool = False  # It may have peers, if it is suspended.
+    max_rows: Annotated[int, Meta(ge=1, le=MAX_DELETED)] = MAX_DELETED
 
 
 class CreateToken(Command, frozen=True, tag=23):
@@ -592,6 +603,9 @@ class Reason(StrEnum):
     IN_USE = "it is still in use"
     REVOKED = "the peer is revoked"
     SUSPENDED = "the peer is suspended"
+    LOCKED = "the cluster's operator has suspended the peer"
+    INSTANCE_SUSPENDED = "the instance is suspended"
+    DELETING = "the instance is partly deleted"
     NAME_TAKEN = "the name is taken"
     KEY_TAKEN = "the control key is taken"
     STOCK_KEY_TAKEN = "the key is taken"  # of a device or a gateway

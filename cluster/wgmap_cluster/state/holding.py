@@ -54,7 +54,7 @@ def hold(state: State, command: commands.Hold) -> Applied:
     group = state.group_of(member) if member else None
     if member is None or group is None or group.number != command.group:
         raise RefusedError(Reason.NOT_OWNER, "it is no member of the group")
-    if group.suspended:
+    if not state.is_active(group):
         raise RefusedError(Reason.SUSPENDED, group.name)
     mappings = own_mappings(state, member)
     if not mappings:

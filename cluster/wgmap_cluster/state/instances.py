@@ -4,6 +4,7 @@ The pool and the prefixes of all peers lie inside the instance's overlay, becaus
 nothing else. An instance without any overlay has only plain LISP clients, and no such rule.
 """
 
+from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from itertools import combinations
 
@@ -14,7 +15,7 @@ from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.prefixes import is_covered, overlaps, problem, text
-from wgmap_cluster.state.rows import DEFAULT_INSTANCE, Instance, Row, tombstone
+from wgmap_cluster.state.rows import DEFAULT_INSTANCE, Instance, Row, allocation_key, tombstone
 from wgmap_cluster.state.state import State
 
 MAX_INSTANCES = 4096
@@ -141,20 +142,41 @@ def _describe(row: Instance) -> str:
 
 
 def delete_instance(state: State, command: commands.DeleteInstance) -> Applied:
-    """Delete an instance without peers, and all rows that belong to it except the audit trail."""
+    """Delete the next rows of an instance, and with the last ones the instance itself.
+
+    The audit trail stays. No peer is revoked, because the suspension has closed all tunnels.
+    """
     number = command.instance
     instance = require_instance(state, number)
     if number == DEFAULT_INSTANCE.number:
         raise RefusedError(Reason.INVALID, "instance 0 cannot be deleted")
-    if state.peer_counts[number]:
-        advice = f"delete them first (wgmap peer list --instance {instance.label})"
+    if state.peer_counts[number] and not (command.with_peers and instance.suspended):
+        advice = f"delete them too with wgmap instance delete {instance.label} --with-peers"
         raise RefusedError(Reason.IN_USE, f"{instance.label} has peers; {advice}")
-    rows: list[Row] = [state.peers[revoked] for revoked in state.names.get(number, {}).values()]
-    rows += [state.revocations[key] for key in state.revocation_numbers.get(number, ())]
-    for table in (state.invitations, state.tokens, state.version_floors, state.policies):
-        rows += [row for row in table.values() if row.instance == number]
-    rows += state.pieces_of(number)
-    if number in state.allocations:
-        rows.append(state.allocations[number])
+    rows: list[Row] = []
+    for unit in _deletion_units(state, number):
+        if len(rows) >= command.max_rows:
+            marks = () if instance.deleting else (replace(instance, suspended=True, deleting=True),)
+            return Applied((*marks, *rows))
+        rows += map(tombstone, unit)
     audit_rows = record(state, command.origin, ("delete instance", instance.label, "", number))
-    return Applied((*map(tombstone, rows), tombstone(instance), *audit_rows))
+    return Applied((*rows, tombstone(instance), *audit_rows))
+
+
+def _deletion_units(state: State, instance: int) -> Iterator[Sequence[Row]]:
+    """Yield an instance's rows in small lists, after each of which the rest is a valid state."""
+    index = state.instance_index
+    yield from ([state.invitations[key]] for key in state.invitation_index.of_instance(instance))
+    for number in index.keys(instance, "device", "host", "group"):
+        mappings = state.peer_mappings.get(number, {})
+        registration = state.registrations.get(number)
+        allocation = state.allocations.get(allocation_key(instance, number))
+        rows: list[Row | None] = [*map(mappings.get, sorted(mappings)), registration, allocation]
+        yield [*filter(None, rows), state.peers[number]]
+    yield from ([state.version_floors[place]] for place in index.keys(instance, "floor"))
+    yield from ([state.revocations[key]] for key in state.revocation_numbers.get(instance, ()))
+    yield from (
+        [table[instance]] for table in (state.allocations, state.policies) if instance in table
+    )
+    yield from ([piece] for piece in state.pieces_of(instance))
+    yield from ([state.tokens[name]] for name in index.keys(instance, "token"))

@@ -21,6 +21,7 @@ from wgmap_cluster.state.peers import check_revision, cut_off, with_new_id
 from wgmap_cluster.state.registration import expires_at
 from wgmap_cluster.state.rows import Cause, Peer, Row, tombstone
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.suspension import tenant_of
 
 EPHEMERAL_GRACE_S = 900.0  # An agent renews its registration three times in this period.
 _ACTIONS = {Cause.REVOKED: "revoke", Cause.SUSPENDED: "suspend", Cause.DELETED: "delete"}
@@ -32,19 +33,23 @@ def revoke(state: State, command: commands.Revoke) -> Applied:
     if peer.revoked:
         return Applied(subjects=0)
     check_revision(peer, command.if_match)
-    revoked = replace(peer, revoked=True, suspended=False, revision=peer.revision + 1)
+    revoked = replace(peer, revoked=True, suspended=False, locked=False, revision=peer.revision + 1)
     return _end(state, peer, revoked, Cause.REVOKED, command.origin)
 
 
 def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
-    """Suspend a peer, or resume it under a new ID."""
+    """Suspend a peer, or resume it under a new ID. The cluster's operators also lock it."""
     peer = _find(state, command.name, command.instance)
     if peer.revoked:
         raise RefusedError(Reason.REVOKED, f"{peer.name}; invite its host again")
-    if peer.suspended == command.suspended:
+    locked = command.suspended and (peer.locked or tenant_of(state, command) is None)
+    if (peer.suspended, peer.locked) == (command.suspended, locked):
         return Applied(subjects=0)
     check_revision(peer, command.if_match)
-    new = replace(peer, suspended=command.suspended, revision=peer.revision + 1)
+    new = replace(peer, suspended=command.suspended, locked=locked, revision=peer.revision + 1)
+    if command.suspended and peer.suspended:  # Only the lock is new.
+        entry = "suspend", peer.name, "locked", peer.instance
+        return Applied((new, *record(state, command.origin, entry)))
     if command.suspended:
         return _end(state, peer, new, Cause.SUSPENDED, command.origin)
     new = with_new_id(state, replace(new, enrolled_at=state.cluster.clock))
@@ -69,10 +74,12 @@ def is_abandoned(state: State, peer: Peer, clock: float, since: float = 0.0) -> 
     That is EPHEMERAL_GRACE_S, or until its mappings expire if their TTL is shorter. Silence before
     ``since`` does not count. Both times are of the replicated clock.
     """
-    if not (peer.spec.ephemeral and peer.is_active):
+    if not (peer.spec.ephemeral and state.is_active(peer)):
         return False
     last = state.registrations.get(peer.number)
-    seen = max(since, peer.enrolled_at, last.seen if last else 0.0)
+    instance = state.instance(peer.instance)
+    resumed_at = instance.resumed_at if instance else 0.0
+    seen = max(since, resumed_at, peer.enrolled_at, last.seen if last else 0.0)
     grace_s = EPHEMERAL_GRACE_S
     if last is not None and last.ttl_minutes:
         grace_s = min(grace_s, expires_at(last) - last.seen)

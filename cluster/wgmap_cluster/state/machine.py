@@ -23,6 +23,7 @@ from wgmap_cluster.state import (
     restore,
     servers,
     signing_keys,
+    suspension,
     tokens,
 )
 from wgmap_cluster.state.commands import Applied, Done, Reason, Refused, RefusedError
@@ -53,6 +54,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.RemoveServer: servers.remove_server,
     commands.RotateKey: signing_keys.rotate,
     commands.SetInstance: instances.set_instance,
+    commands.SuspendInstance: suspension.suspend_instance,
     commands.DeleteInstance: instances.delete_instance,
     commands.CreateToken: tokens.create_token,
     commands.RevokeToken: tokens.revoke_token,
@@ -271,7 +273,12 @@ def decide(state: State, command: commands.Command) -> Applied:
     origin: commands.Origin | None = getattr(command, "origin", None)
     if origin is not None and origin.token is not None and state.token(origin.token) is None:
         raise RefusedError(Reason.TOKEN_REVOKED)
+    tenant = suspension.tenant_of(state, command)
+    if tenant is not None:
+        suspension.check_instance(state, tenant)
     applied = RULES[type(command)](state, command)
+    if tenant is not None:
+        suspension.check_rows(state, applied.rows)
     if not state.cluster.restoring:  # A backup may have an instance whose limit was lowered.
         quota.check(state, applied.rows)
     return applied

@@ -47,7 +47,7 @@ def find_peer(state: State, command: commands.Register) -> Peer:
         raise RefusedError(Reason.UNKNOWN_PEER)
     if peer.revoked:
         raise RefusedError(Reason.REVOKED, peer.name)
-    if peer.suspended:
+    if not state.is_active(peer):
         raise RefusedError(Reason.SUSPENDED, peer.name)
     if len({offer.prefix for offer in command.offers}) != len(command.offers):
         raise RefusedError(Reason.INVALID, f"{peer.name}: one prefix twice")

@@ -128,10 +128,11 @@ class Peer(Base, frozen=True, tag=2):
     # The consent of the cluster's operators that the host with ``control_key`` leaves one of these
     # instances for this one. It ends with that key, and when the host reports that it has arrived.
     moved_from: Annotated[tuple[Word, ...], Meta(max_length=MAX_MISSED_MOVES)] = ()
+    locked: bool = False  # The cluster's operators have suspended it; its tenant cannot change it.
 
     @property
     def is_active(self) -> bool:
-        """Whether the peer may register, and look others up."""
+        """Whether the peer itself may take part. ``State.is_active`` also asks its instance."""
         return not (self.revoked or self.suspended)
 
 
@@ -244,6 +245,9 @@ class Instance(Base, frozen=True, tag=8):
     domain: str = ""  # of its peers' names; empty: "wgmap"
     first_audit: Long = 0  # Earlier audit rows belong to a deleted instance of this number.
     max_bytes: Long = 0  # 0: the default (``quota.byte_limit``)
+    suspended: bool = False  # None of its peers is served, and its tokens change nothing.
+    resumed_at: float = 0.0  # replicated clock
+    deleting: bool = False  # Some of its rows are gone, so it stays suspended.
 
     @property
     def label(self) -> str:

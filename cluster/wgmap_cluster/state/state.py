@@ -14,6 +14,7 @@ from sortedcontainers import SortedDict, SortedList
 
 from wgmap_cluster.state.footprint import Footprint, PricedRow
 from wgmap_cluster.state.group_index import GroupIndex
+from wgmap_cluster.state.instance_index import InstanceIndex
 from wgmap_cluster.state.invitation_index import InvitationIndex
 from wgmap_cluster.state.prefix_index import (
     FAMILY_BY_SIZE,
@@ -141,6 +142,7 @@ class State:
         self._footprints = defaultdict[int, Footprint](Footprint)  # by instance
         self.invitation_index = InvitationIndex()
         self._instance_names = {DEFAULT_INSTANCE.name: DEFAULT_INSTANCE.number}
+        self.instance_index = InstanceIndex()
         self._numbers = SortedList()  # of all peers
         self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
         # The ``sort_key`` of each enrolled prefix, by instance and bytes in an address.
@@ -173,6 +175,8 @@ class State:
             self._footprints[old.instance].count(old, -1)
         if isinstance(new, PricedRow):
             self._footprints[new.instance].count(new, 1)
+        if kind in (Peer, VersionFloor, Token):
+            self.instance_index.replace(old, new)
 
     def _index_row(self, kind: type[Row], key: Any, old: Any, new: Any) -> None:
         if kind is Registration:
@@ -369,6 +373,15 @@ class State:
     def instance(self, number: int) -> Instance | None:
         """Return an instance, or None if it does not exist. Instance 0 always exists."""
         return self.instances.get(number, None if number else DEFAULT_INSTANCE)
+
+    def is_suspended(self, instance: int) -> bool:
+        """Return whether a whole instance is suspended."""
+        row = self.instances.get(instance)
+        return row is not None and row.suspended
+
+    def is_active(self, peer: Peer) -> bool:
+        """Return whether a peer may register, and look others up."""
+        return peer.is_active and not self.is_suspended(peer.instance)
 
     def all_instances(self) -> list[Instance]:
         """Return all instances, in the order of their numbers."""

@@ -13,6 +13,7 @@ from support.builders.state_machine import (
     ORIGIN,
     Driver,
     enrol,
+    key,
     new,
     prefix,
     register,

@@ -60,6 +60,8 @@ _EVENT_OF_AUDIT_ACTION = {
     "retire server": "server retiring",
     "remove server": "server removed",
     "add instance": "instance added",
+    "suspend instance": "instance suspended",
+    "resume instance": "instance resumed",
     "delete instance": "instance deleted",
     "create token": "token created",
     "revoke token": "token revoked",

@@ -32,7 +32,6 @@ from wgmap_cluster.state.commands import (
     CommandError,
     DeletePeer,
     Done,
-    Origin,
     Reason,
     Refused,
     RefusedError,
@@ -44,6 +43,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine, decide
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.suspension import tenant_of
 from wgmap_cluster.stream.log_share import LogShare, price_of
 from wgmap_cluster.stream.proposer import Proposer
 
@@ -58,6 +58,8 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
     Reason.INVALID: ConfigError,
     Reason.LIMIT: LimitError,
     Reason.INVITATIONS: LimitError,
+    Reason.LOCKED: ForbiddenError,
+    Reason.INSTANCE_SUSPENDED: ForbiddenError,
     Reason.CHANGED: ChangedError,
     Reason.TOKEN_REVOKED: ForbiddenError,
     Reason.RACED: UnavailableError,
@@ -90,7 +92,7 @@ class Executor:
         while a tenant has used up its share of the log.
         """
         await _read_barrier(self._log)
-        tenant = _tenant_of(self._machine.state, command)
+        tenant = tenant_of(self._machine.state, command) or 0
         lock = self._locks.setdefault(tenant, asyncio.Lock()) if tenant else nullcontext()
         result: Done | Refused = Refused(Reason.RACED)
         for _ in range(MAX_ATTEMPTS):
@@ -137,13 +139,6 @@ class Executor:
                 raise UnavailableError(f"{text}; try again")
             case _:
                 raise TypeError(f"an operator's command has the result {proposal.result!r:.80}")
-
-
-def _tenant_of(state: State, command: Command) -> int:
-    """Return the instance of a command's token, or 0 if it comes from the cluster's operators."""
-    origin: Origin | None = getattr(command, "origin", None)
-    token = state.token(origin.token) if origin and origin.token else None
-    return (token.instance or 0) if token else 0
 
 
 def _ends_access(command: Command) -> bool:

@@ -182,7 +182,7 @@ class Groups:
             "exit": group.spec.is_exit,
             "tags": list(group.spec.tags),
             "members": sorted(members),
-            "holder": holder.name if holder and group.is_active else None,
+            "holder": holder.name if holder and state.is_active(group) else None,
             "devices": len(state.groups.devices(group.number)),
             "pools": format_prefixes(group.spec.pools),
             "pool_size": usage.capacity,

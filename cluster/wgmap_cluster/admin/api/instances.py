@@ -1,15 +1,18 @@
-"""Instances, which are the tenants of a cluster: add, list, change and delete them."""
+"""Instances, which are the tenants of a cluster: add, list, change, suspend and delete them."""
 
+import asyncio
 import re
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Annotated, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 from pydantic import AfterValidator, Field, StrictBool, StringConstraints
 from typing_extensions import TypedDict
 
+from wgmap.clock import now
 from wgmap.config import Section, explained
 from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import (
     INSTANCE_NAME_PATTERN,
@@ -19,14 +22,20 @@ from wgmap_cluster.admin.api.fields import (
     pack_prefixes,
 )
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.fleet import ONLINE, Fleet
-from wgmap_cluster.state.commands import DeleteInstance, Origin, SetInstance
+from wgmap_cluster.admin.fleet import ONLINE, PEERS_PER_TURN, Fleet
+from wgmap_cluster.agent_config import is_outdated
+from wgmap_cluster.state.commands import DeleteInstance, Origin, SetInstance, SuspendInstance
 from wgmap_cluster.state.instances import etag
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.quota import byte_limit, peer_limit
 from wgmap_cluster.state.registration import instance_limit
-from wgmap_cluster.state.rows import Instance, Role
+from wgmap_cluster.state.rows import DEFAULT_INSTANCE, Instance, Role
 
+# A deletion waits for the hosts to report their suspension: until none has done so for PATIENCE_S,
+# in which a notice is sent four times, and never longer than MAX_WAIT_S.
+PATIENCE_S = 10.0
+MAX_WAIT_S = 60.0
+POLL_S = 0.2
 _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
 
@@ -98,6 +107,8 @@ class InstanceView(TypedDict):
 
     instance: int
     name: str | None  # null if it was made by its number
+    state: Literal["active", "suspended", "deleting"]
+    suspended: bool  # also while it is being deleted
     overlay: list[str]
     own_overlay: bool  # false if it uses the cluster's overlay
     peers: int
@@ -121,12 +132,21 @@ class AddedInstanceView(InstanceView):
     changed: bool  # false if it existed already, with these settings
 
 
+class DeletedInstanceView(InstanceView):
+    """The result of ``wgmap instance delete``: the instance as it was."""
+
+    unconfirmed_hosts: int  # They have not reported that they have closed their tunnels.
+
+
 class Instances:
     """The handlers of /v1/instances."""
 
-    def __init__(self, machine: Machine, execute: Execute, fleet: Fleet) -> None:
+    def __init__(
+        self, machine: Machine, execute: Execute, confirmations: Confirmations, fleet: Fleet
+    ) -> None:
         self._machine = machine
         self._execute = execute
+        self._confirmations = confirmations
         self._fleet = fleet
 
     def routes(self) -> list[Route]:
@@ -137,6 +157,8 @@ class Instances:
             Route("POST", "/v1/instances", self.add_instance, Role.ADMIN, creates=True),
             Route("GET", path, self.show_instance, Role.READ, etag=itemgetter("etag")),
             Route("PATCH", path, self.set_instance, Role.ADMIN, etag=itemgetter("etag")),
+            Route("POST", f"{path}/suspend", self.suspend_instance, Role.OPERATE),
+            Route("POST", f"{path}/resume", self.resume_instance, Role.OPERATE),
             Route("DELETE", path, self.delete_instance, Role.ADMIN),
         ]
 
@@ -172,11 +194,70 @@ class Instances:
         await self._execute(body.command(instance, origin, revision))
         return await self.show_instance(instance)
 
-    async def delete_instance(self, instance: InstanceRef, origin: Origin) -> InstanceView:
-        """Delete an instance with its invitations and tokens; 409 while it has peers."""
+    async def suspend_instance(self, instance: InstanceRef, origin: Origin) -> ConfirmedView:
+        """Cut all peers of an instance off until it is resumed. Its tokens can then only read."""
+        return await self._set_suspended(instance, origin, suspended=True)
+
+    async def resume_instance(self, instance: InstanceRef, origin: Origin) -> ConfirmedView:
+        """Let a suspended instance work again. Peers that are suspended themselves stay so."""
+        return await self._set_suspended(instance, origin, suspended=False)
+
+    async def _set_suspended(
+        self, instance: int | str, origin: Origin, *, suspended: bool
+    ) -> ConfirmedView:
+        state = self._machine.state
+        number = ROOT.find_instance(state, instance)
+        command = SuspendInstance(number, suspended, origin)
+        name = state.instance_label(number)
+        return await self._confirmations.execute(command, name, for_agents=True)
+
+    async def delete_instance(
+        self, instance: InstanceRef, origin: Origin, with_peers: bool = False
+    ) -> DeletedInstanceView:
+        """Delete an instance with its invitations and tokens; 409 while it has peers.
+
+        With `with_peers` it is suspended first, and its peers go too. Repeat a request that was
+        interrupted.
+        """
         view = await self.show_instance(instance)
-        await self._execute(DeleteInstance(view["instance"], origin))
-        return view
+        number = view["instance"]
+        unconfirmed = 0
+        if with_peers and number != DEFAULT_INSTANCE.number:
+            await self._execute(SuspendInstance(number, True, origin))
+            unconfirmed = await self._wait_for_hosts(number)
+        while self._machine.state.instance(number):
+            await self._execute(DeleteInstance(number, origin, with_peers))
+        return {**view, "unconfirmed_hosts": unconfirmed}
+
+    async def _wait_for_hosts(self, instance: int) -> int:
+        """Wait for a suspended instance's hosts to report that, and return how many have not.
+
+        A deleted host has no control tunnel, so this is the last chance to tell it.
+        """
+        numbers = list(self._machine.state.instance_index.keys(instance, "host"))
+        started_at = now()
+        progress_at = started_at
+        while True:
+            hosts = await self._unconfirmed(numbers)
+            if len(hosts) < len(numbers):
+                progress_at = now()
+            is_late = now() >= min(progress_at + PATIENCE_S, started_at + MAX_WAIT_S)
+            if is_late or not hosts:
+                return len(hosts)
+            numbers = hosts
+            await asyncio.sleep(POLL_S)
+
+    async def _unconfirmed(self, numbers: list[int]) -> list[int]:
+        """Return the hosts among these that have ever run, and have not reported their settings."""
+        hosts = []
+        for start in range(0, len(numbers), PEERS_PER_TURN):
+            state = self._machine.state
+            for host in filter(None, map(state.peers.get, numbers[start : start + PEERS_PER_TURN])):
+                is_unreported = host.report is None and host.number in state.registrations
+                if is_unreported or is_outdated(host, state):
+                    hosts.append(host.number)
+            await asyncio.sleep(0)
+        return hosts
 
     def _view(self, row: Instance) -> InstanceView:
         state = self._machine.state
@@ -185,6 +266,8 @@ class Instances:
         return {
             "instance": number,
             "name": row.name or None,
+            "state": "deleting" if row.deleting else "suspended" if row.suspended else "active",
+            "suspended": row.suspended,
             "overlay": format_prefixes(state.overlay(number)),
             "own_overlay": bool(row.overlay),
             "peers": state.peer_counts[number],

@@ -325,7 +325,8 @@ class PeerView(SettingsView):
     device_key: str | None
     state: PeerState
     registered: bool
-    suspended: bool
+    suspended: bool  # the peer itself; ``state`` also shows the suspension of its instance
+    locked: bool  # suspended by the cluster's operators, so that its tenant cannot change it
     revoked: bool
     # Whether a server has heard from the host lately; it follows within 3 minutes. It is null for
     # groups and devices, which never talk to a server.
@@ -638,6 +639,7 @@ class Peers:
             "state": status,
             "registered": status == "registered",
             "suspended": peer.suspended,
+            "locked": peer.locked,
             "revoked": peer.revoked,
             "online": self._fleet.is_online(peer) if peer.spec.is_host else None,
             "last_seen_s": None if last_seen_s is None else round(last_seen_s, 3),

@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { outcome } from "./dialogs.js";
-import { counted, facts, make, number, update, words } from "./dom.js";
+import { chip, counted, facts, make, number, update, words } from "./dom.js";
 import { inviteButton } from "./invitations.js";
 import { redraw } from "./rows.js";
 import * as session from "./session.js";
@@ -20,6 +20,7 @@ const FIGURES = [
 const DEVICES = ["devices", { kind: "device" }];
 const COLUMNS = [
   ["Instance", (row) => session.label(row.instance), "name line"],
+  ["State", state, "short"],
   ["Peers", peers, "short"],
   ["Online", (row) => number(row.online), "short"],
   ["Pool", (row) => words(pool(row), "mono", 3), "line"],
@@ -102,13 +103,19 @@ function warning({ what, fix }) {
 function oneInstance(row) {
   if (!row) return [];
   const pairs = [
+    ["state", state(row)],
     ["peers", peers(row)],
     ["overlay", words(row.overlay, "mono")],
     ["pool", words(pool(row), "mono")],
     ["free addresses", freeAddresses(row)],
     ["domain", row.domain ?? "wgmap"],
   ];
-  return [make("h2", {}, "Instance"), make("div", { class: "card" }, facts(pairs))];
+  const notice = outcome("warn", "The cluster's operator has suspended this instance. Its peers reach nobody, and its tokens can only read.");
+  return [make("h2", {}, "Instance"), ...(row.suspended ? [make("div", { class: "notices" }, notice)] : []), make("div", { class: "card" }, facts(pairs))];
+}
+
+function state(row) {
+  return chip(row.state, row.suspended ? "warn" : "plain");
 }
 
 function peers(row) {

@@ -69,6 +69,7 @@ function content(peer) {
     ["exit", peer.exit ? (peer.kind === "device" ? "sends all traffic through its gateway" : "forwards to the Internet") : null],
     ["offered routes", words(peer.offered_routes ?? [], "mono")],
     ["allowed endpoints", words(peer.allowed_endpoints, "mono")],
+    ["suspended by", peer.locked ? "the cluster's operator" : null],
     ["ephemeral", peer.ephemeral ? "deleted when its host has gone" : null],
   ];
   return [
@@ -121,7 +122,7 @@ function buttons(peer) {
   const button = (id, text, onclick, kind = null) => make("button", { type: "button", id, class: kind, onclick }, text);
   const step = (action, text, kind) => button(action, text, () => confirm(action, details, action === "delete" ? close : changed), kind);
   const list = [];
-  if (session.mayOperate()) {
+  if (session.mayOperate() && !(peer.locked && session.isTenant())) {
     if (!peer.revoked) {
       list.push(button("edit", "Edit", () => edit(details, changed)));
       if (peer.kind === "device") list.push(button("rekey", "New key", () => rekey(details, changed)));
@@ -141,7 +142,7 @@ function changed(peer = shown) {
 }
 
 function mappings(peer) {
-  const reason = peer.revoked || peer.suspended ? `the peer is ${peer.state}` : "its agent is not registered";
+  const reason = peer.revoked || peer.state === "suspended" ? `the peer is ${peer.state}` : "its agent is not registered";
   if (!peer.mappings.length) return [make("p", { class: "soft" }, `None: ${reason}.`)];
   return peer.mappings.map((mapping) => {
     const pairs = [["prefix", mono(mapping.prefix)], ["endpoints", endpoints(mapping)], ["key", mono(mapping.key)], ["version", String(mapping.version)]];

@@ -21,7 +21,7 @@ export function isTenant() {
 }
 
 export function mayOperate() {
-  return rights.role !== "read";
+  return rights.role !== "read" && !(isTenant() && instances.get(rights.instance)?.suspended);
 }
 
 export function choose(instance) {

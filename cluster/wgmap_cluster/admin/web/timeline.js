@@ -14,6 +14,8 @@ const KINDS = {
   deleted: "bad",
   suspended: "warn",
   resumed: "good",
+  "instance suspended": "warn",
+  "instance resumed": "good",
   expired: "warn",
   withdrawn: "warn",
   "server removed": "warn",

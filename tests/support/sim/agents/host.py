@@ -88,6 +88,7 @@ class Host(Machine):
         self.settings = settings
         self.is_exit = False  # Then its application answers for all of IPv4's Internet.
         self.exit_node: ExitChoice | None = None
+        self.reports = False  # whether its agent reports, and so learns of a suspension
         self.saved = Saved()
         self.data_secret = key_of(number)
         self.data_secret_written_at = 0.0

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv6Address
 from typing import TYPE_CHECKING, TypeVarTuple
 
@@ -11,6 +12,7 @@ from support.sim.agents.tls import TlsLinks
 from support.sim.agents.wireguard import Device
 from support.sim.agents.world import EPOCH, Timer
 from wgmap.internet import DEFAULT_ROUTES
+from wgmap.protocol.following import Assignment, Report
 from wgmap.protocol.parts import Reassembly
 from wgmap.wg.device import DeviceState, PeerConfig
 from wgmap.wg.keys import PublicKey
@@ -42,6 +44,7 @@ class Loop:
         self._devices = {Interface.DATA: host.data, Interface.CONTROL: host.control}
         self._timer = Timer(host.world, self._on_timer)
         self._is_running = True
+        self._assigned: Assignment | None = None
         self._tls_links = TlsLinks(host)
         self._epoch = EPOCH + host.clock_offset_s
         identity = host.identity()
@@ -60,6 +63,8 @@ class Loop:
         dumps = {interface: device.dump() for interface, device in self._devices.items()}
         key_since = self._epoch + host.data_secret_written_at
         self.call(self.agent.start, dict(host.kernel.state), dumps, host.addresses, key_since)
+        if host.reports:
+            self.call(self.agent.report, Report(0, "1"))
 
     def stop(self) -> None:
         self._is_running = False
@@ -125,6 +130,8 @@ class Loop:
             host.send_from_data_port(endpoint, sync)
         for interface, key in effects.wake:
             _wake(self._devices[interface], key)
+        for answer in effects.answers:
+            self._world.after(0.0, self._follow, answer.assignment)
         if effects.save is not None:
             host.saved = effects.save
         for interface in effects.poll:
@@ -132,6 +139,12 @@ class Loop:
                 self._world.after(host.dump_wait_s, self._dump, self._world.now, interface)
             else:
                 self._dump(self._world.now, interface)
+
+    def _follow(self, assigned: Assignment) -> None:
+        if assigned != self._assigned:
+            self._assigned = assigned
+            self.call(partial(self.agent.set_suspended, is_suspended=assigned.suspended))
+            self.call(self.agent.report, Report(0, "1", digest=assigned.digest()))
 
     def _dump(self, requested_at: float, interface: Interface) -> None:
         state = self._devices[interface].dump()

@@ -57,7 +57,9 @@ def test_a_host_takes_all_its_settings() -> None:
 
 
 @pytest.mark.parametrize("moved_from", [(), (5,)])
-def test_a_tenant_that_enrols_a_former_key_of_another_does_not_get_the_host(moved_from: tuple[int, ...]) -> None:
+def test_a_tenant_that_enrols_a_former_key_of_another_does_not_get_the_host(
+    moved_from: tuple[int, ...],
+) -> None:
     decision = follow(replace(assignment("10.66.0.3/32"), instance=7, moved_from=moved_from))
     assert decision.files.identity == IDENTITY
     assert decision.config.agent.instance == 0

@@ -57,6 +57,8 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("GET", "/v1/instances/{instance}"): (READERS, 200, 200),
     ("PATCH", "/v1/instances/{instance}"): (ADMINS, 400, 403),
     ("DELETE", "/v1/instances/{instance}"): (ADMINS, 409, 403),  # it has a peer
+    ("POST", "/v1/instances/{instance}/resume"): (OPERATORS, 200, 403),
+    ("POST", "/v1/instances/{instance}/suspend"): (OPERATORS, 200, 403),
     ("GET", "/v1/invitations"): (READERS, 200, 200),
     ("POST", "/v1/invitations"): (OPERATORS, 400, 400),
     ("DELETE", "/v1/invitations/{invitation}"): (OPERATORS, 404, 404),
@@ -469,6 +471,8 @@ async def test_a_tenants_stream_has_only_its_own_events(opened: Opened) -> None:
 REPEATED: list[tuple[str, str, str, object, int, int]] = [
     ("POST", "/v1/instances", "", {"name": "acme", "pool": ["10.66.5.0/24"]}, 201, 200),
     ("PATCH", "/v1/instances/{instance}", "acme", {"max_peers": 5}, 200, 200),
+    ("POST", "/v1/instances/{instance}/suspend", "acme", None, 200, 200),
+    ("POST", "/v1/instances/{instance}/resume", "acme", None, 200, 200),
     ("POST", "/v1/tokens", "", {"name": "crm", "role": "read", "instance": "acme"}, 200, 409),
     ("POST", "/v1/peers", "", NEW_PEER | {"instance": "acme"}, 201, 200),
     ("PATCH", "/v1/peers/{name}", "b1", {"tags": ["gold"]}, 200, 200),

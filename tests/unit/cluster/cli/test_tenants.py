@@ -1,10 +1,13 @@
 """`wgmap` for tenants: instances, tokens, `--server`, questions, and the words of errors."""
 
+import asyncio
 import io
 import json
+import math
 import re
 import shlex
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -12,11 +15,16 @@ import pytest
 
 from support.builders import state_machine, tls
 from support.builders.admin_cluster import STALENESS_S, Cluster, Ended, config, serving, wgmap
-from support.builders.tls_api import Opened, free_port, opening, section
+from support.builders.tls_api import Opened, free_port, issue, opening, section
 from support.fakes.cluster_log import ClusterLog
+from support.waiting import eventually
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin.api import instances
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
+from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.state.commands import DeleteInstance, RecordReports, SuspendInstance
+from wgmap_cluster.state.rows import HostReport, Role
 
 KEY = str(PublicKey(state_machine.key(9)))
 NOBODY = "https://127.0.0.1:1"
@@ -193,3 +201,61 @@ async def test_errors_name_our_options_and_have_no_words_of_a_library(cluster: C
         assert (ended.code, text in ended.err) == (2, True), (command, ended.err)
         foreign = "should|Field|Input|pattern|validation|the body|[a-z]_[a-z]"
         assert not re.search(foreign, ended.err.replace(KEY, "")), ended.err
+
+
+async def add_acme(cluster: Cluster, hosts: int = 1) -> None:
+    """Add instance 7 with the registered hosts h2, h3 and so on."""
+    await cluster.set_instance(7, name="acme")
+    for number in range(2, 2 + hosts):
+        address = f"10.66.1.{number}/32"
+        await cluster.apply(state_machine.enrol(f"h{number}", number, address, instance=7))
+        await cluster.apply(state_machine.register(number, 1, address, instance=7))
+
+
+async def test_a_tenant_sees_a_suspension_and_cannot_undo_it(opened: Opened) -> None:
+    cluster = opened.cluster
+    await add_acme(cluster)
+    token = await issue(cluster, "acme", Role.ADMIN, 7)
+    assert (await opened.ask("GET", "/v1/fleet", token))[1]["suspended"] == 0
+    result = json.loads((await wgmap(cluster, "--json", "instance", "suspend", "acme")).out)
+    assert (result["changed"], result["confirmed"]) == (True, ["ms1", "ms2", "ms3"])
+    assert re.search(r"acme .* suspended", (await wgmap(cluster, "instance", "list")).out)
+    assert (await opened.ask("GET", "/v1/instances/acme", token))[1]["state"] == "suspended"
+    assert (await opened.ask("GET", "/v1/fleet", token))[1]["suspended"] == 1
+    for path in ("/v1/instances/acme/resume", "/v1/peers/h2/revoke"):
+        assert (await opened.ask("POST", path, token, json={}))[0] == 403
+
+    await wgmap(cluster, "peer", "suspend", "h2")
+    assert "acme is resumed" in (await wgmap(cluster, "instance", "resume", "acme")).out
+    assert (await opened.ask("GET", "/v1/peers/h2", token))[1]["locked"]
+    assert (await opened.ask("POST", "/v1/peers/h2/resume", token, json={}))[0] == 403
+
+
+async def test_hosts_are_deleted_only_after_they_have_closed_their_tunnels(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(instances, "PATIENCE_S", math.inf)
+    await add_acme(cluster)
+    state = cluster.machine.state
+    deletion = asyncio.create_task(
+        cluster.api.instances.delete_instance(7, state_machine.ORIGIN, with_peers=True)
+    )
+    await eventually(lambda: state.is_suspended(7))
+    report = HostReport("1", (), assignment(state.peers[2], state).digest(), "", 7)
+    await cluster.apply(RecordReports(((state.peers[2].control_address, report),)))
+    assert (await deletion)["unconfirmed_hosts"] == 0
+    assert (state.instance(7), list(state.peers)) == (None, [1])
+
+
+async def test_an_interrupted_deletion_is_finished_although_hosts_are_silent(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(instances, "PATIENCE_S", 0.0)
+    await add_acme(cluster, hosts=3)
+    await cluster.apply(SuspendInstance(7, True, state_machine.ORIGIN))
+    await cluster.apply(DeleteInstance(7, state_machine.ORIGIN, with_peers=True, max_rows=1))
+    assert re.search(r"acme .* deleting", (await wgmap(cluster, "instance", "list")).out)
+    monkeypatch.setattr(instances, "DeleteInstance", partial(DeleteInstance, max_rows=1))
+    ended = await wgmap(cluster, "instance", "delete", "acme", "--with-peers", "--yes")
+    assert (ended.code, list(cluster.machine.state.peers)) == (0, [1])
+    assert "2 of its hosts did not answer" in ended.err

@@ -177,6 +177,7 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
             "ephemeral": False,
             "state": "registered",
             "suspended": False,
+            "locked": False,
             "online": True,
             "kind": "host",
             "group": None,

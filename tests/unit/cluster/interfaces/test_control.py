@@ -31,7 +31,7 @@ from wgmap_cluster.interfaces.control import (
 )
 from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Invitation, Peer
+from wgmap_cluster.state.rows import Instance, Invitation, Peer
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream import link_owners
 
@@ -200,7 +200,7 @@ class Rig:
         self.saved = folder / "control-endpoints"
         self.peers = ControlPeers(self.device.open, self.machine, self.saved)
 
-    def put(self, *rows: Peer) -> None:
+    def put(self, *rows: Peer | Instance) -> None:
         self.machine.put(self.machine.index + 1, rows)
 
     def restore(self, *rows: Peer) -> None:
@@ -391,3 +391,19 @@ class TestAfterReboot:
         rig.peers = ControlPeers(rig.device.open, rig.machine, tmp_path / "no" / "folder")
         async with rig.running(1):
             pass
+
+
+async def test_the_hosts_of_a_suspended_instance_have_no_relay(rig: Rig) -> None:
+    def count_addresses() -> list[int]:
+        return [len(rig.device.peers[key(number)].allowed_ips) for number in (1, 2)]
+
+    rig.peers = ControlPeers(rig.device.open, rig.machine, rig.saved, relay=key(77))
+    rig.put(Instance(7, suspended=True))
+    async with rig.running(1):
+        rig.put(structs.replace(row(2), instance=7))
+        await rig.has(1, 2)
+        assert count_addresses() == [2, 1]
+        rig.put(Instance(7))
+        await eventually(lambda: count_addresses() == [2, 2])
+        rig.put(Instance(7, suspended=True))
+        await eventually(lambda: count_addresses() == [2, 1])

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from support.builders.tables import SETTINGS, Network, control, enrolled
 from wgmap.protocol.dns import MAX_ADDRESSES, MAX_BYTES, read_query
 from wgmap_cluster.responder.dns import QUERY_PRICE
-from wgmap_cluster.state.rows import Peer, Row
+from wgmap_cluster.state.rows import Instance, Peer, Row
 
 A1 = enrolled("a1", "10.66.1.1/32", "fd66::1/128", "10.77.1.0/24")
 
@@ -63,6 +63,11 @@ def test_peers_that_are_revoked_or_of_other_instances_have_no_name(name: str) ->
     elsewhere = enrolled("a2", instance=7)
     revoked = enrolled("a3", revoked=True)
     assert Server(A1, elsewhere, revoked).ask(name) == (NXDOMAIN, [])
+
+
+def test_a_suspended_instance_gets_no_names() -> None:
+    query = dns.message.make_query("a1.wgmap", "A").to_wire()
+    assert Server(A1, Instance(0, suspended=True)).names.answer(query, control("a1"), 0.0) is None
 
 
 def test_a_name_is_found_whatever_its_capitals() -> None:

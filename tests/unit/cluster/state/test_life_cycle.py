@@ -93,8 +93,8 @@ def test_a_suspended_peer_keeps_what_it_has_and_returns_under_a_new_id(driver: D
 def test_neither_a_new_host_nor_a_move_ends_a_suspension(driver: Driver) -> None:
     driver.done(Invite("i", "a1", 0, PeerSpec(), (key(1000),), 60, 1, True, ORIGIN))
     driver.done(SUSPEND)
-    driver.done(Join("i", key(2), "host", ORIGIN))
-    driver.done(set_peer(driver.machine, "a1", move_to=7))
+    assert driver.refused(Join("i", key(2), "host", ORIGIN)) is Reason.LOCKED
+    driver.done(set_peer(driver.machine, "a1", control_key=key(2), move_to=7))
     assert driver.refused(register(2, 1, ADDRESS, instance=7)) is Reason.SUSPENDED
 
 

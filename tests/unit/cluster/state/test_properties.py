@@ -56,6 +56,7 @@ from wgmap_cluster.state.commands import (
     SetInstance,
     SetPeer,
     SetSuspended,
+    SuspendInstance,
     decode,
     encode,
 )
@@ -121,7 +122,8 @@ TENANT_COMMANDS: st.SearchStrategy[Command] = st.one_of(
         INSTANCES,
     ),
     st.sampled_from((set_instance(1), SetInstance(None, ORIGIN, name="acme"))),
-    st.just(DeleteInstance(1, ORIGIN)),
+    st.builds(SuspendInstance, INSTANCES, st.booleans(), st.just(ORIGIN)),
+    st.builds(DeleteInstance, st.just(1), st.just(ORIGIN), st.booleans(), st.integers(1, 9)),
     st.builds(
         lambda name, i: CreateToken(Token(name, bytes(32), Role.READ, i), ORIGIN),
         TOKEN_NAMES,

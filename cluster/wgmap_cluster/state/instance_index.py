@@ -1,0 +1,47 @@
+"""The index of ``State`` that leads from an instance to its peers, version floors and tokens."""
+
+from collections.abc import Iterator
+from typing import Any, Literal, TypeAlias
+
+from sortedcontainers import SortedList
+
+from wgmap_cluster.state.rows import Peer, Token, VersionFloor
+
+Part: TypeAlias = Literal["host", "device", "group", "floor", "token"]
+_Indexed: TypeAlias = Peer | VersionFloor | Token
+
+
+class InstanceIndex:
+    """The primary keys of each instance's rows. Revoked peers are included.
+
+    The keys are sorted, so that all servers agree on the first few, however they got their rows.
+    """
+
+    def __init__(self) -> None:
+        """Start without any row."""
+        self._keys: dict[tuple[int | None, Part], SortedList] = {}  # No list is empty.
+
+    def replace(self, old: _Indexed | None, new: _Indexed | None) -> None:
+        """Record that a row has replaced another. Either may be None."""
+        if old is not None and new is not None and _list_of(old) == _list_of(new):
+            return
+        if old is not None:
+            keys = self._keys[_list_of(old)]
+            keys.remove(old.key)
+            if not keys:
+                del self._keys[_list_of(old)]
+        if new is not None:
+            if _list_of(new) not in self._keys:
+                self._keys[_list_of(new)] = SortedList()
+            self._keys[_list_of(new)].add(new.key)
+
+    def keys(self, instance: int, *parts: Part) -> Iterator[Any]:
+        """Yield the keys of these parts of an instance. The state must not change meanwhile."""
+        for part in parts:
+            yield from self._keys.get((instance, part), ())
+
+
+def _list_of(row: _Indexed) -> tuple[int | None, Part]:
+    if isinstance(row, Peer):
+        return row.instance, row.spec.kind
+    return row.instance, "token" if isinstance(row, Token) else "floor"

@@ -1,0 +1,79 @@
+"""The last word of the cluster's operators: a suspended instance, and a locked peer (ADR 24).
+
+To suspend an instance changes only its own row. Whoever serves a peer asks ``State.is_active``, and
+each host drops its tunnels when its assignment says that it is suspended.
+
+A tenant undoes neither suspension. ``check_rows`` judges the rows that a command would change, and
+not its type, so that a new command opens no way around them.
+"""
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.instances import require_instance
+from wgmap_cluster.state.prefixes import text
+from wgmap_cluster.state.rows import Invitation, Peer, Row, filter_rows
+from wgmap_cluster.state.state import State
+
+_ADVICE = "ask the cluster's operator to resume it"
+
+
+def suspend_instance(state: State, command: commands.SuspendInstance) -> Applied:
+    """Suspend or resume an instance. Peers that are suspended themselves stay so."""
+    old = require_instance(state, command.instance)
+    if old.suspended == command.suspended:
+        return Applied(subjects=0)
+    if old.deleting:
+        advice = f"finish that with wgmap instance delete {old.label} --with-peers"
+        raise RefusedError(Reason.DELETING, advice)
+    if command.suspended:
+        new = replace(old, suspended=True)
+    else:
+        new = replace(old, suspended=False, resumed_at=state.cluster.clock)
+    action = "suspend instance" if command.suspended else "resume instance"
+    return Applied((new, *record(state, command.origin, (action, old.label, "", old.number))))
+
+
+def tenant_of(state: State, command: commands.Command) -> int | None:
+    """Return the instance whose token or invitation gives a command; None for all others."""
+    if isinstance(command, commands.Join):
+        invitation = state.invitations.get(command.invitation)
+        return invitation.instance if invitation else None
+    origin: commands.Origin | None = getattr(command, "origin", None)
+    token = state.token(origin.token) if origin and origin.token else None
+    return token.instance if token else None
+
+
+def check_instance(state: State, tenant: int) -> None:
+    """Raise RefusedError if a tenant is suspended, for it may then change nothing.
+
+    Not even a deletion is harmless: it takes the control tunnel through which a host is told.
+    """
+    if state.is_suspended(tenant):
+        raise RefusedError(Reason.INSTANCE_SUSPENDED, _ADVICE)
+
+
+def check_rows(state: State, rows: Collection[Row]) -> None:
+    """Raise RefusedError if a tenant's rows change a locked peer, replace it or take addresses."""
+    for row in filter_rows(rows, (Peer,)):
+        _refuse_locked(state, row.key)
+    for row in rows:
+        if isinstance(row, Invitation) and not row.is_closed:
+            _refuse_locked(state, row.replaces)
+        elif isinstance(row, Peer):
+            old = state.peers.get(row.number)
+            added = set(row.spec.prefixes).difference(old.spec.prefixes if old else ())
+            for prefix in sorted(added):
+                _, owner = state.owner((row.instance, prefix))
+                _refuse_locked(state, owner, prefix)
+
+
+def _refuse_locked(state: State, number: int, prefix: bytes = b"") -> None:
+    peer = state.peers.get(number)
+    if peer is not None and peer.locked:
+        subject = f"{peer.name}, which has {text(prefix)}" if prefix else peer.name
+        raise RefusedError(Reason.LOCKED, f"{subject}; {_ADVICE}")

@@ -1,0 +1,85 @@
+"""Real agents and responders, while an operator suspends and resumes their whole instance."""
+
+import pytest
+
+from support.builders.state_machine import ORIGIN
+from support.sim.agents.cluster import Cluster
+from wgmap_cluster.state.commands import Expire, SuspendInstance
+
+SUSPEND = SuspendInstance(0, True, ORIGIN)
+RESUME = SuspendInstance(0, False, ORIGIN)
+
+
+@pytest.fixture
+def lab() -> Cluster:
+    """Two servers, and two hosts with a tunnel."""
+    lab = Cluster(delay=0.01, servers=2)
+    for number in (1, 2):
+        host = lab.add_host(number, f"192.0.2.{10 + number}")
+        host.reports = True
+        host.start()
+    lab.start()
+    lab.time_ping(lab.hosts[0], lab.hosts[1])
+    lab.run(3)
+    assert count_tunnels(lab) == [1, 1]
+    return lab
+
+
+def count_tunnels(lab: Cluster) -> list[int]:
+    return [len(host.data.peers) for host in lab.hosts]
+
+
+def assert_no_traffic(lab: Cluster) -> None:
+    alice, bob = lab.hosts
+    to_bob = alice.app.ping_every(1.0, bob.eid, 5)
+    to_alice = bob.app.ping_every(1.0, alice.eid, 5)
+    lab.run(40)  # No queue holds a packet for longer.
+    assert (bob.app.delivery(to_bob).lost, alice.app.delivery(to_alice).lost) == (5, 5), lab.trace()
+
+
+@pytest.mark.parametrize("duration_s", [60.0, 30 * 86400.0])
+def test_tunnels_close_at_once_and_return_by_themselves(lab: Cluster, duration_s: float) -> None:
+    alice, bob = lab.hosts
+    lab.apply(SUSPEND)
+    lab.run(0.1)
+    assert count_tunnels(lab) == [0, 0], lab.trace()
+    assert_no_traffic(lab)
+    lab.apply(Expire(duration_s, (1, 2)))
+    lab.apply(RESUME)
+    lab.run(0.2)
+    assert lab.time_ping(alice, bob) < 0.5, lab.trace()
+    assert lab.time_ping(bob, alice) < 0.5, lab.trace()
+
+
+def test_a_host_that_ignores_it_reaches_nobody_through_a_server_that_is_cut_off(
+    lab: Cluster,
+) -> None:
+    alice, bob = lab.hosts
+    bob.reports = False
+    bob.start()
+    lab.servers[0].cut_off()
+    lab.apply(SUSPEND)
+    lab.run(0.1)
+    assert count_tunnels(lab) == [0, 1], lab.trace()
+    lab.servers[1].die()
+    alice.start()  # Only its disk says now that it is suspended.
+    assert_no_traffic(lab)
+    assert not alice.data.peers
+
+
+def test_agents_that_were_stopped_close_their_tunnels_when_they_start(lab: Cluster) -> None:
+    for host in lab.hosts:
+        host.stop()
+    lab.apply(SUSPEND)
+    lab.run(150)  # The servers give up.
+    for host in lab.hosts:
+        host.start()
+    lab.run(0.2)
+    assert count_tunnels(lab) == [0, 0], lab.trace()
+
+
+def test_a_responder_that_finds_the_suspension_in_a_snapshot_tells_the_hosts(lab: Cluster) -> None:
+    lab.driver.done(SUSPEND)
+    lab.servers[0].restart()
+    lab.run(0.1)
+    assert count_tunnels(lab) == [0, 0], lab.trace()
