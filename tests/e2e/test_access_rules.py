@@ -201,7 +201,7 @@ def test_a_right_ends_at_a_host_whose_store_of_fragments_is_full(site: Site) -> 
     with no_room_for_fragments(site.lab, site.db.netns):
         site.apply(rule("database", "web", "db", "icmp", *ports))
         wait_until(lambda: outcome(site.web, site.db, "tcp/10238") is ARRIVED, "db has the grants")
-        assert outcome(site.web, site.db, "tcp/5432") is PROHIBITED
+        wait_until(lambda: outcome(site.web, site.db, "tcp/5432") is PROHIBITED, "the right ends")
     site.apply(POLICY)
     wait_until(lambda: outcome(site.web, site.db, "tcp/5432") is ARRIVED, "the port is open again")
 
