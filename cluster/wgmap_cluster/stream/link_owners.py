@@ -34,6 +34,8 @@ def listen(directory: Path) -> socket.socket:
         with unix.short_path(path) as name:
             sock.bind(name)
         path.chmod(0o600)
+        # An intruder in the listener could otherwise send to any datagram socket, like systemd's.
+        sock.shutdown(socket.SHUT_WR)
     except OSError as error:
         sock.close()
         advice = "the server's user must be able to write to server.state_dir"

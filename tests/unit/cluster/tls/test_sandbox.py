@@ -11,6 +11,7 @@ import pytest
 from support.waiting import TIMEOUT_S
 from wgmap.net import unix
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.stream import link_owners
 
 # Prints which attacks are refused. Its TCP sockets stand for those that the listener has accepted.
 INTRUDER = """
@@ -63,6 +64,15 @@ def test_an_intruder_reaches_no_file_socket_or_process(tmp_path: Path, is_inside
         command = sys.executable, "-c", INTRUDER, str(is_inside), str(raft.getsockname()[1])
         refused = json.loads(subprocess.check_output(command, cwd=tmp_path, timeout=TIMEOUT_S))
     assert refused == dict.fromkeys(refused, is_inside)
+
+
+def test_the_socket_from_the_replica_cannot_send(tmp_path: Path) -> None:
+    with (
+        link_owners.listen(tmp_path) as owners,
+        unix.short_path(tmp_path / link_owners.SOCKET_NAME) as name,
+        pytest.raises(BrokenPipeError),
+    ):
+        owners.sendto(b"x", name)
 
 
 def test_the_listener_does_not_get_the_key_of_the_api() -> None:
