@@ -5,6 +5,9 @@ finished. It is anonymous until a valid token is shown on it, and then belongs t
 Anonymous connections displace only each other, and each token has a share of its own: neither
 anonymous clients nor other tokens can use up a token's connections, except that the tokens of one
 tenant also have a share together.
+
+A TLS handshake costs time before any token is known. So handshakes are paced, not refused: sources
+at which the cluster's operators were seen go first, and then the source that has had the fewest.
 """
 
 import asyncio
@@ -22,7 +25,7 @@ from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.metering import Meter
-from wgmap_cluster.rate_limit import source_of
+from wgmap_cluster.rate_limit import ProcessorBudget, RateLimiter, source_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
 
@@ -36,7 +39,12 @@ USED_UP_BYTES = 1 << 20  # After these, an answer tells a tenant's client to con
 AUTH_TIMEOUT_S = 10.0  # from accept until a valid token must have been shown
 SWEEP_S = 1.0  # between two checks of deadlines and tokens
 ACCEPT_RETRY_S = 1.0
-COLLECT_EVERY = 512  # connections between two collections; each takes 0.3 s at 100,000 peers
+HANDSHAKES = (100.0, 600)  # per second and burst, of all sources
+SOURCE_HANDSHAKES = (50.0, 300)  # likewise of each
+HANDSHAKE_S = 0.002  # of processor time, which a tenant pays when it shows its token
+MAX_OPERATOR_SOURCES = 256  # The one that has made no connection for longest is forgotten.
+COLLECT_EVERY = 512  # connections between two garbage collections
+FULL_COLLECTIONS = (0.03, 0.0)  # their part of the processor; each takes 0.3 s at 100,000 peers
 _LOG = Log("admin.connections")
 
 
@@ -48,6 +56,7 @@ class Connection:
     source: bytes
     accepted_at: float
     holder: Token | None = None
+    is_waiting: bool = True  # for the turn of its handshake; asyncio does not have the socket yet
     is_serving: bool = False
     received_bytes: int = 0
 
@@ -59,6 +68,8 @@ class Connection:
         """End the connection in any phase of TLS: asyncio sees the end and closes the socket."""
         with suppress(OSError):
             self.client.shutdown(socket.SHUT_RDWR)
+        if self.is_waiting:
+            self.client.close()
 
 
 class _MeteredProtocol(asyncio.Protocol):
@@ -104,6 +115,11 @@ class Connections:
         self._machine = machine
         self._open: dict[asyncio.BaseProtocol, Connection] = {}  # the oldest first
         self._accepted = 0
+        self._has_waiting = asyncio.Event()
+        self._handshakes = RateLimiter(*HANDSHAKES)
+        self._source_handshakes = RateLimiter(*SOURCE_HANDSHAKES)
+        self._operator_sources: dict[bytes, None] = {}  # an ordered set
+        self._full_collections = ProcessorBudget(*FULL_COLLECTIONS)
 
     async def serve(
         self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: SSLContext
@@ -112,6 +128,7 @@ class Connections:
         loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._sweep())
+            tasks.create_task(self._start_handshakes(tasks, tls))
             while True:
                 try:
                     client, address = await loop.sock_accept(listener)
@@ -121,12 +138,47 @@ class Connections:
                     continue
                 protocol = factory()
                 self._open[protocol] = Connection(client, source_of(ip_address(address[0])), now())
-                metered = _MeteredProtocol(protocol, self._open[protocol], self._meter)
                 self._limit_anonymous()
                 self._limit_garbage()
-                tasks.create_task(_start_tls(client, metered, tls))
+                self._has_waiting.set()
                 # sock_accept does not yield while clients wait, so a flood would stop the loop.
                 await asyncio.sleep(0)
+
+    async def _start_handshakes(self, tasks: asyncio.TaskGroup, tls: SSLContext) -> NoReturn:
+        """Start the handshakes of waiting connections, at most one in each turn of the loop."""
+        while True:
+            await self._has_waiting.wait()
+            waiting = [protocol for protocol, entry in self._open.items() if entry.is_waiting]
+            if not waiting:
+                self._has_waiting.clear()
+            elif protocol := self._take_turn(waiting):
+                assert isinstance(protocol, asyncio.Protocol), "the factory has made it"
+                connection = self._open[protocol]
+                connection.is_waiting = False
+                metered = _MeteredProtocol(protocol, connection, self._meter)
+                tasks.create_task(_start_tls(connection.client, metered, tls))
+                await asyncio.sleep(0)
+            else:
+                await asyncio.sleep(self._handshakes.interval_s)
+
+    def _take_turn(self, waiting: list[asyncio.BaseProtocol]) -> asyncio.BaseProtocol | None:
+        """Charge for the next handshake and return its connection, or None if none may start."""
+        time_s = now()
+        limit = self._source_handshakes
+        _, burst = SOURCE_HANDSHAKES
+
+        def rank(protocol: asyncio.BaseProtocol) -> tuple[bool, float]:
+            source = self._open[protocol].source
+            return source not in self._operator_sources, limit.wait_s(source, time_s, burst)
+
+        ready = [each for each in waiting if not limit.wait_s(self._open[each].source, time_s, 1)]
+        if not (ready and self._handshakes.allows(None, time_s)):
+            return None
+        if len(waiting) > MAX_ANONYMOUS // 2:
+            ready.reverse()  # In a flood, the oldest would be displaced before it shows a token.
+        protocol = min(ready, key=rank)
+        limit.charge(self._open[protocol].source, time_s, 1)
+        return protocol
 
     def claim(self, protocol: asyncio.BaseProtocol, holder: Token) -> bool:
         """Count a connection against a token; False if its share is used up, or it is closed."""
@@ -143,7 +195,17 @@ class Connections:
         if holder.instance is not None and len(names) >= MAX_PER_TENANT:
             return False
         connection.holder = holder
+        if holder.instance is None:
+            self._remember_operator(connection.source)
+        else:
+            self._meter.charge(holder.instance, HANDSHAKE_S)
         return True
+
+    def _remember_operator(self, source: bytes) -> None:
+        self._operator_sources.pop(source, None)
+        self._operator_sources[source] = None
+        if len(self._operator_sources) > MAX_OPERATOR_SOURCES:
+            del self._operator_sources[next(iter(self._operator_sources))]
 
     def is_used_up(self, protocol: asyncio.BaseProtocol) -> bool:
         """Return whether a connection that was just claimed should end after this request."""
@@ -166,6 +228,8 @@ class Connections:
         if len(anonymous) <= MAX_ANONYMOUS:
             return
         counts = Counter(connection.source for connection in anonymous.values())
+        for source in counts.keys() & self._operator_sources.keys():
+            counts[source] -= MAX_PER_TOKEN  # Otherwise a flood from many sources displaces these.
         # Of equal candidates max returns the first, which is the oldest.
         self._close(max(anonymous, key=lambda protocol: counts[anonymous[protocol].source]))
 
@@ -174,11 +238,18 @@ class Connections:
 
         ``wgmap.daemon.collector`` freezes objects that are alive when it runs, and collects them
         only once an hour. Without this collection, anonymous clients could fill gigabytes by then.
+        To examine the frozen objects too takes long, and so has a budget.
         """
         self._accepted += 1
-        if self._accepted % COLLECT_EVERY == 0:
+        if self._accepted % COLLECT_EVERY:
+            return
+        if self._full_collections.debt_s(None, now()):
+            gc.collect()
+            return
+        with self._full_collections.measure(None, now()):
             gc.unfreeze()
             gc.collect()
+            gc.freeze()
 
     async def _sweep(self) -> NoReturn:
         """Close connections that showed no token in time, or whose token has ended."""
@@ -192,6 +263,12 @@ class Connections:
                     may_stay = tokens.is_valid(self._machine.state.tokens, connection.holder)
                 if not may_stay:
                     self._close(protocol)
+
+    def close_waiting(self) -> None:
+        """Close the connections of which the HTTP server does not know yet."""
+        for connection in self._open.values():
+            if connection.is_waiting:
+                connection.shut_down()
 
     def _close(self, protocol: asyncio.BaseProtocol) -> None:
         self._open.pop(protocol).shut_down()

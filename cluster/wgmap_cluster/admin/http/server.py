@@ -92,6 +92,7 @@ class AdminServer:
         cleanup.callback(port.close)
         self._api.status.watch(port)
         connections = Connections(self._api.machine, self._api.meter)
+        cleanup.callback(connections.close_waiting)
         guard = Guard(
             self._api.machine,
             connections,

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import itertools
 import threading
 from asyncio.sslproto import SSLProtocol
 from collections.abc import AsyncIterator, Iterable
@@ -9,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from weakref import WeakSet
 
 import pytest
@@ -16,6 +18,7 @@ import pytest
 from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, opening
 from support.waiting import TIMEOUT_S, eventually
+from wgmap_cluster import rate_limit
 from wgmap_cluster.admin.api import openapi
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import connections
@@ -117,6 +120,60 @@ async def test_strangers_with_many_addresses_lock_nobody_out(site: Site) -> None
     assert await site.status("admin") == 200
     await eventually(strangers[0].is_closed)
     assert not any(client.is_closed() for client in strangers[1:])
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Stop the clock, and allow four handshakes at once, and two of each source."""
+    stopped = Mock(return_value=0.0)
+    monkeypatch.setattr(connections, "now", stopped)
+    monkeypatch.setattr(connections, "HANDSHAKES", (128.0, 4))
+    monkeypatch.setattr(connections, "SOURCE_HANDSHAKES", (64.0, 2))
+    return stopped
+
+
+@pytest.fixture
+def handshakes(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    started = Mock(wraps=connections._start_tls)
+    monkeypatch.setattr(connections, "_start_tls", started)
+    return started
+
+
+@pytest.mark.usefixtures("clock")
+async def test_a_source_that_reconnects_waits_and_others_pass(handshakes: Mock, site: Site) -> None:
+    for _ in range(10):
+        await stall(site, STRANGER, "tls")
+    assert await site.status("admin") == 200
+    assert handshakes.call_count == 2 + 1
+
+
+async def test_many_sources_share_one_rate_in_which_an_operator_goes_first(
+    clock: Mock, handshakes: Mock, site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "MAX_ANONYMOUS", 8)
+    assert await site.status("admin") == 200
+    for number in range(1, 6):
+        await stall(site, f"127.1.0.{number}", "tcp")
+    await eventually(lambda: handshakes.call_count >= 4)
+    operator = await site.connect(has_tls=False)
+    later = [await stall(site, f"127.1.1.{number}", "tcp") for number in range(1, 20)]
+    await eventually(later[-8].is_closed)
+    clock.return_value = 1 / 128
+    await operator.writer.start_tls(site.opened.trusting, server_hostname="127.0.0.1")
+    assert await operator.get(site.opened.tokens["admin"]) == 200
+    assert handshakes.call_count == 4 + 1
+
+
+@pytest.mark.usefixtures("clock")
+async def test_full_collections_have_a_budget(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    collector = Mock()
+    monkeypatch.setattr(connections, "gc", collector)
+    monkeypatch.setattr(connections, "COLLECT_EVERY", 1)
+    monkeypatch.setattr(rate_limit, "thread_time", itertools.count().__next__)
+    for _ in range(5):
+        await stall(site, STRANGER, "tcp")
+    await eventually(lambda: collector.collect.call_count == 5)
+    assert collector.unfreeze.call_count == 1
 
 
 async def test_closed_connections_do_not_keep_their_buffers(

@@ -87,6 +87,15 @@ async def test_only_the_tenant_in_debt_is_refused(opened: Opened) -> None:
     assert await statuses(opened, "first", "victim", "read") == [429, 200, 200]
 
 
+async def test_a_tenant_pays_for_its_handshakes(
+    opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    charge = Mock()
+    monkeypatch.setattr(opened.cluster.api.meter, "charge", charge)
+    await statuses(opened, "first", "read")
+    charge.assert_called_once_with(HOSTILE, connections.HANDSHAKE_S)
+
+
 async def test_only_the_requests_of_tenants_are_metered(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
