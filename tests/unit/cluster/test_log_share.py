@@ -1,6 +1,8 @@
 """A tenant has a share of the log, through its hosts and through its tokens."""
 
 import asyncio
+import dataclasses
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -13,19 +15,24 @@ from support.builders.admin_cluster import found
 from support.builders.state_machine import ORIGIN, enrol, set_instance
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
-from wgmap.protocol import following
+from wgmap.lisp.codec import decode, encode
+from wgmap.lisp.messages import MapRegister
+from wgmap.lisp.sync_token import CLONED, UNKNOWN, SyncToken
+from wgmap.protocol import following, holding
 from wgmap_cluster.admin.api import executor
 from wgmap_cluster.agent_config import assignment
 from wgmap_cluster.cli import client
 from wgmap_cluster.log.etcd.log import SNAPSHOT_DIVISOR
 from wgmap_cluster.log.interface import Proposal
 from wgmap_cluster.responder.actions import Action
+from wgmap_cluster.responder.registrations import CLONE_NOTE_PRICE
 from wgmap_cluster.state import commands, quota
 from wgmap_cluster.state.machine import decide
-from wgmap_cluster.state.rows import Instance, Role
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
+from wgmap_cluster.state.rows import Instance, Peer, Role
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream import log_share
-from wgmap_cluster.stream.messages import Propose, ProposeResult
+from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult
 
 ACME = 1
 OTHER = 2
@@ -116,6 +123,41 @@ def test_reports_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> Non
     assert len(proposed) == 6
 
 
+def test_notes_about_clones_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 4 * CLONE_NOTE_PRICE))
+    network = fleet(10)
+    actions: list[Action] = []
+    for host in range(2, 12):
+        network.now += 1000
+        assert register(network, host)
+    network.now += 1000
+    for host in range(2, 12):
+        renewal = decode(map_register(1, f"fd66::{host}/128", data=host, instance=ACME))
+        assert isinstance(renewal, MapRegister)
+        cloned = dataclasses.replace(renewal, xtr=SyncToken(UNKNOWN, 0, CLONED).xtr())
+        actions += network.send(f"a{host}", encode(cloned))
+    assert sum(isinstance(action, Cloned) for action in actions) == 4
+
+
+def test_holds_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 1000))
+    network = fleet(10)
+    claim = holding.encode(holding.Heartbeat(True, holding.Claim.NEW_ADDRESS))
+    proposed: list[Propose] = []
+    for host in range(2, 12):
+        shared = GroupSpec(bytes((192, 0, 2, host)))
+        spec = PeerSpec((tables.prefix(f"10.66.{host}.0/24"),), as_group=shared)
+        group = Peer(100 + host, f"g{host}", b"", b"", ACME, spec)
+        member = network.service.follower.tables.peers[host]
+        member = replace(member, spec=replace(member.spec, group=group.number))
+        network.change(
+            group, member, tables.mapped(member.name, f"fd66::{host}/128", instance=ACME)
+        )
+        proposed += proposals(network.send(member.name, claim))
+    assert [type(proposal.command) for proposal in proposed] == 4 * [commands.Hold]
+    assert network.service.counters["rejected.log_share"] == 6
+
+
 def test_a_registration_beyond_a_limit_is_not_proposed() -> None:
     network = fleet(2)
     network.change(Instance(ACME, max_mappings=1))
@@ -156,6 +198,24 @@ async def test_a_token_beyond_the_share_waits_but_can_revoke(
         await asyncio.to_thread(patient.change, "PATCH", path, {"tags": ["late"]})
         assert len(waits_s) == 1
         assert (await opened.ask("POST", f"{path}/revoke", token))[0] == 200
+
+
+async def test_an_upload_of_a_policy_goes_on_where_the_share_has_stopped_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits_s: list[float] = []
+    monkeypatch.setattr(log_share, "TENANT_RATE", (128.0, 4096))  # two pieces at once
+    monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
+    monkeypatch.setattr(client, "time", Mock(sleep=waits_s.append))
+    text = "".join(f"# {sha256(bytes(number)).hexdigest()}\n" for number in range(1000))
+    async with opening(tmp_path) as opened:
+        await opened.cluster.apply(set_instance(ACME))
+        token = await issue(opened.cluster, "acme", Role.OPERATE, ACME)
+        target = client.UrlTarget("127.0.0.1", opened.port, opened.trusting)
+        patient = client.Client([target], token=token)
+        await asyncio.to_thread(patient.change, "PUT", "/v1/policy", {"text": text})
+        assert len(waits_s) == 2, "for the third piece, and for the switch"
+        assert (await opened.ask("GET", "/v1/policy", token))[1]["text"] == text
 
 
 async def test_an_operator_waits_behind_one_command_of_a_tenant(
