@@ -415,7 +415,7 @@ def _limits() -> str:
         ("map servers", f"{MAX_SERVERS}", "fixed"),
         ("instances, and so tenants", f"{MAX_INSTANCES:,}", "fixed"),
         ("peers of a tenant", f"{INSTANCE_PEERS:,}", "`--max-peers`; instance 0 has no limit"),
-        ("memory of a tenant", f"{INSTANCE_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
+        ("memory of a tenant's rows", f"{INSTANCE_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
         ("tokens", f"{MAX_TOKENS:,}", "fixed"),
         ("prefixes of a peer", f"{MAX_PREFIXES}", "fixed"),
         ("tunnels of a host at a time", f"{Settings().max_tunnels:,}", "fixed"),

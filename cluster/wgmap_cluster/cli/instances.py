@@ -53,13 +53,13 @@ settings = combine(
         "--max-peers",
         type=int,
         metavar="N",
-        help="Maximum number of peers. 0 means 2,000, or no limit in instance 0.",
+        help="Maximum number of peers. 0 means 1,000, or no limit in instance 0.",
     ),
     click.option(
         "--max-bytes",
         type=int,
         metavar="N",
-        help="Maximum memory on each server. 0 means 100 KB times --max-peers but at least 200 MB,"
+        help="Memory of rows on each server. 0 means 100 KB times --max-peers but at least 100 MB,"
         " or no limit in instance 0.",
     ),
     click.option(

@@ -15,7 +15,7 @@ import errno
 import json
 import socket
 from asyncio.subprocess import PIPE
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
@@ -34,7 +34,9 @@ MAX_SENDERS = 262_144  # with a rate limit each; packets of further senders are 
 # For a tenant that floods the responder: packets a second from all its hosts, and from each.
 THROTTLED_TENANT_RATE = 6000
 THROTTLED_HOST_RATE = 1000
+THROTTLED_GATEWAYS_RATE = 1500  # Its gateways count apart, so that they learn of revoked devices.
 THROTTLE_S = 600
+_GATEWAY_BIT = 1 << 30  # in the mark of a throttled packet, whose lower bits tell tenants apart
 REPAIR_PAUSE_S = 0.05  # A fight with another program over the rules must not saturate a processor.
 _SOURCE_BIT = 64  # offsets in the IPv6 header (RFC 8200, section 3)
 _DESTINATION_BIT = 192
@@ -86,7 +88,10 @@ table {control_table} {{
     set equal_bytes {{ typeof {_INSTANCE_BYTES[0]}; elements = {{ {equal_bytes} }} }}
     chain throttle {{
         add @throttled_hosts {{ ip6 saddr {_over(THROTTLED_HOST_RATE)} }} drop
-        add @throttled_tenants {{ meta mark {_over(THROTTLED_TENANT_RATE)} }} drop
+        meta mark & {_GATEWAY_BIT} == 0 \
+            add @throttled_tenants {{ meta mark {_over(THROTTLED_TENANT_RATE)} }} drop
+        meta mark & {_GATEWAY_BIT} != 0 \
+            add @throttled_tenants {{ meta mark {_over(THROTTLED_GATEWAYS_RATE)} }} drop
         meta mark set 0
     }}
     chain relay_share {{
@@ -120,14 +125,16 @@ def _over(rate: int) -> str:
     return f"limit rate over {rate}/second burst {rate // 4} packets"
 
 
-async def throttle(tenants: Mapping[int, Iterable[bytes]]) -> None:
+async def throttle(tenants: Mapping[int, Iterable[bytes]], gateways: Container[bytes]) -> None:
     """Limit the packets of these tenants and no others, for THROTTLE_S. Raises FirewallError.
 
-    ``tenants`` has the control addresses of each instance. Relayed packets are not affected.
+    ``tenants`` has the control addresses of each instance, and ``gateways`` those of them that
+    serve devices. Relayed packets are not affected.
     """
     elements = ", ".join(
-        f"{socket.inet_ntop(socket.AF_INET6, address)} : {instance}"
-        for instance, addresses in tenants.items()
+        f"{socket.inet_ntop(socket.AF_INET6, address)} :"
+        f" {mark | _GATEWAY_BIT if address in gateways else mark}"
+        for mark, addresses in enumerate(tenants.values(), 1)
         for address in addresses
     )
     name = f"{TABLES[0]} throttled"

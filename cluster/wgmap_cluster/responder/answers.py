@@ -40,9 +40,9 @@ from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.policy.access import UNRESTRICTED, Verdict
 from wgmap_cluster.policy.groups import announced_spec
-from wgmap_cluster.responder.shares import PeerCache
+from wgmap_cluster.responder.shares import PeerCache, Room
 from wgmap_cluster.responder.tables import AddressSpace, Tables
-from wgmap_cluster.state import rows
+from wgmap_cluster.state import quota, rows
 from wgmap_cluster.state.prefixes import covers, host, is_covered, is_host
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation, Server
 
@@ -56,6 +56,7 @@ FULL_RECORDS = 4
 MAX_GRANTS_BYTES = 24 * 1024  # for all records of a peer; later records allow nothing
 MAX_CACHED_VERDICTS = 4  # for one peer
 MAX_CACHED_BYTES = 20 << 20  # about 16,000 peers with two addresses
+TENANT_CACHED_BYTES = 2 << 20
 OBJECT_BYTES = 200  # that a cached piece or record takes beyond its content
 UNKNOWN_TTL_MINUTES = 1  # of a negative answer inside the overlay
 OUTSIDE_TTL_MINUTES = 15  # of a negative answer outside the overlay
@@ -101,7 +102,8 @@ class Answers:
         """``relay`` is this server's control key, or None if the server does not relay."""
         self._tables = tables
         self._relay = relay
-        self._cache = PeerCache[_CacheEntry](MAX_CACHED_BYTES)
+        room = Room(MAX_CACHED_BYTES, TENANT_CACHED_BYTES, partial(quota.scale, tables))
+        self._cache = PeerCache[_CacheEntry](room)
         self._server_cache: dict[tuple[int, bool], list[bytes]] = {}  # see ``server_records``
 
     def invalidate_servers(self) -> None:

@@ -29,10 +29,11 @@ from wgmap.lisp.codec import (
 from wgmap.protocol import following
 from wgmap.protocol.parts import packet_count
 from wgmap_cluster.responder.lookups import REFRESH_BIT
-from wgmap_cluster.responder.shares import Room, TenantTime, Turns
+from wgmap_cluster.responder.shares import Room, Scale, TenantTime, Turns, unscaled
 from wgmap_cluster.stream.messages import Source
 
 MAX_QUEUED = 4096  # packets of an instance in one class; further ones are shed and counted
+TENANT_QUEUED = 1024  # likewise of a tenant with the default limits
 MAX_QUEUED_PER_SOURCE = 512  # in one class, so that other sources have room
 MAX_WAIT_S = 1.0
 RESERVED_TURN = 16  # One turn in this many goes to the other classes, if they have datagrams.
@@ -46,7 +47,7 @@ class QueuedDatagram(Struct, frozen=True):
     data: bytes
     source: Source
     received_at: float
-    instance: int
+    instance: int  # or its ``poll_account``
     deadline: float | None = None  # only if it was requeued: see ``actions.Requeue``
     is_dns: bool = False
 
@@ -91,14 +92,18 @@ class Backlog:
     """
 
     def __init__(
-        self, counters: Counter[str], accounts: TenantTime, capacity: int = MAX_QUEUED
+        self,
+        counters: Counter[str],
+        accounts: TenantTime,
+        capacity: int = MAX_QUEUED,
+        scale: Scale = unscaled,
     ) -> None:
         """``capacity`` is for each class. The caller charges ``accounts`` for each datagram."""
         self._counters = counters
         self._accounts = accounts
         self._turns = Turns(accounts)
         self._instances = defaultdict[int, _InstanceQueues](_InstanceQueues)
-        self._rooms = {name: Room(capacity, divisor=1) for name in _CLASSES}
+        self._rooms = {name: Room(capacity, TENANT_QUEUED, scale) for name in _CLASSES}
         self.size = 0
 
     def add(self, datagram: QueuedDatagram) -> None:
@@ -109,16 +114,18 @@ class Backlog:
         name = _class_of(datagram)
         instance = datagram.instance
         address = datagram.source[0]
+        packets = packet_count(len(datagram.data))
         room = self._rooms[name]
         queues = self._instances[instance].classes[name]
         # A source leaves as much room as it takes, so many of them together still leave some.
-        max_queued = min(MAX_QUEUED_PER_SOURCE, room.capacity - room.held[instance])
-        is_full = room.is_full(instance) or len(queues.get(address, ())) >= max_queued
+        queued = len(queues.get(address, ()))
+        left = room.limit(instance) - room.held[instance] - packets
+        is_full = room.is_full(instance) or queued >= MAX_QUEUED_PER_SOURCE or queued > left
         if is_full and datagram.deadline is None:
             self._count_shed(name, instance, datagram.received_at)
             return
         queues.setdefault(address, deque()).append(datagram)
-        room.count(instance, packet_count(len(datagram.data)))
+        room.count(instance, packets)
         self.size += 1
         self._turns.add(instance, datagram.received_at)
 

@@ -53,8 +53,8 @@ class Devices:
 
     def serve(self, member: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
         """Serve a datagram of an active peer. Raises RefusedError."""
-        group = self._follower.tables.group_of(member)
-        if group is None or not group.spec.pools:
+        group = self._follower.tables.gateway_of(member)
+        if group is None:
             raise RefusedError("no_gateway", member.name)
         try:
             message = decode_to_server(data)
@@ -72,6 +72,16 @@ class Devices:
         packets = sum(packet_count(len(send.datagram)) for send in sends)
         self._budget.requests.charge(member.number, now, max(packets - 1, 0))
         yield from sends
+
+    def is_poll(self, member: Peer, data: bytes) -> bool:
+        """Return whether a datagram is from a gateway, and its answer needs no policy."""
+        group = self._follower.tables.gateway_of(member)
+        if group is None:
+            return False
+        try:
+            return not self._evaluates_policy(decode_to_server(data), member, group)
+        except ValueError:
+            return False
 
     def _evaluates_policy(self, message: _Message, member: Peer, group: Peer) -> bool:
         """Return whether an answer may be costly. The end of a device's access never is."""

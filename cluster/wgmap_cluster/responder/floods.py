@@ -44,9 +44,10 @@ class Floods:
             self._flooded_at = {tenant: at for tenant, at in self._flooded_at.items() if at > since}
             tables = self._follower.tables
             addresses = {tenant: tables.control_addresses(tenant) for tenant in self._flooded_at}
+            gateways = set[bytes]().union(*map(tables.gateway_addresses, addresses))
             names = ",".join(map(tables.instance_label, addresses))
             try:
-                await firewall.throttle(addresses)
+                await firewall.throttle(addresses, gateways)
             except firewall.FirewallError as error:
                 _LOG.warning("flooding tenants cannot be throttled", instances=names, reason=error)
             else:

@@ -13,6 +13,7 @@ from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.change_feed import ChangeFeed
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.responder.verdicts import Verdicts
+from wgmap_cluster.state import quota
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import (
     Instance,
@@ -205,6 +206,10 @@ class Follower:
         if self._loading is not None:
             self.retire(self._loading)
             self._loading = None
+
+    def scale(self, instance: int) -> float:
+        """Return the factor by which a tenant's room exceeds the default."""
+        return quota.scale(self.tables, instance)
 
     def instance_of(self, frame: Frame) -> int:
         """Return the instance that a frame is about to change: 0 for several, or for a snapshot."""

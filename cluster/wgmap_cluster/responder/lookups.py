@@ -36,6 +36,7 @@ MAX_REQUEST_RECORDS = 32
 MAX_REPLY_RECORDS = 255  # The record count is one byte.
 MAX_REPLY_BYTES = 32 * 1024  # A longer answer is split into several Map-Replies.
 MAX_REFRESHES = 4096  # that wait for a read barrier
+TENANT_REFRESHES = MAX_REFRESHES // 2
 MAX_REFRESHES_PER_PEER = MAX_REFRESHES // 4
 MAX_BARRIERS = 4  # outstanding at the replica
 
@@ -178,7 +179,7 @@ class Refreshes:
         # By barrier number, oldest first: the time of the request, and the waiting refreshes.
         self._barriers: dict[int, tuple[float, _Datagrams]] = {}
         self._count_by_address: Counter[str] = Counter()
-        self._room = Room(MAX_REFRESHES, divisor=1)
+        self._room = Room(MAX_REFRESHES, TENANT_REFRESHES, follower.scale)
 
     def __len__(self) -> int:
         return self._room.total

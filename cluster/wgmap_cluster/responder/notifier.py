@@ -49,7 +49,7 @@ from wgmap_cluster.responder.limits import (
 )
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.reviews import Reviews
-from wgmap_cluster.responder.shares import Timetable, Turns
+from wgmap_cluster.responder.shares import Room, Timetable, Turns
 from wgmap_cluster.responder.subscriptions import Subscription, Subscriptions
 from wgmap_cluster.responder.tables import Tables, format_control_address
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
@@ -71,6 +71,7 @@ BROADCAST_RATE = (2000.0, 10_000)
 BROADCAST_PAUSE_S = 0.01  # when the burst is used up
 MIN_SUBSCRIPTIONS = 1 << 20  # the room in the table
 SUBSCRIPTIONS_PER_PEER = 16  # if that is more: 20 peers and the list, at two of three servers
+TENANT_SUBSCRIPTIONS = 40_000
 MAX_SUBSCRIPTIONS_PER_AGENT = 1 << 17
 EVICTION_MEMORY_S = 600.0  # so long after an eviction, the server's status shows a problem
 MAX_SMRS = 8  # Solicit-Map-Requests to a plain LISP client for one change
@@ -163,10 +164,11 @@ class Notifier:
         self._turns = Turns(budget.notification_time)
         self.outboxes = Outboxes(follower, rng, counters, budget, self._timers)
         self._subscriptions = Subscriptions(
-            MIN_SUBSCRIPTIONS, max_per_agent=MAX_SUBSCRIPTIONS_PER_AGENT
+            Room(MIN_SUBSCRIPTIONS, TENANT_SUBSCRIPTIONS, follower.scale),
+            max_per_agent=MAX_SUBSCRIPTIONS_PER_AGENT,
         )
         # Subscriptions to EIDs that had no mapping. Their subjects come from _eid_number().
-        self._negative_subscriptions = Subscriptions(max_total=4096, max_per_subject=64)
+        self._negative_subscriptions = Subscriptions(Room(4096, share=1024), max_per_subject=64)
         self._negative_limit = RateLimiter(1.0, 64)
         self._broadcast_limit = RateLimiter(*BROADCAST_RATE)
         self._unannounced = deque[int]()  # agents that may not know of this responder's start

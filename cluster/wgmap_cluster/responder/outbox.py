@@ -61,6 +61,7 @@ TRACE_TIMEOUT_S = 1.0  # The next attempt after this time reports a trace as una
 
 MAX_IN_FLIGHT = 128  # to one agent; further changes are parked, because its socket buffer is small
 MAX_PENDING = 1 << 16  # 60 MB; an instance without room loses its longest-silent agent's outbox
+TENANT_PENDING = 1 << 14
 MAX_PENDING_PER_AGENT = MAX_PENDING // 8  # Then that agent's own outbox is dropped.
 MAX_REMEMBERED_TIMEOUTS = 4096
 
@@ -300,7 +301,7 @@ class Outboxes:
         self._counters = counters
         self._budget = budget
         self._outboxes: dict[int, Outbox] = {}  # by agent
-        self._room = Room(MAX_PENDING)
+        self._room = Room(MAX_PENDING, TENANT_PENDING, follower.scale)
         # By instance: the agents with an outbox, the longest-silent one first.
         self._by_silence = defaultdict[int, OrderedDict[int, None]](OrderedDict)
         self._retries = defaultdict[int, SortedList](SortedList)  # of ``Notification.timer``

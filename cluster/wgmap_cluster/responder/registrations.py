@@ -44,7 +44,7 @@ from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
 from wgmap_cluster.responder.log_gate import LogGate
-from wgmap_cluster.responder.shares import PeerCache
+from wgmap_cluster.responder.shares import PeerCache, Room, Scale, unscaled
 from wgmap_cluster.state import commands, holding, registration
 from wgmap_cluster.state.commands import MAX_BATCH, Offer, Reason, Register, Renew
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, covers, host, is_host
@@ -56,6 +56,7 @@ from wgmap_cluster.stream.log_share import ENTRY_PRICE
 from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult, Source
 
 MAX_CACHED_BYTES = 96 << 20  # of renewals; enough for 100,000 typical hosts
+TENANT_CACHED_BYTES = 1 << 20
 CACHE_ENTRY_BYTES = 300  # beyond the datagram and its answer
 MAX_IN_FLIGHT = 4096  # registrations being committed; further ones are dropped and counted
 CLONE_NOTE_PRICE = 2 * ENTRY_PRICE  # The replica writes that entry of the audit trail.
@@ -205,9 +206,10 @@ class RenewalCache:
     A cached result is valid while the rows from which it was computed are unchanged.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, scale: Scale = unscaled) -> None:
+        room = Room(MAX_CACHED_BYTES, TENANT_CACHED_BYTES, scale)
         # By peer number: the datagram, the rows that the result depends on, and the result.
-        self._entries = PeerCache[tuple[bytes, object, RenewalResult]](MAX_CACHED_BYTES)
+        self._entries = PeerCache[tuple[bytes, object, RenewalResult]](room)
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -248,7 +250,7 @@ class Registrations:
         self._counters = counters
         self._budget = budget
         self._gate = gate
-        self._renewal_cache = RenewalCache()
+        self._renewal_cache = RenewalCache(follower.scale)
         self._in_flight: dict[Hashable, ValidRegistration] = {}  # by lane: see _lane_of()
         self._lanes_by_instance = Counter[int]()  # of those in flight
         self._queued: dict[Hashable, ValidRegistration] = {}  # the next one of each lane

@@ -19,6 +19,7 @@ from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.backlog import Backlog, QueuedDatagram, is_lookup
 from wgmap_cluster.responder.floods import Floods
 from wgmap_cluster.responder.service import Service
+from wgmap_cluster.responder.shares import poll_account
 from wgmap_cluster.stream.messages import SOCKET_NAME, Link, ToFollower, ToReplica, connect
 
 MAX_SLEEP_S = 0.05  # between two ticks; it equals a notification's first retry interval
@@ -52,7 +53,7 @@ class Responder:
         self._udp = UdpEndpoint(udp, self._on_datagram, READS_PER_TURN, after=self._on_batch_read)
         self._dns = dns and UdpEndpoint(dns, self._on_query, READS_PER_TURN, self._on_batch_read)
         self._request_time = service.budget.request_time
-        self._backlog = Backlog(service.counters, self._request_time)
+        self._backlog = Backlog(service.counters, self._request_time, scale=service.follower.scale)
         self._floods = Floods(service.follower)
         self._replica_socket = state_dir / SOCKET_NAME
         self._link: Link[ToReplica, ToFollower] | None = None
@@ -139,6 +140,8 @@ class Responder:
         data = self._service.reassemble(payload, source)
         if data is None or not self._service.admit(data, source, received_at):
             return
+        if instance and self._service.is_poll(data, source):
+            instance = poll_account(instance)
         datagram = QueuedDatagram(data, source, received_at, instance)
         if self._may_skip_backlog(datagram):
             self._serve(datagram, received_at)

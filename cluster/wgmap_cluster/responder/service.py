@@ -168,6 +168,13 @@ class Service:
         peer = tables.suspended_agent_at(source[0])
         return peer if peer and (peer.report or data.startswith(following.MESSAGE)) else None
 
+    def is_poll(self, data: bytes, source: Source) -> bool:
+        """Return whether a datagram is a query by which a gateway learns of revoked devices."""
+        if not data.startswith(devices.MESSAGE):
+            return False
+        peer = self.follower.tables.peer_at(source[0])
+        return peer is not None and self._devices.is_poll(peer, data)
+
     def instance_at(self, address: str) -> int:
         """Return the instance of the sender at a control address, or 0 if there is none."""
         return self.follower.tables.instance_at(address)

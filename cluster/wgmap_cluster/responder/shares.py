@@ -8,24 +8,39 @@ neither a budget for each peer nor a price for each message protects the others.
 - **Memory.** Tables count their entries in a ``Room``. An instance without room loses entries of
   its own, or gets no more.
 
+Gateways learn of revoked devices by polling, which no other peer may delay. So a tenant's polls
+wait like an instance of their own, the ``poll_account``. It may use half of the tenant's time, even
+while the tenant is in debt.
+
 Instance 0 is the operator's. It is never held back, and tenants take none of its room.
 """
 
 import heapq
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import count
 from math import inf
-from typing import Generic, TypeVar
+from typing import Generic, TypeAlias, TypeVar
 
-from wgmap_cluster.rate_limit import TENANT_SHARE, ProcessorBudget, has_room, processor_s
+from wgmap_cluster.rate_limit import ProcessorBudget, has_room, processor_s
 
 BURST_S = 0.25  # of processor time, which a tenant may use at once while nobody else waits
 PIECE_S = 0.02  # A tenant's work on several records or notifications stops after this time.
 _UNMEASURED = nullcontext()
 
 Value = TypeVar("Value")
+Scale: TypeAlias = Callable[[int], float]  # returns the ``quota.scale`` of an instance
+
+
+def unscaled(_instance: int) -> float:
+    """Return the scale of a tenant with the default limits."""
+    return 1.0
+
+
+def poll_account(instance: int) -> int:
+    """Return the key under which the polls of a tenant's gateways have turns, time and room."""
+    return -instance
 
 
 class Timetable:
@@ -81,7 +96,11 @@ class TenantTime(ProcessorBudget):
             yield
         finally:
             self._piece_ends_at = inf
-            self.charge_s(instance, now, processor_s() - started_at)
+            used_s = processor_s() - started_at
+            tenant = abs(instance)
+            self.charge_s(tenant, now, used_s)
+            if instance == poll_account(tenant):
+                self.charge_s(instance, now, 2 * used_s)  # Twice the price gives half the time.
 
     @property
     def is_piece_over(self) -> bool:
@@ -135,12 +154,13 @@ class Room:
     """Counts how much of a table each instance holds.
 
     Instance 0 has ``capacity`` for itself. The tenants share as much again, with the reserve of
-    ``has_room``, and each may hold one part in ``divisor``.
+    ``has_room``, and each may hold ``share`` times its scale.
     """
 
-    def __init__(self, capacity: int, divisor: int = TENANT_SHARE) -> None:
+    def __init__(self, capacity: int, share: int, scale: Scale = unscaled) -> None:
         self.capacity = capacity
-        self._divisor = divisor
+        self._share = share
+        self._scale = scale
         self.held = Counter[int]()  # by instance
         self.total = 0
 
@@ -154,20 +174,27 @@ class Room:
         self.held.clear()
         self.total = 0
 
+    def limit(self, instance: int) -> float:
+        """Return how much an instance may hold if the others leave room."""
+        if not instance:
+            return self.capacity
+        return min(self.capacity, self._share * self._scale(abs(instance)))
+
     def is_full(self, instance: int) -> bool:
         """Return whether an instance may hold no more. Its first entry always fits."""
         held = self.held[instance]
         if not (instance and held):
             return held >= self.capacity
-        has_its_share = held * self._divisor >= self.capacity
+        has_its_share = held >= self.limit(instance)
         return has_its_share or not has_room(self.capacity, self.total - self.held[0], held)
 
 
 class PeerCache(Generic[Value]):
     """A value for each peer number. An instance without room loses its own oldest values."""
 
-    def __init__(self, capacity_bytes: int) -> None:
-        self._room = Room(capacity_bytes)
+    def __init__(self, room: Room) -> None:
+        """``room`` counts bytes."""
+        self._room = room
         self._values: dict[int, tuple[Value, int]] = {}  # each with its instance
         # By instance, then by peer, oldest first.
         self._sizes = defaultdict[int, OrderedDict[int, int]](OrderedDict)

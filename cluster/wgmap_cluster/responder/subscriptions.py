@@ -46,17 +46,17 @@ class Subscriptions:
     else's. Nor does a tenant without room.
 
     Attributes:
-        room: Its capacity is ``max_total`` at first, and may be changed.
+        room: Its capacity may be changed.
         evicted: The number of evictions.
         evicted_at: The time of the last one.
         refused: The number of subscriptions beyond the limit of their agent or its instance.
     """
 
     def __init__(
-        self, max_total: int, max_per_subject: float = inf, max_per_agent: float = inf
+        self, room: Room, max_per_subject: float = inf, max_per_agent: float = inf
     ) -> None:
         self._max_per_subject = max_per_subject
-        self.room = Room(max_total)
+        self.room = room
         self._max_per_agent = max_per_agent
         self._by_subject: dict[int, Subscription | _ByAgent] = {}
         self._count_by_agent: Counter[int] = Counter()

@@ -182,6 +182,18 @@ class Tables(State):
         """Return the numbers of an instance's peers."""
         return list(self.names.get(instance, {}).values())
 
+    def gateway_of(self, peer: Peer) -> Peer | None:
+        """Return a peer's group if that is a gateway for devices."""
+        group = self.group_of(peer)
+        return group if group and group.spec.pools else None
+
+    def gateway_addresses(self, instance: int) -> set[bytes]:
+        """Return the control addresses of the members of an instance's gateways."""
+        peers = (self.peers[number] for number in self.numbers_in(instance))
+        return {
+            peer.control_address for peer in peers if peer.control_key and self.gateway_of(peer)
+        }
+
     def control_addresses(self, instance: int) -> list[bytes]:
         """Return the addresses of the control tunnels of an instance's peers and invitations."""
         peers = (self.peers[number] for number in self.numbers_in(instance))

@@ -8,7 +8,7 @@ The constants affect the state, so all servers need the same values.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import islice, takewhile
 from typing import TypeAlias
 
@@ -21,7 +21,7 @@ from wgmap_cluster.state.state import State
 KEPT_DAYS = 30
 KEPT_S = KEPT_DAYS * 86_400.0
 MAX_ROWS = 50_000  # of one account; also of all accounts of an author, as far as KEPT_S allows
-TENANT_ROWS = 30_000  # that a tenant may add within KEPT_S
+TENANT_ROWS = 10_000  # that a tenant may add within KEPT_S
 TENANT_ROWS_PER_PEER = 3  # of its instance's ``max_peers``, if that gives more
 MAX_CLONE_ROWS = 1000  # of one instance
 MAX_DETAIL = 400  # characters, as in the journal; a peer's prefixes and tags could take 7 KB
@@ -49,12 +49,15 @@ def record(
     added = [
         _row(number, cluster.clock, origin, entry) for number, entry in enumerate(entries, last + 1)
     ]
-    removed = set(_expired(state, origin.author, len(added)))
+    removed = set(_expired(state, state.audit_authors.get(origin.author, ()), MAX_ROWS, len(added)))
     for instance, count in Counter(row.instance for row in added).items():
         tenant = state.instance(instance) if instance and origin.author is Author.TENANT else None
         if tenant is None:
             removed.update(_surplus(state, origin.author, instance, count))
-        elif any(row.action not in NEVER_REFUSED for row in added):
+            continue
+        account = state.audit_accounts.get((Author.TENANT, instance), ())
+        removed.update(_expired(state, account, _share(tenant), count))
+        if any(row.action not in NEVER_REFUSED for row in added):
             _check_share(state, tenant, count)
     yield from added
     yield from (tombstone(state.audit[number]) for number in sorted(removed))
@@ -71,10 +74,9 @@ def _is_old(state: State, number: int) -> bool:
     return state.audit[number].clock + KEPT_S <= state.cluster.clock
 
 
-def _expired(state: State, author: Author, added: int) -> Iterator[int]:
-    """Yield an author's old rows beyond MAX_ROWS: two for each new row, so the table shrinks."""
-    numbers = state.audit_authors.get(author, ())
-    excess = max(0, len(numbers) + added - MAX_ROWS)
+def _expired(state: State, numbers: Collection[int], capacity: int, added: int) -> Iterator[int]:
+    """Yield the old rows beyond a capacity: two for each new row, so the table shrinks."""
+    excess = max(0, len(numbers) + added - capacity)
     return takewhile(lambda number: _is_old(state, number), islice(numbers, min(excess, 2 * added)))
 
 
@@ -85,6 +87,10 @@ def _surplus(state: State, author: Author, instance: int | None, added: int) -> 
     return islice(numbers, max(0, len(numbers) + added - capacity))
 
 
+def _share(tenant: Instance) -> int:
+    return max(TENANT_ROWS, TENANT_ROWS_PER_PEER * tenant.max_peers)
+
+
 def _check_share(state: State, tenant: Instance, added: int) -> None:
     """Raise RefusedError unless a tenant may add this many rows."""
 
@@ -92,7 +98,7 @@ def _check_share(state: State, tenant: Instance, added: int) -> None:
         return number >= tenant.first_audit and not _is_old(state, number)
 
     numbers = state.audit_accounts.get((Author.TENANT, tenant.number), ())
-    share = max(TENANT_ROWS, TENANT_ROWS_PER_PEER * tenant.max_peers)
+    share = _share(tenant)
     excess = len(numbers) + added - share
     if added > share or (excess > 0 and counts(numbers[excess - 1])):
         raise RefusedError(

@@ -12,8 +12,10 @@ from wgmap_cluster.state.rows import Instance, Row, Tombstone, table_of
 from wgmap_cluster.state.state import State
 
 # The default limits of each instance but 0.
-INSTANCE_PEERS = 2000
-INSTANCE_BYTES = 200_000_000  # a tenth of the smallest server in docs/requirements.md
+INSTANCE_PEERS = 1000
+# Its audit trail and its room in the responder take as much again (``test_tenant_memory.py``). The
+# sum is a tenth of the smallest server in docs/requirements.md.
+INSTANCE_BYTES = 100_000_000
 BYTES_PER_PEER = INSTANCE_BYTES // INSTANCE_PEERS
 
 
@@ -26,6 +28,13 @@ def byte_limit(instance: Instance) -> int | None:
     """Return the largest footprint that an instance may have, or None if there is no limit."""
     default = max(INSTANCE_BYTES, BYTES_PER_PEER * instance.max_peers)
     return instance.max_bytes or (default if instance.number else None)
+
+
+def scale(state: State, number: int) -> float:
+    """Return the factor by which a tenant's shares exceed the default ones: at least 1."""
+    instance = state.instance(number)
+    limit = byte_limit(instance) if instance else None
+    return max(1.0, (limit or 0) / INSTANCE_BYTES)
 
 
 def check(state: State, rows: Iterable[Row]) -> None:

@@ -14,7 +14,7 @@ import msgspec
 
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.state.commands import Command
-from wgmap_cluster.state.quota import INSTANCE_BYTES, byte_limit
+from wgmap_cluster.state.quota import scale
 from wgmap_cluster.state.rows import Peer, Row
 from wgmap_cluster.state.state import State
 
@@ -43,11 +43,9 @@ class LogShare:
 
     def take(self, state: State, number: int, price: int, now: float, *, is_urgent: bool) -> float:
         """Charge an instance and return 0, or return the seconds until it can pay the price."""
-        instance = state.instance(number)
-        if instance is None or not number:
+        if state.instance(number) is None or not number:
             return 0.0
-        scale = max(1.0, (byte_limit(instance) or 0) / INSTANCE_BYTES)
-        cost = min(ceil(price * max(1, len(state.servers)) / scale), self._max_cost)
+        cost = min(ceil(price * max(1, len(state.servers)) / scale(state, number)), self._max_cost)
         accounts = [self._whole] if is_urgent else [self._whole, self._unreserved]
         if wait_s := max(account.wait_s(number, now, cost) for account in accounts):
             return wait_s

@@ -240,7 +240,7 @@ async def test_the_hosts_of_a_throttled_tenant_share_one_rate(
     a = await site.agent("a", "192.0.2", 7)
     b = await site.agent("b", "198.51.100", 7)
     with site.server.entered():
-        await throttle({7: [a.control.packed, b.control.packed]})
+        await throttle({7: [a.control.packed, b.control.packed]}, gateways=())
         await firewall.apply()  # The addresses are no damage that it repairs.
     began = time.monotonic()
     with udp(site.server, site.spec.address, LISP_PORT) as service:
@@ -256,7 +256,11 @@ async def test_the_hosts_of_a_throttled_tenant_share_one_rate(
             arrived += service.recv(100) == b"flood"
         assert 0 < arrived <= rate * (1 + time.monotonic() - began)
         with site.server.entered():
-            await throttle({7: [a.control.packed]})
+            await throttle({7: [a.control.packed, b.control.packed]}, gateways=[b.control.packed])
+        with b.udp(b.control) as sender:
+            assert all(passes(sender, service) for _ in range(5 * rate))
+        with site.server.entered():
+            await throttle({7: [a.control.packed]}, gateways=())
         with b.udp(b.control) as sender:
             assert all(passes(sender, service) for _ in range(5 * rate))
     firewall.close()

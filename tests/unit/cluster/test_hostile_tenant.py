@@ -26,9 +26,9 @@ from wgmap.protocol.joining import Request, encode
 from wgmap_cluster import rate_limit
 from wgmap_cluster.admin.api import revocations
 from wgmap_cluster.agent_config import assignment
-from wgmap_cluster.rate_limit import TENANT_SHARE
 from wgmap_cluster.responder import joining, lookups, reports
 from wgmap_cluster.responder.actions import RefusedError
+from wgmap_cluster.responder.shares import Room
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
@@ -146,12 +146,12 @@ def test_many_senders_leave_room_for_the_refreshes_of_another_tenant(
     network: tables.Network,
 ) -> None:
     refreshes = lookups.Refreshes(network.service.follower, 1.0, Counter())
-    for address in itertools.islice(itertools.cycle(HOSTILE_TUNNELS), lookups.MAX_REFRESHES):
+    for address in itertools.islice(itertools.cycle(HOSTILE_TUNNELS), lookups.TENANT_REFRESHES):
         refreshes.add(b"", (address, 4342), HOSTILE, 0.0)
     with pytest.raises(RefusedError):
         refreshes.add(b"", (HOSTILE_TUNNELS[0], 4342), HOSTILE, 0.0)
     refreshes.add(b"", (VICTIM_TUNNEL, 4342), VICTIM, 0.0)
-    assert len(refreshes) == lookups.MAX_REFRESHES + 1
+    assert len(refreshes) == lookups.TENANT_REFRESHES + 1
 
 
 def test_only_a_move_lets_a_host_follow_into_another_instance(driver: Driver) -> None:
@@ -184,12 +184,12 @@ def test_the_consent_to_a_move_lasts_until_the_host_has_arrived(driver: Driver) 
 
 
 def test_many_subscribers_evict_no_subscription_of_another_tenant() -> None:
-    subscriptions = Subscriptions(max_total=100)
+    subscriptions = Subscriptions(Room(100, 25))
     subscriptions.add(1, 2, 0.0, 60.0, VICTIM)
     for agent in range(10, 1000):
         subscriptions.add(3, agent, 0.0, 60.0, HOSTILE)
     assert subscriptions.subscribers(1, 0.0) == [2]
-    assert len(subscriptions.subscribers(3, 0.0)) == 100 // TENANT_SHARE
+    assert len(subscriptions.subscribers(3, 0.0)) == 25
 
 
 def crowd(size: int) -> tuple[tables.Network, list[str], str]:

@@ -66,7 +66,7 @@ class InstanceChange(Section):
     """Changes to an instance. Absent fields keep their values; empty or 0 selects the default.
 
     The defaults are the cluster's overlay, the overlay's first prefix of each family as the pool,
-    2,000 peers at most, 100 KB for each allowed peer but at least 200 MB (neither limit in
+    1,000 peers at most, 100 KB for each allowed peer but at least 100 MB (neither limit in
     instance 0), and the domain "wgmap".
     """
 

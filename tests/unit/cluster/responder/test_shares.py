@@ -35,7 +35,7 @@ from wgmap_cluster import rate_limit
 from wgmap_cluster.interfaces import firewall
 from wgmap_cluster.policy import access
 from wgmap_cluster.rate_limit import TENANT_SHARE
-from wgmap_cluster.responder import floods, outbox, runner, verdicts
+from wgmap_cluster.responder import floods, notifier, outbox, runner, verdicts
 from wgmap_cluster.responder.shares import BURST_S, PIECE_S, PeerCache, Room
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
@@ -183,7 +183,7 @@ def join(server: Server, _instance: int, _position: int) -> None:
 # --------------------------------------------------------------------------------- requests
 
 
-@pytest.mark.parametrize("ask", [look_up, ask_for_pair, poll, report, resolve, join])
+@pytest.mark.parametrize("ask", [look_up, ask_for_pair, report, resolve, join])
 def test_all_requests_of_a_tenant_get_a_quarter_of_the_time(server: Server, ask: Ask) -> None:
     server.packet_s = 0.05
     server.flood(ask, 3.0)
@@ -240,6 +240,33 @@ def test_a_gateway_in_debt_still_learns_of_changes_and_revoked_devices(server: S
     assert len(server.recipients) == 3
 
 
+def test_only_the_polls_of_gateways_pass_while_their_tenant_is_in_debt(server: Server) -> None:
+    server.packet_s = 2.0
+    server.flood(report, 1.0)
+    server.packet_s = 0.0
+    server.recipients.clear()
+    poll(server, TENANT, 1)
+    server.receive(TENANT, 2, devices.encode(devices.DeviceQuery(key("revoked"))))
+    poll(server, TENANT, 3)  # no gateway
+    ask_for_pair(server, TENANT, 4)
+    server.serve(STEP_S)
+    assert server.recipients == [address(TENANT, 1), address(TENANT, 2)]
+    assert not server.service.counters["rejected.no_gateway"]
+
+
+@pytest.mark.parametrize(("asks", "part"), [([poll], 0.5), ([poll, report], 1.0)])
+def test_polls_get_half_of_their_tenants_time_and_add_none(
+    server: Server, asks: list[Ask], part: float
+) -> None:
+    def ask_all(server: Server, instance: int, position: int) -> None:
+        for ask in asks:
+            ask(server, instance, position)
+
+    server.packet_s = 0.02
+    server.flood(ask_all, 3.0)
+    assert server.used_s == pytest.approx(part * (BURST_S + SHARE * 3.0), abs=3 * server.packet_s)
+
+
 def test_many_records_make_no_long_piece(server: Server) -> None:
     server.rule_s = PIECE_S / RULES
     server.receive(TENANT, 3, request("10.66.0.1/32", instance=TENANT, nonce=1))
@@ -287,8 +314,8 @@ def test_a_tenant_pays_for_its_rows_in_the_stream(
 async def test_the_firewall_gets_all_addresses_of_a_flooding_tenant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    calls = asyncio.Queue[dict[int, list[bytes]]]()
-    monkeypatch.setattr(firewall, "throttle", calls.put)
+    calls = asyncio.Queue[tuple[object, ...]]()
+    monkeypatch.setattr(firewall, "throttle", lambda *arguments: calls.put(arguments))
     monkeypatch.setattr(floods, "FLOOD_RATE", (1.0, 10))
     server = Server(monkeypatch)
     monkeypatch.setattr(floods, "now", lambda: server.now)
@@ -296,10 +323,11 @@ async def test_the_firewall_gets_all_addresses_of_a_flooding_tenant(
         for _ in range(count):
             server.receive(instance, 1, b"junk")
     task = asyncio.create_task(server.runner._floods.run())
-    throttled = await asyncio.wait_for(calls.get(), TIMEOUT_S)
+    throttled, gateways = await asyncio.wait_for(calls.get(), TIMEOUT_S)
     task.cancel()
     tunnels = [*(address(TENANT, position) for position in (*MEMBERS, 3)), TUNNEL]
     assert throttled == {TENANT: list(map(packed, tunnels))}
+    assert gateways == {packed(address(TENANT, position)) for position in MEMBERS}
 
 
 # ---------------------------------------------------------------------------- notifications
@@ -336,7 +364,7 @@ def test_the_revocations_of_a_tenant_delay_no_change_of_another(server: Server) 
 def test_a_flood_of_its_own_peers_delays_no_revocation_of_a_tenant(server: Server) -> None:
     server.subscribe_all(TENANT)
     server.packet_s = 1.0
-    server.flood(poll, 1.0)
+    server.flood(report, 1.0)
     assert notifies(server.change(replace(revocation(1, name(TENANT, 1)), instance=TENANT)))
 
 
@@ -347,27 +375,27 @@ def test_a_flood_of_its_own_peers_delays_no_revocation_of_a_tenant(server: Serve
 def test_hosts_that_acknowledge_nothing_evict_no_notification_of_others(
     monkeypatch: pytest.MonkeyPatch, victim: int
 ) -> None:
-    monkeypatch.setattr(outbox, "MAX_PENDING", 40)
+    monkeypatch.setattr(outbox, "TENANT_PENDING", 10)
     network = Network(*rows(victim), *rows(TENANT))
     network.ask(name(victim, 1), "10.66.0.3/32", instance=victim)
     for asker, other in permutations(MEMBERS, 2):
         network.ask(name(TENANT, asker), f"10.66.0.{other}/32", instance=TENANT)
     repeated = [to for to, _ in notifies(network.tick(outbox.FIRST_RETRY_S))]
     assert address(victim, 3) in repeated
-    assert len(repeated) <= 1 + 40 // TENANT_SHARE
+    assert len(repeated) <= 1 + 10
 
 
 def test_tenants_and_instance_0_evict_no_subscriptions_of_each_other() -> None:
-    subscriptions = Subscriptions(max_total=100)
+    subscriptions = Subscriptions(Room(100, 25))
     for instance, count in ((OTHER_TENANT, 10), (0, 150), (TENANT, 150)):
         for agent in range(count):
             subscriptions.add(1 + instance, agent, 0.0, 60.0, instance)
     held = [len(subscriptions.agents_of(1 + instance)) for instance in (OTHER_TENANT, 0, TENANT)]
-    assert held == [10, 100, 100 // TENANT_SHARE]
+    assert held == [10, 100, 25]
 
 
 def test_a_tenant_evicts_only_its_own_cached_bytes() -> None:
-    cache = PeerCache[str](4000)
+    cache = PeerCache[str](Room(4000, 1000))
     cache.put(1, 0, "kept", 3900)
     cache.put(2, OTHER_TENANT, "kept", 100)
     for peer in range(10, 100):
@@ -375,8 +403,26 @@ def test_a_tenant_evicts_only_its_own_cached_bytes() -> None:
     assert [peer for peer in range(100) if cache.get(peer)] == [1, 2, 98, 99]
 
 
+@pytest.mark.parametrize(
+    ("instance", "held"),
+    [
+        (Instance(TENANT), 10),
+        (Instance(TENANT, max_peers=3000), 30),
+        (Instance(TENANT, max_bytes=500_000_000), 50),
+    ],
+)
+def test_a_larger_tenant_has_more_room(
+    monkeypatch: pytest.MonkeyPatch, instance: Instance, held: int
+) -> None:
+    monkeypatch.setattr(notifier, "TENANT_SUBSCRIPTIONS", 10)
+    server = Server(monkeypatch)
+    server.change(instance)
+    server.subscribe_all(TENANT)
+    assert len(server.service._notifier._subscriptions) == held
+
+
 def test_any_number_of_tenants_fills_a_bounded_room_and_none_of_instance_0() -> None:
-    room = Room(1600)
+    room = Room(1600, 400)
     for instance in (*range(1, 100), 0):
         while not room.is_full(instance):
             room.count(instance, 1)

@@ -79,6 +79,16 @@ def test_old_rows_free_the_share_and_go_a_few_at_a_time(driver: Driver) -> None:
     assert driver.refused(ACTION) is Reason.LIMIT
 
 
+def test_old_rows_do_not_pile_up_beyond_the_share(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "MAX_ROWS", 100)
+    state = driver.machine.state
+    state.put(replace(state.cluster, clock=audit.KEPT_S))
+    driver.done(ACTION)
+    assert len(state.audit_accounts[Author.TENANT, ACME]) == SHARE
+
+
 def test_hosts_displace_only_the_rows_of_their_own_account(driver: Driver) -> None:
     state = driver.machine.state
     driver.done(Note(audit.CLONED, "twin", "", ORIGIN, OTHER))

@@ -1,0 +1,134 @@
+"""All that a server stores for a tenant with the default limits takes less than 200 MB.
+
+Each table is measured with a sample of its largest entries. ``state/test_quota.py`` has the rows.
+"""
+
+import tracemalloc
+from collections import Counter
+from collections.abc import Callable
+
+from support.builders import tables
+from wgmap.protocol import parts
+from wgmap_cluster.responder import answers, backlog, lookups, notifier, outbox, registrations
+from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES
+from wgmap_cluster.responder.shares import Room, TenantTime
+from wgmap_cluster.responder.subscriptions import Subscriptions
+from wgmap_cluster.state import audit, quota, rows
+from wgmap_cluster.state.state import State
+
+ACME = 1
+SAMPLE = range(1000, 1090)  # Dictionaries of this size have just grown.
+
+
+def entry_bytes(add: Callable[[int], object]) -> float:
+    """Return the memory that a call of ``add`` leaves in use, on average."""
+    tracemalloc.start()
+    try:
+        for number in SAMPLE:
+            add(number)
+        used, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    return used / len(SAMPLE)
+
+
+def network() -> tables.Network:
+    """Return a responder that knows a registered router for each number of the sample."""
+    made: list[rows.Row] = [rows.Instance(ACME)]
+    for number in SAMPLE:
+        made.append(tables.enrolled(f"a{number}", f"fd66::{number}:0/112", instance=ACME))
+        made.append(
+            tables.mapped(f"a{number}", f"fd66::{number}:0/112", instance=ACME, rloc="192.0.2.9")
+        )
+    return tables.Network(*made)
+
+
+def audit_bytes() -> float:
+    state = State()
+    name = "n" * 63
+    detail = "d" * audit.MAX_DETAIL
+
+    def add(number: int) -> None:
+        row = rows.Audit(number, 1.0, "w" * 25, name, name, "enrol", name, detail, ACME, "a" * 39)
+        (piece,) = rows.pack([row], 1 << 20)
+        state.put(*rows.unpack(piece))
+
+    never_refused = 3 * quota.INSTANCE_PEERS  # Each is suspended, revoked and deleted.
+    count = audit.TENANT_ROWS + never_refused + audit.MAX_CLONE_ROWS
+    return 2 * count * entry_bytes(add)  # in the replica and in the admin process
+
+
+def subscription_bytes() -> float:
+    table = Subscriptions(Room(1 << 20, 1 << 20))
+
+    def add_and_renew(number: int) -> None:
+        for now in (float(number), number + 1.0):
+            table.add(number % 2, number // 2, now, now + 60, ACME, (1 << 60) + number)
+
+    return notifier.TENANT_SUBSCRIPTIONS * entry_bytes(add_and_renew)
+
+
+def notification_bytes() -> float:
+    outboxes = network().service._notifier.outboxes
+    agents = SAMPLE[: len(SAMPLE) * quota.INSTANCE_PEERS // outbox.TENANT_PENDING]
+
+    def add(number: int) -> None:
+        outboxes.send(outboxes.get_or_add(agents[number % len(agents)], number), 1.0)
+
+    entry_bytes(add)  # This fills the cache of records, which is counted apart.
+    for agent in agents:
+        outboxes.discard(agent)
+    return outbox.TENANT_PENDING * entry_bytes(add)
+
+
+def message_bytes() -> float:
+    queue = backlog.Backlog(Counter(), TenantTime(1.0))
+    refreshes = network().service._refreshes
+    reassembly = parts.Reassembly()
+
+    def source(number: int) -> tuple[str, int]:
+        return tables.control(f"a{number}"), number
+
+    def add_datagram(number: int) -> None:
+        queue.add(backlog.QueuedDatagram(bytes(parts.PACKET_BYTES), source(number), 1.0, ACME))
+
+    def add_refresh(number: int) -> None:
+        refreshes.add(bytes(MAX_REQUEST_BYTES), source(number), ACME, 1.0)
+
+    def add_part(number: int) -> None:
+        reassembly.add(parts.split(1000 * number.to_bytes(2))[0], number // 4, ACME)
+
+    queues = 4  # three classes, and the polls
+    return (
+        queues * backlog.TENANT_QUEUED * entry_bytes(add_datagram)
+        + lookups.TENANT_REFRESHES * entry_bytes(add_refresh)
+        + parts.MAX_HELD_PER_TENANT * entry_bytes(add_part)
+    )
+
+
+def cache_bytes() -> float:
+    """Return the caches' shares, and for each peer the most that they fail to count."""
+    follower = network().service.follower
+    peers = follower.tables.peers
+    renewals = registrations.RenewalCache()
+
+    def add(number: int) -> None:
+        verdict = follower.verdicts.about(peers[number], peers[number])
+        assert verdict is not None
+        follower.answers.peer_records(number, verdict)
+        renewals.put(follower.tables, peers[number], b"", registrations.RenewalResult(b"", 0))
+
+    counted = answers.TENANT_CACHED_BYTES + registrations.TENANT_CACHED_BYTES
+    return counted + quota.INSTANCE_PEERS * entry_bytes(add)
+
+
+def test_the_default_shares_add_up_to_a_tenth_of_the_smallest_server() -> None:
+    used = {
+        "rows": quota.INSTANCE_BYTES,
+        "audit": audit_bytes(),
+        "subscriptions": subscription_bytes(),
+        "notifications": notification_bytes(),
+        "messages": message_bytes(),
+        "caches": cache_bytes(),
+    }
+    assert sum(used.values()) <= 200_000_000, used
