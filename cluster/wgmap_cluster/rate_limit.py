@@ -1,11 +1,13 @@
 """Rate limiting for many senders, with one token bucket each, and tenants' room in queues."""
 
-from collections.abc import Hashable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from ipaddress import IPv6Address
+from itertools import count
 from math import inf
 from time import thread_time
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 from wgmap.addresses import IPAddress
 
@@ -18,6 +20,7 @@ RESERVE_DIVISOR = 16  # Beyond the capacity of a full queue, an instance may hol
 _MICROSECONDS = 1_000_000  # in a second
 _IPV6_SOURCE_BYTES = 7  # A customer usually has a /56 (RFC 6177).
 
+Item = TypeVar("Item")
 Rate: TypeAlias = tuple[float, int]  # events per second, and burst size
 
 
@@ -148,3 +151,9 @@ def has_room(capacity: int, total: int, of_instance: int) -> bool:
     peers. So a full queue still takes entries from instances that have few, up to twice its size.
     """
     return total < capacity or (total < 2 * capacity and of_instance < capacity // RESERVE_DIVISOR)
+
+
+def in_turns(items: Iterable[Item], instance_of: Callable[[Item], int]) -> list[Item]:
+    """Order a list that will be cut short: each instance's first item, then each one's second."""
+    ranks = defaultdict[int, Iterator[int]](count)
+    return sorted(items, key=lambda item: next(ranks[instance_of(item)]))

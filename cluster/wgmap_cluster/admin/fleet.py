@@ -360,6 +360,10 @@ class Fleet:
         """Return the number of peers with a facet."""
         return len(self._lists.get((facet, instance), ()))
 
+    def instances_with(self, facet: str) -> list[int]:
+        """Return the instances that have a peer with a facet."""
+        return sorted(number for number in self._machine.state.names if self.count(facet, number))
+
     def first(self, facet: str, instance: int | None, limit: int) -> list[Peer]:
         """Return the first few peers with a facet, as they were when they were last indexed."""
         return [entry.peer for entry in self._lists.get((facet, instance), [])[:limit]]

@@ -297,7 +297,7 @@ def families(
 
 def _unheld_groups(fleet: Fleet) -> dict[str, float]:
     """Count by instance, so that the alert for a tenant's group does not mask any other."""
-    instances = {group.instance for group in fleet.first(UNHELD, None, MAX_INSTANCES)}
+    instances = fleet.instances_with(UNHELD)
     return {str(instance): fleet.count(UNHELD, instance) for instance in sorted({0, *instances})}
 
 

@@ -209,12 +209,15 @@ class ControlPlan:
         enrolled = (key for key in list(self._allowed_ips) if key not in self._invitation_keys)
         return sum(unix_time - dump.handshake_s(key) < SESSION_TIMEOUT_S for key in enrolled)
 
+    def all_keys(self) -> Iterator[tuple[int | str, PublicKey]]:
+        """Yield each key with its peer number or invitation ID. The plan may change meanwhile."""
+        for row_key in list(self._keys_by_row):
+            for key in self._keys_by_row.get(row_key, ()):
+                yield row_key, key
+
     def peer_keys(self) -> Iterator[tuple[int, PublicKey]]:
         """Yield the number and the key of each enrolled peer. The plan may change meanwhile."""
-        for row_key in list(self._keys_by_row):
-            keys = self._keys_by_row.get(row_key)
-            if keys and isinstance(row_key, int):
-                yield row_key, keys[0]
+        return ((row, key) for row, key in self.all_keys() if isinstance(row, int))
 
 
 def _pop_batch(keys: set[PublicKey]) -> list[PublicKey]:
@@ -283,9 +286,10 @@ class ControlPeers:
         return None
 
     def _endpoint_owners(self, dump: Dump, unix_time: float) -> Iterator[tuple[Endpoint, int]]:
-        """Yield the endpoint and the instance of each peer with a session. Raises DeviceError."""
-        for number, key in self._plan.peer_keys():
-            row = self._machine.state.peers.get(number)
+        """Yield the endpoint and the instance of each tunnel with a session. Raises DeviceError."""
+        state = self._machine.state
+        for owner, key in self._plan.all_keys():
+            row = state.peers.get(owner) if isinstance(owner, int) else state.invitations.get(owner)
             peer = dump.peer(key)
             if row is None or peer is None or peer.endpoint is None:
                 continue

@@ -55,6 +55,7 @@ def render_rules(control: ControlSection, spec: TunnelSpec) -> str:
     """Return the rules of a control interface in nft's syntax.
 
     Fragments are neither stored nor relayed: long messages travel in ``wgmap.protocol.parts``.
+    A host reaches the server only from its control address, to which all its limits apply.
     """
     relay = relay_range(spec.key.public)
     main = relay_prefix(spec.key.public)  # of instance 0
@@ -110,6 +111,7 @@ table {control_table} {{
         type filter hook ingress device "{spec.interface}" priority filter; policy drop
         exthdr frag exists drop
         ip6 daddr {relay} goto relay
+        ip6 saddr {relay} drop
         meta mark set ip6 saddr map @throttled jump throttle
         meta l4proto ipv6-icmp accept
         udp dport {{ {DNS_PORT}, {LISP_PORT} }} accept

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property, lru_cache
 from itertools import accumulate, islice, product
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
@@ -17,7 +18,7 @@ from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
 from wgmap.internet import NON_PUBLIC
 from wgmap.protocol.grants import EVERYTHING, MAX_GRANTS, Grant, Service
 from wgmap_cluster.policy.rules import ANY_TAG, OWN, Rule, RuleSet, Selector
-from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.peer_spec import MAX_TAGS, PeerSpec
 from wgmap_cluster.state.prefixes import covers, is_covered, is_host, overlaps
 
 DEFAULT_CACHE_SIZE = 256  # pairs of profiles; 10 MB with the largest verdicts
@@ -56,7 +57,7 @@ def _span(prefix: bytes) -> tuple[int, int]:
     return first, first | ((1 << (bits - prefix[0])) - 1)
 
 
-class Profile(Struct, frozen=True, dict=True, cache_hash=True):
+class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
     """The properties of a peer that selectors test. Most peers share theirs with many others."""
 
     tags: frozenset[str]  # only those that a selector names
@@ -206,12 +207,11 @@ class Access:
     def __init__(self, rule_set: RuleSet, cache_size: int = DEFAULT_CACHE_SIZE) -> None:
         self.rule_set = rule_set
         self._profile = lru_cache(cache_size)(Profile)
-        self._source_mask = lru_cache(cache_size)(lambda tag: _mask(rule_set.by_source_tag, tag))
-        self._destination_mask = lru_cache(cache_size)(
-            lambda tag: _mask(rule_set.by_destination_tag, tag)
-        )
+        self._pool_profiles = WeakValueDictionary[object, Profile]()
+        self._max_pool_tags = MAX_TAGS * cache_size
+        self._pool_tags = 0  # of the profiles that were made since ``verdict_of`` was emptied
         # ``verdict`` for two profiles, and the keys of tags for which they have equal values.
-        self.verdict_of = lru_cache(cache_size)(self._verdict)
+        self.verdict_of = lru_cache(cache_size)(_Matcher(rule_set, cache_size).verdict)
 
     def party(self, spec: PeerSpec) -> Party:
         """Return the properties of a peer that these rules depend on."""
@@ -220,6 +220,21 @@ class Access:
         tags = self.rule_set.tags.intersection(spec.tags)
         profile = self._profile(tags, networks_of(spec), spec.is_exit)
         return Party(profile, values)
+
+    def pool_profile(self, tags: frozenset[str], pools: tuple[bytes, ...]) -> Profile:
+        """Return the profile of all devices of a group, which can have thousands of tags.
+
+        Cached verdicts keep outdated profiles alive, so the cache is limited by their tags too.
+        """
+        profile = self._pool_profiles.get((tags, pools))
+        if profile is None:
+            if self._pool_tags > self._max_pool_tags:
+                self.verdict_of.cache_clear()
+                self._pool_tags = 0
+            self._pool_tags += len(tags)
+            profile = Profile(tags, pools)
+            self._pool_profiles[tags, pools] = profile
+        return profile
 
     def flows(self, source: Party, destination: Party) -> tuple[Flow, ...]:
         """Return the flows that a peer may open at another: the first MAX_GRANTS of them."""
@@ -234,7 +249,22 @@ class Access:
         equal_keys = subject.equal_keys(agent) if subject.values else ()
         return self.verdict_of(subject.profile, agent.profile, equal_keys)
 
-    def _verdict(
+
+class _Matcher:
+    """Computes the verdicts that ``Access`` caches.
+
+    A cache of that class's own method would be a reference cycle. The responder does not collect
+    old cycles, so each replaced policy would keep its memory.
+    """
+
+    def __init__(self, rule_set: RuleSet, cache_size: int) -> None:
+        self._rules = rule_set.rules
+        self._source_mask = lru_cache(cache_size)(lambda tag: _mask(rule_set.by_source_tag, tag))
+        self._destination_mask = lru_cache(cache_size)(
+            lambda tag: _mask(rule_set.by_destination_tag, tag)
+        )
+
+    def verdict(
         self, subject: Profile, agent: Profile, equal_keys: tuple[str, ...]
     ) -> Verdict | None:
         inbound = self._flows(subject, agent, equal_keys)
@@ -264,7 +294,7 @@ class Access:
         while mask:
             lowest_bit = mask & -mask
             mask ^= lowest_bit
-            yield self.rule_set.rules[lowest_bit.bit_length() - 1]
+            yield self._rules[lowest_bit.bit_length() - 1]
 
 
 def _mask(index: dict[str, tuple[int, ...]], tag: str) -> int:

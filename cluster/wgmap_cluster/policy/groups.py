@@ -72,7 +72,7 @@ def pool_of(access: Access, state: State, peer: Peer) -> Pool | None:
     tags = state.groups.device_tags(group.number)
     fewer, more = sorted((tags, access.rule_set.tags), key=len)
     named = frozenset(tag for tag in fewer if tag in more)
-    return Pool(Profile(named, group.spec.pools), tags)
+    return Pool(access.pool_profile(named, group.spec.pools), tags)
 
 
 class _Part(NamedTuple):

@@ -9,11 +9,13 @@ renewals that it never replicated. So does a leader that was suspended or stoppe
 renewals meanwhile, and perhaps no other server did.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
+from operator import attrgetter
 
 from msgspec.structs import replace
 
+from wgmap_cluster.rate_limit import in_turns
 from wgmap_cluster.state.commands import Expire
 from wgmap_cluster.state.life_cycle import is_abandoned
 from wgmap_cluster.state.registration import expires_at
@@ -25,6 +27,7 @@ TICK_S = 5.0
 MAX_TICK_GAP_S = 3 * TICK_S
 MAX_CHECKED = 10_000  # peers per tick, a few milliseconds; later ticks check the rest
 MAX_EXPIRED = 100  # peers in one Expire command
+MAX_EXPIRED_MAPPINGS = 512  # of those peers together
 
 
 class LeaderClock:
@@ -58,10 +61,11 @@ class LeaderClock:
         peers = filter(None, map(state.peers.get, numbers))
         since = self._replicated_base
         gone = {peer.number: peer for peer in peers if is_abandoned(state, peer, clock, since)}
-        self.abandoned = list(islice(gone.values(), MAX_EXPIRED))
+        self.abandoned = list(_next_batch(state, gone.values()))
         # Their deletion removes their mappings. An expiry would erase the TTL that justifies it.
         staying = [number for number in numbers if number not in gone]
-        return Expire(clock, tuple(islice(self._expired_peers(state, staying, clock), MAX_EXPIRED)))
+        expired = filter(None, map(state.peers.get, self._expired_peers(state, staying, clock)))
+        return Expire(clock, tuple(peer.number for peer in _next_batch(state, expired)))
 
     def _next_numbers(self, state: State) -> list[int]:
         """Return the peers to check in this tick."""
@@ -79,3 +83,13 @@ class LeaderClock:
                 continue
             if expires_at(replace(last, seen=max(last.seen, self._replicated_base))) <= clock:
                 yield peer
+
+
+def _next_batch(state: State, due: Iterable[Peer]) -> Iterator[Peer]:
+    """Yield as many peers as one tick may end. No instance's peers keep another's waiting."""
+    mappings = 0
+    for peer in in_turns(due, attrgetter("instance"))[:MAX_EXPIRED]:
+        mappings += len(state.peer_mappings.get(peer.number, ()))
+        if mappings > MAX_EXPIRED_MAPPINGS:
+            return
+        yield peer

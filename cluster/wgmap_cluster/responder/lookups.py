@@ -21,6 +21,7 @@ from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
 from wgmap.protocol.parts import packet_count
 from wgmap_cluster.policy.access import Verdict
+from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError, Requeue, Send
 from wgmap_cluster.responder.answers import encode_mapping, join_records, without_key
 from wgmap_cluster.responder.follower import Follower
@@ -39,6 +40,10 @@ MAX_REFRESHES = 4096  # that wait for a read barrier
 TENANT_REFRESHES = MAX_REFRESHES // 2
 MAX_REFRESHES_PER_PEER = MAX_REFRESHES // 4
 MAX_BARRIERS = 4  # outstanding at the replica
+# Per second, and burst. Each barrier costs all replicas a round of heartbeats, so a tenant's
+# further refreshes share one.
+TENANT_BARRIERS = (50.0, 50)
+_ROUNDING_S = 1e-6
 
 # The tables of the fast path. Each maps the raw bytes of a field to their meaning; any other bytes
 # make the request take the general codec.
@@ -176,6 +181,8 @@ class Refreshes:
         self._counters = counters
         self._last_number = 0
         self._next_batch: _Datagrams = []
+        self._next_batch_at = inf  # when an instance in it may request a barrier
+        self._tenant_barriers = RateLimiter(*TENANT_BARRIERS)
         # By barrier number, oldest first: the time of the request, and the waiting refreshes.
         self._barriers: dict[int, tuple[float, _Datagrams]] = {}
         self._count_by_address: Counter[str] = Counter()
@@ -196,14 +203,20 @@ class Refreshes:
         self._next_batch.append((data, source, instance))
         self._room.count(instance, 1)
         self._count_by_address[address] += 1
+        allowed_at = now + self._tenant_barriers.debt_s(instance, now)
+        self._next_batch_at = min(self._next_batch_at, allowed_at)
         return self._request_barrier(now)
 
     def _request_barrier(self, now: float) -> list[Action]:
-        if not self._next_batch or len(self._barriers) >= MAX_BARRIERS:
+        if now < self._next_barrier_at():
             return []
+        for tenant in {instance for _, _, instance in self._next_batch if instance}:
+            if not self._tenant_barriers.debt_s(tenant, now + _ROUNDING_S):  # Others ride along.
+                self._tenant_barriers.charge(tenant, now, 1)
         self._last_number += 1
         self._barriers[self._last_number] = (now, self._next_batch)
         self._next_batch = []
+        self._next_batch_at = inf
         return [Barrier(self._last_number)]
 
     def on_barrier_done(self, number: int, now: float, *, ok: bool) -> list[Action]:
@@ -231,10 +244,11 @@ class Refreshes:
         self._count_by_address.clear()
         self._room.clear()
         self._next_batch = []
+        self._next_batch_at = inf
 
     def tick(self, now: float) -> list[Action]:
         """Drop the refreshes whose barrier has timed out."""
-        while self.next_due() <= now:
+        while self._next_timeout_at() <= now:
             _, batch = self._barriers.pop(next(iter(self._barriers)))
             self._release_quota(batch)
             self._counters["refresh.timed_out"] += len(batch)
@@ -242,6 +256,12 @@ class Refreshes:
 
     def next_due(self) -> float:
         """Return the time at which ``tick`` has work to do, or infinity."""
+        return min(self._next_barrier_at(), self._next_timeout_at())
+
+    def _next_barrier_at(self) -> float:
+        return self._next_batch_at if len(self._barriers) < MAX_BARRIERS else inf
+
+    def _next_timeout_at(self) -> float:
         oldest = next(iter(self._barriers.values()), None)
         return inf if oldest is None else oldest[0] + self._timeout_s
 

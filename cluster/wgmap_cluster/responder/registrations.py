@@ -408,7 +408,10 @@ class Registrations:
         else:
             self._counters["registration.not_committed"] += 1
         if queued is not None:
-            yield from self._commit(structs.replace(queued, started_at=now))
+            try:
+                yield from self._commit(structs.replace(queued, started_at=now))
+            except RefusedError as refused:  # Other instances have taken the room meanwhile.
+                self._counters[f"rejected.{refused.reason}"] += 1
 
     # -------------------------------------------------------------------------------- answers
 

@@ -25,6 +25,7 @@ TENANT_ROWS = 10_000  # that a tenant may add within KEPT_S
 TENANT_ROWS_PER_PEER = 3  # of its instance's ``max_peers``, if that gives more
 MAX_CLONE_ROWS = 1000  # of one instance
 MAX_DETAIL = 400  # characters, as in the journal; a peer's prefixes and tags could take 7 KB
+CONTINUED = "continued"  # the action of the rows that have the rest of a longer detail
 # A tenant can always shut out a stolen host. Each of these actions ends something that a tenant
 # with a full account cannot make again, so their number is limited too.
 NEVER_REFUSED = frozenset({"revoke", "suspend", "delete", "withdraw invitation"})
@@ -39,16 +40,15 @@ Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
 def record(
     state: State, origin: Origin, *entries: Entry, cluster: Cluster | None = None
 ) -> Iterator[Row]:
-    """Yield an audit row for each entry, tombstones for old rows, and the updated cluster row.
+    """Yield the audit rows of the entries, tombstones for old rows, and the updated cluster row.
 
     A command that changes the cluster row itself passes its version as ``cluster``. Raises
     RefusedError if a tenant has used up its share.
     """
     cluster = cluster or state.cluster
     last = cluster.last_audit
-    added = [
-        _row(number, cluster.clock, origin, entry) for number, entry in enumerate(entries, last + 1)
-    ]
+    unnumbered = (row for entry in entries for row in _rows(cluster.clock, origin, entry))
+    added = [replace(row, number=number) for number, row in enumerate(unnumbered, last + 1)]
     removed = set(_expired(state, state.audit_authors.get(origin.author, ()), MAX_ROWS, len(added)))
     for instance, count in Counter(row.instance for row in added).items():
         tenant = state.instance(instance) if instance and origin.author is Author.TENANT else None
@@ -61,13 +61,16 @@ def record(
             _check_share(state, tenant, count)
     yield from added
     yield from (tombstone(state.audit[number]) for number in sorted(removed))
-    yield replace(cluster, last_audit=last + len(entries))
+    yield replace(cluster, last_audit=last + len(added))
 
 
-def _row(number: int, clock: float, origin: Origin, entry: Entry) -> Audit:
-    row = Audit(number, clock, origin.wall, origin.server, origin.operator, *entry)
-    detail = row.detail if len(row.detail) <= MAX_DETAIL else f"{row.detail[:MAX_DETAIL]}..."
-    return replace(row, detail=detail, address=origin.address, author=origin.author)
+def _rows(clock: float, origin: Origin, entry: Entry) -> Iterator[Audit]:
+    """Yield an entry's rows. If a long detail were cut off, padding could hide any change."""
+    row = Audit(0, clock, origin.wall, origin.server, origin.operator, *entry)
+    row = replace(row, address=origin.address, author=origin.author)
+    yield replace(row, detail=row.detail[:MAX_DETAIL])
+    for start in range(MAX_DETAIL, len(row.detail), MAX_DETAIL):
+        yield replace(row, action=CONTINUED, detail=row.detail[start : start + MAX_DETAIL])
 
 
 def _is_old(state: State, number: int) -> bool:

@@ -21,6 +21,7 @@ from wgmap_cluster.state.pools import host_numbering, pool_of
 from wgmap_cluster.state.rows import (
     DEFAULT_INSTANCE,
     Allocation,
+    Author,
     Invitation,
     Peer,
     Row,
@@ -117,6 +118,8 @@ def _check_host_invitation(
         return existing, spec
     if existing is not None and command.replaces:
         spec = existing.spec
+        if command.origin.author is Author.TENANT:  # The operator allowed those to one peer only.
+            spec = replace(spec, allowed_endpoints=())
     families = len(pool_of(state, command.instance).families)
     if not spec.prefixes and spec.effective_limit < families:
         detail = f"a host gets {families} addresses; raise --limit, or give --prefix"

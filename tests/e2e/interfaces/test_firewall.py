@@ -249,6 +249,8 @@ async def test_the_hosts_of_a_throttled_tenant_share_one_rate(
                 for _ in range(50):
                     sender.sendto(b"flood", service.getsockname())
             with agent.udp(agent.relay) as last:
+                for _ in range(50):  # A host's other address is no way around the limit.
+                    last.sendto(b"flood", service.getsockname())
                 last.sendto(b"counted", (str(agent.relay + 1), DATA_PORT))
         wait_until(lambda: site.counted("relay_dropped")[0] == 2, "all packets have arrived")
         arrived = 0

@@ -1,6 +1,7 @@
 """A tenant with a token and a hostile host cannot take what the other tenants need."""
 
 import itertools
+import weakref
 from collections import Counter
 from pathlib import Path
 from unittest.mock import Mock
@@ -9,6 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders import tables
+from support.builders.admin_cluster import found
+from support.builders.groups import add, group, member
+from support.builders.policies import rule
 from support.builders.state_machine import (
     ORIGIN,
     Driver,
@@ -21,20 +25,25 @@ from support.builders.state_machine import (
     set_peer,
 )
 from support.builders.tls_api import issue, opening
+from support.fakes.responder import map_register
 from wgmap.protocol import following
 from wgmap.protocol.joining import Request, encode
 from wgmap_cluster import rate_limit
+from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import revocations
 from wgmap_cluster.agent_config import assignment
-from wgmap_cluster.responder import joining, lookups, reports
+from wgmap_cluster.policy import file
+from wgmap_cluster.policy.access import Access
+from wgmap_cluster.replica import expiry
+from wgmap_cluster.responder import joining, lookups, registrations, reports
 from wgmap_cluster.responder.actions import RefusedError
 from wgmap_cluster.responder.shares import Room
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
-from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import Author, HostReport, Instance, Invitation, Role
-from wgmap_cluster.stream.messages import Propose
+from wgmap_cluster.stream.messages import Barrier, Propose, ProposeResult
 
 HOSTILE = 1
 VICTIM = 2
@@ -206,6 +215,17 @@ def own_address(name: str) -> str:
     return f"fd66::{tables.number(name)}/128"
 
 
+def test_a_queued_registration_without_room_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    network, _, name = crowd(0)
+    first, second = (map_register(nonce, own_address(name), instance=VICTIM) for nonce in (1, 2))
+    (proposal,) = tables.told(network.send(name, first))
+    assert isinstance(proposal, Propose)
+    network.send(name, second)
+    monkeypatch.setattr(registrations, "MAX_IN_FLIGHT", 0)
+    network.service.on_replica_message(ProposeResult(proposal.number, False), network.now)
+    assert network.service.counters["rejected.register_overload"] == 1
+
+
 def test_many_senders_leave_room_for_the_report_of_another_tenant() -> None:
     network, hostile, victim = crowd(reports.MAX_WAITING + 10)
     state = network.service.follower.tables
@@ -260,10 +280,88 @@ def test_a_short_command_cannot_displace_many_mappings(
     assert len(driver.machine.state.mappings) == 2
 
 
-def test_an_audit_row_is_short_whatever_a_peer_has(driver: Driver) -> None:
-    driver.done(enrol("a1", 1, *(f"fd66::{host}:1/128" for host in range(64)), instance=HOSTILE))
-    (row,) = driver.machine.state.audit_trail(instance=HOSTILE).last(1)
-    assert row.detail[audit.MAX_DETAIL :] == "..."
+def test_padding_hides_no_change_from_the_audit_trail(driver: Driver) -> None:
+    driver.done(enrol("a1", 1, instance=HOSTILE))
+    before = driver.machine.state.cluster.last_audit
+    padding = tuple(prefix(f"fd66::{host}:1/128") for host in range(64))
+    driver.done(set_peer(driver.machine, "a1", instance=HOSTILE, prefixes=padding, tags=("root",)))
+    details = [row.detail for row in driver.machine.state.audit_trail(before, HOSTILE).first(9)]
+    assert "".join(details).endswith("; tags root")
+    assert max(map(len, details)) == audit.MAX_DETAIL
+
+
+def test_a_tenant_cannot_copy_the_endpoints_that_one_peer_was_allowed(driver: Driver) -> None:
+    allowed = (prefix("203.0.113.0/24"),)
+    driver.done(enrol("a1", 1, "10.66.0.1/32", instance=HOSTILE))
+    driver.done(set_peer(driver.machine, "a1", instance=HOSTILE, allowed_endpoints=allowed))
+    driver.done(commands.Revoke("a1", ORIGIN, instance=HOSTILE))
+    for author in (Author.TENANT, Author.OPERATOR):
+        origin = replace(ORIGIN, author=author)
+        keys = (tables.key(author.name),)
+        driver.done(
+            commands.Invite(author.name, "a1", HOSTILE, PeerSpec(), keys, 9, 1, True, origin)
+        )
+    invitations = driver.machine.state.invitations.values()
+    assert [row.spec.allowed_endpoints for row in invitations] == [(), allowed]
+
+
+def test_one_expiry_ends_few_mappings_and_the_instances_take_turns(driver: Driver) -> None:
+    for number, instance in enumerate((*10 * [HOSTILE], VICTIM), 1):
+        owned = [f"10.66.{number}.{host}/32" for host in range(64)]
+        driver.done(enrol(f"a{number}", number, *owned, instance=instance))
+        driver.done(register(number, 1, *owned, ttl=1, instance=instance))
+    clock = expiry.LeaderClock()
+    *_, command = (clock.tick(time, 1, driver.machine.state) for time in range(0, 200, 5))
+    assert command is not None
+    driver.done(command)
+    left = 11 * 64 - expiry.MAX_EXPIRED_MAPPINGS
+    assert driver.machine.state.mapping_counts == {HOSTILE: left, VICTIM: 0}
+
+
+def test_many_refreshes_share_few_read_barriers(network: tables.Network) -> None:
+    refreshes = lookups.Refreshes(network.service.follower, 1.0, Counter())
+    batches = []
+    for time in (step / 1000 for step in range(1100)):
+        actions = refreshes.tick(time)
+        if time < 1:
+            actions += refreshes.add(b"", (HOSTILE_TUNNELS[0], 4342), HOSTILE, time)
+        if time == 0.505:
+            assert not actions
+            actions = refreshes.add(b"", (VICTIM_TUNNEL, 4342), VICTIM, time)
+            assert actions, "another tenant does not wait"
+        for barrier in actions:
+            assert isinstance(barrier, Barrier)
+            batches.append(len(refreshes.on_barrier_done(barrier.number, time, ok=True)))
+    assert sum(batches) == 1001
+    assert len(batches) < 1.1 * sum(lookups.TENANT_BARRIERS)
+
+
+def test_cached_verdicts_keep_neither_large_pools_nor_a_replaced_policy() -> None:
+    access = Access(file.parse(rule("all", "*", "*", "*")).document.rule_set, cache_size=16)
+    host = access.party(PeerSpec()).profile
+    profiles = []
+    for size in range(1000, 1010):
+        pool = access.pool_profile(frozenset(map(str, range(size))), ())
+        assert access.verdict_of(pool, host, ())
+        profiles.append(weakref.ref(pool))
+    assert sum(profile() is not None for profile in profiles) == 1
+    policy = weakref.ref(access)
+    del access
+    assert policy() is None, "without the help of the garbage collector"
+
+
+async def test_many_unheld_groups_hide_none_of_another_tenant(tmp_path: Path) -> None:
+    cluster = await found(tmp_path / "admin.sock")
+    for number, instance in enumerate((*metrics.MAX_INSTANCES * [HOSTILE], VICTIM), 1):
+        await cluster.apply(set_instance(instance))
+        unheld = group(f"g{number}", f"fd66::{number}/128", settings=GroupSpec(), instance=instance)
+        await cluster.apply(add(unheld))
+        host = member(f"a{number}", 1000 + number, of=cluster.machine.state.cluster.last_peer)
+        await cluster.apply(add(replace(host, instance=instance)))
+    await cluster.api.fleet.settle()
+    assert metrics._unheld_groups(cluster.api.fleet)[str(VICTIM)] == 1
+    warnings = cluster.api.fleet_summary.summarize()["warnings"]
+    assert VICTIM in [warning["instance"] for warning in warnings]
 
 
 async def test_a_tenant_cannot_use_up_the_numbers_of_revocations(

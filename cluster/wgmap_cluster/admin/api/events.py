@@ -23,6 +23,7 @@ from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import InstanceRef
 from wgmap_cluster.admin.api.route import JSON_LINES, Pieces, Route
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
+from wgmap_cluster.state.audit import CONTINUED
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
@@ -281,7 +282,7 @@ def _derive_events(state: State, rows: Sequence[Row]) -> Iterator[_Change]:
     cluster = next((row for row in rows if isinstance(row, Cluster)), None)
     if cluster is not None and cluster.restored:
         return  # These rows come from a backup, so their events are long past.
-    entries = [row for row in rows if isinstance(row, Audit)]
+    entries = [row for row in rows if isinstance(row, Audit) and row.action != CONTINUED]
     # An import is one event for each instance, or it would displace all others.
     for (action, instance), group in groupby(entries, attrgetter("action", "instance")):
         first, *others = group

@@ -1,5 +1,7 @@
 """The fleet in figures, for the first page of the web UI and for ``wgmap status``."""
 
+from operator import attrgetter, itemgetter
+
 from typing_extensions import TypedDict
 
 from wgmap_cluster.admin.api.caller import ROOT, Caller
@@ -8,6 +10,7 @@ from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import DEVICES, OFFLINE, ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.health import unheld_problem
 from wgmap_cluster.log.interface import Problem
+from wgmap_cluster.rate_limit import in_turns
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
@@ -64,10 +67,12 @@ class FleetSummary:
         fleet = self._fleet
         fleet.step(instance)
         warnings: list[WarningView] = []
-        for group in fleet.first(UNHELD, instance, MAX_WARNINGS):
+        instances = fleet.instances_with(UNHELD)[:MAX_WARNINGS] if instance is None else [instance]
+        unheld = (group for each in instances for group in fleet.first(UNHELD, each, MAX_WARNINGS))
+        for group in in_turns(unheld, attrgetter("instance"))[:MAX_WARNINGS]:
             what, fix = unheld_problem(self._machine.state, group)
             warnings.append({"instance": group.instance, "what": what, "fix": fix})
-        warnings += self._clone_warnings(instance)[:MAX_WARNINGS]
+        warnings += in_turns(self._clone_warnings(instance), itemgetter("instance"))[:MAX_WARNINGS]
         for usage in fleet.low_pools(instance)[:MAX_WARNINGS]:
             label = self._machine.state.instance_label(usage.instance)
             level = f"has {usage.free} of {usage.capacity} addresses left"
@@ -90,10 +95,9 @@ class FleetSummary:
         """Describe cloned hosts. They are no problem of the cluster: any host can claim that."""
         state = self._machine.state
         warnings: list[WarningView] = []
-        for (number, name), detail in sorted(clones(state).items()):
-            if instance in (None, number):
-                peer = f"{name} of {state.instance_label(number)}" if number else name
-                what = f"{peer} is cloned; {detail}"
-                fix = f"run wgmap-agent join --new on the copy of {peer}"
-                warnings.append({"instance": number, "what": what, "fix": fix})
+        for (number, name), detail in sorted(clones(state, instance=instance).items()):
+            peer = f"{name} of {state.instance_label(number)}" if number else name
+            what = f"{peer} is cloned; {detail}"
+            fix = f"run wgmap-agent join --new on the copy of {peer}"
+            warnings.append({"instance": number, "what": what, "fix": fix})
         return warnings

@@ -349,6 +349,14 @@ async def test_the_tls_listener_learns_the_instances_of_its_links(rig: Rig, tmp_
         with link_owners.listen(tmp_path) as listener:
             await rig.peers.count_reachable()
             assert link_owners.decode(listener.recv(100)) == {link: 7}
+            tunnel = (bytes(key(3)),), (address(3).packed,)
+            rig.put(Invitation("i", "{host}", 8, PeerSpec(), *tunnel, 60.0, 1, replaces=0))
+            await rig.has(1, 2, 3)
+            rig.seen(3, handshake=1e12)
+            invited = Endpoint(link.address, 40001)
+            rig.device.peers[key(3)] = replace(rig.device.peers[key(3)], endpoint=invited)
+            await rig.peers.count_reachable()
+            assert link_owners.decode(listener.recv(100)) == {link: 7, invited: 8}
 
 
 class TestAfterReboot:
