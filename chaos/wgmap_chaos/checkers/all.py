@@ -10,6 +10,7 @@ from wgmap_chaos.checkers import (
     health,
     holding,
     hostile,
+    hostile_tenant,
     mapping,
     notifications,
     revocation,
@@ -39,7 +40,8 @@ GATEWAY_CHECKERS = {
     "revoked devices": revoked_devices,
 }
 TENANT_CHECKERS = {"tenants": tenants}
-ALL_CHECKERS = CHECKERS | GATEWAY_CHECKERS | TENANT_CHECKERS
+ATTACK_CHECKERS = {"hostile tenant": hostile_tenant}
+ALL_CHECKERS = CHECKERS | GATEWAY_CHECKERS | TENANT_CHECKERS | ATTACK_CHECKERS
 
 
 def check(history: History) -> list[Result]:
@@ -50,4 +52,6 @@ def check(history: History) -> list[Result]:
         default += GATEWAY_CHECKERS
     if run.tenants:
         default += TENANT_CHECKERS
+    if run.attacks:
+        default += ATTACK_CHECKERS
     return [ALL_CHECKERS[name].check(history) for name in run.checkers or default]

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from wgmap_chaos.history.records import (
+    BystanderChange,
     Call,
     Contact,
     DeviceDump,
@@ -15,6 +16,7 @@ from wgmap_chaos.history.records import (
     Holding,
     HostilePeer,
     Late,
+    Leadership,
     Logged,
     Op,
     Outcome,
@@ -24,6 +26,7 @@ from wgmap_chaos.history.records import (
     Sample,
     Settled,
     Vanished,
+    Volley,
 )
 
 RECOVERY_S = 5.0  # After a fault is healed, agents may still be retrying for this long.
@@ -43,6 +46,9 @@ class History:
     device_probes: list[DeviceProbes] = field(default_factory=list)
     holdings: list[Holding] = field(default_factory=list)
     hostile: list[HostilePeer] = field(default_factory=list)
+    volleys: list[Volley] = field(default_factory=list)
+    bystander_changes: list[BystanderChange] = field(default_factory=list)
+    leaderships: list[Leadership] = field(default_factory=list)
     dumps: list[DeviceDump] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     vanished: list[Vanished] = field(default_factory=list)
@@ -64,6 +70,9 @@ class History:
             DeviceProbes: self.device_probes,
             Holding: self.holdings,
             HostilePeer: self.hostile,
+            Volley: self.volleys,
+            BystanderChange: self.bystander_changes,
+            Leadership: self.leaderships,
             DeviceDump: self.dumps,
             Sample: self.samples,
             Vanished: self.vanished,

@@ -52,6 +52,7 @@ class Run(_Record):
     devices: tuple[str, ...] = ()  # their names
     gateways: tuple[str, ...] = ()  # the agents that are members of the group
     tenants: int = 0  # instances besides 0
+    attacks: tuple[str, ...] = ()  # of the hostile tenant, if there is one
     clients: int
     probes: bool = False  # whether probe clients ran; their names start with p
     minutes: float
@@ -63,6 +64,7 @@ class Run(_Record):
     data_grace_s: float
     rotation_gap_s: float = 0.5
     failover_s: float = 3.0
+    wait_s: float = 5.0
     grown_mb: float
     grown_fds: int
     checkers: tuple[str, ...] = ()  # empty: all that apply to this lab
@@ -178,6 +180,36 @@ class HostilePeer(_Record):
     accepted: int  # registrations whose acknowledgement it saw
 
 
+class Volley(_Record):
+    """The copies of one request or message that the hostile tenant has sent at once."""
+
+    kind: Literal["volley"] = "volley"
+    attack: str
+    at: float
+    statuses: dict[int, int] = {}  # of requests: HTTP status, or 0 for no answer -> count
+    error: str = ""  # empty if a server has done the work that the attack aims at
+
+
+class BystanderChange(_Record):
+    """A change by an honest tenant's token or router."""
+
+    kind: Literal["bystander"] = "bystander"
+    what: str
+    begun: float
+    ended: float
+    error: str = ""
+
+
+class Leadership(_Record):
+    """The leader as one server sees it."""
+
+    kind: Literal["leadership"] = "leadership"
+    server: str
+    at: float
+    leader: str | None
+    term: int | None  # None on etcd
+
+
 class DeviceDump(_Record):
     """The hostile peers on an agent's data device."""
 
@@ -259,6 +291,9 @@ Record: TypeAlias = Annotated[
     | DeviceProbes
     | Holding
     | HostilePeer
+    | Volley
+    | BystanderChange
+    | Leadership
     | DeviceDump
     | Sample
     | Vanished

@@ -11,6 +11,8 @@ from wgmap_chaos.history.records import Fault
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.run.scenario import FaultsSection
 
+REST_EVERY_S = 120.0
+
 
 class Injector:
     """Draws faults from a seed. A fault that has no effect, or does not heal, aborts the run."""
@@ -38,6 +40,7 @@ class Injector:
         It takes longer if the machine is too slow for the scenario's minimum number of faults.
         """
         end = now() + seconds
+        rest_at = now() + REST_EVERY_S
         count = 0
         for together in catalogue.order(self._kinds, self._rng, self._section.together):
             if now() >= end and count >= self._section.at_least:
@@ -49,6 +52,9 @@ class Injector:
                     rng = Random(self._rng.getrandbits(64))  # noqa: S311  # must be reproducible
                     tasks.create_task(self._inject(kind, hold_s, rng))
             await asyncio.sleep(self._rng.uniform(*self._section.calm_s))
+            if now() >= rest_at:
+                await asyncio.sleep(self._section.rest_s)
+                rest_at = now() + REST_EVERY_S
 
     async def _inject(self, kind: FaultType, hold_s: float, rng: Random) -> None:
         begun = now()

@@ -31,6 +31,7 @@ from wgmap_chaos.workloads import agents, client_host, flow_process, gateways, p
 from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet, Rates, identity
 from wgmap_chaos.workloads.hostile import HostilePeers
+from wgmap_chaos.workloads.hostile_tenant.workload import ATTACK_NAMES, HostileTenant
 from wgmap_chaos.workloads.operators import Operators
 from wgmap_chaos.workloads.policies import Policies
 from wgmap_chaos.workloads.replication import Digests, Writes
@@ -126,6 +127,9 @@ class _Run:
         self._fleet = Fleet(rates, self._rng("fleet"), self._record)
         seed = scenario.run.seed
         self._hostile = HostilePeers(self._lab, netns, self._servers, seed, self._record)
+        self._tenant = HostileTenant(
+            lab, netns, load.hostile_tenant, self._rng("tenant"), self._record
+        )
         self._policies = Policies(self._lab, load.access, self._rng("policies"), self._record)
         self._probes: probes.Probes | None = None
         self._instances = [0]
@@ -136,6 +140,7 @@ class _Run:
     async def run(self, command: str) -> None:
         loop = asyncio.get_running_loop()
         loop.set_default_executor(ThreadPoolExecutor(THREADS))
+        await self._tenant.prepare()
         self._record(self._header(command))
         watch = asyncio.create_task(Watch(self._lab, self._record).run())
         try:
@@ -147,7 +152,7 @@ class _Run:
                 flow_process.flows(self._lab, rate, path, self._record),
                 gateways.observed(self._lab, self._record),
             ):
-                async with self._probing(), self._load():
+                async with self._probing(), self._load(), self._tenant.attacking(self._servers):
                     await asyncio.sleep(self._scenario.run.warm_s)
                     await self._injector().run(self._scenario.run.minutes * 60)
                     healed_at = now()
@@ -182,6 +187,7 @@ class _Run:
             devices=tuple(device.name for device in self._lab.devices),
             gateways=scenario.run.group.members if scenario.run.group else (),
             tenants=scenario.load.tenants,
+            attacks=ATTACK_NAMES if scenario.load.hostile_tenant else (),
             clients=scenario.load.clients,
             probes=scenario.load.probes > 0,
             minutes=scenario.run.minutes,
@@ -213,6 +219,7 @@ class _Run:
         self._servers = client_host.servers(self._lab.file)
         for client in (*self._fleet.clients, *self._fleet.retired):
             client.set_servers(self._servers)
+        self._tenant.set_servers(self._servers)
         self._hostile.set_servers(self._servers)
         if self._probes is not None:
             self._probes.set_servers(self._servers)

@@ -82,6 +82,7 @@ class LoadSection(Section):
     contacts: Rate = 0.5
     rotations: Rate = 0.05  # of agents' data keys
     hostile: Rate = 20.0  # datagrams of a hostile peer; a flood counts as one
+    hostile_tenant: Rate = 0.0  # volleys of its token; its hosts send twice as many
     access: Rate = 5.0  # probes of each port while policies change; 0 means no policy at all
     probes: Annotated[float, Field(ge=0, le=100)] = 20.0  # calls of each kind that measure gaps
 
@@ -98,6 +99,7 @@ class FaultsSection(Section):
     kinds: tuple[str, ...] = ()  # default: all
     hold_s: tuple[Seconds, Seconds] = (1.0, 8.0)
     calm_s: tuple[Seconds, Seconds] = (1.0, 5.0)
+    rest_s: Seconds = 0.0  # further calm every two minutes, in which no fault excuses anything
     together: Share = 0.25  # the probability of a second, simultaneous fault
     at_least: Annotated[int, Field(ge=0)] = 0  # faults; the run goes on until it has had them
 
@@ -118,6 +120,7 @@ class BoundsSection(Section):
     data_grace_s: Seconds = 15.0  # packet loss after a fault of the data plane
     rotation_gap_s: Seconds = 0.5  # packet loss while the key of one end rotates
     failover_s: Seconds = 3.0  # packet loss of devices after the group's address has moved
+    wait_s: Seconds = 5.0  # for a change or a first contact, while another tenant attacks
     grown_mb: Annotated[float, Field(gt=0)] = 64.0
     grown_fds: Annotated[int, Field(gt=0)] = 64
 

@@ -53,10 +53,11 @@ ODD_ADDRESSES = tuple(
     map(ip_address, ("0.0.0.0", "127.0.0.1", "224.0.0.1", "192.168.0.1", "::1", "fe80::1"))
 )
 DNS_HEADER = b"\0\1\1\0\0\1" + bytes(6)  # a query with one question (RFC 1035, section 4.1.1)
+LONGEST_DNS_NAME = b"\1a" * 124 + b"\5wgmap\0"
 DNS_NAMES = (
     b"\2a1\5wgmap\0",
     b"\0011\0011\00266\00210\7in-addr\4arpa\0",
-    b"\1a" * 124 + b"\5wgmap\0",  # the longest name
+    LONGEST_DNS_NAME,
     b"\xc0\x0c",  # a pointer to itself
     b"\1a" * 700 + b"\0",
     b"\1a" * 30_000 + b"\0",

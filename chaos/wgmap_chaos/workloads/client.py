@@ -118,14 +118,15 @@ class SimulatedClient:
 
     # Calls
 
-    async def register(self) -> Call:
-        """Register the next number."""
+    async def register(self, prefixes: Sequence[IPNetwork] = ()) -> Call:
+        """Register the next number, by default for its EID alone."""
+        prefixes = prefixes or [self.identity.prefix]
         self._last_number += 1
         number = self._last_number
         assert number <= MAX_NUMBER, "a port has 16 bits"
         locator = Locator(self.identity.underlay, number, self._data_key)
         instance = self.identity.instance
-        request = self._lisp.register(number, [self.identity.prefix], [locator], instance)
+        request = self._lisp.register(number, prefixes, [locator], instance)
         begun = now()
         response = await self._request(number, request, REGISTER_S)
         call = Call(
@@ -180,8 +181,8 @@ class SimulatedClient:
             pause_s = self._hedge_s
             while (remaining_s := end - now()) > 0:
                 with suppress(TimeoutError):
-                    answer = asyncio.shield(pending)
-                    return await asyncio.wait_for(answer, min(pause_s, remaining_s))
+                    async with asyncio.timeout(min(pause_s, remaining_s)):
+                        return await asyncio.shield(pending)
                 for tunnel in tunnels:
                     tunnel.send(data)
                 pause_s = RETRY_S

@@ -5,6 +5,9 @@ from ipaddress import IPv6Address
 
 _IPV6 = struct.Struct("!IHBB16s16s")  # RFC 8200, section 3
 _UDP = struct.Struct("!HHHH")
+_FRAGMENT = struct.Struct("!BxHI")  # section 4.5
+_MORE_FRAGMENTS = 1
+_NEXT_FRAGMENT = 44
 _NEXT_UDP = 17
 _HOPS = 64
 
@@ -18,6 +21,13 @@ def datagram(
     checksum = _checksum(pseudo + _UDP.pack(*ports, length, 0) + data) or 0xFFFF
     header = _IPV6.pack(6 << 28, length, _NEXT_UDP, _HOPS, source.packed, target.packed)
     return header + _UDP.pack(*ports, length, checksum) + data
+
+
+def second_fragment(source: IPv6Address, target: IPv6Address, number: int, data: bytes) -> bytes:
+    """Return the second of many equal fragments of a packet; ``data`` has a multiple of 8 bytes."""
+    body = _FRAGMENT.pack(_NEXT_UDP, len(data) | _MORE_FRAGMENTS, number) + data
+    header = _IPV6.pack(6 << 28, len(body), _NEXT_FRAGMENT, _HOPS, source.packed, target.packed)
+    return header + body
 
 
 def payload(packet: bytes) -> tuple[int, bytes] | None:

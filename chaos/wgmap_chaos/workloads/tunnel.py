@@ -59,6 +59,11 @@ class Tunnel:
             return
         self._transmit(data, port)
 
+    def send_packet(self, packet: bytes) -> None:
+        """Send any IP packet. Without a session it is lost."""
+        if self._session is not None:
+            self._send(self._session.seal(packet), self.server.endpoint)
+
     def receive(self, datagram: bytes) -> bytes | None:
         """Process a datagram from the server's endpoint; return any LISP message that it ends."""
         try:
@@ -111,9 +116,8 @@ class Tunnel:
         self._unanswered_since = None
 
     def _transmit(self, data: bytes, port: int) -> None:
-        assert self._session is not None, "asked before"
         if self._unanswered_since is None:
             self._unanswered_since = now()
         for datagram in parts.split(data) if port == LISP_PORT else [data]:
             packet = inner.datagram(self._address, self.server.control, (LISP_PORT, port), datagram)
-            self._send(self._session.seal(packet), self.server.endpoint)
+            self.send_packet(packet)

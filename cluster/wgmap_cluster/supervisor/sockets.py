@@ -33,6 +33,7 @@ from wgmap_cluster.interfaces.setup import (
 # A check of the interface costs 15 ms, so it is rare unless the kernel reports a change.
 MIN_CHECK_INTERVAL_S = 3.0
 MAX_CHECK_INTERVAL_S = 60.0
+RAW_TYPES = (nat_probe.PROBE, search.QUERY)  # the messages that arrive outside any tunnel
 PROBE_BUFFER_BYTES = 1 << 20
 TLS_BACKLOG = 4096  # connections; all hosts on TLS come back at once after a restart
 _LOG = Log("supervisor.port")
@@ -73,11 +74,10 @@ def open_probe_sockets(control: TunnelSpec) -> list[socket.socket]:
 
     There is one for each address family that the host supports. Raises NetworkError.
     """
-    types = nat_probe.PROBE, search.QUERY
     sockets: list[socket.socket] = []
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
-            sockets.append(open_raw(family, control.port, types, PROBE_BUFFER_BYTES))
+            sockets.append(open_raw(family, control.port, RAW_TYPES, PROBE_BUFFER_BYTES))
         except OSError as error:
             if error.errno != errno.EAFNOSUPPORT:
                 raise NetworkError("raw socket for probes", error.errno or errno.EIO) from error

@@ -1,0 +1,75 @@
+"""An honest tenant beside the hostile one, and the ISP's view of the leader.
+
+The run's other workloads make the ISP's own changes and first contacts.
+"""
+
+import asyncio
+import itertools
+import json
+from collections.abc import Callable
+from http import HTTPStatus
+
+from wgmap.clock import now
+from wgmap_chaos.history.records import BystanderChange, Leadership, Outcome, Record
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.workloads.client import SimulatedClient
+from wgmap_chaos.workloads.hostile_tenant import estate
+from wgmap_chaos.workloads.hostile_tenant.portal import Portal
+
+NAME = "bystander"  # of the instance, and of its router
+PREFIXES = 24  # Their registration does not fit into one packet.
+
+
+class Bystander:
+    """Makes changes with its token and its router, and records how long each takes."""
+
+    def __init__(
+        self, lab: Lab, portal: Portal, router: SimulatedClient, record: Callable[[Record], None]
+    ) -> None:
+        self._lab = lab
+        self._portal = portal
+        self._router = router
+        self._record = record
+        self._prefixes = estate.prefixes_of(router.identity)[:PREFIXES]
+
+    async def enrol(self) -> None:
+        """Enrol the router. Raises LabError."""
+        key = str(self._router.identity.key.public)
+        prefixes = list(map(str, self._prefixes))
+        await self._portal.create(
+            "/v1/peers", {"name": NAME, "control_key": key, "prefixes": prefixes}
+        )
+        await self._portal.allow_endpoints(NAME)
+
+    async def run(self, interval_s: float) -> None:
+        """Try each server and the router at this interval, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._register(interval_s))
+            for server in self._lab.server_names:
+                tasks.create_task(self._retag(server, interval_s))
+                tasks.create_task(self._watch_leader(server, interval_s))
+
+    async def _register(self, interval_s: float) -> None:
+        while True:
+            call = await self._router.register(self._prefixes)
+            error = "" if call.outcome is Outcome.OK else "no answer"
+            what = "long registration"
+            self._record(BystanderChange(what=what, begun=call.begun, ended=now(), error=error))
+            await asyncio.sleep(interval_s)
+
+    async def _retag(self, server: str, interval_s: float) -> None:
+        for serial in itertools.count():
+            begun = now()
+            body = json.dumps({"tags": [f"{server}={serial}"]})
+            answer = await self._portal.ask(server, "PATCH", f"/v1/peers/{NAME}", body)
+            error = "" if answer.status == HTTPStatus.OK else str(answer)
+            what = f"request to {server}"
+            self._record(BystanderChange(what=what, begun=begun, ended=now(), error=error))
+            await asyncio.sleep(interval_s)
+
+    async def _watch_leader(self, server: str, interval_s: float) -> None:
+        while True:
+            if status := await self._lab.get(server, "/v1/status"):
+                leader, term = status["leader"], status["term"]
+                self._record(Leadership(server=server, at=now(), leader=leader, term=term))
+            await asyncio.sleep(interval_s)

@@ -1,0 +1,121 @@
+"""A tenant's access to the admin API: a token, and TLS from the host of the simulated clients."""
+
+import asyncio
+import json
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from http import HTTPStatus
+from typing import Any, NamedTuple
+
+import aiohttp
+
+from wgmap.config import to_toml
+from wgmap.errors import UnavailableError
+from wgmap_chaos.lab import shell
+from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.etcd.certificates import AUTHORITY, Authority
+from wgmap_chaos.lab.lab import COMMAND_TIMEOUT_S, Lab
+from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.lab.topology import UNDERLAY4
+from wgmap_chaos.lab.waiting import until
+from wgmap_chaos.workloads.hostile_tenant.estate import OVERLAY, POOL, Json
+from wgmap_cluster.cli.client import Client
+
+PORT = 8443
+TIMEOUT = aiohttp.ClientTimeout(total=60.0)  # A tenant that has spent its share waits for more.
+NO_ANSWER = 0  # in place of a status
+UNAVAILABLE = (NO_ANSWER, HTTPStatus.SERVICE_UNAVAILABLE)
+TRY_AGAIN = (*UNAVAILABLE, HTTPStatus.TOO_MANY_REQUESTS)
+
+
+class Answer(NamedTuple):
+    """A response. Its body is not parsed, which would cost as much as it has cost the server."""
+
+    status: int
+    body: bytes
+
+    def __str__(self) -> str:
+        return f"{self.status} {self.body[:300].decode(errors='replace')}"
+
+
+class Portal:
+    """Sends requests with the token of one tenant."""
+
+    def __init__(self, lab: Lab, instance: int, session: aiohttp.ClientSession) -> None:
+        """Use ``new_tenant``."""
+        self.instance = instance
+        self._lab = lab
+        self._session = session
+
+    async def ask(self, server: str, method: str, target: str, body: str | None) -> Answer:
+        """Send one request to one server."""
+        url = f"https://{self._lab.addresses(server)[0]}:{PORT}{target}"
+        try:
+            async with self._session.request(method, url, data=body) as response:
+                return Answer(response.status, await response.read())
+        except (aiohttp.ClientError, TimeoutError) as error:
+            return Answer(NO_ANSWER, repr(error).encode())
+
+    async def create(self, path: str, body: Json) -> Any:
+        """POST until a server has time for it, and return the result. Raises LabError."""
+
+        async def final_answer() -> Answer | None:
+            for server in self._lab.server_names:
+                answer = await self.ask(server, "POST", path, json.dumps(body))
+                if answer.status not in TRY_AGAIN:
+                    return answer
+            return None
+
+        answer = await until(final_answer, f"a tenant's POST {path}", COMMAND_TIMEOUT_S)
+        if answer.status >= HTTPStatus.BAD_REQUEST:
+            raise LabError(f"a tenant's POST {path} is refused: {answer}")
+        return json.loads(answer.body)
+
+    async def allow_endpoints(self, peer: str) -> None:
+        """Have the ISP allow a peer the endpoints that a real host would prove with cookies."""
+        allowed = {"allowed_endpoints": [str(UNDERLAY4)]}
+        await self._lab.change("PATCH", f"/v1/peers/{peer}", allowed)
+
+
+async def open_api(lab: Lab) -> None:
+    """Make every server listen on TLS. Raises LabError."""
+    authority = Authority(lab.directory)
+    authority.create()
+    for server in lab.file.servers:
+        authority.issue(server.name, str(server.underlay))
+        section = {
+            "listen": f"{server.underlay}:{PORT}",
+            "certificate": str(authority.certificate(server.name)),
+            "key": str(authority.key(server.name)),
+        }
+        server.config.write_text(f"{server.config.read_text()}\n{to_toml({'admin': section})}")
+        reload = shell.program("wgmap-server"), "reload", f"--config={server.config}"
+        await asyncio.to_thread(lab.run, server.netns, *reload, timeout_s=COMMAND_TIMEOUT_S)
+    await asyncio.to_thread(lab.wait_until_healthy)
+
+
+def _create_token(lab: Lab, instance: str) -> str | None:
+    """Try once, under a new name: an attempt that got no answer may have taken the last one."""
+    rights = {"name": lab.unique_name(), "role": "operate", "instance": instance}
+    client = Client(lab.file.servers[0].admin_socket)
+    with suppress(UnavailableError):
+        return str(client.change("POST", "/v1/tokens", rights)["token"])
+    return None
+
+
+@asynccontextmanager
+async def new_tenant(lab: Lab, netns: str, name: str) -> AsyncIterator[Portal]:
+    """Add an instance with the default limits, and use its token during the block."""
+    settings = {"name": name, "overlay": [str(OVERLAY)], "pool": [str(POOL.supernet())]}
+    added = await lab.change("POST", "/v1/instances", settings)
+    token = await until(lambda: asyncio.to_thread(_create_token, lab, name), f"a token for {name}")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.load_verify_locations(Authority(lab.directory).certificate(AUTHORITY))
+    connector = aiohttp.TCPConnector(
+        ssl=tls, socket_factory=lambda _: socket_in(netns, socket.AF_INET, socket.SOCK_STREAM)
+    )
+    headers = {"Authorization": f"Bearer {token}"}
+    async with aiohttp.ClientSession(connector=connector, headers=headers, timeout=TIMEOUT) as http:
+        yield Portal(lab, added["instance"], http)

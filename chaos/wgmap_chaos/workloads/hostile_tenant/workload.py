@@ -1,0 +1,218 @@
+"""Sends the hostile tenant's attacks in rounds, and records whether each has reached its work.
+
+An attack is a volley and a pause, not a flood, and goes to one server at a time. The servers of a
+lab share a few cores, so the tenant's rightful share of all of them would be most of the machine.
+"""
+
+import asyncio
+import itertools
+import json
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from dataclasses import replace
+from random import Random
+
+from wgmap.clock import now
+from wgmap.lisp.codec import TYPE_MAP_REPLY
+from wgmap.protocol import joining, nat_probe, search
+from wgmap.protocol.cluster_key import ClusterKey
+from wgmap.protocol.dns import DNS_PORT
+from wgmap_chaos.history.records import Record, Volley
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.workloads.client import Identity, SimulatedClient
+from wgmap_chaos.workloads.hostile_tenant import bystander, estate, messages, portal, requests
+from wgmap_chaos.workloads.hostile_tenant.bystander import Bystander
+from wgmap_chaos.workloads.hostile_tenant.messages import Ends, MessageAttack, Way
+from wgmap_chaos.workloads.hostile_tenant.portal import TRY_AGAIN, UNAVAILABLE, Portal
+from wgmap_chaos.workloads.hostile_tenant.requests import LAST_INVITATION, RequestAttack
+from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
+
+ATTACK_NAMES = (
+    *(attack.name for attack in requests.ATTACKS),
+    *(attack.name for attack in messages.ATTACKS),
+)
+FIRST_ROUND_S = 300.0  # Then the faults begin, and the checker names the attacks that are missing.
+MESSAGE_VOLLEYS = 2  # for each volley of requests
+BYSTANDER_VOLLEYS = 3  # of requests, between two tries of the bystander
+RETRY_S = 1.0
+
+
+class Host(SimulatedClient):
+    """A simulated client that sends attacks, and answers nothing."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        netns: str,
+        servers: Iterable[ServerEndpoint],
+        rng: Random,
+        cluster_key: ClusterKey,
+    ) -> None:
+        """Open its socket in a namespace; nothing is sent yet."""
+        super().__init__(identity, netns, servers, rng, lambda _: None)
+        self._cluster_key = cluster_key
+        self._heard: set[int | bytes] = set()  # kinds of messages
+
+    def send(self, attack: MessageAttack, server: str) -> None:
+        """Send a volley. One that gets no answer has a lookup in front, which gets one."""
+        for tunnel in self._tunnels.values():
+            if attack.is_for_all or tunnel.server.name == server:
+                if attack.answer is None:
+                    tunnel.send(messages.plain_lookup(self.identity))
+                ends = Ends(self.identity, tunnel.server, self._cluster_key)
+                for _ in range(attack.copies):
+                    self._send_by(attack.way, tunnel, attack.build(ends))
+
+    def take_heard(self) -> set[int | bytes]:
+        """Return the kinds of the messages that have arrived since the last call."""
+        heard, self._heard = self._heard, set()
+        return heard
+
+    def _send_by(self, way: Way, tunnel: Tunnel, data: bytes) -> None:
+        match way:
+            case Way.LISP | Way.INVITATION:
+                tunnel.send(data)
+            case Way.DNS:
+                tunnel.send(data, DNS_PORT)
+            case Way.PACKET:
+                tunnel.send_packet(data)
+            case Way.UNDERLAY:
+                self._send(data, tunnel.server.endpoint)
+
+    def _on_datagram(self, tunnel: Tunnel, data: bytes) -> None:
+        if data[0] in (nat_probe.ANSWER, search.ANSWER):
+            self._heard.add(data[0])
+        elif message := tunnel.receive(data):
+            self._heard.add(messages.kind_of(message))
+
+
+class HostileTenant:
+    """The hostile tenant of a run, with its bystander."""
+
+    def __init__(
+        self, lab: Lab, netns: str, rate: float, rng: Random, record: Callable[[Record], None]
+    ) -> None:
+        """``rate``: volleys of requests per second, 0 for no such tenant."""
+        self._lab = lab
+        self._netns = netns
+        self._rate = rate
+        self._rng = rng
+        self._record = record
+        self._clients: list[SimulatedClient] = []
+        self._victim = rng.choice(lab.server_names)
+        self._last_invitation = LAST_INVITATION
+        self._never_served = set(ATTACK_NAMES)
+        self._all_served = asyncio.Event()
+
+    async def prepare(self) -> None:
+        """Open the servers' API, which restarts their processes. Raises LabError."""
+        if self._rate:
+            await portal.open_api(self._lab)
+
+    def set_servers(self, servers: Sequence[ServerEndpoint]) -> None:
+        """Set the map servers."""
+        for client in self._clients:
+            client.set_servers(servers)
+
+    @asynccontextmanager
+    async def attacking(self, servers: Sequence[ServerEndpoint]) -> AsyncIterator[None]:
+        """Attack during the block, which begins once each attack has been served."""
+        if not self._rate:
+            yield
+            return
+        async with AsyncExitStack() as stack:
+            honest = await self._add_bystander(stack, servers)
+            api = await stack.enter_async_context(
+                portal.new_tenant(self._lab, self._netns, estate.NAME)
+            )
+            invited, *routers = await self._add_hosts(stack, servers, api)
+            tasks = await stack.enter_async_context(asyncio.TaskGroup())
+            for work in (
+                honest.run(BYSTANDER_VOLLEYS / self._rate),
+                self._send_requests(api),
+                self._send_messages(invited, routers),
+            ):
+                stack.callback(tasks.create_task(work).cancel)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._all_served.wait(), FIRST_ROUND_S)
+            yield
+
+    async def _add_bystander(
+        self, stack: AsyncExitStack, servers: Sequence[ServerEndpoint]
+    ) -> Bystander:
+        api = await stack.enter_async_context(
+            portal.new_tenant(self._lab, self._netns, bystander.NAME)
+        )
+        identity = replace(estate.routers(api.instance)[0], name=bystander.NAME)
+        router = SimulatedClient(identity, self._netns, servers, self._rng, lambda _: None)
+        self._clients.append(stack.enter_context(closing(router)))
+        honest = Bystander(self._lab, api, router, self._record)
+        await honest.enrol()
+        return honest
+
+    async def _add_hosts(
+        self, stack: AsyncExitStack, servers: Sequence[ServerEndpoint], api: Portal
+    ) -> list[Host]:
+        """Enrol all that the tenant owns; return the holder of an invitation, and the routers."""
+        routers = estate.routers(api.instance)
+        for path, body in estate.enrolments(routers):
+            await api.create(path, body)
+        for router in routers:
+            await api.allow_endpoints(router.name)
+        created = await api.create("/v1/invitations", estate.INVITATION)
+        invitation = joining.read(created["invitation"])
+        assert invitation.cluster_key is not None, "a cluster has one since its founding"
+        invited = replace(routers[0], key=invitation.private_keys()[0])
+        hosts = [
+            Host(identity, self._netns, servers, self._rng, invitation.cluster_key)
+            for identity in (invited, *routers)
+        ]
+        self._clients += [stack.enter_context(closing(host)) for host in hosts]
+        return hosts
+
+    def _note(self, volley: Volley) -> None:
+        self._record(volley)
+        if not volley.error:
+            self._never_served.discard(volley.attack)
+        if not self._never_served:
+            self._all_served.set()
+
+    async def _send_requests(self, api: Portal) -> None:
+        while True:
+            for attack in requests.ATTACKS:
+                pause_s = attack.copies / requests.COPIES / self._rate
+                await asyncio.gather(self._insist(api, attack), asyncio.sleep(pause_s))
+            self._victim = self._rng.choice(self._lab.server_names)
+
+    async def _insist(self, api: Portal, attack: RequestAttack) -> None:
+        """Repeat a volley until a server has worked on it, because later attacks build on it."""
+        target = attack.target.replace(LAST_INVITATION, self._last_invitation)
+        body = json.dumps(attack.body()) if attack.body else None
+        while True:
+            begun = now()
+            answers = await asyncio.gather(
+                *(api.ask(self._victim, attack.method, target, body) for _ in range(attack.copies))
+            )
+            served = [answer for answer in answers if answer.status in attack.expected]
+            statuses = Counter(answer.status for answer in answers)
+            error = "" if served else str(answers[0])
+            self._note(Volley(attack=attack.name, at=begun, statuses=statuses, error=error))
+            if served and attack.route == "POST /v1/invitations":
+                self._last_invitation = json.loads(served[0].body)["id"]
+            if served or not statuses.keys() & TRY_AGAIN:
+                return
+            if statuses.keys() & UNAVAILABLE:
+                self._victim = self._rng.choice(self._lab.server_names)
+            await asyncio.sleep(RETRY_S)
+
+    async def _send_messages(self, invited: Host, routers: Sequence[Host]) -> None:
+        for attack in itertools.cycle(messages.ATTACKS):
+            begun = now()
+            hosts = [invited] if attack.way is Way.INVITATION else routers
+            for host in hosts:
+                host.send(attack, self._victim)
+            await asyncio.sleep(1 / MESSAGE_VOLLEYS / self._rate)
+            heard = {kind for host in hosts for kind in host.take_heard()}
+            error = "" if (attack.answer or TYPE_MAP_REPLY) in heard else "no answer"
+            self._note(Volley(attack=attack.name, at=begun, error=error))
