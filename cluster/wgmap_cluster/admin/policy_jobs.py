@@ -181,7 +181,12 @@ def answer(job: Job) -> Answer:
 
 def main() -> None:
     """Run the job on the standard input within its allowance."""
-    job, allowance = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[Job, Allowance])
+    # If the admin process is killed, either pipe can break. That is worth no traceback.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    try:
+        job, allowance = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[Job, Allowance])
+    except msgspec.DecodeError:
+        sys.exit(1)
     resource.setrlimit(resource.RLIMIT_DATA, (allowance.memory_bytes, allowance.memory_bytes))
     # The signal of this timer has no handler, so it ends the process even inside a C function.
     signal.setitimer(signal.ITIMER_PROF, allowance.processor_s)

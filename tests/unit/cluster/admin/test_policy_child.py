@@ -1,10 +1,13 @@
 """Policies are evaluated in children that end at their limits, at the cost of their tenants."""
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from subprocess import PIPE, Popen
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from support.builders.state_machine import enrol, set_instance
@@ -32,6 +35,17 @@ async def test_the_line_of_an_error_is_found_within_the_allowance() -> None:
 async def test_a_child_ends_at_each_limit(allowance: Allowance) -> None:
     with pytest.raises(ConfigError, match="the policy takes more than"):
         await run_child(COSTLY, allowance)
+
+
+@pytest.mark.parametrize("sent", [5, None], ids=["within the job", "after the job"])
+def test_a_child_whose_parent_is_killed_ends_silently(sent: int | None) -> None:
+    job = msgspec.msgpack.encode((Parse("", TENANT_LIMITS), TENANT_ALLOWANCE))
+    argv = sys.executable, "-m", policy_jobs.__name__
+    with Popen(argv, stdin=PIPE, stdout=PIPE, stderr=PIPE) as child:
+        assert child.stdout is not None
+        child.stdout.close()
+        _, errors = child.communicate(job[:sent])
+    assert errors == b""
 
 
 async def test_tenants_alternate_and_pay_for_ended_children_and_operators_do_not_wait(
