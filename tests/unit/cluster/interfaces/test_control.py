@@ -200,7 +200,7 @@ class Rig:
         self.saved = folder / "control-endpoints"
         self.peers = ControlPeers(self.device.open, self.machine, self.saved)
 
-    def put(self, *rows: Peer | Instance) -> None:
+    def put(self, *rows: Peer | Instance | Invitation) -> None:
         self.machine.put(self.machine.index + 1, rows)
 
     def restore(self, *rows: Peer) -> None:
