@@ -108,7 +108,7 @@ class Explain(Struct, tag=True):
 
 
 class Compare(Struct, tag=True):
-    """Find what some pairs lose, in either direction, when one policy replaces another."""
+    """Find the flows that pairs lose, in either direction, when one policy replaces another."""
 
     old: bytes | None  # None if there is no policy so far
     new: bytes

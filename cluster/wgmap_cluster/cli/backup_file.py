@@ -39,7 +39,7 @@ _SAFE_FILE_NAME = re.compile(r"\w[\w.-]*")
 
 
 class Saved(NamedTuple):
-    """What a new backup shows without a key."""
+    """The facts that a new backup shows without a key."""
 
     summary: Summary
     is_encrypted: bool

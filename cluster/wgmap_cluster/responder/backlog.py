@@ -37,7 +37,10 @@ TENANT_QUEUED = 1024  # likewise of a tenant with the default limits
 MAX_QUEUED_PER_SOURCE = 512  # in one class, so that other sources have room
 MAX_WAIT_S = 1.0
 RESERVED_TURN = 16  # One turn in this many goes to the other classes, if they have datagrams.
-_LOOKUPS, _DEFERRED, _ACKS = _CLASSES = "lookup", "later", "ack"  # as the counters name them
+_LOOKUPS = "lookup"
+_DEFERRED = "later"
+_ACKS = "ack"
+_CLASSES = (_LOOKUPS, _DEFERRED, _ACKS)  # as the counters name them
 _TYPE_SHIFT = 4  # The message type is the upper half of the first byte (RFC 9301, section 5.1).
 
 

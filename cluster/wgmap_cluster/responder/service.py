@@ -250,7 +250,13 @@ class Service:
         # This repairs any notice that was lost. It comes first, because a host with outdated
         # prefixes is refused below.
         yield from self._notifier.outboxes.ask_for_report(peer, now)
-        yield from self._registrations.serve(peer, data, source, now)
+        try:
+            yield from self._registrations.serve(peer, data, source, now)
+        except RefusedError as refused:
+            if has_token and peer.report is None and refused.reason == "not_owner":
+                # The agent's key was given to another peer, whose row has no report to compare.
+                yield Send(source, following.encode(following.Notice()))
+            raise
 
     # -------------------------------------------------------------------------- the replica
 

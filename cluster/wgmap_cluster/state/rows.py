@@ -185,7 +185,7 @@ class VersionFloor(Base, frozen=True, tag=5):
 
 
 class Author(IntEnum):
-    """Who has caused an entry of the audit trail."""
+    """The party that has caused an entry of the audit trail."""
 
     OPERATOR = 0  # an operator of the whole cluster, or a server
     TENANT = 1  # a token of one instance, or a host that joins or is abandoned

@@ -70,6 +70,7 @@ class Bystander:
     async def _watch_leader(self, server: str, interval_s: float) -> None:
         while True:
             if status := await self._lab.get(server, "/v1/status"):
-                leader, term = status["leader"], status["term"]
+                leader = status["leader"]
+                term = status["term"]
                 self._record(Leadership(server=server, at=now(), leader=leader, term=term))
             await asyncio.sleep(interval_s)

@@ -74,7 +74,7 @@ class Portal:
         return json.loads(answer.body)
 
     async def allow_endpoints(self, peer: str) -> None:
-        """Have the ISP allow a peer the endpoints that a real host would prove with cookies."""
+        """As the ISP, allow a peer the endpoints that a real host would prove with cookies."""
         allowed = {"allowed_endpoints": [str(UNDERLAY4)]}
         await self._lab.change("PATCH", f"/v1/peers/{peer}", allowed)
 

@@ -1,5 +1,7 @@
 """The responder tells agents their settings, records their reports, and asks for new ones."""
 
+import dataclasses
+
 import pytest
 from msgspec.structs import replace
 
@@ -15,6 +17,10 @@ from support.builders.tables import (
     told,
     unmapped,
 )
+from support.fakes.responder import map_register
+from wgmap.lisp import codec
+from wgmap.lisp.messages import MapRegister
+from wgmap.lisp.sync_token import NOTHING_HELD, OF_REGISTRATION, UNKNOWN, SyncToken
 from wgmap.protocol.following import MESSAGE, Answer, Notice, Report, decode_to_agent, encode
 from wgmap_cluster.agent_config import assignment
 from wgmap_cluster.responder.actions import Action
@@ -102,6 +108,15 @@ def test_an_agent_is_asked_until_it_has_reported_a_change() -> None:
 def test_a_refused_registration_makes_up_for_lost_notices() -> None:
     network = Network(replace(enrolled("a1"), report=HostReport("1.0", (), b"outdated", "")))
     assert messages(network.send("a1", b"\x30")) == [(control("a1"), Notice())]
+
+
+def test_an_agent_whose_key_was_enrolled_again_is_asked_to_report() -> None:
+    network = Network(enrolled("a1"))
+    outdated = codec.decode(map_register(1, "10.66.9.9/32", ttl=0))
+    assert isinstance(outdated, MapRegister)
+    token = SyncToken(UNKNOWN, NOTHING_HELD, OF_REGISTRATION)
+    data = codec.encode(dataclasses.replace(outdated, xtr=token.xtr()))
+    assert messages(network.send("a1", data)) == [(control("a1"), Notice())]
 
 
 def test_a_change_of_an_instance_is_paced_and_stays_in_it() -> None:

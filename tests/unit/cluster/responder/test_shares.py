@@ -106,7 +106,7 @@ class Server(Network):
             self.serve(0.1)
 
     def subscribe_all(self, instance: int) -> None:
-        """Have each member look up all the others."""
+        """Send lookups from each member for all the others."""
         for asker, other in permutations(MEMBERS, 2):
             self.ask(name(instance, asker), f"10.66.0.{other}/32", instance=instance, nonce=1)
 

@@ -1,4 +1,4 @@
-"""What somebody could do who has taken the TLS listener over."""
+"""The reach of an intruder who has taken the TLS listener over."""
 
 import json
 import socket
