@@ -62,6 +62,8 @@ COMMANDS = {
     "mapping show": ("10.66.1.1", "waiting for the server"),
     "instance add": ("acme", "waiting for the server"),
     "instance delete": ("acme", "waiting for the server"),
+    "instance suspend": ("acme", "waiting for the server"),
+    "instance resume": ("acme", "waiting for the server"),
     "token create": ("crm --role read", "waiting for the server"),
     "token list": ("", "waiting for the server"),
     "token revoke": ("crm", "waiting for the server"),
