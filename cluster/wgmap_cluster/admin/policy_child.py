@@ -18,7 +18,8 @@ from wgmap_cluster.admin import policy_jobs
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.admin.policy_jobs import Allowance, Answer, Job
 
-TENANT_ALLOWANCE = Allowance(processor_s=3.0, memory_bytes=128 << 20)
+# On a busy machine, a tenant's child gives way to the admin process and the operators' child.
+TENANT_ALLOWANCE = Allowance(processor_s=3.0, memory_bytes=128 << 20, nice=5)
 OPERATOR_ALLOWANCE = Allowance(processor_s=60.0, memory_bytes=512 << 20)
 Result = TypeVar("Result")
 

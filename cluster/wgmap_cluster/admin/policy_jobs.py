@@ -35,6 +35,7 @@ class Allowance(NamedTuple):
 
     processor_s: float
     memory_bytes: int
+    nice: int = 0  # added to that of the admin process
 
 
 class Answer(Struct):
@@ -187,6 +188,7 @@ def main() -> None:
         job, allowance = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[Job, Allowance])
     except msgspec.DecodeError:
         sys.exit(1)
+    os.nice(allowance.nice)
     resource.setrlimit(resource.RLIMIT_DATA, (allowance.memory_bytes, allowance.memory_bytes))
     # The signal of this timer has no handler, so it ends the process even inside a C function.
     signal.setitimer(signal.ITIMER_PROF, allowance.processor_s)
