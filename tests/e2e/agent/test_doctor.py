@@ -17,6 +17,7 @@ from support.netns import Namespace
 from support.waiting import wait_until
 from wgmap.cli.checks import Finding
 from wgmap.errors import WgmapError
+from wgmap.protocol.parts import PACKET_BYTES
 from wgmap_agent.cli import doctor
 from wgmap_agent.config import NamesSection, load
 from wgmap_agent.core.registration import CLONE
@@ -162,11 +163,11 @@ def test_what_is_wrong_is_named(lab: Lab, fault: Fault, check: str, detail: str)
 
 @pytest.mark.slow
 def test_long_messages_cross_a_path_of_1360_bytes(lab: Lab) -> None:
-    """The query fills the control interface's MTU, so only its route makes it fit the path."""
+    """The query is as long as the parts in which they travel."""
     agent = lab.file.agents[0]
     with narrow(lab, 1360), Namespace(agent.netns).entered():
         servers = [server.info() for server in load(agent.config).server]
-        assert doctor._is_answered(servers, 1420 - doctor.HEADER_BYTES)
+        assert doctor._is_answered(servers, PACKET_BYTES)
 
 
 def test_what_may_be_intended_is_a_warning(lab: Lab) -> None:
