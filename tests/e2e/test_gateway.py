@@ -573,6 +573,16 @@ def test_a_revoked_device_is_cut_off_for_good(site: Lab) -> None:
     assert device.ping(RESOLVERS[0], SILENCE_S) is None
 
 
+def test_the_devices_of_a_suspended_instance_are_cut_off(site: Lab, phone: StockDevice) -> None:
+    target = site.agent("a1").eids[0]  # The way there needs no tunnel between hosts.
+    wait_for_reply(phone.netns, target)
+    site.wgmap("instance", "suspend", "0")
+    wait_until(lambda: not (endpoints(site, "a1") or endpoints(site, "a2")), "no device is left")
+    assert first_reply_ms(phone.netns, str(target), SILENCE_S) is None
+    site.wgmap("instance", "resume", "0")
+    wait_for_reply(phone.netns, site.agent("a3").eids[0])
+
+
 def test_status_names_what_stops_a_gateway_and_leaving_removes_it(site: Lab) -> None:
     member = site.agent("a2")
     host = Namespace(member.netns)
@@ -604,13 +614,3 @@ def test_status_names_what_stops_a_gateway_and_leaving_removes_it(site: Lab) -> 
     )
     assert interface(site, "a1") not in Namespace(site.netns("a1")).ip("link")
     assert "_gateway" not in site.run(site.netns("a1"), "nft", "list tables")
-
-
-def test_the_devices_of_a_suspended_instance_are_cut_off(site: Lab, phone: StockDevice) -> None:
-    target = site.agent("a1").eids[0]  # The way there needs no tunnel between hosts.
-    wait_for_reply(phone.netns, target)
-    site.wgmap("instance", "suspend", "0")
-    wait_until(lambda: not (endpoints(site, "a1") or endpoints(site, "a2")), "no device is left")
-    assert first_reply_ms(phone.netns, str(target), SILENCE_S) is None
-    site.wgmap("instance", "resume", "0")
-    wait_for_reply(phone.netns, site.agent("a3").eids[0])

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import cycle
 from random import Random
 from typing import Any
 
@@ -24,7 +25,7 @@ NOT_APPLIED = "not done: no quorum"
 
 
 class Operators:
-    """Performs one random operation after another."""
+    """Performs one operation after another, at random times."""
 
     def __init__(
         self,
@@ -45,10 +46,11 @@ class Operators:
 
     async def run(self, rate: float) -> None:
         """Perform about ``rate`` operations per second until stopped."""
-        operations = (self._enrol, self._enrol, self._revoke, self._back_up)
+        # They take turns, because a short run on a slow machine might never draw a revocation.
+        operations = cycle((self._revoke, self._enrol, self._back_up, self._enrol))
         while not self._stopped.is_set() and rate > 0:
             await asyncio.sleep(self._rng.expovariate(rate))
-            await self._rng.choice(operations)()
+            await next(operations)()
 
     def stop(self) -> None:
         """Finish the current operation, and start no other."""
