@@ -113,9 +113,10 @@ class Attacker:
 
     # Attacks
 
-    def introduce(self) -> Iterator[Datagram]:
+    def introduce(self, *, keeps_key: bool = False) -> Iterator[Datagram]:
         """Register as an agent would, and have every victim notified."""
-        self.key = self._pick(list(self.secrets))
+        if not keeps_key:
+            self.key = self._pick(list(self.secrets))
         yield self._register([self._home()], [self._locator()])
         for victim in self.knowledge.victims:
             yield Datagram(encode(self._request([victim], NOTIFIES | BEGINS)))

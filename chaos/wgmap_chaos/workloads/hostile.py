@@ -196,8 +196,9 @@ class HostilePeers:
         end = now() + life_s
         while now() < end and not self._stopped.is_set():
             await client.send(attacker.attack() if client.accepted else attacker.introduce(), rate)
-        for _ in range(CONNECT_ROUNDS):
-            await client.send(attacker.introduce(), rate)
+        for attempt in range(CONNECT_ROUNDS):
+            # Without the peer's consent, an agent takes longer than a round to install a new key.
+            await client.send(attacker.introduce(keeps_key=attempt > 0), rate)
             await self._connect(client, rng)
             await self._dump_all()
             if self._connected or not self._stopped.is_set():
