@@ -30,7 +30,7 @@ from wgmap_chaos.lab.topology import Topology
 from wgmap_chaos.lab.underlay import Underlay
 
 T = TypeVar("T")
-COMMAND_S = 120.0 * TIME_SCALE
+COMMAND_S = 300.0 * TIME_SCALE  # On slow, busy cores a lab takes over two minutes to start.
 
 
 def execute(
