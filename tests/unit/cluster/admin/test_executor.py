@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from support.builders.groups import add, device, group
 from support.builders.state_machine import ORIGIN, enrol, key, set_instance
@@ -18,10 +19,12 @@ from wgmap_cluster.state.commands import (
     CreateToken,
     DeletePeer,
     Done,
+    Invite,
     Join,
     Reason,
     Refused,
     RevokeToken,
+    decode,
     encode,
 )
 from wgmap_cluster.state.rows import Role
@@ -128,4 +131,18 @@ async def test_an_invitation_expires_with_its_token(opened: Opened) -> None:
     in_time = Join(invited["id"], key(1), "web", ORIGIN, token.expires_at - 60)
     assert commit_elsewhere(opened, in_time) == Done(1)
     late = Join(invited["id"], key(2), "web", ORIGIN, token.expires_at)
+    assert commit_elsewhere(opened, late) == Refused(Reason.EXPIRED)
+
+
+async def test_a_proposer_cannot_make_an_invitation_outlive_its_token(opened: Opened) -> None:
+    """The API shortens the validity, but the state machine does not rely on that."""
+    opened.tokens["tenant"], token = tokens.make("brief", Role.OPERATE, TENANT, 3600)
+    assert token.expires_at is not None
+    await opened.cluster.apply(CreateToken(token, ORIGIN))
+    await post(opened, "/v1/invitations")
+    proposed = decode(opened.cluster.log.commands[-1])
+    assert isinstance(proposed, Invite)
+    lasting = replace(proposed, id="lasting", keys=(key(9),), valid_s=366 * 86400)
+    assert isinstance(commit_elsewhere(opened, lasting), Done)
+    late = Join(lasting.id, key(1), "web", ORIGIN, token.expires_at)
     assert commit_elsewhere(opened, late) == Refused(Reason.EXPIRED)
