@@ -15,7 +15,7 @@ from statistics import median
 from typing import NamedTuple
 
 from bench.samples import group, read_published
-from wgmap_agent.core.registration import MAX_RETRY_S
+from wgmap_agent.core.control.registration import MAX_RETRY_S
 
 SMALL_RUN = 1_000  # agents
 LARGE_RUN = 50_000

@@ -19,7 +19,7 @@ from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_agent.cli.join import LOG
 from wgmap_agent.config import place
-from wgmap_agent.core.servers import SHUT_OUT
+from wgmap_agent.core.control.servers import SHUT_OUT
 from wgmap_agent.daemon.service import SUSPENDED
 from wgmap_agent.host import control_client
 from wgmap_chaos.lab.observation import agent_status

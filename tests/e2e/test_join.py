@@ -19,7 +19,7 @@ from support.lab import COMMAND_S, Lab, execute, program, running_lab
 from support.waiting import wait_until
 from wgmap.protocol import joining
 from wgmap_agent import config
-from wgmap_agent.core.registration import CLONE
+from wgmap_agent.core.control.registration import CLONE
 from wgmap_chaos.lab.inventory import BareHost
 from wgmap_chaos.lab.observation import agent_status
 from wgmap_chaos.lab.ping import first_reply_ms

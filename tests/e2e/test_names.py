@@ -14,7 +14,7 @@ from support.lanes import slow
 from support.netns import Namespace, paused
 from support.waiting import TIMEOUT_S
 from wgmap.protocol.dns import DNS_PORT
-from wgmap_agent.host.dns import LISTEN
+from wgmap_agent.host.names.dns import LISTEN
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = pytest.mark.netns

@@ -6,7 +6,7 @@ from support.sim.agents.cluster import Cluster
 from support.sim.agents.network import Fault
 from support.sim.agents.wireguard import Payload
 from wgmap.protocol.parts import PACKET_BYTES
-from wgmap_agent.core.servers import MAX_SERVERS
+from wgmap_agent.core.control.servers import MAX_SERVERS
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 
 

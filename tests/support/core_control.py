@@ -22,17 +22,17 @@ from wgmap.lisp.sync_token import UNKNOWN, SyncToken
 from wgmap.wg.device import DeviceState, PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
-from wgmap_agent.core.discovery import Discovery, EndpointsDiscovered
+from wgmap_agent.core.control.discovery import Discovery, EndpointsDiscovered
+from wgmap_agent.core.control.known_peers import KnownPeers
+from wgmap_agent.core.control.lookups import LookupFinished, Lookups, ServerListReceived
+from wgmap_agent.core.control.map_requests import RequestEncoder
+from wgmap_agent.core.control.records import RecordReader
+from wgmap_agent.core.control.registration import Registration
+from wgmap_agent.core.control.servers import Server, Servers, ServersChanged, ServerSilent
+from wgmap_agent.core.control.subscriptions import MappingExpired, Subscriptions
+from wgmap_agent.core.control.traces import Traces
 from wgmap_agent.core.events import Reconnected
-from wgmap_agent.core.known_peers import KnownPeers
-from wgmap_agent.core.lookups import LookupFinished, Lookups, ServerListReceived
-from wgmap_agent.core.map_requests import RequestEncoder
-from wgmap_agent.core.records import RecordReader
-from wgmap_agent.core.registration import Registration
-from wgmap_agent.core.servers import Server, Servers, ServersChanged, ServerSilent
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.subscriptions import MappingExpired, Subscriptions
-from wgmap_agent.core.traces import Traces
 from wgmap_agent.core.types import Attachment, Identity, OutgoingProbe, Saved, ServerInfo
 
 Addresses: TypeAlias = tuple[IPAddress, ...]

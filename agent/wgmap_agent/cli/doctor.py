@@ -36,10 +36,10 @@ from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.protocol.nat_probe import Reflection
 from wgmap_agent.cli import formatting
 from wgmap_agent.config import AgentConfig, load
-from wgmap_agent.core.servers import BLOCKED, SHUT_OUT
+from wgmap_agent.core.control.servers import BLOCKED, SHUT_OUT
 from wgmap_agent.core.types import ServerInfo
 from wgmap_agent.host import control_client, desired, firewall
-from wgmap_agent.host.dns import LISTEN
+from wgmap_agent.host.names.dns import LISTEN
 from wgmap_agent.host.store import learned_servers, wall_time
 
 PROBE_ATTEMPTS = 3

@@ -21,10 +21,33 @@ from wgmap.protocol import following, holding, nat_probe, search
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core import packet as ip
-from wgmap_agent.core.access import AccessList
 from wgmap_agent.core.context import Context
-from wgmap_agent.core.discovery import Discovery, EndpointsDiscovered
-from wgmap_agent.core.early_crypto import Secrets
+from wgmap_agent.core.control.discovery import Discovery, EndpointsDiscovered
+from wgmap_agent.core.control.holding import Holding
+from wgmap_agent.core.control.known_peers import KnownPeers
+from wgmap_agent.core.control.lookups import Lookup, LookupFinished, Lookups, ServerListReceived
+from wgmap_agent.core.control.map_requests import RequestEncoder
+from wgmap_agent.core.control.records import MappingUpdate, RecordReader, is_confirmed
+from wgmap_agent.core.control.registration import Registration
+from wgmap_agent.core.control.reports import Reports
+from wgmap_agent.core.control.server_search import ServerSearch
+from wgmap_agent.core.control.servers import (
+    ProbeAnswered,
+    Server,
+    Servers,
+    ServersChanged,
+    ServerSilent,
+)
+from wgmap_agent.core.control.subscriptions import MappingExpired, Subscriptions
+from wgmap_agent.core.control.tls_fallback import TlsFallback, TransportChanged
+from wgmap_agent.core.control.traces import Trace, Traces
+from wgmap_agent.core.data.access import AccessList
+from wgmap_agent.core.data.early_crypto import Secrets
+from wgmap_agent.core.data.exit_node import ExitNode
+from wgmap_agent.core.data.handshake import DRAIN_S
+from wgmap_agent.core.data.peer_protocol import OPENER, PeerProtocol
+from wgmap_agent.core.data.tunnel import Action, Event, Phase, Tunnel
+from wgmap_agent.core.data.tunnels import Tunnels
 from wgmap_agent.core.events import (
     CloneFound,
     CloneSuspected,
@@ -32,27 +55,10 @@ from wgmap_agent.core.events import (
     MoveRegistered,
     Reconnected,
 )
-from wgmap_agent.core.exit_node import ExitNode
-from wgmap_agent.core.handshake import DRAIN_S
-from wgmap_agent.core.holding import Holding
-from wgmap_agent.core.known_peers import KnownPeers
-from wgmap_agent.core.lookups import Lookup, LookupFinished, Lookups, ServerListReceived
-from wgmap_agent.core.map_requests import RequestEncoder
 from wgmap_agent.core.nonces import Nonces, Purpose, purpose_of
-from wgmap_agent.core.peer_protocol import OPENER, PeerProtocol
 from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.reconcile import Reconciler
-from wgmap_agent.core.records import MappingUpdate, RecordReader, is_confirmed
-from wgmap_agent.core.registration import Registration
-from wgmap_agent.core.reports import Reports
 from wgmap_agent.core.schedule import NEVER
-from wgmap_agent.core.server_search import ServerSearch
-from wgmap_agent.core.servers import ProbeAnswered, Server, Servers, ServersChanged, ServerSilent
-from wgmap_agent.core.subscriptions import MappingExpired, Subscriptions
-from wgmap_agent.core.tls_fallback import TlsFallback, TransportChanged
-from wgmap_agent.core.traces import Trace, Traces
-from wgmap_agent.core.tunnel import Action, Event, Phase, Tunnel
-from wgmap_agent.core.tunnels import Tunnels
 from wgmap_agent.core.types import (
     SET_KINDS,
     Attachment,

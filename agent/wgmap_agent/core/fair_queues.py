@@ -18,7 +18,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from wgmap.lisp.codec import read_subject
 from wgmap.net.received import Received
-from wgmap_agent.core.early_crypto import MessageType
+from wgmap_agent.core.data.early_crypto import MessageType
 from wgmap_agent.core.schedule import NEVER
 
 MAX_TOTAL_BYTES = 4 << 20  # Beyond it, the longest queue loses its older half.

@@ -176,6 +176,14 @@ class Saved:
     is_suspended: bool = False  # as last assigned; the host then accepts no peer
 
 
+@dataclass(frozen=True, slots=True)
+class Withdrawal:
+    """A peer that has no mapping left, or none that this agent can use."""
+
+    peer_id: int
+    prefixes: dict[IPNetwork, int]  # those in the message, whose Map-Versions tell its age
+
+
 class DeviceEntry(NamedTuple):
     """The settings of a WireGuard device. The host part has the private key."""
 

@@ -20,9 +20,9 @@ from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.net import unix
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.control.traces import Trace
 from wgmap_agent.core.nonces import Purpose
 from wgmap_agent.core.prefixes import is_within
-from wgmap_agent.core.traces import Trace
 from wgmap_agent.core.types import ExitState, ExitStatus, PeerStatus
 from wgmap_agent.daemon.service import Service
 from wgmap_agent.host import control_client

@@ -26,8 +26,13 @@ from wgmap.protocol.dns import DNS_PORT, read_query
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.rate_limit import LeakyBucket, SenderLimit
 from wgmap_agent.core.schedule import BoundedDict
-from wgmap_agent.host.dns import Asker, Forwarder
-from wgmap_agent.host.dns_listener import IDLE_TIMEOUT_S, LENGTH_BYTES, DnsSockets, read_tcp_query
+from wgmap_agent.host.names.dns import Asker, Forwarder
+from wgmap_agent.host.names.dns_listener import (
+    IDLE_TIMEOUT_S,
+    LENGTH_BYTES,
+    DnsSockets,
+    read_tcp_query,
+)
 
 # Queries for peers' names, and queries over TCP, where one packet can hold many. At a map server,
 # those of all devices cost half of the member's budget, and its lookups keep the rest.

@@ -39,8 +39,8 @@ from wgmap_agent.gateway.port import DevicePort
 from wgmap_agent.gateway.resolver import QueryLimit, Resolver
 from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.gateway.table import Table
-from wgmap_agent.host.dns import Forwarder
-from wgmap_agent.host.names import socket_fix
+from wgmap_agent.host.names.dns import Forwarder
+from wgmap_agent.host.names.service import socket_fix
 
 MIN_SCAN_INTERVAL_S = 1.0
 SCAN_INTERVAL_PER_PEER_S = 0.001  # so that scans take a small share of the time at any size

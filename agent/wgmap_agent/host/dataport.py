@@ -13,7 +13,7 @@ from wgmap.net import rawport
 from wgmap.net.errors import named_errors
 from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, search
-from wgmap_agent.core.early_crypto import MessageType
+from wgmap_agent.core.data.early_crypto import MessageType
 
 # The first bytes of the messages that the agent receives.
 MESSAGE_TYPES = (*MessageType, nat_probe.ANSWER, search.ANSWER)

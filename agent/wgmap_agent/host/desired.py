@@ -40,8 +40,9 @@ from wgmap_agent.core.types import (
     Saved,
     State,
 )
-from wgmap_agent.host import dns_listener, exit_guard, firewall, masquerade, membership, routing
+from wgmap_agent.host import exit_guard, firewall, masquerade, membership, routing
 from wgmap_agent.host.kernel import Kernel
+from wgmap_agent.host.names import dns_listener
 
 MAX_ADDRESSES = 8  # underlay addresses that are registered
 OVERHEAD = {4: 60, 6: 80}  # bytes that a tunnel adds: outer IP header, UDP 8, WireGuard 32

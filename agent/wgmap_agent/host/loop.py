@@ -50,13 +50,14 @@ from wgmap_agent.core.types import (
     StateChange,
     TlsLink,
 )
-from wgmap_agent.host import desired, forwarding, membership, routing, underlay_dns
+from wgmap_agent.host import desired, forwarding, membership, routing
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.enforcement import Enforcement
 from wgmap_agent.host.inbox import Inbox, receive_from_server
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
-from wgmap_agent.host.names import Names
+from wgmap_agent.host.names import underlay_dns
+from wgmap_agent.host.names.service import Names
 from wgmap_agent.host.packets import PacketSocket, Tun, send_error
 from wgmap_agent.host.store import DATA_KEY, Store, wall_time
 from wgmap_agent.host.tls_links import TlsLinks

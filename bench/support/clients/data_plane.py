@@ -13,8 +13,8 @@ from bench.support.clients.members import Member
 from wgmap.clock import now
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.agreement import Agreement, Step, Sync
-from wgmap_agent.core.early_crypto import Header, MessageType, Seal, Secrets, read_header
+from wgmap_agent.core.data.agreement import Agreement, Step, Sync
+from wgmap_agent.core.data.early_crypto import Header, MessageType, Seal, Secrets, read_header
 from wgmap_chaos.workloads.noise import (
     INITIATION,
     RESPONSE,

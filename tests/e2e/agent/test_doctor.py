@@ -20,9 +20,9 @@ from wgmap.errors import WgmapError
 from wgmap.protocol.parts import PACKET_BYTES
 from wgmap_agent.cli import doctor
 from wgmap_agent.config import NamesSection, load
-from wgmap_agent.core.registration import CLONE
+from wgmap_agent.core.control.registration import CLONE
 from wgmap_agent.host.control_client import request
-from wgmap_agent.host.dns import LISTEN
+from wgmap_agent.host.names.dns import LISTEN
 from wgmap_chaos.faults import wallclock
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.removal import alive

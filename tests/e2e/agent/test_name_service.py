@@ -19,8 +19,8 @@ from wgmap.addresses import control_address
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import NamesSection, load
-from wgmap_agent.host.dns import LISTEN
-from wgmap_agent.host.resolved import Resolved
+from wgmap_agent.host.names.dns import LISTEN
+from wgmap_agent.host.names.resolved import Resolved
 from wgmap_agent.host.store import make_keys
 from wgmap_chaos.lab.inventory import AgentEntry
 

@@ -17,9 +17,9 @@ from wgmap.addresses import Endpoint, IPAddress
 from wgmap.net.errors import NetworkError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import resolver
-from wgmap_agent.host import dns_listener
-from wgmap_agent.host.dns import LISTEN
-from wgmap_agent.host.dns_listener import MAX_CONNECTIONS, Listener
+from wgmap_agent.host.names import dns_listener
+from wgmap_agent.host.names.dns import LISTEN
+from wgmap_agent.host.names.dns_listener import MAX_CONNECTIONS, Listener
 
 pytestmark = pytest.mark.netns
 PORT = 342

@@ -4,7 +4,7 @@ import pytest
 
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab, start_lab
-from wgmap_agent.core.registration import CLONE, CLONE_MEMORY_S, MAX_RETRY_S
+from wgmap_agent.core.control.registration import CLONE, CLONE_MEMORY_S, MAX_RETRY_S
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Saved
 

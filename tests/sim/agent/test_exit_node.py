@@ -8,7 +8,7 @@ from support.sim.agents.application import PING, ip_packet
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.lab import DELAYS, Lab, start_lab
 from wgmap.addresses import IPAddress, host_prefix
-from wgmap_agent.core.exit_node import CHECK_S, MAX_RETRY_S
+from wgmap_agent.core.data.exit_node import CHECK_S, MAX_RETRY_S
 from wgmap_agent.core.types import ExitChoice, ExitState
 
 WEB = ip_address("198.51.100.7")

@@ -12,9 +12,9 @@ from support.sim.agents.application import Delivery
 from support.sim.agents.lab import start_lab
 from wgmap.lisp.messages import BEGINS, NOTIFIES
 from wgmap.net.routes import MIN_MTU
-from wgmap_agent.core.agreement import MAX_NUMBER, Agreement, Step, Sync
-from wgmap_agent.core.early_crypto import MessageType, Secrets, read_header
-from wgmap_agent.core.path_mtu import SIZES, TINY
+from wgmap_agent.core.data.agreement import MAX_NUMBER, Agreement, Step, Sync
+from wgmap_agent.core.data.early_crypto import MessageType, Secrets, read_header
+from wgmap_agent.core.data.path_mtu import SIZES, TINY
 from wgmap_agent.core.settings import Settings
 
 DELAY_S = 0.001

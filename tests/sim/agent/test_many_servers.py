@@ -9,8 +9,8 @@ from support.sim.agents.cluster import Cluster
 from support.sim.agents.lab import Lab
 from support.sim.agents.map_server import MapServer
 from wgmap.lisp import codec
-from wgmap_agent.core.lookups import MAX_CONSULTED_SERVERS
-from wgmap_agent.core.servers import MAX_SERVERS
+from wgmap_agent.core.control.lookups import MAX_CONSULTED_SERVERS
+from wgmap_agent.core.control.servers import MAX_SERVERS
 
 DELAY_S = 0.005
 UNUSED = 200  # the first host number that no lab here has

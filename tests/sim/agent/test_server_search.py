@@ -14,7 +14,7 @@ from wgmap.addresses import HostPort, IPAddress
 from wgmap.protocol import search
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.joining import InvitedServer
-from wgmap_agent.core.server_search import DISTRUST_S
+from wgmap_agent.core.control.server_search import DISTRUST_S
 from wgmap_cluster.responder.searches import SOURCE_RATE
 from wgmap_cluster.state.rows import SigningKey
 from wgmap_cluster.stream.messages import Removed

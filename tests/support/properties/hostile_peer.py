@@ -36,7 +36,7 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
-from wgmap_agent.core.early_crypto import MessageType, Secrets, read_header
+from wgmap_agent.core.data.early_crypto import MessageType, Secrets, read_header
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
     DeviceEntry,

@@ -9,8 +9,8 @@ from bench.support.clients.data_plane import MAX_SESSIONS, DataPlane, echo
 from bench.support.clients.members import Member
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.core.agreement import Agreement, Step, Sync
-from wgmap_agent.core.early_crypto import MessageType, Seal, Secrets, read_header
+from wgmap_agent.core.data.agreement import Agreement, Step, Sync
+from wgmap_agent.core.data.early_crypto import MessageType, Seal, Secrets, read_header
 from wgmap_chaos.workloads.noise import INITIATION, TRANSPORT, Handshake, answer
 
 NEAR = IPv4Address("10.66.1.1")

@@ -33,7 +33,7 @@ from support.sim.handshake.model import (
     Response,
     Rule,
 )
-from wgmap_agent.core.agreement import Step, Sync
+from wgmap_agent.core.data.agreement import Step, Sync
 
 UNSAFE = "a host is up with a session that its peer cannot read"
 STUCK = "the hosts do not come up although faults have ended"

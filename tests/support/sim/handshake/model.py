@@ -9,7 +9,7 @@ from enum import Enum, auto
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeAlias
 
-from wgmap_agent.core.agreement import Agreement, Step, Sync
+from wgmap_agent.core.data.agreement import Agreement, Step, Sync
 
 # The clock advances only when a reset begins. Its ticks are far apart, and a clock that was set
 # back shows other values than before, because no two real resets begin in the same microsecond.

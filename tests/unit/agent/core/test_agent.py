@@ -18,7 +18,7 @@ from support.sim.agents.lab import DELAYS, ROUNDING_S, Lab, start_lab
 from support.sim.agents.network import ALWAYS, Captured, Fault
 from wgmap.lisp import codec
 from wgmap.lisp.messages import BEGINS, NOTIFIES, MapNotify
-from wgmap_agent.core.early_crypto import PROBE_NUMBER, MessageType, read_header
+from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, read_header
 from wgmap_agent.core.settings import Settings
 
 each_delay = pytest.mark.parametrize("delay", DELAYS)

@@ -11,7 +11,7 @@ from wgmap.lisp.messages import Eid, MapNotify, MapReply, Record
 from wgmap.lisp.sync_token import SyncToken
 from wgmap.net.received import Received
 from wgmap_agent.core import fair_queues
-from wgmap_agent.core.early_crypto import MessageType
+from wgmap_agent.core.data.early_crypto import MessageType
 from wgmap_agent.core.fair_queues import (
     MAX_TOTAL_BYTES,
     MAX_WAIT_S,

@@ -17,8 +17,8 @@ from support.sim.agents.network import ALWAYS, Captured, Fault
 from wgmap.addresses import Endpoint, relay_address
 from wgmap.lisp import codec
 from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, Locator, MapNotify, MapRequest, Record
-from wgmap_agent.core.early_crypto import PROBE_NUMBER, MessageType, Seal, Secrets
-from wgmap_agent.core.flows import WINDOW
+from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, Seal, Secrets
+from wgmap_agent.core.data.flows import WINDOW
 from wgmap_agent.core.types import Mapping
 
 # The two purposes of a lookup that notifies its destination, as flags of the nonce.

@@ -18,7 +18,7 @@ from wgmap_agent.gateway.resolver import (
     QUIET_BURST,
     QueryLimit,
 )
-from wgmap_agent.host.dns import MAX_CACHED_PER_DEVICE, Asker, Forwarder
+from wgmap_agent.host.names.dns import MAX_CACHED_PER_DEVICE, Asker, Forwarder
 
 OVERLAY = ip_network("10.66.0.0/16")
 MAX_CACHED = 2 * MAX_CACHED_PER_DEVICE  # fewer than in the agent, so that a flood is short
@@ -66,8 +66,8 @@ async def forwarder(
 
     monkeypatch.setattr(udp, "open_socket", lambda *_: socket.socket(type=socket.SOCK_DGRAM))
     monkeypatch.setattr(udp.UdpEndpoint, "send", answer)
-    monkeypatch.setattr("wgmap_agent.host.dns.MAX_CACHED", MAX_CACHED)
-    monkeypatch.setattr("wgmap_agent.host.dns.MAX_CACHES", MAX_CACHED)
+    monkeypatch.setattr("wgmap_agent.host.names.dns.MAX_CACHED", MAX_CACHED)
+    monkeypatch.setattr("wgmap_agent.host.names.dns.MAX_CACHES", MAX_CACHED)
     made = Forwarder("wgmap", [OVERLAY], [OVERLAY], "control", lambda: servers)
     yield made
     made.close()

@@ -1,0 +1,349 @@
+"""Discovers the endpoints at which others reach this host, by probing the map servers.
+
+Nothing is inferred from an address range. After a move, the agent sends a probe from each of its
+addresses to each server's endpoints in that family (``wgmap.protocol.nat_probe``). An answer names
+the endpoint that the server saw, which differs from the host's own one behind a NAT. It also
+carries a cookie, without which that server would not register the endpoint.
+
+Each address is in one of three states:
+
+==========  ===================================  ==========================================
+state       meaning                              its timer
+==========  ===================================  ==========================================
+PROBING     an answer is awaited                 probes all servers again, with backoff
+STABLE      no NAT is on the way                 is not set
+TRANSLATED  a NAT is on the way, and may forget  probes one server, and goes to PROBING
+==========  ===================================  ==========================================
+
+A NAT with endpoint-dependent mapping (RFC 4787, section 4.1) shows each server another port. So
+an address's endpoint changes only if a server sees something else than it saw before, and that
+server is the first to answer while PROBING, or had seen the current endpoint.
+"""
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import NamedTuple
+
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork
+from wgmap.protocol import nat_probe
+from wgmap.protocol.nat_probe import Proof
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.control.records import UNUSABLE
+from wgmap_agent.core.control.servers import SELDOM_S, Server, Servers
+from wgmap_agent.core.events import CoreEvent
+from wgmap_agent.core.schedule import NEVER, backoff
+from wgmap_agent.core.types import Attachment, Identity, OutgoingProbe
+
+FIRST_RETRY_S = 0.1
+DISCOVERY_TIMEOUT_S = 0.3  # Then the host is registered without the addresses that got no answer.
+COOKIE_LIFETIME_S = 50.0  # Servers accept a cookie for at least 60 s.
+# The interval of probes that are hardly needed: behind a NAT that keeps the port, and so would
+# choose the same one again, and from an address that gets no answer while another one does.
+IDLE_INTERVAL_S = 300.0
+DEFAULT_WEIGHT = 100
+
+
+class AddressState(Enum):
+    """The progress of discovery for one of the host's addresses."""
+
+    PROBING = auto()
+    STABLE = auto()
+    TRANSLATED = auto()
+
+
+class Observation(NamedTuple):
+    """A server's last answer to a probe from one address."""
+
+    proof: Proof
+    received_at: float
+
+
+@dataclass(slots=True, eq=False)
+class OwnAddress:
+    """One of the host's underlay addresses, and what the servers have seen of it."""
+
+    address: IPAddress
+    state: AddressState = AddressState.PROBING
+    retries: int = 0
+    endpoint: Endpoint | None = None  # the public one; None until a server has answered
+    observations: dict[Server, Observation] = field(default_factory=dict)
+
+
+class ProbePath(NamedTuple):
+    """The way of a probe: from one of our addresses to one endpoint of a server."""
+
+    source: OwnAddress
+    server: Server
+    destination: Endpoint
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointsDiscovered(CoreEvent):
+    """Discovery after a move has ended, or a public endpoint has changed since."""
+
+
+class Discovery:
+    """Probes the map servers, and keeps the public endpoints and their cookies."""
+
+    def __init__(
+        self, context: Context, identity: Identity, attachment: Attachment, servers: Servers
+    ) -> None:
+        self._context = context
+        self._identity = identity
+        self._attachment = attachment
+        self._servers = servers
+        self._timers = context.timers
+        self._addresses: dict[IPAddress, OwnAddress] = {}  # the best first
+        # Unanswered probes. A retry has the same nonce, since on a slow link the first answer
+        # arrives after it.
+        self._salts: dict[ProbePath, bytes] = {}
+        self._paths_by_nonce: dict[bytes, ProbePath] = {}
+        self._moved_at = -NEVER
+        self._is_starting = True
+
+    @property
+    def is_discovering(self) -> bool:
+        """Whether the host has moved, and ``EndpointsDiscovered`` is still to come."""
+        return self._timers.is_set(self._finish)
+
+    def endpoints(self) -> dict[IPAddress, Endpoint]:
+        """Return the public endpoint of each own address that has one, the best first.
+
+        An address is left out if it is translated to another own address, or by the same NAT as a
+        better one. It offers no further path then: the bridge of a container is an example.
+        """
+        endpoints: dict[IPAddress, Endpoint] = {}
+        taken = set(self._addresses)
+        for address, own in self._addresses.items():
+            if own.endpoint is None:
+                continue
+            if own.endpoint.address == address or own.endpoint.address not in taken:
+                endpoints[address] = own.endpoint
+                taken.add(own.endpoint.address)
+        return endpoints
+
+    def proof(self, now: float, address: IPAddress, server: Server) -> Proof | None:
+        """Return a server's unexpired proof for an own address, if there is one."""
+        own = self._addresses.get(address)
+        observation = own.observations.get(server) if own else None
+        if observation is None or now - observation.received_at > COOKIE_LIFETIME_S:
+            return None
+        return observation.proof
+
+    # ---------------------------------------------------------------------------------- events
+
+    def on_move(self, now: float) -> None:
+        """Probe from all addresses, at the start and after they have changed.
+
+        An address that the host still has keeps its endpoint until an answer says otherwise.
+        """
+        previous = self._addresses
+        for own in previous.values():
+            self._timers.cancel(self._on_timer, own)
+        ranked = rank_addresses(self._attachment.underlay, self._identity.ranks)
+        self._addresses = {
+            address: previous.get(address) or OwnAddress(address) for address, _, _ in ranked
+        }
+        self._salts.clear()
+        self._paths_by_nonce.clear()
+        self._moved_at = now
+        self._update_attachment()
+        self._servers.on_move()
+        for own in self._addresses.values():
+            self._start_probing(now, own, self._servers.all)
+        self._timers.call_at(now + DISCOVERY_TIMEOUT_S, self._finish)
+        if not self._salts:  # No server has an endpoint in a family of ours.
+            self._finish(now)
+
+    def on_answer(self, now: float, data: bytes) -> None:
+        """Handle a datagram on the data port that has the type of an answer to a probe."""
+        nonce = nat_probe.nonce_of(data)
+        reflection = nat_probe.read(data, nonce)
+        if reflection is None or nonce not in self._paths_by_nonce:
+            self._context.counters["early_rejected"] += 1
+            return
+        path = self._paths_by_nonce.pop(nonce)
+        proof = Proof(reflection.endpoint, self._salts.pop(path), reflection.cookie)
+        self._servers.on_probe_answered(now, path.server, path.destination)
+        own = path.source
+        previous = own.observations.get(path.server)
+        own.observations[path.server] = Observation(proof, now)
+        was_witness = previous is not None and previous.proof.endpoint == own.endpoint
+        if own.state is not AddressState.PROBING and not (
+            was_witness and proof.endpoint != own.endpoint
+        ):
+            return
+        is_new = own.endpoint is None
+        is_unchanged = previous is not None and previous.proof.endpoint == proof.endpoint
+        if not is_unchanged and proof.endpoint != own.endpoint:
+            self._change_endpoint(now, own, path.server)
+        self._stop_probing(now, own)
+        if self.is_discovering:
+            self._finish_when_ready(now, is_new=is_new)
+
+    def on_registered(self, stored: Collection[Endpoint]) -> None:
+        """Continue with the stored endpoints, if the servers saw different ones."""
+        for own in self._addresses.values():
+            seen = (observation.proof.endpoint for observation in own.observations.values())
+            if own.endpoint not in stored:
+                own.endpoint = next(
+                    (endpoint for endpoint in seen if endpoint in stored), own.endpoint
+                )
+        self._update_attachment()
+
+    def on_peer_silent(self, now: float) -> None:
+        """Check the NAT, if there may be one: it may have restarted, with another address."""
+        if self._attachment.outside is not None or not self.endpoints():
+            self._timers.call_at(now, self._check_nat)  # once for all tunnels of a device dump
+
+    def on_servers_changed(self, now: float) -> None:
+        """Retry soon from addresses without an answer: a server or an endpoint may be new."""
+        for own in self._addresses.values():
+            if own.state is AddressState.PROBING:
+                own.retries = 0
+                self._timers.hasten(now + FIRST_RETRY_S, self._on_timer, own)
+
+    def on_server_silent(self, server: Server) -> None:
+        """Probe a server whose control tunnel is silent, to see which of its endpoints answer."""
+        for own in self._addresses.values():
+            self._send_probes(own, [server])
+
+    def renew_cookies(self, now: float) -> None:
+        """Probe all servers again from the addresses that have an endpoint."""
+        for own in self._addresses.values():
+            if own.endpoint is not None:
+                self._start_probing(now, own, self._servers.all)
+
+    def rediscover(self, now: float, rejected: Collection[Endpoint]) -> None:
+        """Forget endpoints that a server has not accepted. Their next answers count as changes."""
+        for own in self._addresses.values():
+            if own.endpoint in rejected:
+                own.endpoint = None
+                own.observations.clear()
+                self._start_probing(now, own, self._servers.all)
+
+    # ----------------------------------------------------------------------------- one address
+
+    def _start_probing(self, now: float, own: OwnAddress, servers: Iterable[Server]) -> None:
+        own.state = AddressState.PROBING
+        own.retries = 0
+        self._send_probes(own, servers)
+        self._timers.call_at(now + FIRST_RETRY_S, self._on_timer, own)
+
+    def _stop_probing(self, now: float, own: OwnAddress) -> None:
+        assert own.endpoint is not None, "a server has answered"
+        keeps_port = own.endpoint.port == self._identity.data_port
+        is_direct = own.endpoint.address == own.address and keeps_port
+        is_detour = own.address not in self.endpoints() and own.endpoint.address in self._addresses
+        if is_direct or is_detour:
+            own.state = AddressState.STABLE
+            self._timers.cancel(self._on_timer, own)
+            return
+        own.state = AddressState.TRANSLATED
+        interval_s = IDLE_INTERVAL_S if keeps_port else self._context.settings.keepalive_s or NEVER
+        self._timers.call_at(
+            now + interval_s * self._context.rng.uniform(0.8, 1.0), self._on_timer, own
+        )
+
+    def _on_timer(self, now: float, own: OwnAddress) -> None:
+        if own.state is AddressState.TRANSLATED:
+            self._start_probing(now, own, self._witness(now, own))
+            return
+        own.retries += 1
+        self._send_probes(own, self._servers.all)
+        is_spare = own.endpoint is None and bool(self.endpoints())
+        max_wait_s = IDLE_INTERVAL_S if is_spare else SELDOM_S
+        wait_s = backoff(FIRST_RETRY_S, max_wait_s, own.retries, self._context.rng)
+        self._timers.call_at(now + wait_s, self._on_timer, own)
+
+    def _witness(self, now: float, own: OwnAddress) -> list[Server]:
+        """Return the most preferred server that saw the address's endpoint, as a list."""
+        for server in self._servers.order(now):
+            observation = own.observations.get(server)
+            if observation is not None and observation.proof.endpoint == own.endpoint:
+                return [server]
+        return self._servers.all
+
+    def _check_nat(self, now: float) -> None:
+        self._context.effects.wake += self._servers.peers()  # The servers can't reach us either.
+        for own in self._addresses.values():
+            if own.state is not AddressState.STABLE:
+                self._start_probing(now, own, self._witness(now, own))
+
+    def _change_endpoint(self, now: float, own: OwnAddress, server: Server) -> None:
+        """Use the endpoint that a server has just seen. Other servers' answers are outdated."""
+        previous = self.endpoints()
+        observation = own.observations[server]
+        if own.endpoint is not None:  # The registration may need the other servers' cookies too.
+            self._send_probes(own, (other for other in self._servers.all if other is not server))
+        own.observations = {server: observation}
+        own.endpoint = observation.proof.endpoint
+        outside = self._attachment.outside
+        self._update_attachment()
+        if self._attachment.outside != outside:  # The NAT has lost the control tunnels as well.
+            self._context.effects.wake += self._servers.peers()
+        if self.endpoints() != previous and not self.is_discovering:
+            self._finish(now)
+
+    def _send_probes(self, own: OwnAddress, servers: Iterable[Server]) -> None:
+        for server in servers:
+            key = nat_probe.mac_key(server.info.control_key)
+            for destination in server.candidates:
+                if destination.address.version == own.address.version:
+                    nonce = self._nonce_for(ProbePath(own, server, destination))
+                    probe = OutgoingProbe(own.address, destination, nat_probe.probe(key, nonce))
+                    self._context.replies.probes.append(probe)
+
+    def _nonce_for(self, path: ProbePath) -> bytes:
+        if path not in self._salts:
+            self._salts[path] = self._context.rng.randbytes(nat_probe.SALT_BYTES)
+        nonce = nat_probe.peer_nonce(self._identity.control_address.packed, self._salts[path])
+        self._paths_by_nonce[nonce] = path
+        return nonce
+
+    # --------------------------------------------------------------------------- all addresses
+
+    def _finish_when_ready(self, now: float, *, is_new: bool) -> None:
+        """End discovery after an answer, or shorten it. ``is_new``: the address had no endpoint.
+
+        After a move, traffic waits for the first new endpoint, and later ones follow in another
+        registration. Otherwise the remaining addresses get as long again as this answer took, so
+        that a restart does not take a working endpoint from the mapping.
+        """
+        is_complete = all(path.source.state is not AddressState.PROBING for path in self._salts)
+        if is_complete or (is_new and not self._is_starting):
+            self._finish(now)
+        else:
+            self._timers.hasten(now + (now - self._moved_at), self._finish)
+
+    def _finish(self, _: float) -> None:
+        self._is_starting = False
+        self._timers.cancel(self._finish)
+        self._context.events.append(EndpointsDiscovered())
+
+    def _update_attachment(self) -> None:
+        port = self._identity.data_port
+        translated = (public for own, public in self.endpoints().items() if public != (own, port))
+        self._attachment.outside = next(translated, None)
+
+
+def rank_addresses(
+    addresses: Iterable[IPAddress], configured: Collection[tuple[IPNetwork, int, int]]
+) -> list[tuple[IPAddress, int, int]]:
+    """Return own addresses with their priorities and weights, without those of priority 255.
+
+    ``configured`` has prefixes with priorities and weights. Of the addresses outside them, the
+    first of each family is preferred.
+    """
+    ranked = []
+    families = set[int]()
+    for address in addresses:
+        rank = next((rank for prefix, *rank in configured if address in prefix), None)
+        if rank is None:
+            rank = [2 if address.version in families else 1, DEFAULT_WEIGHT]
+            families.add(address.version)
+        priority, weight = rank
+        if priority != UNUSABLE:
+            ranked.append((address, priority, weight))
+    return ranked

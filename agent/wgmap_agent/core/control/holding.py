@@ -1,0 +1,185 @@
+"""A member's part in deciding who holds its group's prefixes (``wgmap.protocol.holding``, ADR 26).
+
+With a floating address, a member takes the prefixes as its own exactly while it has that address,
+even without a map server. It claims them at once when the address arrives. After that it claims
+only free prefixes, so two members with the address do not take turns, and whichever keeps the
+address gets them in the end.
+
+Without an address, a member has the prefixes while the servers last said so.
+"""
+
+from ipaddress import IPv6Address
+from operator import attrgetter
+from typing import NamedTuple
+
+from wgmap.protocol import holding
+from wgmap.protocol.holding import HEARTBEAT_S, RECENT_S, SILENCE_S, Claim, Heartbeat, Standing
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.control.servers import Servers
+from wgmap_agent.core.events import HoldingChanged
+from wgmap_agent.core.schedule import NEVER
+from wgmap_agent.core.types import Attachment, Group, GroupStatus, Saved
+
+# Without a majority of the servers, the holder may be alive behind a partition. Those that answer
+# must then have missed it for this long.
+MINORITY_SILENCE_S = 5 * SILENCE_S
+CLAIM_INTERVAL_S = 0.9 * HEARTBEAT_S  # The answers to one round of heartbeats cause one claim.
+ALIVE_S = 1.5 * HEARTBEAT_S  # A server that has answered since then has answered the last round.
+SPLIT_FIX = "let VRRP or whatever moves the address pass between the members; check its log"
+NO_ADDRESS_FIX = "give one member the address, usually by starting keepalived"
+NO_HOLDER_FIX = "see `wgmap group show`: the group may be suspended, or no member be registered"
+
+
+class _Answer(NamedTuple):
+    standing: Standing
+    received_at: float
+
+
+class Holding:
+    """Sends the heartbeats and the claims, and sets ``Saved.is_holder`` and ``Attachment.held``."""
+
+    def __init__(
+        self, context: Context, group: Group, saved: Saved, attachment: Attachment, servers: Servers
+    ) -> None:
+        self._context = context
+        self._group = group
+        self._saved = saved
+        self._attachment = attachment
+        self._servers = servers
+        self._answers: dict[IPv6Address, _Answer] = {}  # the last one of each server
+        self._address_since = NEVER
+        self._is_address_new = False  # The servers have not yet given us the prefixes for it.
+        self._claimed_at = -NEVER
+        self._claims = 0
+        self._is_displaced = False  # We have the address, but another member took the prefixes.
+
+    def start(self, now: float) -> None:
+        """Continue where the former run has ended, so that an address that it had is not new."""
+        if self._saved.is_holder:
+            self._address_since = now
+            self._attachment.held = self._group.prefixes
+        self._context.timers.call_at(now, self._beat)
+
+    def on_address(self, now: float, *, has_address: bool) -> None:
+        """Process the presence of the floating address on this host."""
+        if self._group.address is None or has_address == self._is_ready:
+            return
+        self._address_since = now if has_address else NEVER
+        self._is_address_new = has_address
+        self._is_displaced = False
+        self._claimed_at = -NEVER
+        self._set_holder(is_holder=has_address)
+        self._claim(now)
+        self._beat(now)
+
+    def on_message(self, now: float, source: IPv6Address, data: bytes) -> None:
+        """Process a datagram that starts with ``holding.MESSAGE``."""
+        if source not in self._addresses():
+            self._context.counters["datagram_unknown_source"] += 1
+            return
+        try:
+            self._answers[source] = _Answer(holding.decode_standing(data), now)
+        except ValueError:
+            self._context.counters["datagram_malformed"] += 1
+            return
+        newest = self._newest(now)
+        assert newest is not None
+        if self._group.address is None:
+            self._set_holder(is_holder=newest.is_yours)
+        if newest.is_yours:
+            self._attachment.regains += self._is_displaced
+            self._is_displaced = False
+            self._is_address_new = False
+            self._claimed_at = -NEVER
+        elif newest.holder and self._saved.is_holder and not self._is_address_new:
+            self._is_displaced = True
+        self._claim(now)
+        self._report_problems(now, newest)
+
+    def status(self, now: float) -> GroupStatus:
+        """Describe the membership for ``wgmap-agent status``."""
+        group = self._group
+        newest = self._newest(now)
+        return GroupStatus(
+            name=group.name,
+            address=None if group.address is None else str(group.address),
+            prefixes=tuple(map(str, group.prefixes)),
+            holds=self._saved.is_holder,
+            holder=(newest.holder or None) if newest else None,
+            gateway_key=None if group.gateway_key is None else str(group.gateway_key),
+        )
+
+    @property
+    def _is_ready(self) -> bool:
+        return self._address_since < NEVER if self._group.address else self._group.is_complete
+
+    def _addresses(self) -> list[IPv6Address]:
+        return sorted(server.info.control_address for server in self._servers.all)
+
+    def _recent(self, now: float, max_age_s: float = RECENT_S) -> dict[IPv6Address, Standing]:
+        return {
+            address: answer.standing
+            for address, answer in self._answers.items()
+            if now - answer.received_at <= max_age_s
+        }
+
+    def _newest(self, now: float) -> Standing | None:
+        return max(self._recent(now).values(), key=attrgetter("index"), default=None)
+
+    def _set_holder(self, *, is_holder: bool) -> None:
+        if is_holder != self._saved.is_holder:
+            self._saved.is_holder = is_holder
+            self._attachment.held = self._group.prefixes if is_holder else ()
+            self._context.events.append(HoldingChanged())
+
+    def _beat(self, now: float) -> None:
+        self._context.timers.call_at(now + HEARTBEAT_S, self._beat)
+        datagram = holding.encode(Heartbeat(self._is_ready))
+        self._context.replies.datagrams += [(address, datagram) for address in self._addresses()]
+
+    def _claim(self, now: float) -> None:
+        """Claim the prefixes if that is due. Each attempt goes to the next server that answers."""
+        if not self._is_ready or now - self._claimed_at < CLAIM_INTERVAL_S:
+            return
+        if self._is_address_new:
+            claim = Claim.NEW_ADDRESS
+            candidates = sorted(self._recent(now, ALIVE_S)) or self._addresses()
+        else:
+            claim = Claim.IF_FREE
+            candidates = self._witnesses(now)
+        if not candidates:
+            return
+        self._claims = self._claims + 1 if now - self._claimed_at < RECENT_S else 0
+        self._claimed_at = now
+        server = candidates[self._claims % len(candidates)]
+        self._context.replies.datagrams.append((server, holding.encode(Heartbeat(True, claim))))
+
+    def _witnesses(self, now: float) -> list[IPv6Address]:
+        """Return the servers that call the prefixes free, if there are enough of them."""
+        newest = self._newest(now)
+        if newest is None or newest.is_yours:
+            return []
+        answers = self._recent(now, ALIVE_S)
+        silences = {
+            address: standing.silence_s
+            for address, standing in answers.items()
+            if standing.holder == newest.holder and standing.silence_s >= SILENCE_S
+        }
+        is_majority = 2 * len(silences) > len(self._servers.all)
+        is_long = all(silences.get(address, 0.0) >= MINORITY_SILENCE_S for address in answers)
+        return sorted(silences) if is_majority or is_long else []
+
+    def _report_problems(self, now: float, newest: Standing) -> None:
+        """Report a split brain or a missing holder. Both end by themselves without new reports."""
+        group = self._group
+        problems = self._context.problems
+        # After a failover, the servers remember the former holder's last heartbeat for a while.
+        if group.address and newest.other_ready and now - self._address_since > SILENCE_S:
+            what = f"both this host and {newest.other_ready} have the address of group {group.name}"
+            problems.add(now, SPLIT_FIX, what, SPLIT_FIX, RECENT_S)
+        if any(standing.silence_s < 2 * SILENCE_S for standing in self._recent(now).values()):
+            problems.remove(NO_HOLDER_FIX)
+        else:
+            is_unused = group.address and not (self._is_ready or newest.other_ready)
+            fix = NO_ADDRESS_FIX if is_unused else NO_HOLDER_FIX
+            problems.add(now, NO_HOLDER_FIX, f"no member serves group {group.name}", fix, RECENT_S)

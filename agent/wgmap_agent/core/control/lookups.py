@@ -1,0 +1,339 @@
+"""Hedged lookups of mappings at the map servers (ADR 9).
+
+A lookup goes to the preferred server first, and to one more after two round trips without a reply.
+So a server that has just died costs milliseconds. Repeats follow with exponential backoff, each to
+three servers. Only the fourth goes to all that are left, in case most of a large cluster has died.
+
+Copies help against a dead server, and harm an overloaded one. If even the first reply to a lookup
+was slow, the servers count as *overloaded* until a lookup is answered quickly again. Meanwhile each
+timeout is at least twice as long as that reply took, and causes a single request.
+
+The first of these ends the lookup, with a ``LookupFinished`` event:
+
+- An authoritative reply arrives.
+- Only non-authoritative replies have arrived, and the other servers had time to send a better one.
+- Packets are waiting, no server answers, and the destination is a known peer.
+- ``Settings.lookup_timeout_s`` has passed.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+
+from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.lisp.messages import MapReply, Record
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.control.known_peers import KnownPeers
+from wgmap_agent.core.control.map_requests import RequestEncoder
+from wgmap_agent.core.control.records import MappingUpdate, RecordReader, is_confirmed
+from wgmap_agent.core.control.servers import Server, Servers
+from wgmap_agent.core.events import CoreEvent
+from wgmap_agent.core.nonces import SEQUENCE_BITS, Purpose, purpose_of
+from wgmap_agent.core.rate_limit import LeakyBucket
+from wgmap_agent.core.schedule import BoundedDict, backoff
+from wgmap_agent.core.settings import Settings
+from wgmap_agent.core.types import Mapping, Refusal
+
+MAX_HEDGE_DELAY_S = 0.5  # The estimate of a round trip may be far too high.
+REPEAT_SERVERS = 3  # that get one repeat: all of a usual cluster
+REPEAT_TO_ALL = 4  # the number of the repeat that goes to all servers that were not asked yet
+# For a second opinion: after a non-authoritative reply, or if the peer may not have been notified.
+MAX_CONSULTED_SERVERS = 5
+MAX_BACKOFF_FACTOR = 20  # the longest interval between retries, in ``Settings.lookup_retry_s``
+KNOWN_PEER_DELAY_S = 1.5  # Then a known peer is used, although a server may still answer.
+MAX_NEGATIVE_ENTRIES = 4096
+DENIAL_TTL_S = 1.0  # No server tells us when a rule begins to allow a pair.
+
+
+@dataclass(slots=True, eq=False)
+class Lookup:
+    """One lookup of a prefix. All of its Map-Requests have the same nonce."""
+
+    prefix: IPNetwork
+    nonce: int
+    started_at: float
+    request: bytes
+    repeats: int = 0  # The hedge is not one of them.
+    requests: Counter[Server] = field(default_factory=Counter)  # how often each server was asked
+    asked_at: dict[Server, float] = field(default_factory=dict)  # the first request to each server
+    last_asked_at: dict[Server, float] = field(default_factory=dict)
+    replied: set[Server] = field(default_factory=set)
+    records: tuple[Record, ...] = ()  # of the best reply so far
+    server: Server | None = None  # the sender of ``records``, which has subscribed us to the peer
+
+
+@dataclass(frozen=True, slots=True)
+class LookupFinished(CoreEvent):
+    """A lookup was answered, or has timed out. After a timeout, ``update`` is empty."""
+
+    lookup: Lookup
+    update: MappingUpdate
+
+
+@dataclass(frozen=True, slots=True)
+class ServerListReceived(CoreEvent):
+    """A lookup of the control prefix was answered. ``Servers`` has applied the list already."""
+
+    server: Server
+    mapping: Mapping
+
+
+def is_authoritative(reply: MapReply, delay_s: float, settings: Settings) -> bool:
+    """Return whether a reply that came ``delay_s`` after its request describes the present.
+
+    A late reply does not, whatever its A bit says: the server may have been paused before it sent.
+    """
+    return delay_s <= settings.staleness_s and is_confirmed(reply.records)
+
+
+class Lookups:
+    """The pending lookups, at most one for each prefix. ``len()`` counts them."""
+
+    def __init__(
+        self,
+        context: Context,
+        servers: Servers,
+        encoder: RequestEncoder,
+        reader: RecordReader,
+        known_peers: KnownPeers,
+    ) -> None:
+        self._context = context
+        self._settings = context.settings
+        self._counters = context.counters
+        self._timers = context.timers
+        self._servers = servers
+        self._encoder = encoder
+        self._reader = reader
+        self._known_peers = known_peers
+        self._by_prefix: dict[IPNetwork, Lookup] = {}
+        self._by_nonce: dict[int, Lookup] = {}
+        # Any local program can cause CONTACT lookups, for example by a scan, so they are paced.
+        self._contact_limit = LeakyBucket(context.settings.lookups_per_s)
+        self._negative_cache = BoundedDict[IPAddress, Refusal](MAX_NEGATIVE_ENTRIES)
+        self._overload_delay_s = 0.0  # of the last lookup's first reply; 0 unless that was slow
+
+    def __len__(self) -> int:
+        return len(self._by_prefix)
+
+    def start(self, now: float, prefix: IPNetwork, nonce: int, *, ask_many: bool = False) -> bool:
+        """Start a lookup, and return whether it was started.
+
+        It is refused if a limit is reached, or if the prefix has a pending lookup whose purpose is
+        at least as urgent. A less urgent one is replaced. ``ask_many`` asks several servers at
+        once: use it after a failed contact, because one server may be unable to notify the peer.
+        """
+        pending = self._by_prefix.get(prefix)
+        if pending is not None:
+            if purpose_of(pending.nonce) >= purpose_of(nonce):
+                return False
+            self._remove(pending)
+        elif self._is_full() or not self._admit(now, nonce, self._settings.max_lookups):
+            self._counters["lookup_limit_reached"] += 1
+            return False
+        servers = self._servers.order(now)
+        others = servers[1:] if ask_many and not self._overload_delay_s else []
+        if len(others) >= MAX_CONSULTED_SERVERS:  # Each attempt tries other ones.
+            others = self._context.rng.sample(others, MAX_CONSULTED_SERVERS - 1)
+        self._add(now, prefix, nonce, [servers[0], *others])
+        return True
+
+    def start_refresh(self, now: float, prefix: IPNetwork, server: Server) -> bool:
+        """Start a lookup that goes to ``server`` first, and of which the peer is not notified.
+
+        Returns False if the prefix has a pending lookup, or if too many are pending.
+        """
+        if prefix in self._by_prefix or self._is_full():
+            return False
+        # No contact uses this nonce, so it needs no sequence number.
+        nonce = self._context.rng.getrandbits(SEQUENCE_BITS)
+        self._add(now, prefix, nonce, [server])
+        return True
+
+    def is_pending(self, prefix: IPNetwork) -> bool:
+        """Return whether the lookup of a prefix is under way."""
+        return prefix in self._by_prefix
+
+    def cancel(self, prefix: IPNetwork) -> None:
+        """Cancel the pending lookup of a prefix, if there is one. Its replies will be ignored."""
+        lookup = self._by_prefix.get(prefix)
+        if lookup is not None:
+            self._remove(lookup)
+
+    def cached_refusal(self, address: IPAddress) -> Refusal | None:
+        """Return the ICMP error for an address that got a negative reply a moment ago."""
+        return self._negative_cache.get(address)
+
+    def forget_refusals(self, mapping: Mapping) -> None:
+        """End the negative replies for a peer's addresses. Those for its networks expire soon."""
+        for prefix in mapping.prefixes if self._negative_cache else ():
+            self._negative_cache.pop(prefix.network_address, None)
+
+    def on_reply(self, now: float, server: Server, reply: MapReply) -> None:
+        """Handle a Map-Reply (RFC 9301, section 5.4)."""
+        lookup = self._by_nonce.get(reply.nonce)
+        if lookup is None or not reply.records:
+            self._counters["reply_unsolicited"] += 1
+            return
+        # A revalidation waits for the other servers, so its delay says nothing about this one.
+        if not lookup.replied and purpose_of(lookup.nonce) is not Purpose.REVALIDATE:
+            self._detect_overload(now - lookup.last_asked_at.get(server, now))
+        delay_s = now - lookup.asked_at.get(server, now)
+        if is_authoritative(reply, delay_s, self._settings):
+            lookup.records = reply.records
+            lookup.server = server
+            self._finish(now, lookup)
+        else:
+            self._on_unconfirmed_reply(now, lookup, server, reply.records)
+
+    def _detect_overload(self, delay_s: float) -> None:
+        """Judge the delay of a lookup's first reply.
+
+        It counts from the last request to that server, so that a lost packet is no overload.
+        """
+        usual_s = self._settings.hedge_rtts * self._servers.shortest_rtt()
+        if all(server.rtt is None for server in self._servers.all):
+            usual_s = MAX_HEDGE_DELAY_S  # The request may have waited for a handshake.
+        is_slow = delay_s > usual_s + self._settings.lookup_retry_s / 2
+        self._overload_delay_s = delay_s if is_slow else 0.0
+
+    def _on_unconfirmed_reply(
+        self, now: float, lookup: Lookup, server: Server, records: tuple[Record, ...]
+    ) -> None:
+        """Keep a non-authoritative reply as a fallback, and ask other servers."""
+        lookup.replied.add(server)
+        is_positive = any(record.locators for record in records)
+        if is_positive or not lookup.records:
+            lookup.records = tuple(replace(record, authoritative=False) for record in records)
+            lookup.server = server
+        responsive = self._servers.responsive(now)
+        max_servers = 2 if self._overload_delay_s else MAX_CONSULTED_SERVERS
+        room = max(0, max_servers - len(lookup.asked_at))
+        self._send(
+            now, lookup, [other for other in responsive if not lookup.requests[other]][:room]
+        )
+        if lookup.replied.issuperset(other for other in responsive if lookup.requests[other]):
+            self._finish(now, lookup)
+            return
+        self._timers.call_at(now + self._settings.lookup_retry_s, self._on_timeout, lookup)
+
+    def _on_timeout(self, now: float, lookup: Lookup) -> None:
+        if lookup.records:
+            self._finish(now, lookup)
+        elif now - lookup.started_at >= self._settings.lookup_timeout_s:
+            self._counters["lookup_timed_out"] += 1
+            self._finish(now, lookup)
+        elif mapping := self._fallback_mapping(now, lookup):
+            self._counters["lookup_cache_hits"] += 1
+            self._remove(lookup)
+            self._context.events.append(LookupFinished(lookup, MappingUpdate([mapping])))
+        else:
+            self._retry(now, lookup)
+
+    def _fallback_mapping(self, now: float, lookup: Lookup) -> Mapping | None:
+        """Return the destination's mapping from the known peers, if it is time to use it."""
+        if purpose_of(lookup.nonce) is not Purpose.CONTACT:
+            return None
+        if now - lookup.started_at < KNOWN_PEER_DELAY_S and not self._servers.is_alone:
+            return None
+        return self._known_peers.longest_match(now, lookup.prefix.network_address)
+
+    def _retry(self, now: float, lookup: Lookup) -> None:
+        """Hedge the lookup or, if that was done, repeat it."""
+        servers = self._servers.order(now)
+        if self._may_hedge(lookup):
+            self._counters["lookup_hedged"] += 1
+            self._send(
+                now, lookup, [server for server in servers if not lookup.requests[server]][:1]
+            )
+        else:
+            lookup.repeats += 1
+            # A repeat can wait for its next turn and a first packet cannot, so repeats get only
+            # half of the burst. The first one is free: it may be the first to find a live server.
+            burst = self._settings.max_lookups // 2
+            if lookup.repeats == 1 or self._admit(now, lookup.nonce, burst):
+                self._counters["lookup_retried"] += 1
+                self._send(now, lookup, self._choose_for_repeat(lookup, servers))
+        self._set_timeout(now, lookup)
+
+    def _may_hedge(self, lookup: Lookup) -> bool:
+        return len(lookup.asked_at) == 1 and len(self._servers.all) > 1
+
+    def _choose_for_repeat(self, lookup: Lookup, servers: list[Server]) -> list[Server]:
+        """Return the recipients of a repeat. ``servers`` has all, the preferred one first."""
+        in_turn = sorted(servers, key=lambda server: (server.unresponsive, lookup.requests[server]))
+        if self._overload_delay_s:
+            return in_turn[:1]
+        chosen = in_turn[:REPEAT_SERVERS]
+        unasked = [server for server in in_turn if not lookup.requests[server]]
+        if lookup.repeats == 1 and chosen[0] in unasked:
+            return unasked[:REPEAT_SERVERS]  # The others may still answer.
+        if lookup.repeats == REPEAT_TO_ALL:
+            return list(dict.fromkeys((*chosen, *unasked)))
+        return chosen
+
+    def _is_full(self) -> bool:
+        return len(self._by_prefix) >= self._settings.max_lookups
+
+    def _admit(self, now: float, nonce: int, burst: int) -> bool:
+        return purpose_of(nonce) is not Purpose.CONTACT or self._contact_limit.admit(now, burst)
+
+    def _add(self, now: float, prefix: IPNetwork, nonce: int, servers: list[Server]) -> None:
+        self._counters["lookup_sent"] += 1
+        lookup = Lookup(prefix, nonce, now, self._encoder.encode(prefix, nonce))
+        self._by_prefix[prefix] = lookup
+        self._by_nonce[nonce] = lookup
+        if servers[0].rtt is None and not self._overload_delay_s:
+            servers = self._servers.order(now)  # The first lookup measures all round trips.
+        self._send(now, lookup, servers)
+        self._set_timeout(now, lookup)
+
+    def _remove(self, lookup: Lookup) -> None:
+        self._timers.cancel(self._on_timeout, lookup)
+        del self._by_prefix[lookup.prefix]
+        del self._by_nonce[lookup.nonce]
+
+    def _send(self, now: float, lookup: Lookup, servers: Iterable[Server]) -> None:
+        for server in servers:
+            lookup.requests[server] += 1
+            lookup.asked_at.setdefault(server, now)
+            lookup.last_asked_at[server] = now
+            self._servers.ask(now, server, lookup.request, lookup.nonce)
+
+    def _set_timeout(self, now: float, lookup: Lookup) -> None:
+        """Wait for the hedging delay, or back off if the lookup was hedged already."""
+        settings = self._settings
+        first_server = next(iter(lookup.asked_at))
+        delay_s = settings.hedge_rtts * (first_server.rtt or 0.0)
+        if purpose_of(lookup.nonce) is Purpose.REVALIDATE:
+            delay_s *= 2  # The server consults the leader before it answers.
+        delay_s = min(max(delay_s, settings.hedge_min_s), MAX_HEDGE_DELAY_S)
+        # A server drops a request that has waited for the staleness limit.
+        delay_s = max(delay_s, min(2 * self._overload_delay_s, settings.staleness_s))
+        if not self._may_hedge(lookup):
+            initial_s = max(delay_s, settings.lookup_retry_s)
+            max_s = MAX_BACKOFF_FACTOR * settings.lookup_retry_s
+            delay_s = backoff(initial_s, max_s, lookup.repeats, self._context.rng)
+        self._timers.call_at(now + delay_s, self._on_timeout, lookup)
+
+    def _finish(self, now: float, lookup: Lookup) -> None:
+        """End a lookup with the best records that it got, which may be none."""
+        self._remove(lookup)
+        if lookup.server and (server_list := self._servers.listed(now, lookup.records)):
+            self._context.events.append(ServerListReceived(lookup.server, server_list))
+            return
+        update = self._reader.read(now, lookup.records)
+        if not is_confirmed(lookup.records):
+            expires = now + self._settings.unconfirmed_s
+            update.mappings = [replace(mapping, expires=expires) for mapping in update.mappings]
+        elif not update.mappings:
+            self._known_peers.remove_prefix(lookup.prefix)
+        if not update.mappings and update.refusal is not None:
+            address = lookup.prefix.network_address
+            self._negative_cache[address] = update.refusal
+            is_denial = update.refusal is Refusal.PROHIBITED
+            ttl_s = DENIAL_TTL_S if is_denial else self._settings.negative_ttl_s
+            self._timers.call_at(now + ttl_s, self._expire_refusal, address)
+        self._context.events.append(LookupFinished(lookup, update))
+
+    def _expire_refusal(self, _now: float, address: IPAddress) -> None:
+        self._negative_cache.pop(address, None)

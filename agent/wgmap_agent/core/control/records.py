@@ -1,0 +1,282 @@
+"""Turns the mapping records of a message (RFC 9301, section 5.4) into one ``Mapping`` per peer.
+
+A record is rejected, and counted as ``record_rejected_<reason>``, if it belongs to another
+instance, lies outside the overlay, overlaps our own prefixes, has our own key, names a revoked
+peer, or has no locator that WireGuard can use. A suspended host takes all peers for revoked. Only
+map servers send records. These checks keep even a faulty server from diverting our traffic.
+
+A first packet waits for this code, so it uses plain loops, which are faster than generators.
+"""
+
+import hashlib
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from operator import attrgetter
+
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
+from wgmap.lisp.messages import Action, Locator, Record
+from wgmap.lisp.records import DEFAULT_PORT
+from wgmap.lisp.sync_token import SyncToken
+from wgmap.wg.keys import KEY_BYTES, PublicKey
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.packet import is_unicast
+from wgmap_agent.core.prefixes import is_covered, overlaps
+from wgmap_agent.core.types import Attachment, Identity, Mapping, Refusal, Saved, Withdrawal
+
+DYNAMIC_PORTS = range(49152, 65536)  # assigned to no service (RFC 6335, section 6)
+MAX_ENDPOINTS = 8  # of a peer
+MAX_REVOKED = 4096  # peer IDs that are remembered; the oldest is evicted
+UNUSABLE = 255  # the priority of a locator that must not be used (RFC 9301, section 5.4)
+_NO_KEY = bytes(KEY_BYTES)  # No peer has this key.
+_DENYING_ACTIONS = (Action.POLICY_DENIED, Action.AUTHENTICATION_FAILURE)
+_MIN_WEIGHT = 1e-9  # stands in for a weight of 0
+_BY_PRIORITY = attrgetter("priority")
+
+
+@dataclass(slots=True)
+class MappingUpdate:
+    """The accepted content of one message."""
+
+    mappings: list[Mapping] = field(default_factory=list)  # one for each peer
+    withdrawals: list[Withdrawal] = field(default_factory=list)
+    revoked: set[int] = field(default_factory=set)  # peer IDs
+    denied: set[int] = field(default_factory=set)  # the same, of peers that may be allowed again
+    refusal: Refusal | None = None  # the ICMP error for senders, if there is a negative record
+
+
+class RecordReader:
+    """Validates records for one agent. It is the only writer of the saved revocations."""
+
+    def __init__(
+        self, context: Context, identity: Identity, saved: Saved, attachment: Attachment
+    ) -> None:
+        self._counters = context.counters
+        self._identity = identity
+        self._saved = saved
+        self._attachment = attachment
+        self._own_prefixes = (*identity.prefixes, host_prefix(identity.control_address))
+        self._own_keys = {identity.data_key}
+        self._revoked = set(saved.revoked)
+
+    def add_own_key(self, key: PublicKey) -> None:
+        """Reject records with this key from now on. Call it before a new key is registered."""
+        self._own_keys.add(key)
+
+    def read(self, now: float, records: Iterable[Record]) -> MappingUpdate:
+        """Group records by peer, validate them, and remember the revocations among them."""
+        update = MappingUpdate()
+        records_by_peer: dict[int | bytes | None, list[Record]] = {}
+        for record in records:
+            if record.eid.instance != self._identity.instance:
+                self._counters["record_rejected_other_instance"] += 1
+            elif record.peer_id and record.action in _DENYING_ACTIONS:
+                is_denial = record.action is Action.POLICY_DENIED
+                (update.denied if is_denial else update.revoked).add(record.peer_id)
+            elif record.peer_id or record.locators:
+                # Records without a peer ID are told apart by their keys.
+                peer = record.peer_id or record.locators[0].key
+                records_by_peer.setdefault(peer, []).append(record)
+            elif record.action in _DENYING_ACTIONS:
+                update.refusal = Refusal.PROHIBITED
+            else:
+                update.refusal = Refusal.UNREACHABLE
+        if update.revoked:
+            self._remember_revoked(update.revoked)
+        for peer_records in records_by_peer.values():
+            mapping = self._read_mapping(now, peer_records)
+            if mapping is not None:
+                update.mappings.append(mapping)
+            elif peer_id := peer_records[0].peer_id:
+                update.withdrawals.append(Withdrawal(peer_id, _map_versions(peer_records)))
+        return update
+
+    def on_sync_token(self, token: SyncToken) -> None:
+        """Advance the number up to which all revocations are known, if the token leaves no gap.
+
+        The token's message had the revocations after ``token.since``, up to ``token.number``.
+        """
+        known = self._saved.revocation
+        if known is None or token.since == token.number < known:
+            self._saved.revocation = token.number
+        elif token.since <= known:
+            self._saved.revocation = max(known, token.number)
+
+    def _remember_revoked(self, peer_ids: set[int]) -> None:
+        if new_ids := peer_ids - self._revoked:
+            self._saved.revoked = (*self._saved.revoked, *new_ids)[-MAX_REVOKED:]
+            self._revoked = set(self._saved.revoked)
+
+    def _read_mapping(self, now: float, records: list[Record]) -> Mapping | None:
+        """Return the mapping in the records of one peer, or None if all are rejected.
+
+        The key and the endpoints are taken from the first record.
+        """
+        first = records[0]
+        if not first.ttl_minutes:
+            return None
+        locators = self._usable_locators(first.locators)
+        peer_reason = self._check_peer(first.peer_id, locators)
+        accepted = []
+        for record in records:
+            if reason := peer_reason or self._check_prefix(record.eid.prefix):
+                self._counters[f"record_rejected_{reason}"] += 1
+            else:
+                accepted.append(record)
+        if not accepted:
+            return None
+        return Mapping(
+            key=PublicKey(locators[0].key or _NO_KEY),
+            endpoints=self._endpoints(locators),
+            prefixes=_map_versions(accepted),
+            expires=now + 60.0 * min([record.ttl_minutes for record in accepted]),
+            confirmed=now if is_confirmed(accepted) else None,
+            has_nat=self._has_nat(locators),
+            peer_id=first.peer_id,
+            is_partial=first.partial,
+            name=first.peer_name,
+            grants=None if first.grants is None else _grants(accepted),
+        )
+
+    def _has_nat(self, locators: list[Locator]) -> bool:
+        """Return ``Mapping.has_nat`` for a peer's usable locators, of which the relay is last."""
+        last = locators[-1]
+        if self._is_relay(last) and (last.weight or len(locators) == 1):
+            return True
+        return any(locator.private_address is not None for locator in locators)
+
+    def _check_peer(self, peer_id: int, locators: list[Locator]) -> str | None:
+        """Return the reason for rejecting a peer with these usable locators, or None."""
+        # A server that lags behind, or is cut off, still serves the hosts of a suspended instance.
+        if peer_id in self._revoked or self._saved.is_suspended:
+            return "revoked_key"
+        if not locators:
+            return "no_usable_endpoint"
+        if locators[0].key in self._own_keys:
+            return "own_key"
+        return None
+
+    def _check_prefix(self, prefix: IPNetwork) -> str | None:
+        """Return the reason for rejecting a prefix, or None."""
+        if not is_covered(prefix, self._identity.overlay):
+            return "outside_overlay"
+        if overlaps(prefix, self._own_prefixes) or overlaps(prefix, self._attachment.held):
+            return "own_prefix"
+        return None
+
+    def _usable_locators(self, locators: tuple[Locator, ...]) -> list[Locator]:
+        """Return the locators that WireGuard can use, by priority. All have the first one's key.
+
+        Address families that this host lacks are left out, unless no other locator is usable.
+        """
+        usable = [locator for locator in locators if self._is_usable(locator)]
+        if len(usable) <= 1:
+            return usable
+        families = {address.version for address in self._attachment.underlay} or {4, 6}
+        reachable = [
+            locator
+            for locator in usable
+            if locator.address.version in families or self._is_relay(locator)
+        ]
+        ranked = sorted(reachable or usable, key=_BY_PRIORITY)
+        return [locator for locator in ranked if locator.key == ranked[0].key]
+
+    def _is_usable(self, locator: Locator) -> bool:
+        if not locator.key or locator.key == _NO_KEY or locator.key_revoked:
+            return False
+        if not locator.port or locator.priority == UNUSABLE:
+            return False
+        return self._is_valid_endpoint(locator.address)
+
+    def _is_relay(self, locator: Locator) -> bool:
+        return self._attachment.is_relay(locator.address)
+
+    def _is_valid_endpoint(self, address: IPAddress) -> bool:
+        """Return whether a tunnel can lead to an address: it is unicast, and not this host's.
+
+        It may lie in the overlay, because the tunnels' mark keeps their packets out of that.
+        """
+        is_own = (
+            address in self._attachment.underlay or host_prefix(address) in self._identity.prefixes
+        )
+        return is_unicast(address) and not is_own
+
+    def _endpoints(self, locators: list[Locator]) -> tuple[Endpoint, ...]:
+        """Return a peer's endpoints, the best first. Behind our own NAT, that is a private one."""
+        last = locators[-1]
+        if len(locators) > 1 and self._is_relay(last):  # It must neither win a tie nor be cut off.
+            direct = order_endpoints(locators[:-1], self._identity.control_address)
+            endpoints = (*direct[: MAX_ENDPOINTS - 1], Endpoint(last.address, last.port))
+        else:
+            endpoints = order_endpoints(locators, self._identity.control_address)
+        private_endpoints = self._private_endpoints(locators)
+        if not private_endpoints:
+            return endpoints
+        return tuple(dict.fromkeys((*private_endpoints, *endpoints)))
+
+    def _private_endpoints(self, locators: list[Locator]) -> list[Endpoint]:
+        """Return the private endpoints of a peer that is behind the same NAT as we are."""
+        outside = self._attachment.outside
+        if outside is None:
+            return []
+        # The relay's locator has the port that the peer listens on.
+        relay_ports = (locator.port for locator in locators if self._is_relay(locator))
+        port = next(relay_ports, DEFAULT_PORT)
+        # Nothing proves a private address, so the peer must not aim us at a service in our LAN.
+        if port not in DYNAMIC_PORTS and port != self._identity.data_port:
+            return []
+        return [
+            Endpoint(locator.private_address, port)
+            for locator in locators
+            if locator.private_address is not None
+            and locator.address == outside.address
+            and self._is_valid_endpoint(locator.private_address)
+        ]
+
+
+def _map_versions(records: Iterable[Record]) -> dict[IPNetwork, int]:
+    return {record.eid.prefix: record.version for record in records}
+
+
+def _grants(records: Iterable[Record]) -> dict[IPNetwork, str]:
+    return {record.eid.prefix: record.grants for record in records if record.grants}
+
+
+def is_confirmed(records: Collection[Record]) -> bool:
+    """Return whether there are records, and all of them are authoritative."""
+    for record in records:
+        if not record.authoritative:
+            return False
+    return bool(records)
+
+
+def order_endpoints(locators: list[Locator], chooser: IPAddress) -> tuple[Endpoint, ...]:
+    """Return at most MAX_ENDPOINTS distinct endpoints of locators that are sorted by priority.
+
+    If several locators have the first one's priority and family, one of them is moved to the front
+    by weighted rendezvous hashing. So a fleet spreads over them by weight, and each agent, which
+    ``chooser`` identifies, always picks the same one.
+    """
+    best = locators[0]
+    tied = [
+        locator
+        for locator in locators
+        if locator.priority == best.priority and locator.address.version == best.address.version
+    ]
+    if len(tied) > 1:
+        best = max(tied, key=lambda locator: _rendezvous_score(locator, chooser))
+    endpoints = [Endpoint(best.address, best.port)]
+    for locator in locators:
+        if locator is best or len(endpoints) == MAX_ENDPOINTS:
+            continue
+        endpoint = Endpoint(locator.address, locator.port)
+        if endpoint not in endpoints:
+            endpoints.append(endpoint)
+    return tuple(endpoints)
+
+
+def _rendezvous_score(locator: Locator, chooser: IPAddress) -> float:
+    """Return a score that is the highest for a share of choosers in proportion to the weight."""
+    digest = hashlib.sha256(chooser.packed + locator.address.packed + locator.port.to_bytes(2))
+    uniform = (int.from_bytes(digest.digest()[:8]) + 1) / 2**64  # in (0, 1]
+    return math.log(uniform) / (locator.weight or _MIN_WEIGHT)

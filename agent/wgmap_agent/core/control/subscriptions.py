@@ -1,0 +1,235 @@
+"""Keeps the mappings in use subscribed to at two map servers each (RFC 9437; ADR 8).
+
+A server notifies an agent of a mapping's changes from the agent's lookup until the TTL ends or the
+server restarts. One rule covers all cases: a mapping with fewer than two subscriptions is
+*refreshed*, that is, looked up at another server. So any server may die just before a change.
+
+The loss of a subscription is noticed late and repaired slowly, to spare the servers. An agent that
+moves cannot afford that: if its peer has moved too, neither can reach the other, and only a server
+can tell them where to send. So a move voids the subscriptions of all peers with a session.
+
+The list of map servers is kept up to date in the same way, under the key SERVER_LIST.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from wgmap.addresses import IPNetwork
+from wgmap.lisp.messages import Record
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.control.known_peers import KnownPeers
+from wgmap_agent.core.control.lookups import Lookups
+from wgmap_agent.core.control.servers import SERVER_LIST, Server, Servers
+from wgmap_agent.core.events import CoreEvent
+from wgmap_agent.core.schedule import NEVER, backoff
+from wgmap_agent.core.types import Mapping
+
+WANTED_SERVERS = 2  # for each mapping
+RETRY_S = 30.0  # after a refresh that got no answer, or could not be started
+UNCONFIRMED_RETRY_S = 1.0  # after a non-authoritative answer; doubled up to RETRY_S
+# The second server may lag behind the first by the staleness limit, so it is asked a little later.
+SECOND_SERVER_MARGIN = 1.25
+MAX_DOUBLINGS = 5  # of that delay, while refreshes add no server
+# A whole fleet sees a server fail or return at once, so the refreshes are spread over some time.
+URGENT_SPREAD_S = 5.0
+RELAXED_SPREAD_S = 20.0  # if a server was lost, and another one still notifies us
+MOVE_DELAY_S = 0.005  # After a move, the control tunnels must get their new source address first.
+CACHE_INTERVAL_S = 30.0  # between two updates of a known peer whose mapping has not changed
+
+
+@dataclass(slots=True)
+class Subscription:
+    """A mapping in use, and the servers that notify us of its changes."""
+
+    mapping: Mapping
+    confirm_by: float  # The mapping is given up then. NEVER once a server has confirmed it.
+    servers: dict[Server, float] = field(default_factory=dict)  # with the end of each one's TTL
+    cached_at: float = -NEVER  # when it was last added to the known peers
+    unconfirmed_count: int = 0  # non-authoritative mappings since the last authoritative one
+    refresh_count: int = 0  # refreshes since the last one that added a server
+
+    @property
+    def expires(self) -> float:
+        """The time at which the mapping, or its subscription at any server, expires."""
+        return min([self.mapping.expires, *self.servers.values()])
+
+
+@dataclass(frozen=True, slots=True)
+class MappingExpired(CoreEvent):
+    """No server has confirmed a peer's mapping in time, so its tunnel must be closed."""
+
+    key: PublicKey
+
+
+class Subscriptions:
+    """The subscriptions to all peers that have a tunnel, by data key."""
+
+    def __init__(
+        self, context: Context, servers: Servers, lookups: Lookups, known_peers: KnownPeers
+    ) -> None:
+        self._context = context
+        self._settings = context.settings
+        self._timers = context.timers
+        self._servers = servers
+        self._lookups = lookups
+        self._known_peers = known_peers
+        self._by_key: dict[PublicKey, Subscription] = {}
+        self.subscribe(0.0, None, servers.list)
+
+    def subscribe(
+        self, now: float, server: Server | None, mapping: Mapping, *, is_up: bool = False
+    ) -> None:
+        """Record the newest mapping of a peer in use, and schedule its next refresh.
+
+        ``server`` sent the mapping in a reply or a notification; it is None if the mapping is from
+        a previous run or the known peers. ``is_up`` says that the peer has a session.
+        """
+        subscription = self._by_key.get(mapping.key)
+        if subscription is None:
+            subscription = Subscription(mapping, confirm_by=mapping.expires)
+            self._by_key[mapping.key] = subscription
+        if is_up:
+            self._update_known_peer(now, subscription, mapping)
+        if subscription.mapping.grants != mapping.grants:
+            # Two servers may disagree for the staleness limit, and the one that is behind may die.
+            subscription.servers.clear()
+        subscription.mapping = mapping
+        if server is None or mapping.confirmed is None:
+            delay_s = self._on_unconfirmed(subscription)
+        else:
+            # A peer can cause notifications at will. They must not put off a refresh that is
+            # needed, so only a subscription that has gained a server or is complete starts anew.
+            if server not in subscription.servers or len(subscription.servers) >= WANTED_SERVERS:
+                subscription.refresh_count = 0
+                self._timers.cancel(self._refresh, mapping.key)
+            delay_s = self._on_confirmed(subscription, server)
+        delay_s = max(delay_s, self._round_s())
+        refresh_at = min(now + delay_s, subscription.expires, subscription.confirm_by)
+        self._refresh_by(refresh_at, mapping.key)
+
+    def unsubscribe(self, key: PublicKey) -> None:
+        """Stop refreshing a peer's mapping. The servers' subscriptions expire by themselves."""
+        self._by_key.pop(key, None)
+        self._timers.cancel(self._refresh, key)
+
+    def count_peers(self, server_count: int) -> int:
+        """Return the number of peers that are subscribed to at exactly so many servers."""
+        return sum(
+            key != SERVER_LIST and len(subscription.servers) == server_count
+            for key, subscription in self._by_key.items()
+        )
+
+    def on_notify(self, now: float, server: Server, records: tuple[Record, ...]) -> bool:
+        """Apply a notification if it is the list of map servers, and return whether it is."""
+        mapping = self._servers.listed(now, records)
+        if mapping is not None:
+            self.subscribe(now, server, mapping)
+        return mapping is not None
+
+    def on_servers_changed(self, now: float, lost: Server | None = None) -> None:
+        """Refresh the mappings that lack a server, after one became available or was ``lost``."""
+        for key, subscription in self._by_key.items():
+            if lost is not None:
+                subscription.servers.pop(lost, None)
+            if len(subscription.servers) >= WANTED_SERVERS:
+                continue
+            spread_s = RELAXED_SPREAD_S if lost and subscription.servers else URGENT_SPREAD_S
+            spread_s = max(spread_s, self._round_s())
+            self._refresh_by(now + spread_s * self._context.rng.random(), key)
+
+    def void(self, now: float, keys: Iterable[PublicKey]) -> None:
+        """Void the subscriptions to these peers, and refresh them at once, at the permitted rate.
+
+        The refresh is hedged, so a living server gets it. After our move, that server either knows
+        already that the peer has moved too, or notifies us when it learns so.
+        """
+        refresh_at = now + MOVE_DELAY_S
+        for key in keys:
+            subscription = self._by_key.get(key)
+            if subscription is not None:
+                subscription.servers.clear()
+                subscription.refresh_count = 0
+                self._refresh_by(refresh_at, key)
+                refresh_at += 1 / self._settings.refreshes_per_s
+
+    def _update_known_peer(self, now: float, subscription: Subscription, mapping: Mapping) -> None:
+        # Adding a known peer scans all others, and a peer can cause hundreds of notifications a
+        # second. So an unchanged mapping is stored only now and then.
+        previous = subscription.mapping
+        if (
+            previous.confirmed is None
+            or previous.endpoints != mapping.endpoints
+            or previous.prefixes != mapping.prefixes
+            or previous.name != mapping.name
+            or now >= subscription.cached_at + CACHE_INTERVAL_S
+        ):
+            subscription.cached_at = now
+            self._known_peers.add(mapping)
+
+    def _on_unconfirmed(self, subscription: Subscription) -> float:
+        """Count a non-authoritative mapping, and return the delay until the next refresh."""
+        retries = subscription.unconfirmed_count
+        subscription.unconfirmed_count += 1
+        if retries == 0:
+            return 0.0
+        return backoff(UNCONFIRMED_RETRY_S, RETRY_S, retries - 1, self._context.rng)
+
+    def _on_confirmed(self, subscription: Subscription, server: Server) -> float:
+        """Record a server's subscription, and return the delay until the next server is asked."""
+        subscription.unconfirmed_count = 0
+        subscription.confirm_by = NEVER
+        subscription.servers[server] = subscription.mapping.expires
+        if len(subscription.servers) >= WANTED_SERVERS:
+            return NEVER
+        factor: int = 2 ** min(subscription.refresh_count, MAX_DOUBLINGS)
+        return SECOND_SERVER_MARGIN * self._settings.staleness_s * factor
+
+    def _round_s(self) -> float:
+        """Return the time that a refresh of all peers takes at the permitted rate."""
+        peer_count = len(self._by_key) - 1  # One entry is the list of servers.
+        return peer_count / self._settings.refreshes_per_s
+
+    def _refresh_by(self, at: float, key: PublicKey) -> None:
+        """Schedule a refresh, unless an earlier one is scheduled."""
+        if at < self._timers.when(self._refresh, key):
+            self._timers.call_at(at, self._refresh, key)
+
+    def _refresh(self, now: float, key: PublicKey) -> None:
+        subscription = self._by_key[key]
+        if subscription.confirm_by <= now:
+            self._context.counters["peer_unconfirmed_removed"] += 1
+            self._known_peers.remove_key(key)
+            self._context.events.append(MappingExpired(key))
+            return
+        mapping = subscription.mapping
+        is_expired = mapping.expires <= now
+        if is_expired:
+            subscription.servers.clear()
+        subscription.servers = {
+            each: end for each, end in subscription.servers.items() if now < end
+        }
+        candidates = self._candidates(now, subscription)
+        if candidates:
+            # The servers take turns, because one may answer without authority for a long time.
+            server = candidates[subscription.refresh_count % len(candidates)]
+            if self._lookups.start_refresh(now, _prefix_to_refresh(now, mapping), server):
+                self._context.counters["mapping_refreshed"] += 1
+                subscription.refresh_count += 1
+        next_at = now + RETRY_S if candidates or is_expired else subscription.expires
+        self._refresh_by(min(next_at, subscription.confirm_by), key)
+
+    def _candidates(self, now: float, subscription: Subscription) -> list[Server]:
+        """Return the servers at which a refresh would be useful, the preferred one first."""
+        servers = self._servers.responsive(now)
+        if subscription.mapping.confirmed is None:
+            return servers  # Any of them may confirm the mapping.
+        if len(subscription.servers) >= WANTED_SERVERS:
+            return []
+        return [server for server in servers if server not in subscription.servers]
+
+
+def _prefix_to_refresh(now: float, mapping: Mapping) -> IPNetwork:
+    """Return one of a peer's prefixes. They take turns, because the peer may have lost some."""
+    prefixes = list(mapping.prefixes)
+    return prefixes[int(now / RETRY_S) % len(prefixes)]

@@ -1,0 +1,178 @@
+"""Contacts: the short-lived keys under which two agents exchange early messages.
+
+The agent that asks a map server chooses the contact's ID, which is the nonce of its Map-Request.
+The other agent learns the ID from the server's notification or, if it knows the peer, from the
+first message. A peer's IDs only grow, so an older one is a replay.
+
+=========  ================================================================================
+state      meaning (each ends with the peer's first message, which leads to ACTIVE)
+=========  ================================================================================
+PROPOSED   We began the contact. The peer may not know it yet, or may have another key.
+ANNOUNCED  The peer began it.
+CONTESTED  The peer began it for want of a session, while we use one. The notification may
+           be old, so only a message of the peer itself makes us give that session up.
+ACTIVE     The peer has used one of the seals. We send with the last one that it used.
+=========  ================================================================================
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+
+from wgmap.addresses import Endpoint
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.data.early_crypto import MessageType, Seal, Secrets
+from wgmap_agent.core.data.tunnel import Phase, Tunnel
+from wgmap_agent.core.nonces import Purpose, purpose_of, sequence_of
+from wgmap_agent.core.schedule import BoundedDict
+
+USE_S = 5.0  # So long is a contact used for new messages, unless its tunnel is still pending.
+KEEP_S = 10.0  # So long are messages accepted in it.
+
+
+class ContactState(Enum):
+    """See the table in the module's docstring."""
+
+    PROPOSED = auto()
+    ANNOUNCED = auto()
+    CONTESTED = auto()
+    ACTIVE = auto()
+
+
+@dataclass(eq=False, slots=True)
+class Contact:
+    """One contact with one peer."""
+
+    id: int
+    tunnel: Tunnel
+    key: PublicKey  # the peer's newest key for which ``seals`` has an entry
+    seals: list[Seal]  # several while either side changes its key; the likely one first
+    state: ContactState
+    created_at: float
+    is_fresh: bool = True  # Otherwise its packets may be replays, and are not delivered.
+    packets_sent: int = 0
+    received: set[int] = field(default_factory=set)  # the numbers of delivered packets
+
+    @property
+    def possible_seals(self) -> list[Seal]:
+        """The seals that the peer may have. One side may have a key that the other lacks yet."""
+        return self.seals[:1] if self.state is ContactState.ACTIVE else self.seals
+
+    def open(self, data: bytes) -> bytes | None:
+        """Decrypt a message, or return None. Our answers use the same keys as the peer did."""
+        for position, seal in enumerate(self.seals):
+            payload = seal.open(data)
+            if payload is not None:
+                self.seals.insert(0, self.seals.pop(position))
+                return payload
+        return None
+
+
+class Contacts:
+    """All contacts, and the protection against their replay."""
+
+    def __init__(self, context: Context, secrets: Secrets) -> None:
+        self._context = context
+        self._secrets = secrets
+        # Peers choose IDs, so one peer's contact must not displace another's with the same ID.
+        self._by_id: dict[int, dict[Tunnel, Contact]] = {}
+        self._current: dict[Tunnel, Contact] = {}
+        self._newest = BoundedDict[PublicKey, int](context.settings.max_tunnels)  # sequence numbers
+
+    def with_id(self, contact_id: int) -> dict[Tunnel, Contact]:
+        """Return the contacts that have this ID."""
+        return self._by_id.get(contact_id, {})
+
+    def current(self, now: float, tunnel: Tunnel) -> Contact | None:
+        """Return the contact in which to write to a peer, if one is still usable."""
+        contact = self._current.get(tunnel)
+        if contact is None or tunnel.phase is Phase.PENDING:
+            return contact
+        is_usable = now < contact.created_at + USE_S and contact.key == tunnel.mapping.key
+        return contact if is_usable else None
+
+    def select(self, contact: Contact) -> None:
+        """Write to the contact's peer in this contact from now on."""
+        self._current[contact.tunnel] = contact
+
+    def propose(self, now: float, tunnel: Tunnel, contact_id: int) -> Contact:
+        """Begin a contact with an ID of ours."""
+        contact = self._add(now, tunnel, contact_id, ContactState.PROPOSED)
+        self.select(contact)
+        return contact
+
+    def accept(self, now: float, tunnel: Tunnel, contact_id: int) -> Contact:
+        """Begin a contact with an ID of the peer. An old ID may mean that its clock was set."""
+        is_contested = tunnel.phase is Phase.UP and purpose_of(contact_id) is Purpose.CONTACT
+        state = ContactState.CONTESTED if is_contested else ContactState.ANNOUNCED
+        contact = self._add(now, tunnel, contact_id, state)
+        contact.is_fresh = sequence_of(contact_id) > (self.newest(contact.key) or 0)
+        if contact.is_fresh:
+            self.raise_newest(contact.key, contact_id)
+            self.select(contact)
+        return contact
+
+    def update_key(self, contact: Contact, *, asked: bool) -> None:
+        """Add the peer's newest key to a contact that began with a former one.
+
+        An active contact goes on sending with its seal, because the peer may never learn another.
+        ``asked`` says that we began the contact.
+        """
+        key = contact.tunnel.mapping.key
+        if contact.key == key:
+            return
+        contact.key = key
+        new_seals = self._secrets.seals(contact.id, key, asked=asked)
+        if contact.state is ContactState.ACTIVE:
+            contact.seals = contact.seals + new_seals
+        else:
+            contact.seals = new_seals + contact.seals
+
+    def newest(self, key: PublicKey) -> int | None:
+        """Return the sequence number up to which a peer's IDs are used up, if that is known."""
+        return self._newest.get(key)
+
+    def raise_newest(self, key: PublicKey, contact_id: int) -> None:
+        """Record that a peer's future IDs are greater than this one."""
+        self._newest[key] = max(sequence_of(contact_id), self._newest.get(key, 0))
+
+    def close(self, tunnel: Tunnel) -> None:
+        """Forget the secrets of a tunnel that was closed."""
+        self._current.pop(tunnel, None)
+        self._newest.pop(tunnel.mapping.key, None)
+        self._secrets.forget(tunnel.mapping.key)
+
+    def send(
+        self,
+        seals: Iterable[Seal],
+        kind: MessageType,
+        number: int,
+        data: bytes,
+        to: Iterable[Endpoint],
+    ) -> None:
+        """Queue a message for each seal and endpoint. It is encrypted when it is sent."""
+        endpoints = tuple(to)
+        for seal in seals:
+            message = partial(seal.seal, kind, number, data)
+            self._context.replies.early += [(endpoint, message) for endpoint in endpoints]
+
+    def _add(self, now: float, tunnel: Tunnel, contact_id: int, state: ContactState) -> Contact:
+        key = tunnel.mapping.key
+        seals = self._secrets.seals(contact_id, key, asked=state is ContactState.PROPOSED)
+        contact = Contact(contact_id, tunnel, key, seals, state, now)
+        self._by_id.setdefault(contact_id, {})[tunnel] = contact
+        self._context.timers.call_at(now + KEEP_S, self._expire, contact_id, tunnel)
+        return contact
+
+    def _expire(self, now: float, contact_id: int, tunnel: Tunnel) -> None:
+        contacts = self._by_id[contact_id]
+        if self._current.get(tunnel) is contacts[tunnel]:
+            if tunnel.phase is Phase.PENDING:
+                self._context.timers.call_at(now + USE_S, self._expire, contact_id, tunnel)
+                return
+            del self._current[tunnel]
+        del contacts[tunnel]
+        if not contacts:
+            del self._by_id[contact_id]

@@ -1,0 +1,122 @@
+"""This host's use of an exit node: where its packets for the Internet go, and whether that works.
+
+The exit is the peer that has one overlay address, so it changes with a group's holder. ``Tunnels``
+gives that peer the prefixes of the Internet. An exit's acknowledgements name the IP versions that
+it forwards, and any other peer's name none.
+"""
+
+from collections.abc import Callable
+
+from wgmap.addresses import IPAddress
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.data.diagnosis import diagnose
+from wgmap_agent.core.data.tunnel import Phase, Tunnel
+from wgmap_agent.core.data.tunnels import Tunnels
+from wgmap_agent.core.packet import Header
+from wgmap_agent.core.prefixes import is_within
+from wgmap_agent.core.problems import Problem
+from wgmap_agent.core.schedule import NEVER
+from wgmap_agent.core.types import ExitChoice, ExitState, ExitStatus, Identity, Refusal
+
+CHECK_S = 1.0  # between two looks at the tunnel, which send nothing
+MAX_RETRY_S = 30.0  # An exit that fails is asked at growing intervals, up to this one.
+RECHECK_S = 300.0  # An exit that works is asked this often, since its IP versions may change.
+# For each state that is a problem: its description, and the remedy.
+PROBLEMS = {
+    ExitState.UNRESOLVED: ("has no address", "check its name with wgmap-agent resolve {name}"),
+    ExitState.UNREACHABLE: ("cannot be reached", "see wgmap-agent trace {name}"),
+    ExitState.NO_EXIT: (
+        "is not an exit",
+        "it needs an operator's --exit, and its own agent.offer_exit and IP forwarding",
+    ),
+}
+
+
+class ExitNode:
+    """The exit that this host has chosen."""
+
+    def __init__(
+        self,
+        context: Context,
+        identity: Identity,
+        choice: ExitChoice,
+        tunnels: Tunnels,
+        ask: Callable[[float, IPAddress], None],
+    ) -> None:
+        """``ask`` looks an address up, and makes its peer's agent acknowledge a probe."""
+        self._context = context
+        self._own_prefixes = identity.with_group
+        self._internet = identity.internet
+        self._choice = choice
+        self._tunnels = tunnels
+        self._ask = ask
+        self._asked_at = -NEVER
+        self._failing_since = NEVER
+
+    def next_hop(self, header: Header) -> IPAddress | Refusal:
+        """Return the exit's address for a packet that leaves the overlay, or the sender's error."""
+        if not is_within(header.destination, self._internet):
+            return Refusal.PROHIBITED
+        if self._choice.address is None or not is_within(header.source, self._own_prefixes):
+            return Refusal.UNREACHABLE
+        tunnel = self._tunnel()
+        if tunnel is not None and not tunnel.may_be_exit_for(header.destination.version):
+            return Refusal.UNREACHABLE
+        return self._choice.address
+
+    def check(self, now: float) -> None:
+        """Ask the exit if that is due. After the first call, a timer repeats this."""
+        self._context.timers.call_at(now + CHECK_S, self.check)
+        tunnel = self._tunnel()
+        if tunnel is not None and tunnel.exit_versions and self._is_reachable(now, tunnel):
+            self._failing_since = NEVER
+            wait_s = RECHECK_S
+        else:
+            self._failing_since = min(self._failing_since, now)
+            wait_s = min(max(CHECK_S, (now - self._failing_since) / 2), MAX_RETRY_S)
+        if self._choice.address is not None and now >= self._asked_at + wait_s:
+            self._asked_at = now
+            self._ask(now, self._choice.address)
+
+    def status(self, now: float) -> ExitStatus:
+        """Describe the exit for ``wgmap-agent status``."""
+        name, address = self._choice
+        tunnel = self._tunnel()
+        versions = tunnel.exit_versions if tunnel else None
+        return ExitStatus(
+            name=name,
+            address=None if address is None else str(address),
+            peer=(tunnel.mapping.name or None) if tunnel else None,
+            state=self._state(now, tunnel),
+            ip_versions=None if versions is None else tuple(sorted(versions)),
+        )
+
+    def problems(self, now: float) -> list[Problem]:
+        """Return the reason why this host has no Internet, if it has none."""
+        state = self._state(now, self._tunnel())
+        if state not in PROBLEMS:
+            return []
+        name = self._choice.name
+        cause, fix = PROBLEMS[state]
+        what = f"the exit node {name} {cause}, so this host has no Internet"
+        fix = f"{fix.format(name=name)}; to go without it: wgmap-agent exit-node off"
+        return [Problem(what, max(0.0, now - self._failing_since), fix)]
+
+    def _state(self, now: float, tunnel: Tunnel | None) -> ExitState:
+        if self._choice.address is None:
+            return ExitState.UNRESOLVED
+        is_overdue = now - self._failing_since > self._context.settings.quiet_s
+        if tunnel is None or not self._is_reachable(now, tunnel):
+            return ExitState.UNREACHABLE if is_overdue else ExitState.CONNECTING
+        if tunnel.exit_versions is None:  # A firewall may drop the agents' messages.
+            return ExitState.UP if is_overdue else ExitState.CONNECTING
+        return ExitState.UP if tunnel.exit_versions else ExitState.NO_EXIT
+
+    def _is_reachable(self, now: float, tunnel: Tunnel) -> bool:
+        if tunnel.phase is Phase.IDLE:  # It may come from the cache of known peers.
+            return tunnel.exit_versions is not None
+        return tunnel.phase is Phase.UP and diagnose(now, tunnel, self._context.settings) is None
+
+    def _tunnel(self) -> Tunnel | None:
+        address = self._choice.address
+        return None if address is None else self._tunnels.by_address(address)

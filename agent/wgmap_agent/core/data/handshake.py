@@ -1,0 +1,212 @@
+"""A tunnel's WireGuard handshake: the choice of the initiator, and the recovery from failures.
+
+Two initiations that cross destroy each other, so the agent with the lower public key initiates. A
+failed handshake can be repeated only after a reset, which needs the peer's consent (``agreement``).
+Deadlines only decide when to ask. A wrong deadline costs a handshake, but never a packet.
+
+===========  ================================================  =========================
+state        meaning                                           at its deadline
+===========  ================================================  =========================
+READY        No handshake is needed; the device can make one.  -
+STALE        No handshake is needed; a reset must come first.  -
+PASSIVE      We wait for the peer's initiation, or our turn.   INITIATING
+INITIATING   Our device has sent an initiation.                NEGOTIATING
+DRAINING     Packets that are queued in the device leave.      NEGOTIATING
+NEGOTIATING  The agents agree on a reset; then PASSIVE.        repeat; after 5 s ALONE
+ALONE        We reset without consent, and WireGuard retries.  ALONE
+===========  ================================================  =========================
+"""
+
+from enum import Enum, auto
+
+from wgmap_agent.core.data.agreement import Agreement, Step, Sync
+from wgmap_agent.core.schedule import NEVER
+from wgmap_agent.core.settings import Settings
+
+DRAIN_S = 0.05  # for the device to send the packets that it got before traffic was taken from it
+ALONE_RETRY_S = 6.0  # longer than WireGuard's 5 s, so that each endpoint gets an initiation
+
+
+class HandshakeState(Enum):
+    """See the table in the module's docstring."""
+
+    READY = auto()
+    STALE = auto()
+    PASSIVE = auto()
+    INITIATING = auto()
+    DRAINING = auto()
+    NEGOTIATING = auto()
+    ALONE = auto()
+
+
+class Handshake:
+    """The handshake with one peer.
+
+    ``timeout_s`` is always the time after which an answer of that peer is late.
+    """
+
+    def __init__(self, settings: Settings, epoch: float) -> None:
+        """``epoch`` is the wall time at which ``now`` was 0."""
+        self._settings = settings
+        self._epoch = epoch
+        self.agreement = Agreement()
+        self.state = HandshakeState.READY
+        self.changed_at = -NEVER  # An older device dump says nothing about this state.
+        self.deadline = NEVER
+        self.attempts = 0  # deadlines that have passed since the start
+        self.is_postponed = False  # The next retry has already waited for its turn.
+        self.resets = 0  # Each increase makes the host remove the peer and add it again.
+        self._started_at = 0.0
+        self._asked_at = 0.0  # when the current negotiation began
+        self._is_sync_due = False
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a handshake that the device reports may carry traffic."""
+        return self.agreement.step is Step.OPEN
+
+    @property
+    def is_initiating(self) -> bool:
+        """Whether the device is to send initiations."""
+        return self.state in (HandshakeState.INITIATING, HandshakeState.ALONE)
+
+    def start(self, now: float, timeout_s: float) -> None:
+        """Start the handshake, because the tunnel needs a session."""
+        self._started_at = now
+        self.attempts = 0
+        self.is_postponed = False
+        if self.state is HandshakeState.STALE:
+            self.request_reset(now, timeout_s)
+        else:
+            self._enter(HandshakeState.PASSIVE, now, timeout_s)
+
+    def initiate(self, now: float, timeout_s: float) -> None:
+        """Have the device send an initiation."""
+        self._enter(HandshakeState.INITIATING, now, timeout_s)
+
+    def complete(self, now: float) -> None:
+        """Record that the device has a new session."""
+        self.state = HandshakeState.READY
+        self.changed_at = now
+        self.deadline = NEVER
+
+    def invalidate(self, now: float) -> None:
+        """Distrust the device's sessions, but ask for no reset until a session is needed."""
+        self.agreement.begin(self._clock(now))
+        self.state = HandshakeState.STALE
+
+    def drain(self, now: float) -> None:
+        """Ask for a reset as soon as the device has sent its queued packets."""
+        self.agreement.begin(self._clock(now))
+        self.state = HandshakeState.DRAINING
+        self.changed_at = now
+        self.deadline = now + DRAIN_S
+
+    def request_reset(self, now: float, timeout_s: float) -> None:
+        """Ask the peer for a reset."""
+        self.agreement.begin(self._clock(now))
+        if self.state is not HandshakeState.DRAINING:
+            self._negotiate(now, timeout_s)
+
+    def on_sync(self, now: float, sync: Sync, timeout_s: float, *, is_initiator: bool) -> None:
+        """Process the peer's message. ``is_initiator`` says that we have the lower key."""
+        agreement = self.agreement
+        before = agreement.message()
+        self._is_sync_due |= agreement.on_sync(sync, self._clock(now))
+        if self.state is HandshakeState.DRAINING:
+            agreement.step = Step.OFF  # Our number is still unsent, so an echo of it is a guess.
+            return
+        if before.step is Step.OFF and agreement.step is not Step.OFF:
+            self.resets += 1
+        if (agreement.ours, agreement.step) != (before.number, before.step):
+            if self.is_open:
+                # The negotiation took at least one round trip, and the handshake needs two. With
+                # less time than that, two distant agents would reset each other without end.
+                handshake_s = min(3 * (now - self._asked_at), self._settings.retry_max_s)
+                self._enter(HandshakeState.PASSIVE, now, max(timeout_s, handshake_s))
+            else:
+                self._negotiate(now, timeout_s)
+        is_peer_open = sync == (agreement.theirs, agreement.ours, Step.OPEN)
+        if self.state is HandshakeState.PASSIVE and is_initiator and is_peer_open:
+            self.initiate(now, timeout_s)
+
+    def on_peer_heard(self, now: float, timeout_s: float) -> None:
+        """Record a message of the peer's agent, which therefore can agree to a reset again."""
+        if self.state is HandshakeState.ALONE:
+            self.state = HandshakeState.INITIATING
+            self.deadline = now + timeout_s
+
+    def on_round_trip_measured(self, now: float, timeout_s: float) -> None:
+        """Replace a deadline that was set while the peer's distance was unknown."""
+        if self.state in (HandshakeState.PASSIVE, HandshakeState.INITIATING):
+            self.deadline = now + self._backoff_s(now, timeout_s)
+
+    def postpone(self, now: float, until: float) -> None:
+        """Move a deadline that has passed. The delay does not count as the peer's silence."""
+        self._asked_at += until - now
+        self.deadline = until
+        self.is_postponed = True
+
+    def on_deadline(self, now: float, timeout_s: float) -> bool:
+        """Take the next step; return whether an attempt has failed."""
+        if self.state is HandshakeState.DRAINING:
+            self._negotiate(now, timeout_s)
+            return False
+        self.attempts += 1
+        self.is_postponed = False
+        if self.state is HandshakeState.PASSIVE:
+            self.initiate(now, timeout_s)
+        elif self.state is HandshakeState.INITIATING:
+            self.request_reset(now, timeout_s)
+        elif self.state is HandshakeState.ALONE:
+            self.deadline = now + ALONE_RETRY_S
+        elif now < self._asked_at + self._settings.consent_timeout_s:
+            self._negotiate(now, timeout_s)
+        else:
+            self.agreement.give_up()
+            self.resets += 1
+            self.state = HandshakeState.ALONE
+            self.changed_at = now
+            self.deadline = now + ALONE_RETRY_S
+        return True
+
+    def repeat_sync(self) -> None:
+        """Send our message again during a negotiation, because it has a new way to the peer."""
+        self._is_sync_due |= self.state is HandshakeState.NEGOTIATING
+
+    @property
+    def is_sync_due(self) -> bool:
+        """Whether ``take_sync`` is to be called. Sending our message is consent to a reset."""
+        return self._is_sync_due and self.state is not HandshakeState.DRAINING
+
+    def take_sync(self) -> Sync:
+        """Return our message, and record that it was sent."""
+        self._is_sync_due = False
+        return self.agreement.message()
+
+    def _negotiate(self, now: float, timeout_s: float) -> None:
+        """Send our message, and wait for the answer as long as the negotiation has taken."""
+        if self.state is not HandshakeState.NEGOTIATING:
+            self._asked_at = now
+        self.state = HandshakeState.NEGOTIATING
+        self.changed_at = now
+        self._is_sync_due = True
+        give_up_at = self._asked_at + self._settings.consent_timeout_s
+        self.deadline = min(now + max(timeout_s, now - self._asked_at), give_up_at)
+
+    def _enter(self, state: HandshakeState, now: float, timeout_s: float) -> None:
+        self.state = state
+        self.changed_at = now
+        self.deadline = now + self._backoff_s(now, timeout_s)
+
+    def _backoff_s(self, now: float, timeout_s: float) -> float:
+        """Give an attempt as long as all earlier attempts took, so that an overload dies down."""
+        wait_s = min(self._settings.retry_max_s, now - self._started_at)
+        if self.state is HandshakeState.PASSIVE:
+            # Only our initiation may get through, so our turn must come before the peer's reset.
+            wait_s /= 2
+        return max(timeout_s, wait_s)
+
+    def _clock(self, now: float) -> int:
+        """Return the wall time in microseconds."""
+        return int(1e6 * (self._epoch + now))

@@ -1,0 +1,305 @@
+"""The messages between two agents: early packets, probes, acknowledgements and syncs.
+
+This module begins contacts, authenticates each message, charges it to its peer's share, and passes
+it to the state machine that it concerns. ``early_crypto`` describes the messages.
+"""
+
+from collections.abc import Iterable
+
+from wgmap.addresses import Endpoint
+from wgmap_agent.core import packet as ip
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.data.agreement import Sync
+from wgmap_agent.core.data.clones import CloneDetector
+from wgmap_agent.core.data.contacts import Contact, Contacts, ContactState
+from wgmap_agent.core.data.early_crypto import (
+    PROBE_NUMBER,
+    Header,
+    MessageType,
+    Secrets,
+    read_header,
+)
+from wgmap_agent.core.data.flows import Flows
+from wgmap_agent.core.data.tunnel import Event, Phase, Tunnel
+from wgmap_agent.core.data.tunnels import Tunnels
+from wgmap_agent.core.data.unknown_contacts import UnknownContacts
+from wgmap_agent.core.nonces import Nonces, Purpose, purpose_of, sequence_of
+from wgmap_agent.core.prefixes import is_within
+from wgmap_agent.core.types import Attachment, Identity, Saved
+
+OPENER = b"\xff"  # It opens our firewall or NAT, and WireGuard drops it (RFC 3948, section 2.3).
+PREFIXES_PER_UNIT = 4  # So many prefixes cost as much of a peer's share as one message.
+PROBE_BYTES_PER_UNIT = 50  # the same for the MTU probes that we send to it
+_ID_BYTES = 8
+_IP_VERSIONS = frozenset((4, 6))
+_EVENTS = {Purpose.CONTACT: Event.CONTACT, Purpose.REVALIDATE: Event.DOUBT}
+
+
+class PeerProtocol:
+    """This agent's side of the exchange with all other agents."""
+
+    def __init__(  # noqa: PLR0913
+        self,
+        context: Context,
+        identity: Identity,
+        saved: Saved,
+        attachment: Attachment,
+        *,
+        tunnels: Tunnels,
+        secrets: Secrets,
+        nonces: Nonces,
+    ) -> None:
+        self._context = context
+        self._settings = context.settings
+        self._served = identity.served
+        self._attachment = attachment
+        self._tunnels = tunnels
+        self._secrets = secrets
+        self._nonces = nonces
+        self.contacts = Contacts(context, secrets)
+        self.flows = Flows(context, saved, tunnels, self.contacts)
+        self._clones = CloneDetector(context, secrets, nonces)
+        self._unknown = UnknownContacts(context, attachment)
+
+    # Beginning contacts
+
+    def on_lookup(self, now: float, tunnel: Tunnel, nonce: int) -> None:
+        """Begin the contact of our own lookup, or confirm it when the lookup is answered."""
+        contact = self.contacts.with_id(nonce).get(tunnel)
+        if contact is None:
+            contact = self.contacts.propose(now, tunnel, nonce)
+            tunnel.path.on_contact(expects_nat=tunnel.expects_nat)
+            self._tunnels.on(Event.CONTACT, now, tunnel)
+        self.contacts.update_key(contact, asked=True)
+        self.contacts.select(contact)
+        self._use(now, contact)
+        is_needed = tunnel.path.is_searching or contact.state is ContactState.PROPOSED
+        if is_needed and not self.flows.has_early_packets(tunnel):
+            self._probe(contact, tunnel.path.targets())
+        self._replay_held_messages(now, nonce)
+
+    def on_notification(self, now: float, tunnel: Tunnel, nonce: int) -> None:
+        """Begin a peer's contact, of which a map server has notified us."""
+        event = _EVENTS[purpose_of(nonce)]
+        if contact := self.contacts.with_id(nonce).get(tunnel):
+            # The peer's first message was faster than the server, and may have used a former key.
+            if contact.is_fresh and contact.key != tunnel.mapping.key:
+                self.contacts.update_key(contact, asked=False)
+                self.contacts.raise_newest(contact.key, nonce)
+                self._use(now, contact)
+            if contact.is_fresh and tunnel.phase is Phase.IDLE and event is Event.CONTACT:
+                self._on_peer_event(now, tunnel, event)
+        # A server repeats a notification until it is acknowledged, maybe long after the contact.
+        elif sequence_of(nonce) != self.contacts.newest(tunnel.mapping.key):
+            self._accept(now, tunnel, nonce, event)
+
+    def probe_with(self, now: float, tunnel: Tunnel, nonce: int, to: Iterable[Endpoint]) -> None:
+        """Probe endpoints of a peer in a new contact."""
+        self._probe(self.contacts.propose(now, tunnel, nonce), to)
+
+    def seek_clones(self, now: float, endpoints: Iterable[Endpoint]) -> None:
+        """Probe endpoints at which a clone of this host may be."""
+        self._clones.ask(now, self._tunnels.own.key, endpoints)
+
+    def _accept(self, now: float, tunnel: Tunnel, nonce: int, event: Event | None) -> None:
+        if not tunnel.admit(now, self._settings.contact_cost):
+            return
+        contact = self.contacts.accept(now, tunnel, nonce)
+        if event is not None:
+            if contact.is_fresh:
+                tunnel.path.on_contact(expects_nat=tunnel.expects_nat)
+            self._on_peer_event(now, tunnel, event)
+        if contact.is_fresh and event is not None:
+            repeated = self._use(now, contact)
+            tunnel.charge(now, repeated * (1 + len(tunnel.path.endpoints)))
+            self._open_firewall(contact)
+        self._replay_held_messages(now, nonce)
+
+    def _use(self, now: float, contact: Contact) -> int:
+        """Send everything that waits in a new contact; return the number of repeated packets."""
+        tunnel = contact.tunnel
+        if self.flows.assign(tunnel):
+            tunnel.is_wanted = tunnel.phase is not Phase.UP
+        if purpose_of(contact.id) is Purpose.CONTACT:
+            tunnel.on_contact()
+        self._tunnels.touch(now, tunnel)
+        return self.flows.on_contact(contact)
+
+    def _open_firewall(self, contact: Contact) -> None:
+        """Write to a peer that began a contact, so that its messages can come in."""
+        path = contact.tunnel.path
+        if path.is_searching and not self.flows.has_early_packets(contact.tunnel):
+            self._probe(contact, path.targets())
+        else:
+            self._context.replies.early += [(to, lambda: OPENER) for to in path.targets()]
+
+    def _on_peer_event(self, now: float, tunnel: Tunnel, event: Event) -> None:
+        """Pass on an event that the peer has caused, and charge the peer for its consequences."""
+        self._tunnels.on(event, now, tunnel)
+        if tunnel.has_output:
+            self._charge_event(now, tunnel)
+
+    def _charge_event(self, now: float, tunnel: Tunnel) -> None:
+        prefix_cost = self._settings.prefix_cost * len(tunnel.mapping.prefixes)
+        tunnel.charge(now, self._settings.event_cost + prefix_cost)
+
+    def _replay_held_messages(self, now: float, contact_id: int) -> None:
+        for held in self._unknown.take(contact_id):
+            self.on_message(now, held.source, held.data)
+
+    # Sending
+
+    def transmit(self, now: float, tunnel: Tunnel) -> None:
+        """Send the probes and packets of a tunnel that are due."""
+        if endpoints := tunnel.path.take_probes():
+            self._probe(self._any_contact(now, tunnel), endpoints)
+        self.flows.transmit(now, tunnel)
+        endpoint = tunnel.path_mtu.endpoint
+        if endpoint is not None and (sizes := tunnel.path_mtu.take_probes()):
+            # Each new endpoint causes a measurement, and a peer can name one after another.
+            tunnel.charge(now, sum(sizes) // PROBE_BYTES_PER_UNIT)
+            seals = self._any_contact(now, tunnel).seals[:1]
+            for size in sizes:
+                self.contacts.send(seals, MessageType.MTU_PROBE, size, bytes(size), [endpoint])
+
+    def seal_sync(self, now: float, tunnel: Tunnel) -> list[tuple[Endpoint, bytes]]:
+        """Return our sync message for a peer, with each endpoint that it goes to."""
+        contact = self._any_contact(now, tunnel)
+        payload = tunnel.handshake.take_sync().encode()
+        return [
+            (endpoint, seal.seal(MessageType.SYNC, 0, payload))
+            for seal in contact.possible_seals
+            for endpoint in tunnel.path.targets(is_repeat=True)
+        ]
+
+    def _any_contact(self, now: float, tunnel: Tunnel) -> Contact:
+        """Return the current contact, or a new one that causes nothing at the peer."""
+        contact = self.contacts.current(now, tunnel)
+        return contact or self.contacts.propose(
+            now, tunnel, self._nonces.issue(now, Purpose.REFRESH)
+        )
+
+    def _probe(self, contact: Contact, endpoints: Iterable[Endpoint]) -> None:
+        self.contacts.send(contact.seals[:1], MessageType.PACKET, PROBE_NUMBER, b"", endpoints)
+
+    def _acknowledge(self, now: float, contact: Contact, number: int, to: Endpoint) -> None:
+        # Our future IDs are greater than this. Those of the last second may still be under way.
+        oldest = self._nonces.sequence_at(now - self._settings.staleness_s).to_bytes(_ID_BYTES)
+        payload = oldest + bytes(sorted(self._tunnels.own.exit_versions))
+        self.contacts.send(contact.seals[:1], MessageType.ACKNOWLEDGEMENT, number, payload, [to])
+
+    # Receiving
+
+    def on_message(self, now: float, source: Endpoint, data: bytes) -> None:
+        """Process a message from another agent's data port."""
+        header = read_header(data)
+        if header is None or not self._authenticate(now, source, header, data):
+            self._context.counters["early_rejected"] += 1
+
+    def _authenticate(self, now: float, source: Endpoint, header: Header, data: bytes) -> bool:
+        """Find the contact of a message and process it; return False if it is rejected."""
+        if not self.contacts.with_id(header.contact):
+            self._accept_from_known_peer(now, source, header, data)
+        contacts = self.contacts.with_id(header.contact)
+        if not contacts:
+            return self._unknown.hold(now, header.contact, source, data)
+        for tunnel, contact in contacts.items():
+            payload = None if tunnel.phase is Phase.CLOSED else contact.open(data)
+            if payload is not None:
+                # Only authentic messages are charged, or anybody could spend a peer's share.
+                return tunnel.admit(now, 1) and self._process(now, source, header, contact, payload)
+        return False
+
+    def _accept_from_known_peer(
+        self, now: float, source: Endpoint, header: Header, data: bytes
+    ) -> None:
+        """Begin the contact of a known peer without a notification."""
+        is_probe = header.number == PROBE_NUMBER
+        event = None
+        if header.type == MessageType.PACKET and not is_probe:
+            event = Event.CONTACT
+        elif header.type == MessageType.PACKET and purpose_of(header.contact) is Purpose.REVALIDATE:
+            event = Event.DOUBT
+        for tunnel in self._tunnels.by_endpoint(source):
+            key = tunnel.mapping.key
+            newest = self.contacts.newest(key)
+            if newest is None or sequence_of(header.contact) <= newest:
+                continue  # It may be a replay.
+            seals = self._secrets.seals(header.contact, key, asked=False)
+            if any(seal.open(data) is not None for seal in seals):
+                self._accept(now, tunnel, header.contact, event)
+                return
+        self._clones.on_message(now, self._tunnels.own.key, source, header, data)
+
+    def _process(
+        self, now: float, source: Endpoint, header: Header, contact: Contact, payload: bytes
+    ) -> bool:
+        """Process an authentic message; return False if its content is rejected."""
+        tunnel = contact.tunnel
+        if contact.state is ContactState.CONTESTED and header.type == MessageType.PACKET:
+            self.contacts.select(contact)
+            self._on_peer_event(now, tunnel, Event.PEER)
+        contact.state = ContactState.ACTIVE
+        tunnel.on_message(now)
+        is_valid = True
+        if header.type == MessageType.PACKET:
+            is_valid = self._on_packet(now, source, contact, header.number, payload)
+        elif header.type == MessageType.ACKNOWLEDGEMENT:
+            self.contacts.raise_newest(contact.key, int.from_bytes(payload[:_ID_BYTES]))
+            tunnel.exit_versions = _IP_VERSIONS.intersection(payload[_ID_BYTES:])
+            tunnel.on_answer(now, source, self.flows.on_acknowledgement(now, tunnel, header.number))
+        elif header.type == MessageType.SYNC:
+            is_valid = self._on_sync(now, source, contact, payload)
+        elif header.type == MessageType.MTU_PROBE:
+            self.contacts.send(
+                contact.seals[:1], MessageType.MTU_ANSWER, len(payload), b"", [source]
+            )
+        else:
+            tunnel.path_mtu.on_answer(header.number)
+        # The wanted state of the tunnel is computed again, for each of its prefixes.
+        tunnel.charge(now, len(tunnel.mapping.prefixes) // PREFIXES_PER_UNIT)
+        self._tunnels.touch(now, tunnel)
+        return is_valid
+
+    def _on_packet(
+        self, now: float, source: Endpoint, contact: Contact, number: int, packet: bytes
+    ) -> bool:
+        tunnel = contact.tunnel
+        if tunnel.path.on_message(source):
+            self.flows.repeat_first(now, contact, source)
+        if number != PROBE_NUMBER and number not in contact.received:
+            if not self._may_deliver(contact, packet):
+                return False
+            contact.received.add(number)
+            self._context.replies.deliver.append(packet)
+        if number == PROBE_NUMBER or tunnel.expects_nat:  # The peer's search waits for it.
+            self._acknowledge(now, contact, number, source)
+        else:  # Nobody waits for it, and it would take the processor from the packet's recipient.
+            self._context.timers.call_at(now, self._acknowledge, contact, number, source)
+        return True
+
+    def _may_deliver(self, contact: Contact, packet: bytes) -> bool:
+        """Return whether a packet is allowed: like WireGuard, we check its inner addresses."""
+        is_within_limit = len(contact.received) <= self._settings.max_early_packets
+        if not (self.flows.allows_early and contact.is_fresh and is_within_limit):
+            return False
+        mapping = contact.tunnel.mapping
+        if mapping.confirmed is None and mapping.grants == {}:
+            return False  # The filter would reject it, and our own lookup may yet bring its grants.
+        header = ip.read_header(packet)
+        served = self._served + self._attachment.held
+        if header is None or not is_within(header.destination, served):
+            return False
+        return self._tunnels.by_source(header.source) is contact.tunnel
+
+    def _on_sync(self, now: float, source: Endpoint, contact: Contact, payload: bytes) -> bool:
+        sync = Sync.decode(payload)
+        if sync is None:
+            return False
+        tunnel = contact.tunnel
+        if tunnel.handshake.agreement.is_request(sync):
+            self._charge_event(now, tunnel)  # This may lead to a reset.
+        self.contacts.select(contact)
+        tunnel.path.on_message(source)
+        tunnel.on_sync(now, sync)
+        return True

@@ -1,0 +1,429 @@
+"""One tunnel: its phases, and the table of transitions for each event in each phase.
+
+No packet waits for WireGuard's handshake, because packets travel from agent to agent (``flows``)
+until a dump of the device shows a session. Only then is traffic given to the device. Whatever goes
+wrong later, the traffic is taken back and the two agents agree on a reset.
+
+A tunnel combines four smaller parts that know nothing of each other: ``handshake``, ``path``,
+``path_mtu`` and ``session``.
+"""
+
+from dataclasses import dataclass, field
+from enum import StrEnum, auto
+
+from wgmap.addresses import Endpoint
+from wgmap.daemon.metrics.histogram import Histogram
+from wgmap.net.routes import MIN_MTU
+from wgmap.wg.device import TRIGGER_KEEPALIVE_S, PeerState
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.data.agreement import Step, Sync
+from wgmap_agent.core.data.handshake import Handshake, HandshakeState
+from wgmap_agent.core.data.pacing import RetryPacer
+from wgmap_agent.core.data.path import Path
+from wgmap_agent.core.data.path_mtu import PathMtu
+from wgmap_agent.core.data.session import KEEPALIVE_BYTES, Activity, Session
+from wgmap_agent.core.schedule import NEVER
+from wgmap_agent.core.types import Attachment, Mapping, PeerEntry, PeerStatus
+
+HANDSHAKE_RTTS = 3  # initiation and response, the first data, and the other side's delay
+RELAYED_MTU = MIN_MTU  # A relayed packet crosses two tunnels, and must not be fragmented in either.
+
+
+class Phase(StrEnum):
+    """A tunnel's phase, as ``status`` shows it. UP with unanswered data is shown as "silent"."""
+
+    IDLE = "idle"  # The device has the peer, but no session. Packets go to the agent.
+    PENDING = "pending"  # The handshake is in progress. Packets go to the agent, and travel early.
+    UP = "up"  # Packets bypass the agent.
+    CLOSED = "closed"
+
+
+class Event(StrEnum):
+    """The inputs of the transition table."""
+
+    CONTACT = auto()  # One side has packets and no session.
+    DOUBT = auto()  # The peer has a session, and gets no replies.
+    PACKET = auto()  # A local packet needs the tunnel.
+    PEER = auto()  # The peer's agent itself says that it uses no session.
+    KEY = auto()  # A map server names another key of the peer.
+    REKEYED = auto()  # Our device has got another private key.
+    SESSION = auto()  # The device has completed a handshake.
+    QUIET = auto()  # Data has had no reply for ``quiet_s``, or a relay may be unnecessary by now.
+    LOST = auto()  # Data has had no reply for ``lost_s``, the peer is missing, or our key changes.
+    PAUSED = auto()  # We are behind a NAT, and incoming data has stopped.
+    EXPIRED = auto()  # WireGuard is about to discard the session.
+    MOVED = auto()  # Our address or the peer's endpoint has changed.
+    TIMEOUT = auto()  # The deadline has passed.
+    WITHDRAWN = auto()  # The peer's mapping is gone.
+
+
+class Action(StrEnum):
+    """The side effects of a transition. ``Agent`` carries out all but the first two."""
+
+    RESET = auto()  # Distrust the session, and ask the peer for a reset.
+    RETRY = auto()  # Take the handshake's next step.
+    LOOK_UP = auto()  # Begin a contact: the map server notifies the peer.
+    REVALIDATE = auto()  # Ask the quorum for the peer's mapping; the peer is notified as well.
+    WAKE = auto()  # Set the endpoint again and send a keepalive, from which the peer learns ours.
+    CHECK_NAT = auto()  # Find out whether our own NAT has changed.
+
+
+_SET_UP = (Phase.PENDING,)
+_CONTACT = (Phase.PENDING, Action.LOOK_UP)
+_RESET = (Phase.PENDING, Action.RESET)
+_RECONTACT = (Phase.PENDING, Action.RESET, Action.LOOK_UP)
+_CLOSE = (Phase.CLOSED,)
+COLUMNS = {Phase.IDLE: 0, Phase.PENDING: 1, Phase.UP: 2}
+TABLE: dict[Event, tuple[tuple[Phase | Action, ...], ...]] = {
+    Event.CONTACT: (_SET_UP, (), ()),
+    Event.DOUBT: (_CONTACT, (), (Action.WAKE,)),
+    Event.PACKET: (_CONTACT, (), ()),
+    Event.PEER: (_SET_UP, (), _RESET),
+    Event.KEY: (_RECONTACT, (Action.RESET, Action.LOOK_UP), _RECONTACT),
+    Event.REKEYED: ((Action.RESET,), (Action.RESET,), _RECONTACT),
+    Event.SESSION: ((Phase.UP,), (Phase.UP,), ()),
+    Event.QUIET: ((), (), (Action.REVALIDATE, Action.CHECK_NAT)),
+    Event.LOST: ((), (), _RECONTACT),
+    Event.PAUSED: ((), (), (Action.WAKE, Action.CHECK_NAT)),
+    Event.EXPIRED: ((), (), (Phase.IDLE,)),
+    Event.MOVED: ((), (), (Action.WAKE,)),
+    Event.TIMEOUT: (_CLOSE, (Action.RETRY,), ()),
+    Event.WITHDRAWN: (_CLOSE, _CLOSE, _CLOSE),
+}
+
+
+@dataclass(slots=True)
+class OwnEnd:
+    """This host's end of all tunnels, which they share."""
+
+    key: PublicKey
+    is_restricted: bool  # The network allows only the map servers' port.
+    mtu: int = 0  # of the data interface
+    exit_versions: frozenset[int] = frozenset()  # the IP versions that we forward as an exit
+    setups: Histogram = field(default_factory=Histogram)  # the time from PENDING to UP
+    pacer: RetryPacer = field(default_factory=RetryPacer)
+
+
+class Tunnel:
+    """A peer that has a place on the data device."""
+
+    def __init__(
+        self, context: Context, attachment: Attachment, own: OwnEnd, mapping: Mapping, now: float
+    ) -> None:
+        self._settings = context.settings
+        self._counters = context.counters
+        self._attachment = attachment
+        self._own = own
+        self.mapping = mapping  # the newest
+        self.key = mapping.key  # on the device; a newer key replaces it with the next reset
+        self.phase = Phase.IDLE
+        self.since = now  # when the phase began
+        self.handshake = Handshake(context.settings, context.epoch)
+        self.path = Path(mapping.endpoints, attachment.is_relay, context.settings.failback_s)
+        self.path_mtu = PathMtu()
+        self.session = Session(used_at=now)
+        self.rtt: float | None = None  # the latest to the peer's agent, including its queue
+        self.heard_at = -NEVER  # the last message of the peer's agent
+        self.setup_s = 0.0  # how long the tunnel was last pending
+        self.is_wanted = False  # This host has had packets for the peer since it was last up.
+        # The IP versions that the peer forwards as an exit, by its last acknowledgement, if any.
+        self.exit_versions: frozenset[int] | None = None
+        self._actions: set[Phase | Action] = set()
+        self._revalidated_at = -NEVER
+        self._pause_at = NEVER  # unless more data arrives by then
+        self._paid_until = 0.0  # when the peer's share will have covered the work that it caused
+
+    # Outputs
+
+    @property
+    def deadline(self) -> float:
+        """The time at which ``Event.TIMEOUT`` is due."""
+        if self.phase is Phase.IDLE:
+            return max(self.since, self.session.used_at + self._settings.idle_timeout_s)
+        return self.handshake.deadline if self.phase is Phase.PENDING else NEVER
+
+    @property
+    def has_output(self) -> bool:
+        """Whether actions or probes are waiting."""
+        return bool(self._actions) or self.path.has_probes or self.path_mtu.has_probes
+
+    @property
+    def mtu(self) -> int | None:
+        """The largest packet for the peer, if that is smaller than the interface's MTU."""
+        return RELAYED_MTU if self.path.is_relayed else self.path_mtu.limit
+
+    @property
+    def expects_nat(self) -> bool:
+        """Whether a NAT was observed at either end. Then all endpoints are tried at once."""
+        is_restricted = self._own.is_restricted or self._attachment.uses_tls
+        return bool(self._attachment.outside or is_restricted or self.mapping.has_nat)
+
+    def may_be_exit_for(self, version: int) -> bool:
+        """Return False if the peer has said that it forwards no such packets to the Internet."""
+        return self.exit_versions is None or version in self.exit_versions
+
+    def take_actions(self) -> set[Phase | Action]:
+        """Return and clear the phases that were entered and the actions that are due."""
+        actions = self._actions
+        self._actions = set()
+        return actions
+
+    def timeout_s(self, unknown_s: float | None = None) -> float:
+        """Return the timeout for the peer's answers; ``unknown_s`` applies without an RTT."""
+        if self.rtt is None:
+            return self._settings.first_retry_s if unknown_s is None else unknown_s
+        return self._settings.retry_s + HANDSHAKE_RTTS * self.rtt
+
+    def peer(self) -> PeerEntry | None:
+        """Return the peer as the device should have it, or None in the middle of a reset."""
+        if self.handshake.agreement.step is Step.GONE:
+            return None
+        keepalive_s = TRIGGER_KEEPALIVE_S if self.handshake.is_initiating else 0
+        prefixes = tuple(self.mapping.prefixes)
+        return PeerEntry(self.path.endpoint, prefixes, keepalive_s, self.handshake.resets)
+
+    def status(self, now: float) -> PeerStatus:
+        """Describe the tunnel for ``wgmap-agent status``."""
+        dump = self.session.last_dump
+        has_handshake = dump is not None and bool(dump.last_handshake)
+        # The age comes from our monotonic clock, because the wall clock may have been set.
+        age_s = max(0.0, now - self.session.established_at)
+        return PeerStatus(
+            key=str(self.key),
+            eids=tuple(map(str, self.mapping.prefixes)),
+            endpoint=None if self.path.endpoint is None else str(self.path.endpoint),
+            path="relay" if self.path.is_relayed else "direct",
+            last_handshake_s=age_s if has_handshake else None,
+            rx=dump.rx_bytes if dump else None,
+            tx=dump.tx_bytes if dump else None,
+            state="silent" if self.is_silent(now) else self.phase,
+            name=self.mapping.name or None,
+        )
+
+    def is_silent(self, now: float) -> bool:
+        """Return whether the tunnel is up, but data has had no reply for ``quiet_s``."""
+        silence_s = now - self.session.unanswered_since
+        return self.phase is Phase.UP and silence_s > self._settings.quiet_s
+
+    # The peer's share of our processor
+
+    def charge(self, now: float, cost: int) -> None:
+        """Count work that the peer has caused, in early messages. It may overdraw its share."""
+        self._paid_until = max(self._paid_until, now) + cost / self._settings.share_per_s
+
+    def admit(self, now: float, cost: int) -> bool:
+        """Charge work that the peer asks for; return False if its share is used up."""
+        if self._paid_until - now >= self._settings.share_burst_s:
+            self._counters["peer_rate_limited"] += 1
+            return False
+        self.charge(now, cost)
+        return True
+
+    # Inputs
+
+    def on(self, event: Event, now: float) -> None:
+        """Process an event according to the table."""
+        is_hopeless = now - self.since > self._settings.handshake_timeout_s
+        if event is Event.TIMEOUT and self.phase is Phase.PENDING and is_hopeless:
+            self._counters["tunnel_setup_timed_out"] += 1
+            event = Event.WITHDRAWN
+        if event is Event.PACKET and self.phase is Phase.PENDING and not self._repeats_lookups(now):
+            self._actions.add(Action.LOOK_UP)  # The peer may have closed its end meanwhile.
+        self.is_wanted |= event is (Event.LOST if self.phase is Phase.UP else Event.PACKET)
+        outcomes = TABLE[event][COLUMNS[self.phase]]
+        self._counters[f"tunnel_event_{event}"] += bool(outcomes)
+        was_up = self.phase is Phase.UP
+        for outcome in outcomes:
+            self._actions.add(outcome)
+            if isinstance(outcome, Phase):
+                self._enter(outcome, now)
+            elif outcome is Action.RESET:
+                self._distrust_session(now, was_up=was_up)
+            elif outcome is Action.RETRY:
+                self._retry(now)
+
+    def on_mapping(self, now: float, mapping: Mapping) -> None:
+        """Process the peer's newest mapping."""
+        former_key = self.mapping.key
+        self.mapping = mapping
+        if self.path.on_advertised(now, mapping.endpoints, expects_nat=self.expects_nat):
+            self.on(Event.MOVED, now)
+        if mapping.key != former_key:
+            self.on(Event.KEY, now)
+
+    def on_contact(self) -> None:
+        """Record that a contact has begun, so that no lookup is needed for that."""
+        self._actions.discard(Action.LOOK_UP)
+        self.handshake.repeat_sync()
+
+    def on_message(self, now: float) -> None:
+        """Record an authentic message of the peer's agent."""
+        self.heard_at = now
+        self.handshake.on_peer_heard(now, self.timeout_s())
+
+    def on_answer(self, now: float, source: Endpoint, rtt: float | None) -> None:
+        """Process an acknowledgement, and the round trip of its packet if that is known."""
+        was_searching = self.path.is_searching
+        has_switched = self.path.on_answer(now, source)
+        is_first_rtt = self.rtt is None and rtt is not None
+        if rtt is not None:
+            self.rtt = rtt
+        if has_switched:
+            self._counters["peer_failover"] += 1
+            self.on(Event.MOVED, now)
+            self._measure_mtu(now)
+        # After a switch, an initiation that went to the former endpoint deserves no more time.
+        if is_first_rtt and not (has_switched and self.handshake.is_initiating):
+            self.handshake.on_round_trip_measured(now, self.timeout_s())
+        if has_switched or (was_searching and not self.path.is_searching):
+            self.handshake.repeat_sync()
+
+    def on_sync(self, now: float, sync: Sync) -> None:
+        """Process the peer's message about a reset."""
+        agreement = self.handshake.agreement
+        if agreement.is_request(sync) or self.handshake.state is HandshakeState.STALE:
+            self.on(Event.PEER, now)
+        resets = self.handshake.resets
+        self.handshake.on_sync(now, sync, self.timeout_s(), is_initiator=self._is_initiator())
+        if self.handshake.resets != resets:
+            self._counters["handshake_resets_data"] += 1
+            self._on_reset()
+
+    def search(self) -> None:
+        """Search for a path after our own move, if the peer must open a NAT for us."""
+        if self.phase is Phase.UP and (self.expects_nat or self.path.is_relayed):
+            self.path.search()
+            self._actions.add(Action.REVALIDATE)
+
+    def on_device_dump(self, state: PeerState | None, asked: float, now: float) -> None:
+        """Process the device's entry for the peer, if any, as of the time ``asked``."""
+        if asked <= max(self.since, self.handshake.changed_at):
+            return  # The dump may be older than our last change of the device.
+        if state is None:
+            self.on(Event.LOST, now)
+        else:
+            self._on_activity(now, self.session.on_dump(now, state))
+            self.path.on_device_dump(now, asked, state.endpoint)
+        if self.phase is not Phase.PENDING or asked <= self.handshake.changed_at:
+            return
+        if self._may_initiate(asked):
+            self.handshake.initiate(now, self.timeout_s())
+        elif self.deadline <= asked:  # Only a dump from after the deadline shows a failure.
+            self.on(Event.TIMEOUT, now)
+
+    def adopt(self, now: float, state: PeerState, age_s: float, *, was_up: bool) -> None:
+        """Take over the peer from a former run. ``age_s`` is the age of its session.
+
+        A tunnel that was not up may have consented to a reset, so its session is not trusted.
+        """
+        self.path.endpoint = state.endpoint
+        self.session = Session(state, dumped_at=now, established_at=now - age_s, used_at=now)
+        if was_up and age_s < self._settings.expires_s:
+            self.phase = Phase.UP
+        else:
+            self.handshake.invalidate(now)
+
+    # Transitions
+
+    def _enter(self, phase: Phase, now: float) -> None:
+        if phase is Phase.UP and self.phase is Phase.PENDING:
+            self._own.setups.observe(now - self.since)
+            self.setup_s = now - self.since
+        self.phase = phase
+        self.since = now
+        if phase is Phase.PENDING:
+            self._counters["tunnel_setup_started"] += 1
+            self._own.pacer.on_start(now)
+            self.handshake.start(now, self.timeout_s())
+        elif phase is Phase.UP:
+            self._counters["handshake_completed"] += 1
+            self.handshake.complete(now)
+            self.session.established_at = now
+            self.session.unanswered_since = NEVER
+            self.is_wanted = False
+            self._measure_mtu(now)
+        elif phase is Phase.CLOSED:
+            self._actions = {Phase.CLOSED}
+
+    def _distrust_session(self, now: float, *, was_up: bool) -> None:
+        if self.phase is Phase.IDLE:
+            self.handshake.invalidate(now)
+        elif was_up:
+            self.handshake.drain(now)
+        else:
+            self.handshake.request_reset(now, self.timeout_s())
+
+    def _retry(self, now: float) -> None:
+        if self.handshake.state is not HandshakeState.DRAINING and not self.handshake.is_postponed:
+            turn_at = self._own.pacer.reserve(now)
+            if turn_at > now:
+                self.handshake.postpone(now, turn_at)
+                return
+        resets = self.handshake.resets
+        if self.handshake.on_deadline(now, self.timeout_s()):
+            self.path.on_handshake_timeout(now, self.handshake.attempts)
+            if self._repeats_lookups(now):
+                self._actions.add(Action.LOOK_UP)
+        if self.handshake.resets != resets:
+            self._counters["handshake_resets_alone"] += 1
+            self._on_reset()
+
+    def _repeats_lookups(self, now: float) -> bool:
+        """Return whether the retries of a pending tunnel begin contacts.
+
+        A contact reopens the peer's end. An end without packets stops halfway to its timeout, and
+        so before the end that it has reopened times out, or they would reopen each other for ever.
+        """
+        return self.is_wanted or now - self.since < self._settings.handshake_timeout_s / 2
+
+    def _on_reset(self) -> None:
+        """Record that the peer is removed from the device, and added with its newest key."""
+        self.key = self.mapping.key
+        self.session.last_dump = None
+
+    def _is_initiator(self) -> bool:
+        return self._own.key < self.mapping.key
+
+    def _may_initiate(self, asked: float) -> bool:
+        """Return whether it is our turn in a handshake that no reset has preceded."""
+        handshake = self.handshake
+        is_first = handshake.state is HandshakeState.PASSIVE and handshake.changed_at == self.since
+        # The peer's device drops an initiation until its agent has added us.
+        is_peer_ready = asked >= self.since + self._settings.poll_min_s
+        return is_first and is_peer_ready and self._is_initiator() and not self.path.is_searching
+
+    def _on_activity(self, now: float, activity: Activity) -> None:
+        # A NAT that restarts cuts off a host that only answers, although it misses no reply.
+        if self._attachment.outside and activity.received > KEEPALIVE_BYTES:
+            self._pause_at = now + self._settings.pause_s
+        elif self._pause_at <= now:
+            self._pause_at = NEVER
+            self.on(Event.PAUSED, now)
+        if activity.has_handshake and self.handshake.is_open:
+            self.on(Event.SESSION, now)
+        if self.phase is Phase.UP:
+            self._check_session(now)
+        if activity.sent > MIN_MTU:
+            self._measure_mtu(now)
+
+    def _check_session(self, now: float) -> None:
+        """Find out whether an established session is in use, quiet, lost or over."""
+        settings = self._settings
+        unanswered_since = self.session.unanswered_since
+        if now - self.session.established_at > settings.expires_s:
+            self.on(Event.EXPIRED, now)
+        elif now - unanswered_since > settings.lost_s:
+            self.on(Event.LOST, now)
+        elif self.is_silent(now):
+            self.path.on_silence(unanswered_since + settings.quiet_s, expects_nat=self.expects_nat)
+            if now - self._revalidated_at > settings.lost_s:
+                self._revalidated_at = now
+                self.path_mtu.expire()
+                self.on(Event.QUIET, now)
+        elif self.path.try_better(now):
+            self.on(Event.QUIET, now)
+
+    def _measure_mtu(self, now: float) -> None:
+        if self.phase is Phase.UP and self.path.endpoint and not self.path.is_relayed:
+            self.path_mtu.measure(now, self.path.endpoint, self._own.mtu)

@@ -1,0 +1,594 @@
+"""The table of tunnels, and the desired state of the data device and the routes that it implies.
+
+A tunnel belongs to a peer ID, which map servers choose: a peer cannot shed it by changing its key
+or its prefixes. An authoritative message about a peer replaces that peer's mapping.
+
+A prefix and a key each belong to one peer of a device (cryptokey routing), so one table drives
+AllowedIPs and routes. If a message is older than the table, or contradicts the mapping of another
+peer, the prefix is *disputed*: the agent asks the quorum, whose answer overrides the table.
+
+The tunnel to this host's exit node also gets the prefixes of the Internet. They are in no mapping.
+"""
+
+from collections import abc
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
+from wgmap.internet import DEFAULT_ROUTES
+from wgmap.wg.device import DeviceState
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.data.access import AccessList, narrowed
+from wgmap_agent.core.data.diagnosis import diagnose
+from wgmap_agent.core.data.tunnel import Event, OwnEnd, Phase, Tunnel
+from wgmap_agent.core.prefixes import PrefixTable, first_addresses, is_covered, is_within, overlaps
+from wgmap_agent.core.problems import Problem
+from wgmap_agent.core.schedule import BoundedDict
+from wgmap_agent.core.types import (
+    Attachment,
+    Entry,
+    Identity,
+    Interface,
+    Kind,
+    Mapping,
+    PeerEntry,
+    RouteEntry,
+    State,
+    Withdrawal,
+)
+
+VERSIONS = 1 << 12  # A Map-Version has 12 bits, and wraps around.
+MAX_REFUTED = 4096  # peer IDs; the oldest is evicted
+MAX_TIMED_OUT = 4096  # problems of tunnels that have timed out; the oldest is evicted
+MAX_PREFIXES = 256  # per peer: 128 from a message, and pieces that were looked up separately
+RELAY_BLOCK_S = 1.0  # Packets to an abandoned relay are dropped for this long.
+TIMED_OUT_S = 10.0  # A peer is reported as a problem for this long after its tunnel has timed out.
+# The shortest interval between two device dumps, per peer. A dump costs 10 us per peer.
+IDLE_DUMP_INTERVAL_S = 500e-6
+BUSY_DUMP_INTERVAL_S = 100e-6  # while handshakes are in progress
+
+
+def is_newer(version: int, than: int) -> bool:
+    """Compare Map-Versions (RFC 9302, section 6.1); 0 means "none" and is never newer."""
+    return version != 0 and (than == 0 or 0 < (version - than) % VERSIONS < VERSIONS // 2)
+
+
+def _kept_prefixes(now: float, old: Mapping, new: Mapping) -> abc.Mapping[IPNetwork, int]:
+    """Return the prefixes that a peer keeps although a new message may not name them."""
+    if new.confirmed is None:
+        return old.prefixes  # A server without authority may know less than we do.
+    is_current = old.confirmed is not None and now < old.expires
+    return old.prefixes if new.is_partial and is_current else {}
+
+
+class Tunnels:
+    """The tunnels by peer ID, by key, by prefix and by endpoint."""
+
+    def __init__(
+        self,
+        context: Context,
+        identity: Identity,
+        attachment: Attachment,
+        access: AccessList,
+        is_alone: Callable[[], bool],
+    ) -> None:
+        """``is_alone`` returns whether no map server answers."""
+        self._context = context
+        self._settings = context.settings
+        self._timers = context.timers
+        self._identity = identity
+        self._attachment = attachment
+        self._access = access
+        self._is_alone = is_alone
+        self.is_isolated = False  # Then no tunnel is set up.
+        self.own = OwnEnd(identity.data_key, bool(identity.control_port))
+        self.state = State()  # the desired entries of all tunnels, as of ``update_state``
+        # The source address of routes, by IP version. For a router's prefix the kernel chooses it.
+        self._source_addresses = first_addresses(identity.prefixes)
+
+        # Work for ``Agent``, which removes the items. Each dictionary is an ordered set.
+        self.busy: dict[Tunnel, None] = {}  # These have had an input, and may have actions.
+        self.syncing: dict[Tunnel, None] = {}  # These have a sync message for their peer.
+        self.disputed_prefixes: dict[IPNetwork, None] = {}  # The quorum must name their owners.
+
+        self._by_key: dict[PublicKey, Tunnel] = {}  # by the peer's newest key
+        self._by_peer_id: dict[int, Tunnel] = {}  # without peers whose ID is unknown
+        self._owners = PrefixTable[Tunnel]()
+        # Peers behind the same NAT can register each other's endpoints, hence the lists.
+        self._by_endpoint: dict[Endpoint, list[Tunnel]] = {}
+        self._indexed_endpoints: dict[Tunnel, tuple[Endpoint | None, ...]] = {}  # its inverse
+        self._switching: set[Tunnel] = set()  # The device still has the former key of these peers.
+
+        self._entries: dict[Tunnel, Iterable[Entry]] = {}  # each tunnel's keys in ``state``
+        self._touched: dict[Tunnel, None] = {}  # Their entries may be outdated.
+        self._held_back: dict[Tunnel, None] = {}  # up, but with a prefix that is not in the up set
+        self._exit: Tunnel | None = None  # as of ``update_state``
+
+        # Peers that a server without authority named, and that the quorum did not confirm.
+        self._refuted = BoundedDict[int, None](MAX_REFUTED)
+        # The time at which a tunnel timed out, and its last problem.
+        self._timed_out = BoundedDict[PublicKey, tuple[float, Problem]](MAX_TIMED_OUT)
+        self._activity_at = 0.0  # the last change of any handshake or path
+        self._next_dump_at = 0.0  # An earlier dump would cost too much processor time.
+        self._timers.call_at(0.0, self._poll)
+
+    # Queries
+
+    def all(self) -> tuple[Tunnel, ...]:
+        """Return all tunnels."""
+        return tuple(self._by_key.values())
+
+    def by_key(self, key: PublicKey) -> Tunnel | None:
+        """Return the tunnel to the peer whose newest key this is."""
+        return self._by_key.get(key)
+
+    def by_peer_id(self, peer_id: int) -> Tunnel | None:
+        """Return the tunnel to the peer with this ID."""
+        return self._by_peer_id.get(peer_id)
+
+    def by_address(self, address: IPAddress) -> Tunnel | None:
+        """Return the tunnel with the longest prefix that holds an address."""
+        return self._owners.longest_match(address)
+
+    def by_source(self, address: IPAddress) -> Tunnel | None:
+        """Return the tunnel whose peer may send from an address, which may be the exit's."""
+        tunnel = self.by_address(address)
+        if tunnel is None and self._identity.exit_node:
+            return self._find_exit() if is_within(address, self._identity.internet) else None
+        return tunnel
+
+    def _find_exit(self) -> Tunnel | None:
+        choice = self._identity.exit_node
+        return self.by_address(choice.address) if choice and choice.address else None
+
+    def internet_of(self, tunnel: Tunnel) -> list[IPNetwork]:
+        """Return the prefixes that a tunnel has because it leads to the exit node."""
+        if tunnel is not self._exit:
+            return []
+        internet = self._identity.internet
+        return [prefix for prefix in internet if tunnel.may_be_exit_for(prefix.version)]
+
+    def peer_entry(self, tunnel: Tunnel) -> PeerEntry | None:
+        """Return a tunnel's peer as the device should have it, or None during a reset."""
+        peer = tunnel.peer()
+        if peer is not None and (internet := self.internet_of(tunnel)):
+            return peer._replace(prefixes=(*peer.prefixes, *internet))
+        return peer
+
+    def by_endpoint(self, endpoint: Endpoint) -> tuple[Tunnel, ...]:
+        """Return the tunnels whose peers have registered an endpoint, or are reached at it."""
+        return tuple(self._by_endpoint.get(endpoint, ()))
+
+    # Events, timers and device dumps
+
+    def on(self, event: Event, now: float, tunnel: Tunnel) -> None:
+        """Pass an event to a tunnel."""
+        tunnel.on(event, now)
+        self.touch(now, tunnel)
+
+    def touch(self, now: float, tunnel: Tunnel) -> None:
+        """Update timers and indexes after a tunnel has had an input."""
+        self.busy[tunnel] = None
+        self._touched[tunnel] = None
+        self._timers.call_at(tunnel.deadline, self._on_deadline, tunnel)
+        if now in (tunnel.path.changed_at, tunnel.handshake.changed_at):
+            self._activity_at = now
+            dump_at = max(now + self._settings.poll_min_s, self._next_dump_at)
+            self._timers.hasten(dump_at, self._poll)
+        if tunnel.path.abandoned_relay and now == tunnel.path.changed_at:
+            self._timers.call_at(now + RELAY_BLOCK_S, self._unblock_relay, tunnel)
+        self._switching.discard(tunnel)
+        self.syncing.pop(tunnel, None)
+        if tunnel.phase is Phase.CLOSED:
+            self._unindex(tunnel)
+            self._index_endpoints(tunnel, ())
+            return
+        self._index_endpoints(tunnel, (tunnel.path.endpoint, *tunnel.mapping.endpoints))
+        if tunnel.key != tunnel.mapping.key:
+            self._switching.add(tunnel)
+        if tunnel.handshake.is_sync_due:
+            self.syncing[tunnel] = None
+
+    def _index_endpoints(self, tunnel: Tunnel, endpoints: tuple[Endpoint | None, ...]) -> None:
+        if endpoints == self._indexed_endpoints.get(tunnel):
+            return
+        for endpoint in set(filter(None, self._indexed_endpoints.pop(tunnel, ()))):
+            self._by_endpoint[endpoint].remove(tunnel)
+            if not self._by_endpoint[endpoint]:
+                del self._by_endpoint[endpoint]
+        for endpoint in set(filter(None, endpoints)):
+            self._by_endpoint.setdefault(endpoint, []).append(tunnel)
+        if endpoints:
+            self._indexed_endpoints[tunnel] = endpoints
+
+    def _unblock_relay(self, _now: float, tunnel: Tunnel) -> None:
+        tunnel.path.abandoned_relay = None
+        self._touched[tunnel] = None
+
+    def on_device_dump(self, now: float, asked: float, state: DeviceState) -> None:
+        """Process a dump of the data device, which was requested at the time ``asked``."""
+        # Dumps become rarer the longer no handshake or path has changed.
+        settings = self._settings
+        age_s = now - self._activity_at
+        wait_s = min(settings.poll_s, max(settings.poll_min_s, age_s / 4))
+        per_peer_s = BUSY_DUMP_INTERVAL_S if age_s < settings.poll_s else IDLE_DUMP_INTERVAL_S
+        self._next_dump_at = now + BUSY_DUMP_INTERVAL_S * len(state.peers)
+        self._timers.call_at(now + max(wait_s, per_peer_s * len(state.peers)), self._poll)
+        for tunnel in self.all():
+            endpoint = tunnel.path.endpoint
+            peer = state.peers.get(tunnel.key)
+            is_failing = tunnel.phase is Phase.PENDING and tunnel.deadline <= asked
+            problem = diagnose(now, tunnel, settings) if is_failing else None
+            tunnel.on_device_dump(peer, asked, now)
+            if problem and tunnel.phase is Phase.CLOSED:
+                self._timed_out[tunnel.mapping.key] = (now, problem)
+            is_changed = tunnel.has_output or now == tunnel.handshake.changed_at
+            is_moved = endpoint != tunnel.path.endpoint or (peer and peer.endpoint != endpoint)
+            if is_changed or is_moved:
+                self.touch(now, tunnel)
+            else:
+                self._timers.call_at(tunnel.deadline, self._on_deadline, tunnel)
+
+    def problems(self, now: float) -> list[Problem]:
+        """Return a problem for each peer that cannot be reached."""
+        problems = {
+            key: replace(problem, since_s=problem.since_s + now - closed_at)
+            for key, (closed_at, problem) in self._timed_out.items()
+            if now < closed_at + TIMED_OUT_S
+        }
+        for key, tunnel in self._by_key.items():
+            if problem := diagnose(now, tunnel, self._settings):
+                problems[key] = problem
+            elif tunnel.phase is Phase.UP:
+                problems.pop(key, None)
+        return list(problems.values())
+
+    def _poll(self, now: float) -> None:
+        # The device is read even without peers, because its key and port may have been changed.
+        self._context.effects.poll[Interface.DATA] = None
+        self._timers.call_at(now + self._settings.poll_s, self._poll)  # in case the dump fails
+
+    def _on_deadline(self, now: float, tunnel: Tunnel) -> None:
+        settings = self._settings
+        if tunnel.phase is Phase.PENDING and tunnel.handshake.is_open:
+            # Only a dump can show whether the handshake has failed.
+            self._timers.hasten(max(now, self._next_dump_at), self._poll)
+            return
+        confirmed_at = tunnel.mapping.confirmed or 0.0
+        is_known = now < max(tunnel.mapping.expires, confirmed_at + settings.unconfirmed_s)
+        if tunnel.phase is Phase.IDLE and self._is_alone() and is_known:
+            return  # No server could name the peer again. The next dump sets this timer anew.
+        self.on(Event.TIMEOUT, now, tunnel)
+
+    # Mappings
+
+    def adopt(
+        self,
+        now: float,
+        device: DeviceState,
+        known_peers: Iterable[Mapping],
+        kernel_state: State,
+        key_since: float,
+        grants: abc.Mapping[IPNetwork, str] | None,
+    ) -> None:
+        """Take over the peers that a former run left on the device, and those that it saved.
+
+        A tunnel stays up only if ``kernel_state`` has it in the up set. Sessions from before
+        ``key_since``, the wall time at which our key was installed, have ended. ``grants`` are
+        those in the former run's packet filter, which is more recent than the disk, if it has one.
+        """
+        mappings = {mapping.key: mapping for mapping in known_peers if now < mapping.expires}
+        for peer in device.peers.values():
+            owned = [each for each in peer.allowed_ips if is_covered(each, self._identity.overlay)]
+            if owned and peer.endpoint:
+                saved = mappings.get(peer.key)
+                expires = saved.expires if saved else now + self._settings.unconfirmed_s
+                prefixes = dict.fromkeys(owned, 0)  # Any server's version is newer.
+                peer_id = saved.peer_id if saved else 0
+                name = saved.name if saved else ""
+                mapping = Mapping(
+                    peer.key, (peer.endpoint,), prefixes, expires, None, peer_id=peer_id, name=name
+                )
+                if grants is not None:
+                    kept = {prefix: grants[prefix] for prefix in prefixes if prefix in grants}
+                    mappings[peer.key] = replace(mapping, grants=kept)
+                elif saved is not None:
+                    mappings[peer.key] = replace(mapping, grants=saved.grants)
+                else:
+                    mappings[peer.key] = self._access.trusted(mapping, None)
+        # The sessions of a former key of ours end when the device gets the current key.
+        has_our_key = device.public_key == self._identity.data_key
+        for mapping in mappings.values():
+            tunnel = self.apply_mapping(now, mapping, may_create=True)
+            if tunnel is not None and mapping.key in device.peers:
+                peer = device.peers[mapping.key]
+                established_at = peer.last_handshake or 0.0
+                is_in_set = any((Kind.UP, prefix) in kernel_state for prefix in mapping.prefixes)
+                was_up = is_in_set and has_our_key and established_at >= key_since
+                age_s = self._context.epoch + now - established_at
+                tunnel.adopt(now, peer, age_s, was_up=was_up)
+                self.touch(now, tunnel)
+
+    def find(self, mapping: Mapping) -> Tunnel | None:
+        """Return the tunnel to the peer of a mapping: by key only if the tunnel has no peer ID."""
+        tunnel = self._by_peer_id.get(mapping.peer_id) or self._by_key.get(mapping.key)
+        return tunnel if tunnel and tunnel.mapping.peer_id in (0, mapping.peer_id) else None
+
+    def trusted_part(self, mapping: Mapping) -> Mapping | None:
+        """Return the part of a notification's mapping that can be trusted, or None.
+
+        A peer can choose the server that notifies us, even a server that is cut off from the quorum
+        and has missed a revocation or the loss of a prefix. Such a notification gives no prefix to
+        a known peer, and a new peer gets a tunnel only until it is refuted.
+        """
+        if mapping.confirmed is not None:
+            return mapping
+        tunnel = self.find(mapping)
+        if tunnel is None:
+            return None if mapping.peer_id in self._refuted else mapping
+        owned = tunnel.mapping.prefixes
+        prefixes = {
+            prefix: version for prefix, version in mapping.prefixes.items() if prefix in owned
+        }
+        # Either way the mapping is unconfirmed then, and is looked up again.
+        if not prefixes:
+            return replace(tunnel.mapping, confirmed=None)
+        return replace(mapping, prefixes=prefixes)
+
+    def apply_mapping(
+        self, now: float, mapping: Mapping, *, may_create: bool, overrides: bool = False
+    ) -> Tunnel | None:
+        """Apply a map server's mapping of a peer, and return its tunnel if it has one then.
+
+        ``may_create`` allows a new tunnel. ``overrides`` says that the mapping is the quorum's
+        answer to a revalidation, which takes precedence over all Map-Versions in the table.
+        """
+        tunnel = self.find(mapping)
+        is_authoritative = mapping.confirmed is not None
+        if is_authoritative:
+            self._refuted.pop(mapping.peer_id, None)
+        if tunnel and not overrides and self._is_outdated(tunnel, mapping.prefixes):
+            if is_authoritative:
+                self._dispute_version(now, tunnel, mapping.grants)
+            return tunnel
+        claimed = self._claim_prefixes(mapping, tunnel, overrides=overrides)
+        if not claimed or self._is_key_taken(mapping.key, tunnel):
+            ended = self._former_self(mapping) if overrides and tunnel is None else tunnel
+            if ended is None or not is_authoritative:
+                return tunnel
+            self.on(Event.WITHDRAWN, now, ended)
+            return None
+        kept = {} if tunnel is None or overrides else _kept_prefixes(now, tunnel.mapping, mapping)
+        if tunnel is None:
+            if self.is_isolated or not (may_create and self._make_room(now)):
+                return None
+            tunnel = Tunnel(self._context, self._attachment, self.own, mapping, now)
+        displaced = self._foreign_prefixes_inside(claimed, tunnel) if overrides else []
+        for prefix in (*claimed, *displaced):
+            if self._owners.get(prefix) is not tunnel:
+                self._remove_prefix(now, prefix)
+        unnamed = [(prefix, version) for prefix, version in kept.items() if prefix not in claimed]
+        prefixes = dict([*unnamed, *claimed.items()][-MAX_PREFIXES:])
+        self._set_mapping(now, tunnel, replace(mapping, prefixes=prefixes))
+        return tunnel
+
+    def withdraw(self, now: float, withdrawal: Withdrawal, *, overrides: bool = False) -> None:
+        """Close the tunnel to a peer that has no usable mapping left. See ``apply_mapping``."""
+        tunnel = self._by_peer_id.get(withdrawal.peer_id)
+        if tunnel is None:
+            return
+        if not overrides and self._is_outdated(tunnel, withdrawal.prefixes):
+            self._dispute_version(now, tunnel, {} if self._access.is_enforced else None)
+        else:
+            self.on(Event.WITHDRAWN, now, tunnel)
+
+    def on_authoritative_answer(
+        self, now: float, prefix: IPNetwork, mappings: Iterable[Mapping]
+    ) -> None:
+        """Remove a prefix from its tunnel if the quorum's answer does not name that peer."""
+        owner = self._owners.get(prefix)
+        if owner is None or prefix in self.disputed_prefixes or owner in map(self.find, mappings):
+            return
+        if owner.mapping.confirmed is None:
+            self._refuted[owner.mapping.peer_id] = None
+        self._remove_prefix(now, prefix)
+
+    def take_back(self, now: float, own: Iterable[IPNetwork]) -> None:
+        """Remove the prefixes that have become ours from the tunnels that have them."""
+        for wide in own:
+            for prefix, _ in self._owners.inside(wide):
+                self._remove_prefix(now, prefix)
+
+    def _remove_prefix(self, now: float, prefix: IPNetwork) -> None:
+        """Remove a prefix from the tunnel that has it, and close a tunnel that has no other.
+
+        A tunnel without a peer ID is closed too. No revocation can name it, so this may be all that
+        we ever learn of one. If its peer still exists, the next packet sets it up again.
+        """
+        tunnel = self._owners.get(prefix)
+        if tunnel is None:
+            return
+        remaining = dict(tunnel.mapping.prefixes)
+        del remaining[prefix]
+        if not (remaining and tunnel.mapping.peer_id):
+            self.on(Event.WITHDRAWN, now, tunnel)
+            return
+        self._set_mapping(now, tunnel, replace(tunnel.mapping, prefixes=remaining))
+        self._dispute(tunnel)  # We have missed a message about its peer.
+
+    def _dispute(self, tunnel: Tunnel) -> None:
+        """Schedule an authoritative lookup of a tunnel's mapping."""
+        self.disputed_prefixes[next(iter(tunnel.mapping.prefixes))] = None
+
+    def _dispute_version(
+        self, now: float, tunnel: Tunnel, grants: abc.Mapping[IPNetwork, str] | None
+    ) -> None:
+        """Dispute a message that looks outdated, but take away the rights that it does not grant.
+
+        A peer can make its own Map-Versions wrap around.
+        """
+        if grants is not None:
+            self._set_mapping(now, tunnel, narrowed(tunnel.mapping, grants))
+        self._dispute(tunnel)
+
+    def _is_outdated(self, tunnel: Tunnel, prefixes: abc.Mapping[IPNetwork, int]) -> bool:
+        """Return whether a message names one of a tunnel's prefixes with an older Map-Version."""
+        owned = tunnel.mapping.prefixes
+        return any(is_newer(owned.get(prefix, 0), version) for prefix, version in prefixes.items())
+
+    def _former_self(self, mapping: Mapping) -> Tunnel | None:
+        """Return the tunnel that has a mapping's key and one of its prefixes, under another ID.
+
+        Its peer was suspended and resumed, and we have missed the revocation of the former ID.
+        The next packet sets up the new tunnel, after the device has dropped the old session.
+        """
+        holder = self._by_key.get(mapping.key)
+        if holder is None or holder.mapping.prefixes.keys().isdisjoint(mapping.prefixes):
+            return None
+        return holder
+
+    def _is_key_taken(self, key: PublicKey, tunnel: Tunnel | None) -> bool:
+        """Return whether the tunnel to another peer has a key.
+
+        Any peer can register a key that another has given up, so that must not displace a tunnel.
+        """
+        if tunnel is not None and key == tunnel.mapping.key:
+            return False
+        if holder := self._by_key.get(key):
+            self._dispute(holder)
+            return True
+        return any(other.key == key for other in self._switching if other is not tunnel)
+
+    def _claim_prefixes(
+        self, mapping: Mapping, tunnel: Tunnel | None, *, overrides: bool
+    ) -> dict[IPNetwork, int]:
+        """Return the prefixes of a mapping that no other tunnel has a better claim to.
+
+        The remaining prefixes of an authoritative mapping become disputed.
+        """
+        free: dict[IPNetwork, int] = {}
+        disputed = []
+        for prefix, version in mapping.prefixes.items():
+            if overlaps(prefix, self._identity.prefixes) or overlaps(prefix, self._attachment.held):
+                continue  # It is ours now; a former run had other prefixes.
+            owner = self._owners.get(prefix)
+            owner_version = owner.mapping.prefixes[prefix] if owner else 0
+            if (
+                overrides
+                or owner is tunnel
+                or not owner_version
+                or is_newer(version, owner_version)
+            ):
+                free[prefix] = version
+            else:
+                disputed.append(prefix)
+        if not overrides and mapping.confirmed is not None:
+            disputed += self._foreign_prefixes_inside(free, tunnel)
+            self.disputed_prefixes |= dict.fromkeys(disputed)
+        return free
+
+    def _make_room(self, now: float) -> bool:
+        """Close an idle tunnel if there are too many; return False if all are in use."""
+        if len(self._by_key) < self._settings.max_tunnels:
+            return True
+        idle = next((other for other in self._by_key.values() if other.phase is Phase.IDLE), None)
+        if idle is None:
+            self._context.counters["tunnel_setup_limit_reached"] += 1
+            return False
+        self.on(Event.TIMEOUT, now, idle)  # Its next packet sets it up again.
+        return True
+
+    def _foreign_prefixes_inside(
+        self, prefixes: Iterable[IPNetwork], tunnel: Tunnel | None
+    ) -> list[IPNetwork]:
+        """Return the prefixes of other tunnels that lie inside these prefixes.
+
+        They indicate a conflict, because map servers name no prefix that contains another peer's.
+        """
+        return [
+            prefix
+            for outer in prefixes
+            for prefix, owner in self._owners.inside(outer)
+            if owner is not tunnel and prefix != outer
+        ]
+
+    def _set_mapping(self, now: float, tunnel: Tunnel, mapping: Mapping) -> None:
+        self._unindex(tunnel)
+        tunnel.on_mapping(now, mapping)
+        self._by_key[mapping.key] = tunnel
+        if mapping.peer_id:
+            self._by_peer_id[mapping.peer_id] = tunnel
+        for prefix in mapping.prefixes:
+            self._owners[prefix] = tunnel
+        self._access.add(mapping)
+        self.touch(now, tunnel)
+
+    def _unindex(self, tunnel: Tunnel) -> None:
+        mapping = tunnel.mapping
+        if self._by_key.get(mapping.key) is not tunnel:
+            return
+        del self._by_key[mapping.key]
+        self._by_peer_id.pop(mapping.peer_id, None)
+        self._access.remove(mapping)
+        for prefix in mapping.prefixes:
+            del self._owners[prefix]
+
+    # The desired state
+
+    def update_state(self) -> set[Entry]:
+        """Update ``state`` for the touched tunnels; return the entries that may have changed."""
+        touched = self._touched
+        self._touched = {}
+        # A change of an inner prefix affects the tunnels of the prefixes around it.
+        for tunnel in tuple(touched):
+            for prefix in tunnel.mapping.prefixes:
+                touched |= dict.fromkeys(self._owners.around(prefix))
+        touched |= self._held_back
+        self._held_back = {}
+        if (new_exit := self._find_exit()) is not self._exit:
+            touched |= dict.fromkeys(filter(None, (self._exit, new_exit)))
+            self._exit = new_exit
+        changed = {entry for tunnel in touched for entry in self._entries.pop(tunnel, ())}
+        for entry in changed:
+            self.state.pop(entry, None)  # During a change of keys, two tunnels may share an entry.
+        for tunnel in touched:
+            if tunnel.phase is not Phase.CLOSED:
+                entries = self._desired_entries(tunnel)
+                self._entries[tunnel] = tuple(entries)
+                self.state |= entries
+                changed |= entries.keys()
+        return changed
+
+    def _desired_entries(self, tunnel: Tunnel) -> State:
+        """Return the WireGuard peer, the nftables elements and the routes of a tunnel."""
+        entries = State()
+        if peer := self.peer_entry(tunnel):
+            entries[Kind.PEER, (Interface.DATA, tunnel.key)] = peer
+        for prefix in self._direct_prefixes(tunnel):
+            entries[Kind.UP, prefix] = True
+        if mtu := tunnel.mtu:
+            defaults = DEFAULT_ROUTES if tunnel is self._exit else ()
+            for prefix in (*tunnel.mapping.prefixes, *defaults):
+                source = self._source_addresses.get(prefix.version)
+                entries[Kind.ROUTE, prefix] = RouteEntry(Interface.DATA, source, mtu)
+        if relay := tunnel.path.abandoned_relay:
+            entries[Kind.BLOCKED, host_prefix(relay.address)] = True
+        return entries
+
+    def _direct_prefixes(self, tunnel: Tunnel) -> list[IPNetwork]:
+        """Return the prefixes of a tunnel whose packets may bypass the agent.
+
+        The up set knows no longest match. A prefix stays out of it while it contains a prefix of a
+        tunnel that is not up, whose packets would make WireGuard start a handshake of its own.
+        """
+        if tunnel.phase is not Phase.UP:
+            return []
+        direct = [
+            prefix
+            for prefix in tunnel.mapping.prefixes
+            if all(owner.phase is Phase.UP for _, owner in self._owners.inside(prefix))
+        ]
+        if len(direct) < len(tunnel.mapping.prefixes):
+            self._held_back[tunnel] = None
+        return [*direct, *self.internet_of(tunnel)]

@@ -1,0 +1,243 @@
+"""The sockets of the name service, and the nftables chains that lead queries to them.
+
+Clients ask port 53, but a socket on that port would keep any other DNS server from binding all
+addresses. So the sockets have another port (docs/adr/0018-names.md):
+
+- The host's programs ask 127.0.0.66. ``tproxy`` hands their packets to our sockets unchanged, and
+  needs no connection tracking.
+- Containers ask the host's overlay address. ``dnat`` changes the port, because a bridge with
+  br_netfilter discards the choice of ``tproxy``.
+
+A filter on each socket drops all other packets, so peers and the LAN get no answer even while the
+chains are missing.
+"""
+
+import asyncio
+import re
+import socket
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from ipaddress import IPv4Address
+from typing import TypeAlias
+
+from dns.exception import DNSException
+from dns.message import Message
+
+from wgmap.addresses import Endpoint, IPAddress
+from wgmap.clock import now
+from wgmap.daemon.log import Log
+from wgmap.daemon.stream_server import StreamServer
+from wgmap.net import rawport, socket_filter, udp
+from wgmap.net.errors import named_errors
+from wgmap.protocol.dns import DNS_PORT, MAX_BYTES, read_query
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.core.prefixes import first_addresses
+from wgmap_agent.core.rate_limit import LeakyBucket
+from wgmap_agent.host.names.dns import LISTEN
+from wgmap_agent.host.nft_syntax import FAMILIES, base_chain, interfaces
+
+# The limits apply to each listener, so containers cannot use up the host's share. Queries and
+# lookups have one budget of 3,000 a second at a map server, and lookups must keep most of it.
+MAX_QUERIES_PER_S = 400
+MAX_PENDING = 256  # concurrent queries over UDP; more are dropped
+MAX_CONNECTIONS = 32  # over TCP; more are closed at once
+IDLE_TIMEOUT_S = 10.0  # for the next query of a connection (RFC 7766, section 6.2.3)
+BATCH_SIZE = 1  # queries per iteration of the event loop: each delays packets by 0.3 ms
+CONTAINER_MARK = 0x77676E73  # of packets from containers; arbitrary, and set after all routing
+LENGTH_BYTES = 2  # before each message over TCP (RFC 1035, section 4.2.2)
+_LITERAL_NAME = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft takes literally
+Answer: TypeAlias = Callable[[Message], Awaitable[Message]]
+Restriction: TypeAlias = Callable[[socket.socket], None]
+
+log = Log("agent.names")
+
+
+def host_addresses(config: AgentConfig) -> list[IPAddress]:
+    """Return this host's first overlay address of each IP version. A router may have none."""
+    return list(first_addresses(config.agent.prefixes).values())
+
+
+def listen_addresses(config: AgentConfig) -> list[IPAddress]:
+    """Return the addresses at which the agent answers."""
+    if not config.names.enabled:
+        return []
+    return [LISTEN, *host_addresses(config)] if config.names.containers else [LISTEN]
+
+
+def chains(config: AgentConfig, local_interfaces: Iterable[str]) -> str:
+    """Return the name service's chains, if any. ``local_interfaces`` have local networks."""
+    if not config.names.enabled:
+        return ""
+    port = config.names.port
+    to_port = "meta l4proto { tcp, udp } th dport"
+    from_host = f'iifname "lo" ip daddr {LISTEN} {to_port} {DNS_PORT}'
+    for_host = base_chain(
+        "names", "prerouting", "mangle", f"{from_host} tproxy ip to {LISTEN}:{port}"
+    )
+    bridges = sorted(
+        name
+        for name in local_interfaces
+        if re.fullmatch(config.names.containers, name) and _LITERAL_NAME.fullmatch(name)
+    )
+    if not bridges:
+        return for_host
+    from_container = f"iifname {interfaces(*bridges)}"
+    translations = []
+    for address in host_addresses(config):
+        family = FAMILIES[address.version]
+        query = f"{from_container} {family} daddr {address} {to_port} {DNS_PORT}"
+        translations.append(f"{query} dnat {family} to {Endpoint(address, port)}")
+    # A DNS server that has this address keeps its clients, whether it has a socket or is a
+    # container whose port was published at the usual priority.
+    has_server = f"{to_port} {DNS_PORT} socket transparent 0 return"
+    marking = f"{from_container} {to_port} {port} ct status dnat meta mark set {CONTAINER_MARK}"
+    return (
+        for_host
+        + base_chain(
+            "container_names", "prerouting", "dstnat + 10", has_server, *translations, kind="nat"
+        )
+        + base_chain("container_queries", "input", 1000, marking)
+    )
+
+
+class DnsSockets(ABC):
+    """The UDP and TCP sockets at one endpoint, and the tasks that answer their queries."""
+
+    def __init__(self, endpoint: Endpoint, restrict: Restriction, max_connections: int) -> None:
+        """``restrict`` gives each socket its filter. Further connections are closed at once."""
+        self._endpoint = endpoint
+        self._restrict = restrict
+        self._max_connections = max_connections
+        self._resources: AsyncExitStack | None = None
+        self._tasks = set[asyncio.Task[None]]()
+
+    async def open(self) -> None:
+        """Open all sockets or none, unless they are open. Raises NetworkError."""
+        if self._resources is not None:
+            return
+        async with AsyncExitStack() as stack:
+            with named_errors(f"UDP socket {self._endpoint}"):
+                datagrams = self._bind(stack, socket.SOCK_DGRAM)
+            with named_errors(f"TCP socket {self._endpoint}"):
+                connections = self._bind(stack, socket.SOCK_STREAM)
+                connections.listen()
+            self._open_senders(stack, datagrams)
+            receiver = udp.UdpEndpoint(datagrams, self._on_datagram, BATCH_SIZE)
+            receiver.start()
+            stack.callback(receiver.stop)
+            server = StreamServer(self._serve_connection, self._max_connections, MAX_BYTES, log)
+            await server.start(connections)
+            stack.push_async_callback(server.close)
+            self._resources = stack.pop_all()
+
+    async def close(self) -> None:
+        """Close the sockets and cancel pending queries."""
+        if self._resources is not None:
+            await self._resources.aclose()
+            self._resources = None
+        for task in self._tasks:
+            task.cancel()
+
+    def _bind(self, stack: AsyncExitStack, kind: socket.SocketKind) -> socket.socket:
+        address, port = self._endpoint
+        family = udp.FAMILIES[address.version]
+        sock = stack.enter_context(socket.socket(family, kind | socket.SOCK_NONBLOCK))
+        # ``tproxy`` chooses only transparent sockets. They can also bind an address that is absent.
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+        if kind == socket.SOCK_STREAM:  # Connections of the last run may be in TIME_WAIT.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._restrict(sock)
+        sock.bind((str(address), port))
+        return sock
+
+    def _start_task(self, answering: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(answering)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    @abstractmethod
+    def _open_senders(self, stack: AsyncExitStack, datagrams: socket.socket) -> None:
+        """Open the sockets for replies to the queries at ``datagrams``. Raises NetworkError."""
+
+    @abstractmethod
+    def _on_datagram(self, data: bytes, source: udp.SocketAddress) -> None:
+        """Handle a query over UDP."""
+
+    @abstractmethod
+    async def _serve_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Serve a client over TCP."""
+
+
+class Listener(DnsSockets):
+    """Serves programs or containers at one address. Invalid queries get no reply."""
+
+    def __init__(self, address: IPAddress, port: int, answer: Answer) -> None:
+        """``answer`` returns the reply to a query, or raises DNSException or ValueError."""
+        self._is_for_host = address == LISTEN
+        restrict = partial(socket_filter.require_mark, mark=CONTAINER_MARK)
+        if self._is_for_host:
+            restrict = partial(socket_filter.bind_to_interface, interface="lo")
+        super().__init__(Endpoint(address, port), restrict, MAX_CONNECTIONS)
+        self._answer = answer
+        self._limit = LeakyBucket(MAX_QUERIES_PER_S)
+
+    def _open_senders(self, stack: AsyncExitStack, datagrams: socket.socket) -> None:
+        self._send_reply: Callable[[bytes, udp.SocketAddress], object] = datagrams.sendto
+        if self._is_for_host:
+            with named_errors(f"raw socket on {LISTEN}"):
+                self._send_reply = partial(_send_from_dns_port, _open_raw_sender(stack))
+
+    def _admit_query(self) -> bool:
+        """Count a query, and return whether it is within the rate limit."""
+        return self._limit.admit(now(), burst=MAX_QUERIES_PER_S)
+
+    def _on_datagram(self, data: bytes, source: udp.SocketAddress) -> None:
+        if len(self._tasks) < MAX_PENDING and self._admit_query():
+            self._start_task(self._serve_datagram(data, source))
+
+    async def _serve_datagram(self, data: bytes, client: udp.SocketAddress) -> None:
+        with suppress(DNSException, ValueError, OSError):
+            reply = await self._answer(read_query(data))
+            self._send_reply(reply.to_wire(), client)
+
+    async def _serve_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Answer queries in order, until the client is idle, invalid or over the rate limit."""
+        with suppress(DNSException):
+            while data := await read_tcp_query(reader, writer, self._admit_query):
+                reply = await self._answer(read_query(data))
+                writer.write(reply.to_wire(prepend_length=True))
+
+
+async def read_tcp_query(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, admit: Callable[[], bool]
+) -> bytes | None:
+    """Send the last reply, and return the next query; None if it is too long or not admitted.
+
+    Raises EOFError or OSError, and TimeoutError if the client is idle.
+    """
+    await asyncio.sleep(0)  # Pipelined queries must not hold up the event loop.
+    async with asyncio.timeout(IDLE_TIMEOUT_S):
+        await writer.drain()
+        length = int.from_bytes(await reader.readexactly(LENGTH_BYTES))
+        if length > MAX_BYTES or not admit():
+            return None
+        return await reader.readexactly(length)
+
+
+def _open_raw_sender(stack: AsyncExitStack) -> socket.socket:
+    """Open a socket that sends from 127.0.0.66 and any port, and receives nothing."""
+    sock = stack.enter_context(rawport.open_raw(socket.AF_INET, DNS_PORT, (), receive_buffer=0))
+    sock.bind((str(LISTEN), 0))
+    return sock
+
+
+def _send_from_dns_port(sock: socket.socket, reply: bytes, client: udp.SocketAddress) -> None:
+    """Send a reply from the port that the client asked, which no socket of ours has bound."""
+    address, port = client
+    rawport.send(sock, Endpoint(IPv4Address(address), port), DNS_PORT, reply)
