@@ -21,8 +21,8 @@ from bench.runner import Run
 from bench.samples import Sample
 from bench.support.processes import forked
 from wgmap.wg import uapi
-from wgmap.wg.device import Device
-from wgmap.wg.userspace import Connection, UserspaceDevice
+from wgmap.wg.interface import WireGuardInterface
+from wgmap.wg.userspace import Connection, UserspaceInterface
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.replica import memory
 from wgmap_cluster.replica.expiry import MAX_CHECKED, TICK_S, LeaderClock
@@ -43,7 +43,7 @@ def measure(run: Run) -> Iterator[Sample]:
             own_end.setblocking(False)
             playing = forked(_play_device, device_end, machine)
             with own_end, device_end, run.directory() as directory, playing as pid:
-                device = UserspaceDevice("wgm-ctl", Connection(own_end, pid))
+                device = UserspaceInterface("wgm-ctl", Connection(own_end, pid))
                 stops_s = asyncio.run(Workloads(machine, device, directory).run_all())
             gc.unfreeze()
             stops_s["all"] = max(stops_s.values())
@@ -54,10 +54,10 @@ def measure(run: Run) -> Iterator[Sample]:
 class Workloads:
     """The kinds of work on all peers."""
 
-    def __init__(self, machine: Machine, device: Device, directory: Path) -> None:
+    def __init__(self, machine: Machine, device: WireGuardInterface, directory: Path) -> None:
         self._machine = machine
         self._device = device
-        self._control = ControlPeers(self._open_device, machine, directory / "endpoints")
+        self._control = ControlPeers(self._open_wireguard, machine, directory / "endpoints")
         self._pieces: list[bytes] = []
 
     async def run_all(self) -> dict[str, float]:
@@ -77,7 +77,7 @@ class Workloads:
         finally:
             collecting.cancel()
 
-    async def _open_device(self) -> Device:
+    async def _open_wireguard(self) -> WireGuardInterface:
         return self._device
 
     async def _fill_device(self) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from support.backends import BACKENDS
 from support.shared_lab import lab, shared_lab
-from wgmap.wg.device import Backend
+from wgmap.wg.interface import Backend
 
 __all__ = ["backend", "lab", "shared_lab"]
 

@@ -10,7 +10,7 @@ import pytest
 from support.netns import netbed
 from wgmap.addresses import Endpoint, control_address
 from wgmap.net.iproute import Network
-from wgmap.wg.device import Backend, DeviceConfig, PeerConfig
+from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
@@ -36,7 +36,7 @@ async def test_a_message_goes_in_and_another_comes_back(backend: Backend) -> Non
                 device = await ensure_interface(backend, network, spec)
             stack.push_async_callback(device.close)
             peer = PeerConfig(key.public, allowed_ips=(ipaddress.ip_network(address),))
-            await device.configure(DeviceConfig(peers=(peer,)))
+            await device.configure(InterfaceConfig(peers=(peer,)))
             far = stack.enter_context(socket_in(server.name, socket.AF_INET6))
             far.bind((str(OWN), 4342))
             near = stack.enter_context(socket_in(client.name, socket.AF_INET))
@@ -49,13 +49,13 @@ async def test_a_message_goes_in_and_another_comes_back(backend: Backend) -> Non
             assert await answered(tunnel, near, far, b"first") == b"an answer"
             # The same again after the server's device has lost its sessions, as in a reboot.
             gone = PeerConfig(key.public, remove=True)
-            await device.configure(DeviceConfig(peers=(gone,)))
-            await device.configure(DeviceConfig(peers=(peer,)))
+            await device.configure(InterfaceConfig(peers=(gone,)))
+            await device.configure(InterfaceConfig(peers=(peer,)))
             assert await answered(tunnel, near, far, b"second") == b"an answer"
             # And where the server begins: it lost its sessions, and knows where the client is.
             there = Endpoint(ipaddress.ip_address("192.0.2.10"), near.getsockname()[1])
             peer = PeerConfig(key.public, there, (ipaddress.ip_network(address),))
-            await device.configure(DeviceConfig(peers=(gone, peer)))
+            await device.configure(InterfaceConfig(peers=(gone, peer)))
             loop = asyncio.get_running_loop()
             await loop.sock_sendto(far, b"unsolicited", (str(address), 4342))
             assert await asyncio.wait_for(hear(tunnel, near), 20) == b"unsolicited"

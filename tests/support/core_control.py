@@ -19,7 +19,7 @@ from wgmap.lisp.messages import (
     Record,
 )
 from wgmap.lisp.sync_token import UNKNOWN, SyncToken
-from wgmap.wg.device import DeviceState, PeerState
+from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.discovery import Discovery, EndpointsDiscovered
@@ -274,13 +274,13 @@ class Control:
         return next(server for server in self.servers.order(0.0) if server.info.name == name)
 
 
-def handshakes(at: float, *servers: ServerInfo) -> DeviceState:
+def handshakes(at: float, *servers: ServerInfo) -> InterfaceState:
     """Return a dump of the control device, with a handshake of each server at the time ``at``."""
     peers = {
         server.control_key: PeerState(server.control_key, None, (), 25, EPOCH + at, 0, 0)
         for server in servers
     }
-    return DeviceState("wgm-control", None, 51821, peers)
+    return InterfaceState("wgm-control", None, 51821, peers)
 
 
 def mark(number: int, since: int = 0, incarnation: bytes = UNKNOWN) -> SyncToken:

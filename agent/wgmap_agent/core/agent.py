@@ -18,7 +18,7 @@ from ipaddress import IPv6Address
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.lisp.messages import MapReply
 from wgmap.protocol import following, holding, nat_probe, search
-from wgmap.wg.device import DeviceState
+from wgmap.wg.interface import InterfaceState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.context import Context
@@ -62,12 +62,12 @@ from wgmap_agent.core.schedule import NEVER
 from wgmap_agent.core.types import (
     SET_KINDS,
     Attachment,
-    DeviceEntry,
     Effects,
     ExitStatus,
     Group,
     Identity,
     Interface,
+    InterfaceEntry,
     Kind,
     Mapping,
     PeerStatus,
@@ -142,10 +142,10 @@ class Agent:
         if choice := identity.exit_node:
             self._exit = ExitNode(context, identity, choice, self._tunnels, self._ask_exit)
         self._reconciler = Reconciler(context.timers, context.problems)
-        self._own_state = State()  # the desired entries of our data device and the control peers
+        self._own_state = State()  # the desired entries of our data interface and the control peers
         self._icmp_sent_at = deque[float](maxlen=context.settings.icmp_errors_per_s)
         self._moved_at = -NEVER
-        self._device_key = identity.data_key  # A new key reaches the device last.
+        self._installed_key = identity.data_key  # A new key reaches the interface last.
 
     # Inputs
 
@@ -153,12 +153,12 @@ class Agent:
         self,
         now: float,
         kernel_state: State,
-        devices: abc.Mapping[Interface, DeviceState],
+        dumps: abc.Mapping[Interface, InterfaceState],
         underlay: tuple[IPAddress, ...],
         key_since: float = 0.0,
         grants: abc.Mapping[IPNetwork, str] | None = None,
     ) -> None:
-        """Take over the state of the kernel and the devices. This must be the first input.
+        """Take over the state of the kernel and the interfaces. This must be the first input.
 
         ``underlay`` has the host's own addresses, the best first. ``key_since`` is the wall time at
         which our data key was installed. ``grants`` are those in the packet filter, if any.
@@ -167,12 +167,12 @@ class Agent:
         if self._holding is not None:
             self._holding.start(now)
         self._keep_nat_open(now)
-        self._reconciler.start(kernel_state, devices)
-        self._servers.on_device_dump(now, devices[Interface.CONTROL], is_first=True)
-        self.tls_fallback.start(now, devices[Interface.CONTROL])
+        self._reconciler.start(kernel_state, dumps)
+        self._servers.on_interface_dump(now, dumps[Interface.CONTROL], is_first=True)
+        self.tls_fallback.start(now, dumps[Interface.CONTROL])
         known_peers = self._known_peers.all(now)
         self._tunnels.adopt(
-            now, devices[Interface.DATA], known_peers, kernel_state, key_since, grants
+            now, dumps[Interface.DATA], known_peers, kernel_state, key_since, grants
         )
         if self._tunnels.all() and self._saved.revocation is None:
             # The former run may have ended before it learned that one of these peers is revoked.
@@ -259,17 +259,17 @@ class Agent:
             update.mappings = [mapping for mapping in trusted_parts if mapping is not None]
             self._apply_update(now, update, server, message.nonce, is_reply=False)
 
-    def on_device_dump(
-        self, now: float, asked: float, device: Interface, state: DeviceState
+    def on_interface_dump(
+        self, now: float, asked: float, interface: Interface, state: InterfaceState
     ) -> None:
-        """Process the dump of a WireGuard device, which was requested at the time ``asked``."""
-        self._reconciler.on_device_dump(now, asked, device, state)
-        if device is Interface.CONTROL:
-            self._servers.on_device_dump(now, state)
-        elif self._device_key == self._tunnels.own.key:
+        """Process the dump of a WireGuard interface, which was requested at the time ``asked``."""
+        self._reconciler.on_interface_dump(now, asked, interface, state)
+        if interface is Interface.CONTROL:
+            self._servers.on_interface_dump(now, state)
+        elif self._installed_key == self._tunnels.own.key:
             mtu = self._base.get((Kind.LINK, Interface.DATA))
             self._tunnels.own.mtu = mtu if isinstance(mtu, int) else 0
-            self._tunnels.on_device_dump(now, asked, state)
+            self._tunnels.on_interface_dump(now, asked, state)
 
     def on_kernel_state(self, now: float, state: State, kinds: frozenset[Kind]) -> None:
         """Process a reading of the kernel. ``state`` has all entries of these ``kinds``."""
@@ -304,7 +304,7 @@ class Agent:
     # Commands and queries
 
     def rotate_key(self, now: float, secret: PrivateKey) -> None:
-        """Register a new data key, which is on disk already; the device gets it after that."""
+        """Register a new data key, which is on disk already; the interface gets it after that."""
         self._secrets.add(secret)
         self._records.add_own_key(secret.public)
         self._registration.switch_key(now, secret.public)
@@ -428,15 +428,15 @@ class Agent:
         return replies
 
     def take_effects(self, now: float) -> Effects:
-        """Return and clear the changes for the kernel, the devices and the disk."""
+        """Return and clear the changes for the kernel, the interfaces and the disk."""
         timers = self._context.timers
-        if self._device_key != self._tunnels.own.key and not timers.is_set(self._install_key):
+        if self._installed_key != self._tunnels.own.key and not timers.is_set(self._install_key):
             timers.call_at(now + DRAIN_S, self._install_key)  # Only now is the up set empty.
         former_state = self._own_state  # Servers that have left are compared as well.
         peers = self._servers.peers()
         self._own_state = {(Kind.PEER, name): peer for name, peer in peers.items()}
-        self._own_state[Kind.DEVICE, Interface.DATA] = DeviceEntry(
-            self._device_key, self.identity.data_port, self.identity.fwmark
+        self._own_state[Kind.WIREGUARD, Interface.DATA] = InterfaceEntry(
+            self._installed_key, self.identity.data_port, self.identity.fwmark
         )
         touched = self._tunnels.update_state() | former_state.keys() | self._own_state.keys()
         desired = ChainMap(self._tunnels.state, self._own_state, self._base)
@@ -553,23 +553,23 @@ class Agent:
             self._subscriptions.void(now, [tunnel.mapping.key for tunnel in active])
 
     def _switch_key(self, now: float) -> None:
-        """Use the new key that a map server has acknowledged. The device must drain first."""
+        """Use the new key that a map server has acknowledged. The interface must drain first."""
         self._secrets.switch()
         self._tunnels.own.key = self._registration.key
         for tunnel in self._tunnels.all():
             self._tunnels.on(Event.LOST, now, tunnel)
 
     def _install_key(self, now: float) -> None:
-        """Give the device our new key, which ends all its sessions."""
-        self._device_key = self._tunnels.own.key
+        """Give the interface our new key, which ends all its sessions."""
+        self._installed_key = self._tunnels.own.key
         for tunnel in self._tunnels.all():
             self._tunnels.on(Event.REKEYED, now, tunnel)
 
     def _take_syncs(self, now: float) -> list[tuple[Endpoint, bytes]]:
         """Return the sync messages that are true once the current effects are applied."""
         syncs: list[tuple[Endpoint, bytes]] = []
-        if self._device_key != self._tunnels.own.key:
-            return syncs  # A reset would be useless before the device has its new key.
+        if self._installed_key != self._tunnels.own.key:
+            return syncs  # A reset would be useless before the interface has its new key.
         for tunnel in tuple(self._tunnels.syncing):
             if self._is_applied(tunnel):
                 del self._tunnels.syncing[tunnel]
@@ -577,7 +577,7 @@ class Agent:
         return syncs
 
     def _is_applied(self, tunnel: Tunnel) -> bool:
-        """Return whether the device and the up set are as a tunnel needs them during a reset."""
+        """Return whether the interface and the up set are as a tunnel needs them during a reset."""
         if tunnel.phase is Phase.UP:
             return True
         reconciler = self._reconciler

@@ -8,14 +8,14 @@ removed, that was never created, or that could not be applied is the same case: 
 from collections import abc, defaultdict
 from collections.abc import Iterable, Iterator
 
-from wgmap.wg.device import DeviceState, PeerState
+from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import MAX_DOUBLINGS, BoundedDict, Timers
 from wgmap_agent.core.types import (
-    DeviceEntry,
     Entry,
     Interface,
+    InterfaceEntry,
     Kind,
     PeerEntry,
     State,
@@ -29,7 +29,7 @@ STABLE_S = 10.0  # An entry that needed no repair for this long starts its count
 MAX_REPAIRED_ENTRIES = 4096  # whose repairs are counted
 # How problems describe an entry. The arguments are the parts of its name.
 DESCRIPTIONS = {
-    Kind.DEVICE: "the key and port of the {0} interface",
+    Kind.WIREGUARD: "the key and port of the {0} interface",
     Kind.LINK: "the state and MTU of the {0} interface",
     Kind.ADDRESS: "the address {1} of the {0} interface",
     Kind.REDIRECT: "the tc filter of the {0} interface",
@@ -47,7 +47,7 @@ _RANKS = {kind: rank for rank, kind in enumerate(Kind, 1)}
 
 
 class Reconciler:
-    """Tracks the actual state of the kernel and the devices, and computes changes to it.
+    """Tracks the actual state of the kernel and the interfaces, and computes changes to it.
 
     A change counts as applied as soon as it is returned, until a reading or a failure disproves it.
     """
@@ -60,17 +60,18 @@ class Reconciler:
         self._repairs = BoundedDict[Entry, tuple[int, float]](MAX_REPAIRED_ENTRIES)
         self._dirty: set[Entry] | None = None  # the entries to compare next; None means all
         self._changed_at = 0.0
-        # The peers of each device in its last dump. A peer is None if its entry has changed since.
+        # The peers of each interface in its last dump. A peer is None if its entry has changed
+        # since.
         self._dumped = defaultdict[Interface, dict[PublicKey, PeerState | None]](dict)
 
     # Inputs
 
-    def start(self, state: State, devices: abc.Mapping[Interface, DeviceState]) -> None:
-        """Record the initial state of the kernel, and a dump of each device."""
+    def start(self, state: State, dumps: abc.Mapping[Interface, InterfaceState]) -> None:
+        """Record the initial state of the kernel, and a dump of each interface."""
         self._actual = dict(state)
-        for interface, device in devices.items():
-            self._actual.update(_entries(interface, device, device.peers.values()))
-            self._dumped[interface] = dict.fromkeys(device.peers)
+        for interface, dump in dumps.items():
+            self._actual.update(_entries(interface, dump, dump.peers.values()))
+            self._dumped[interface] = dict.fromkeys(dump.peers)
 
     def on_kernel_state(self, now: float, state: State, kinds: frozenset[Kind]) -> None:
         """Process a reading of the kernel. ``state`` has all entries of these ``kinds``."""
@@ -79,17 +80,17 @@ class Reconciler:
             self._observe(now, entry, state.get(entry))
         self._dirty = None
 
-    def on_device_dump(
-        self, now: float, asked: float, device: Interface, state: DeviceState
+    def on_interface_dump(
+        self, now: float, asked: float, interface: Interface, state: InterfaceState
     ) -> None:
-        """Process a device's dump, unless it was requested (``asked``) before the last change."""
+        """Process a dump, unless it was requested (``asked``) before the last change."""
         if asked < self._changed_at:
             return
-        former_peers = self._dumped[device]
-        self._dumped[device] = dict(state.peers)
+        former_peers = self._dumped[interface]
+        self._dumped[interface] = dict(state.peers)
         # An unchanged peer is the same object as in the last dump, which saves most comparisons.
         changed = [peer for key, peer in state.peers.items() if former_peers.get(key) is not peer]
-        for entry, value in _entries(device, state, changed):
+        for entry, value in _entries(interface, state, changed):
             expected = self._actual.get(entry)
             if not (isinstance(expected, PeerEntry) and isinstance(value, PeerEntry)):
                 self._observe(now, entry, value)
@@ -97,11 +98,11 @@ class Reconciler:
                 self._repair(now, entry, expected._replace(prefixes=value.prefixes))
             elif expected.keepalive_s != value.keepalive_s:
                 self._repair(now, entry, expected._replace(keepalive_s=value.keepalive_s))
-            elif device is Interface.DATA and expected.endpoint != value.endpoint:
+            elif interface is Interface.DATA and expected.endpoint != value.endpoint:
                 self._actual[entry] = expected._replace(endpoint=value.endpoint)  # It has roamed.
         missing = [key for key in former_peers if key not in state.peers]
         for key in missing:
-            self._observe(now, (Kind.PEER, (device, key)), None)
+            self._observe(now, (Kind.PEER, (interface, key)), None)
 
     def on_change_failed(self, now: float, change: StateChange, error: str) -> None:
         """Process the host's failure to apply a change. ``error`` is shown to the operator."""
@@ -148,8 +149,8 @@ class Reconciler:
     def _record(self, entry: Entry, value: object) -> None:
         self._actual[entry] = value
         if entry[0] is Kind.PEER:
-            device, key = entry[1]
-            self._dumped[device][key] = None
+            interface, key = entry[1]
+            self._dumped[interface][key] = None
 
     def _observe(self, now: float, entry: Entry, value: object) -> None:
         if self._actual.get(entry) != value:
@@ -191,12 +192,12 @@ def _describe(entry: Entry) -> str:
 
 
 def _entries(
-    interface: Interface, device: DeviceState, peers: Iterable[PeerState]
+    interface: Interface, dump: InterfaceState, peers: Iterable[PeerState]
 ) -> Iterator[tuple[Entry, object]]:
-    """Yield the entries of a device and of these peers. A device without a key is absent."""
-    key = device.public_key
-    settings = DeviceEntry(key, device.listen_port, device.fwmark) if key else None
-    yield (Kind.DEVICE, interface), settings
+    """Yield the entries of an interface and of these peers. One without a key is absent."""
+    key = dump.public_key
+    settings = InterfaceEntry(key, dump.listen_port, dump.fwmark) if key else None
+    yield (Kind.WIREGUARD, interface), settings
     for peer in peers:
         value = PeerEntry(peer.endpoint, peer.allowed_ips, peer.keepalive_s)
         yield (Kind.PEER, (interface, peer.key)), value

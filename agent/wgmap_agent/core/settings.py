@@ -23,7 +23,7 @@ class Settings:
     share_per_s: float = 1_000.0
     share_burst_s: float = 8.0  # This admits 400 contacts, one for each host of a subnet.
     contact_cost: int = 10  # The keys of a contact are derived, and kept for 10 s.
-    event_cost: int = 200  # a contact that leads to a lookup, a handshake or a device dump
+    event_cost: int = 200  # a contact that leads to a lookup, a handshake or an interface dump
     prefix_cost: int = 5  # in addition, for each of the peer's prefixes: two set changes
 
     # Lookups.
@@ -50,8 +50,8 @@ class Settings:
     handshake_timeout_s: float = 90.0  # (config) WireGuard gives up then (REKEY_ATTEMPT_TIME).
     expires_s: float = 170.0  # WireGuard discards a session after 180 s.
     idle_timeout_s: float = 900.0  # (config) Until then an unused peer can return without a server.
-    poll_min_s: float = 0.01  # the shortest interval between two device dumps
-    poll_s: float = 0.8  # Devices do not report changes, which must be repaired within a second.
+    poll_min_s: float = 0.01  # the shortest interval between two interface dumps
+    poll_s: float = 0.8  # Interfaces do not report changes, which must be repaired within a second.
     failback_s: float = 60.0  # (config) until a peer's best endpoint is retried; then with backoff
     keepalive_s: int = 25  # (config) short enough for the timeouts of NATs
     max_tunnels: int = 16_384

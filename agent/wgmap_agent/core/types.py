@@ -146,7 +146,7 @@ class Mapping:
     # The peer's observed endpoint differs from its own, or it has no direct endpoint, or it has
     # asked for a relay. A relay, which is the last of the endpoints, implies no NAT by itself.
     has_nat: bool = False
-    peer_id: PeerId = 0  # 0 if it is unknown, as for a peer that was adopted from the device
+    peer_id: PeerId = 0  # 0 if it is unknown, as for a peer that was adopted from the interface
     is_partial: bool = False  # The peer has further prefixes that did not fit into the message.
     name: str = ""  # the peer's name for display; empty if it is unknown
     # What each prefix may open here (``wgmap.protocol.grants``). A missing prefix has no rights.
@@ -184,8 +184,8 @@ class Withdrawal:
     prefixes: dict[IPNetwork, int]  # those in the message, whose Map-Versions tell its age
 
 
-class DeviceEntry(NamedTuple):
-    """The settings of a WireGuard device. The host part has the private key."""
+class InterfaceEntry(NamedTuple):
+    """The settings of a WireGuard interface. The host part has the private key."""
 
     key: PublicKey
     port: int
@@ -193,7 +193,7 @@ class DeviceEntry(NamedTuple):
 
 
 class PeerEntry(NamedTuple):
-    """A WireGuard peer as its device should have it.
+    """A WireGuard peer as its interface should have it.
 
     Changes of two fields have side effects. Raising ``keepalive_s`` from 0 makes WireGuard send at
     once, which starts a handshake. A change of ``reset`` removes the peer and adds it again, which
@@ -220,7 +220,7 @@ class Kind(StrEnum):
     A kind may depend on earlier kinds, so entries are added in this order and removed in reverse.
     """
 
-    DEVICE = "device"  # Interface (of WireGuard) -> DeviceEntry
+    WIREGUARD = "wireguard"  # Interface (of WireGuard) -> InterfaceEntry
     LINK = "link"  # Interface -> MTU
     ADDRESS = "address"  # (Interface, IPNetwork of one address) -> True
     REDIRECT = "redirect"  # Interface -> True: its tc filter between the TUN and the data interface
@@ -236,7 +236,7 @@ SET_KINDS = frozenset((Kind.UP, Kind.BLOCKED))  # elements of nftables sets, whi
 
 
 Entry: TypeAlias = tuple[Kind, Any]  # a kind, and a name that is unique within that kind
-State: TypeAlias = dict[Entry, object]  # the configuration of the kernel and the devices
+State: TypeAlias = dict[Entry, object]  # the configuration of the kernel and the interfaces
 
 
 class StateChange(NamedTuple):
@@ -283,18 +283,18 @@ class Replies:
 
 @dataclass(slots=True)
 class Effects:
-    """Changes of the kernel, the devices and the disk, applied in this order after all input."""
+    """Changes of the kernel, the interfaces and the disk, applied in this order after all input."""
 
     # All changes except ``elements``. The host may defer links, addresses, rules and routes.
     changes: list[StateChange] = field(default_factory=list)
-    packets: list[bytes] = field(default_factory=list)  # for the data device, bypassing the sets
+    packets: list[bytes] = field(default_factory=list)  # for the data interface, bypassing the sets
     elements: list[StateChange] = field(default_factory=list)  # new entries of SET_KINDS
     # For other agents. They report the changes above, so they are dropped if one of those fails.
     syncs: list[tuple[Endpoint, bytes]] = field(default_factory=list)
     # The host sets the endpoints of these peers again, and sends keepalives to them.
     wake: list[tuple[Interface, PublicKey]] = field(default_factory=list)
     save: Saved | None = None
-    poll: dict[Interface, None] = field(default_factory=dict)  # the devices to dump
+    poll: dict[Interface, None] = field(default_factory=dict)  # the interfaces to dump
     resolve: set[str] = field(default_factory=set)  # DNS names to look up in the background
     answers: list[Answer] = field(default_factory=list)  # with settings for the host part to judge
     tls_links: frozenset[TlsLink] = frozenset()  # all that should run; applied before ``changes``

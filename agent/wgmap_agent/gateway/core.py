@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_from_bytes
 from wgmap.protocol.devices import Device, DeviceAnswer, DeviceQuery, Hint, Hinted
-from wgmap.wg.device import TRIGGER_KEEPALIVE_S, PeerConfig, PeerState
+from wgmap.wg.interface import TRIGGER_KEEPALIVE_S, PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.packet import is_unicast
 from wgmap_agent.core.prefixes import PrefixTable, is_covered

@@ -24,9 +24,9 @@ from wgmap.net.iproute import Network
 from wgmap.net.routes import Route
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg import probe
-from wgmap.wg.device import DeviceConfig, DeviceState
+from wgmap.wg.interface import InterfaceConfig, InterfaceState
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap.wg.userspace import UserspaceDevice
+from wgmap.wg.userspace import UserspaceInterface
 from wgmap_agent.core.prefixes import first_addresses
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import NEVER, Timers
@@ -92,12 +92,12 @@ class Runner:
         stack.callback(self._control.close)
         self._port = stack.enter_context(closing(DevicePort(settings.port)))
         self._table = stack.enter_context(closing(Table(settings.table)))
-        self._device = await (await probe.choose()).open(settings.interface)
-        stack.push_async_callback(self._device.close)
+        self._wireguard = await (await probe.choose()).open(settings.interface)
+        stack.push_async_callback(self._wireguard.close)
 
-        state = await self._device.read()
+        state = await self._wireguard.read()
         # The port comes before the rules, which would disturb another program that has it.
-        await self._repair_device(state)
+        await self._repair_interface(state)
         rng = random.SystemRandom()
         self.core = Gateway(self._secret, self._servers, self._make_filter, self._counters, rng)
         stack.callback(self._cancel_timer)
@@ -106,7 +106,7 @@ class Runner:
         self.core.start(now(), settings.pools, state.peers.values(), is_holder=settings.is_holder)
         await self._repair_table()
         await self._repair_link()
-        self._device_index = self._network.index(settings.interface)
+        self._interface_index = self._network.index(settings.interface)
         self._make_resolvers(stack)
         await self._repair_resolvers()
 
@@ -239,7 +239,9 @@ class Runner:
         if effects.expires_sessions:
             await self._expire_sessions()
         self._table.set_present(effects.present)
-        if effects.peers and (pending := self._device.begin(DeviceConfig(peers=(*effects.peers,)))):
+        if effects.peers and (
+            pending := self._wireguard.begin(InterfaceConfig(peers=(*effects.peers,)))
+        ):
             await pending
         try:
             for arrival in effects.arrivals:
@@ -251,8 +253,8 @@ class Runner:
 
     async def _expire_sessions(self) -> None:
         """Change the key and back. Removing the peers would erase their timestamps too."""
-        await self._device.configure(DeviceConfig(private_key=PrivateKey.generate()))
-        await self._device.configure(DeviceConfig(private_key=self._secret))
+        await self._wireguard.configure(InterfaceConfig(private_key=PrivateKey.generate()))
+        await self._wireguard.configure(InterfaceConfig(private_key=self._secret))
 
     # Scans
 
@@ -263,11 +265,11 @@ class Runner:
             # Sockets are bound to an index, which a recreated interface does not have.
             if self._network.index(self.settings.control_interface) != self._control_index:
                 raise NetworkError(self.settings.control_interface, errno.ENODEV)
-            if self._network.index(self.settings.interface) != self._device_index:
+            if self._network.index(self.settings.interface) != self._interface_index:
                 raise NetworkError(self.settings.interface, errno.ENODEV)
             started_at = now()
-            state = await self._device.read()
-            await self._repair_device(state)
+            state = await self._wireguard.read()
+            await self._repair_interface(state)
             self.core.on_dump(now(), started_at, state.peers)
             self.flush()
             await self._repair_table()
@@ -290,19 +292,19 @@ class Runner:
         Versions before March 2023 leave them at 208 KiB, which a flood fills in a stall of 0.2 s.
         They are reopened whenever the link comes up.
         """
-        if isinstance(self._device, UserspaceDevice):
-            self.buffer_error = enlarge_buffers(self._device.carrier_pid)
+        if isinstance(self._wireguard, UserspaceInterface):
+            self.buffer_error = enlarge_buffers(self._wireguard.carrier_pid)
 
-    async def _repair_device(self, state: DeviceState) -> None:
+    async def _repair_interface(self, state: InterfaceState) -> None:
         # Only changed values are set: even for an unchanged port wireguard-go reopens its socket.
         port = self.settings.port
-        config = DeviceConfig(
+        config = InterfaceConfig(
             private_key=None if state.public_key == self._secret.public else self._secret,
             listen_port=None if state.listen_port == port else port,
             fwmark=0 if state.fwmark else None,  # The table sets the mark.
         )
-        if config != DeviceConfig():
-            await self._device.configure(config)
+        if config != InterfaceConfig():
+            await self._wireguard.configure(config)
 
     async def _repair_table(self) -> None:
         self._table.expect(self.core.owners)

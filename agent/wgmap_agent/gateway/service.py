@@ -13,7 +13,7 @@ from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, WgmapError, first_error
 from wgmap.wg import keyfile, probe, process
-from wgmap.wg.device import Device, DeviceConfig, DeviceError, PeerConfig
+from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError, WireGuardInterface
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.problems import Problem, Problems
@@ -141,7 +141,7 @@ class GatewayService:
         fix = OTHER_FIX
         if isinstance(error, KeyProblemError):
             fix = KEY_FIX
-        elif isinstance(error, DeviceError) and error.errno == errno.EADDRINUSE:
+        elif isinstance(error, WireGuardError) and error.errno == errno.EADDRINUSE:
             fix = PORT_FIX
         self._problems.add(now(), self, f"{NO_DEVICES}: {error}", fix)
 
@@ -170,7 +170,7 @@ async def remove(config: AgentConfig) -> None:
         backend = await probe.choose()
         try:
             await backend.remove(interface)
-        except DeviceError as error:
+        except WireGuardError as error:
             if error.errno != errno.EPERM:  # wireguard-go runs in a unit of its own.
                 raise
             await _disconnect(await backend.open(interface))
@@ -180,10 +180,10 @@ async def remove(config: AgentConfig) -> None:
     remove_tables(interface)
 
 
-async def _disconnect(device: Device) -> None:
+async def _disconnect(device: WireGuardInterface) -> None:
     """Remove the peers of an interface that we cannot remove."""
     try:
         peers = tuple(PeerConfig(key, remove=True) for key in (await device.read()).peers)
-        await device.configure(DeviceConfig(peers=peers))
+        await device.configure(InterfaceConfig(peers=peers))
     finally:
         await device.close()

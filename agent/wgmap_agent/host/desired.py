@@ -30,11 +30,11 @@ from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import first_addresses, is_covered, is_within
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
-    DeviceEntry,
     ExitChoice,
     Group,
     Identity,
     Interface,
+    InterfaceEntry,
     Kind,
     RouteEntry,
     Saved,
@@ -237,7 +237,7 @@ async def base_state(
     state: State = {(Kind.LINK, interface): mtu for interface in Interface}
 
     control = Interface.CONTROL
-    state[Kind.DEVICE, control] = DeviceEntry(control_key, config.control.port, agent.fwmark)
+    state[Kind.WIREGUARD, control] = InterfaceEntry(control_key, config.control.port, agent.fwmark)
     state[Kind.ADDRESS, (control, host_prefix(agent.control_address))] = True
     # The path to a server is not measured, so messages assume the narrowest. Relayed packets need
     # the interface's MTU.

@@ -30,8 +30,8 @@ class Enforcement:
     def update(self) -> bool:
         """Apply the core's changes, and return whether packets may be delivered.
 
-        Call this before a packet is delivered, and before a device gets a peer. After a failure,
-        a later call tries again.
+        Call this before a packet is delivered, and before an interface gets a peer. After a
+        failure, a later call tries again.
         """
         access = self._agent.access
         changed = access.take_changed()

@@ -1,11 +1,11 @@
 """The agent's event loop: it passes events to the core and carries out the core's output.
 
-Replies (packets and messages) are sent at once. Effects (changes of devices, routes and the disk)
-are applied slightly later, so that they do not take the processor from an application that waits
-for a reply. One task applies effects in order and dumps the devices. A second one does the slow
-work for which no packet waits: it rereads the kernel's state, and changes links, routes and rules.
-The routes of tunnels come last and in batches, because a peer can change its prefixes without end.
-"Early" messages carry packets between two agents while their tunnel is not up yet.
+Replies (packets and messages) are sent at once. Effects (changes of interfaces, routes and the
+disk) are applied slightly later, so that they do not take the processor from an application that
+waits for a reply. One task applies effects in order and dumps the interfaces. A second one does the
+slow work for which no packet waits: it rereads the kernel's state, and changes links, routes and
+rules. The routes of tunnels come last and in batches, because a peer can change its prefixes
+without end. "Early" messages carry packets between two agents while their tunnel is not up yet.
 
 An unexpected exception is a bug and ends the process. The tunnels stay up, and the next start
 reconciles them.
@@ -34,7 +34,7 @@ from wgmap.net.resolver import Addresses, Resolver
 from wgmap.protocol import parts
 from wgmap.protocol.following import Answer
 from wgmap.wg import probe
-from wgmap.wg.device import DeviceError, DeviceState
+from wgmap.wg.interface import InterfaceState, WireGuardError
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
@@ -42,9 +42,9 @@ from wgmap_agent.core.context import Context
 from wgmap_agent.core.fair_queues import DataPortQueues, Message, ServerQueues
 from wgmap_agent.core.types import (
     SET_KINDS,
-    DeviceEntry,
     Entry,
     Interface,
+    InterfaceEntry,
     Kind,
     Replies,
     StateChange,
@@ -115,7 +115,7 @@ class Loop:
         self._timer: asyncio.TimerHandle | None = None
         self._work_due = asyncio.Event()  # wakes ``_work``
         self._apply_lock = asyncio.Lock()
-        self._pending_elements: dict[Entry, StateChange] = {}  # to add after the devices
+        self._pending_elements: dict[Entry, StateChange] = {}  # to add after the interfaces
         self._slow_work_due = asyncio.Event()  # wakes ``_work_slowly``
         self._slow_lock = asyncio.Lock()
         self._readers = Readers(self._slow_lock.locked)  # A move or a failover waits for that work.
@@ -132,7 +132,7 @@ class Loop:
         self._tls_links = TlsLinks(config, self._on_link_opened, self._on_link_failed)
 
     async def open(self, stack: AsyncExitStack) -> None:
-        """Open devices and sockets, which ``stack`` closes, and start the core.
+        """Open interfaces and sockets, which ``stack`` closes, and start the core.
 
         Raises WgmapError or OSError.
         """
@@ -171,12 +171,14 @@ class Loop:
         self._counters = context.counters
         self._open_inboxes(stack)
 
-        devices = {name: await device.read() for name, device in self._wireguard.devices.items()}
+        interfaces = {
+            name: await wireguard.read() for name, wireguard in self._wireguard.interfaces.items()
+        }
         key_since = store.written_at(DATA_KEY)
         tables = self._kernel.firewall.access
         self.enforcement = Enforcement(self.agent, tables, store.problems)
         grants = tables.read_grants()
-        self.agent.start(now(), kernel_state, devices, self._underlay, key_since, grants)
+        self.agent.start(now(), kernel_state, interfaces, self._underlay, key_since, grants)
         self._follow_floating_address(underlay)
         if (next_key := store.next_key()) is not None:
             self.rotate(next_key)
@@ -547,10 +549,10 @@ class Loop:
             fix = f"give that rule a priority above {routing.PRIORITIES}; `ip rule` lists it"
             problems.add(now(), DIVERTED, what, fix)
 
-    def _report_hidden_peers(self, device: DeviceState) -> None:
+    def _report_hidden_peers(self, wireguard: InterfaceState) -> None:
         """Report peers whose packets go to a local network instead of their tunnels."""
         problems = self._store.problems
-        peers = device.peers.values() if self._local_networks else ()
+        peers = wireguard.peers.values() if self._local_networks else ()
         hidden = next(routing.hidden_peers(peers, self._local_networks), None)
         if hidden is None:
             problems.remove(HIDDEN_PEER)
@@ -562,7 +564,7 @@ class Loop:
         problems.add(now(), HIDDEN_PEER, what, fix)
 
     async def apply(self) -> None:
-        """Apply the core's pending output to the sets, the devices and the disk; queue the rest."""
+        """Apply the core's pending output to the sets, WireGuard and the disk; queue the rest."""
         async with self._apply_lock:
             # The dumps below are dated to this moment, because they reflect no later decision.
             started_at = now()
@@ -575,7 +577,7 @@ class Loop:
             self._update_elements([old for old in effects.changes if old.kind in SET_KINDS])
             for change in effects.changes:
                 if change.kind not in KINDS and change.kind not in SET_KINDS:
-                    await self._configure_device(change)
+                    await self._configure_interface(change)
             for packet in effects.packets:
                 self._try_send("tunnel_packets", self._packets.send_packet, packet)
             self._update_elements(self._pending_elements.values())
@@ -592,8 +594,8 @@ class Loop:
                 if effects.wake:  # These peers get their endpoint set again, and a keepalive.
                     await self._wireguard.wake(effects.wake)
                 for interface in effects.poll:
-                    state = await self._wireguard.devices[interface].read()
-                    self.agent.on_device_dump(now(), started_at, interface, state)
+                    state = await self._wireguard.interfaces[interface].read()
+                    self.agent.on_interface_dump(now(), started_at, interface, state)
                     self.flush()
                     if interface is Interface.DATA:
                         self._report_hidden_peers(state)
@@ -638,11 +640,11 @@ class Loop:
             for change in changes:
                 _log_change(change)
 
-    async def _configure_device(self, change: StateChange) -> None:
+    async def _configure_interface(self, change: StateChange) -> None:
         with self._report_failure(change):
             await self._wireguard.apply(change)
             _log_change(change)
-            if isinstance(change.new, DeviceEntry) and change.name is Interface.DATA:
+            if isinstance(change.new, InterfaceEntry) and change.name is Interface.DATA:
                 self._store.use_next_key(change.new.key)
 
     @contextmanager
@@ -650,7 +652,7 @@ class Loop:
         """Report refused changes to the core, which retries them. End if an interface is gone."""
         try:
             yield
-        except (NetworkError, DeviceError) as error:
+        except (NetworkError, WireGuardError) as error:
             for change in changes:
                 self._counters["change_failed"] += 1
                 self.agent.on_change_failed(now(), change, str(error))

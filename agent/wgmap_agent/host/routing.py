@@ -18,7 +18,7 @@ from wgmap.addresses import IPNetwork
 from wgmap.internet import subtract
 from wgmap.net.iproute import Network
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, PROTOCOL, Action, Rule
-from wgmap.wg.device import PeerState
+from wgmap.wg.interface import PeerState
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_covered, is_inside, is_within
 from wgmap_agent.host.exit_guard import DHCP_CLIENT_PORT

@@ -70,7 +70,7 @@ class Store:
         self._identity = ""  # the text of the identity file, if the servers have changed it
         self._written_identity = ""
         self._fallback_key = PrivateKey.generate()  # the data key if the disk has none
-        self._device_key: PublicKey | None = None  # the data key that WireGuard uses
+        self._installed_key: PublicKey | None = None  # the data key that WireGuard uses
         self._writer = ThreadPoolExecutor(1)  # A slow disk must not delay packets.
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -118,14 +118,16 @@ class Store:
 
     def make_next_key(self) -> PrivateKey:
         """Create the next data key on disk. Raises ConfigError, or ConflictError if one exists."""
-        self.use_next_key(self._device_key)  # The last rotation may have failed to rename its file.
+        self.use_next_key(
+            self._installed_key
+        )  # The last rotation may have failed to rename its file.
         if self.next_key() is not None:
             raise ConflictError("the data key is being rotated")
         return keyfile.load_or_create(self._directory / NEXT_KEY)
 
     def use_next_key(self, key: PublicKey | None) -> None:
-        """Record that the device uses this data key. If it is the next key, end the rotation."""
-        self._device_key = key
+        """Record that the interface uses this data key. If it is the next key, end the rotation."""
+        self._installed_key = key
         with contextlib.suppress(OSError, ConfigError):  # Then the next start repeats the rotation.
             if (new := self.next_key()) and new.public == key:
                 os.utime(self._directory / NEXT_KEY)  # The key's age counts from now.

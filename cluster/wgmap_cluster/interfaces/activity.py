@@ -4,7 +4,7 @@ from array import array
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from wgmap.wg.device import Dump, PeerState
+from wgmap.wg.interface import Dump, PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.stream.messages import Presence
 
@@ -15,8 +15,8 @@ SESSION_TIMEOUT_S = 180.0  # WireGuard's REJECT_AFTER_TIME: no session outlives 
 class Activity:
     """The time of a peer's last activity, by our own monotonic clock.
 
-    The device reports handshakes in wall-clock time, which may jump. So a handshake's timestamp is
-    only compared with its previous value.
+    The interface reports handshakes in wall-clock time, which may jump. So a handshake's timestamp
+    is only compared with its previous value.
     """
 
     last_active_at: float  # A reset counts as activity too.
@@ -24,7 +24,7 @@ class Activity:
     counters: tuple[int, float | None] = (0, None)  # received bytes, and the last handshake
 
     def update(self, now: float, peer: PeerState) -> None:
-        """Record activity if the device's counters for the peer have changed."""
+        """Record activity if the interface's counters for the peer have changed."""
         counters = (peer.rx_bytes, peer.last_handshake)
         if peer.rx_bytes and counters != self.counters:  # A reset sets rx_bytes to 0.
             self.last_active_at = now
@@ -34,7 +34,7 @@ class Activity:
     def reset_if_silent(self, now: float, timeout_s: float) -> bool:
         """Count a reset and return True if the peer was silent for ``timeout_s``.
 
-        The caller must then reset the peer on the device.
+        The caller must then reset the peer on the interface.
         """
         if now - self.last_active_at < timeout_s:
             return False
@@ -52,7 +52,7 @@ class LastHeard:
     def update(
         self, keys: Iterable[tuple[int, PublicKey]], dump: Dump, now: float, unix_time: float
     ) -> Presence:
-        """Read the peers with these numbers and keys from a dump. Raises DeviceError.
+        """Read the peers with these numbers and keys from a dump. Raises WireGuardError.
 
         A peer that is seen for the first time was heard at its last handshake, if not later.
         """

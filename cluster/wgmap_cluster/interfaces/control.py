@@ -28,11 +28,18 @@ from pathlib import Path
 
 from wgmap import clock
 from wgmap.addresses import Endpoint, IPNetwork, host_prefix, relay_address
-from wgmap.wg.device import Device, DeviceConfig, DeviceError, DeviceState, Dump, PeerConfig
+from wgmap.wg.interface import (
+    Dump,
+    InterfaceConfig,
+    InterfaceState,
+    PeerConfig,
+    WireGuardError,
+    WireGuardInterface,
+)
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster import state_dir
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity, LastHeard
-from wgmap_cluster.interfaces.setup import interface_index, run_with_device
+from wgmap_cluster.interfaces.setup import interface_index, run_with_interface
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Instance, Invitation, Peer, filter_rows
 from wgmap_cluster.stream import link_owners
@@ -45,7 +52,7 @@ RESET_PAUSE_S = 0.05  # after each such request, which makes 1,000 resets a seco
 # Enabling keepalives makes WireGuard send at once. The next full sync disables them again.
 RESET_KEEPALIVE_S = 25
 JOIN_GRACE_S = 2.0  # from a join to the reset of its invitation; the host has its answer by then
-FULL_SYNC_INTERVAL_S = 60.0  # between two comparisons of all peers on the device with the tables
+FULL_SYNC_INTERVAL_S = 60.0  # between two comparisons of all peers on the interface with the tables
 # A large fleet is compared less often: the pause is a multiple of the processor time that it took.
 FULL_SYNC_PAUSE_FACTOR = 60
 MAX_FULL_SYNC_INTERVAL_S = 600.0
@@ -54,10 +61,10 @@ MAX_ENDPOINTS_FILE_BYTES = 64 << 20
 
 
 class ControlPlan:
-    """Computes the changes that the device needs, without I/O.
+    """Computes the changes that the interface needs, without I/O.
 
     The tables may have 100,000 rows and change constantly, so the plan tracks *dirty* keys, whose
-    configuration on the device may be wrong, and looks only at those.
+    configuration on the interface may be wrong, and looks only at those.
     """
 
     def __init__(self, relay: PublicKey | None = None) -> None:
@@ -125,10 +132,10 @@ class ControlPlan:
         for row in rows:
             self.put(row)
 
-    def compare(self, state: DeviceState, saved: Mapping[PublicKey, Endpoint]) -> None:
-        """Compare all peers on the device with the desired ones.
+    def compare(self, state: InterfaceState, saved: Mapping[PublicKey, Endpoint]) -> None:
+        """Compare all peers on the interface with the desired ones.
 
-        A peer that the device has lost is reset to its ``saved`` endpoint, if there is one.
+        A peer that the interface has lost is reset to its ``saved`` endpoint, if there is one.
         """
         self._removed = {key for key in state.peers if key not in self._allowed_ips}
         for key, allowed_ips in self._allowed_ips.items():
@@ -142,7 +149,7 @@ class ControlPlan:
                 # The next read returns these same objects, which then compare fast by identity.
                 self._allowed_ips[key] = peer.allowed_ips
 
-    def reset_silent(self, now: float, state: DeviceState) -> None:
+    def reset_silent(self, now: float, state: InterfaceState) -> None:
         """Schedule resets for peers that were silent for 180 s, with exponential backoff."""
         previous = self._activities
         self._activities = {}
@@ -169,7 +176,7 @@ class ControlPlan:
         """Return the next batch of changes, and count them as applied.
 
         If applying them fails, ``compare`` finds them again. Removals come first, because the
-        device may be full.
+        interface may be full.
         """
         if self._removed:
             return tuple(PeerConfig(key, remove=True) for key in _pop_batch(self._removed))
@@ -189,11 +196,11 @@ class ControlPlan:
         return tuple(changes)
 
     def endpoints(
-        self, state: DeviceState, saved: Mapping[PublicKey, Endpoint]
+        self, state: InterfaceState, saved: Mapping[PublicKey, Endpoint]
     ) -> dict[PublicKey, Endpoint]:
         """Return the last known endpoint of each enrolled peer.
 
-        Soon after a reboot the device knows few endpoints, and ``saved`` supplies the rest.
+        Soon after a reboot the interface knows few endpoints, and ``saved`` supplies the rest.
         """
         endpoints = {}
         for key in self._allowed_ips:
@@ -204,7 +211,7 @@ class ControlPlan:
         return endpoints
 
     def count_reachable(self, dump: Dump, unix_time: float) -> int:
-        """Count the enrolled peers with a handshake in the last 180 s. Raises DeviceError."""
+        """Count the enrolled peers with a handshake in the last 180 s. Raises WireGuardError."""
         # This runs in a thread while the plan may change, so the keys are copied in one operation.
         enrolled = (key for key in list(self._allowed_ips) if key not in self._invitation_keys)
         return sum(unix_time - dump.handshake_s(key) < SESSION_TIMEOUT_S for key in enrolled)
@@ -225,7 +232,7 @@ def _pop_batch(keys: set[PublicKey]) -> list[PublicKey]:
 
 
 def _are_equal(left: tuple[IPNetwork, ...], right: tuple[IPNetwork, ...]) -> bool:
-    """Compare allowed IPs regardless of their order, which a device does not preserve."""
+    """Compare allowed IPs regardless of their order, which an interface does not preserve."""
     return left == right or set(left) == set(right)
 
 
@@ -237,7 +244,7 @@ class ControlPeers:
 
     def __init__(
         self,
-        open_device: Callable[[], Awaitable[Device]],
+        open_wireguard: Callable[[], Awaitable[WireGuardInterface]],
         machine: Machine,
         endpoints_file: Path,
         relay: PublicKey | None = None,
@@ -248,11 +255,11 @@ class ControlPeers:
         ``tls_directory`` has the socket of the TLS listener, if there is one.
         """
         self._tls_directory = tls_directory
-        self._open_device = open_device
+        self._open_wireguard = open_wireguard
         self._machine = machine
         self._endpoints_file = endpoints_file
         self._saved_endpoints = load_endpoints(endpoints_file)
-        self._device: Device | None = None  # the most recently opened one
+        self._wireguard: WireGuardInterface | None = None  # the most recently opened one
         self._plan = ControlPlan(relay)
         self._plan_lock = asyncio.Lock()  # A thread may be at work on the plan.
         self._tables_changed = asyncio.Event()
@@ -260,21 +267,22 @@ class ControlPeers:
         self.presence = NO_PRESENCE  # as of the last ``count_reachable``
 
     async def run(self) -> None:
-        """Keep the device synchronized with the tables until cancelled."""
+        """Keep the interface synchronized with the tables until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow_tables())
             await self._tables_changed.wait()
-            tasks.create_task(run_with_device(self._open_device, self._synchronize))
+            tasks.create_task(run_with_interface(self._open_wireguard, self._synchronize))
 
     async def count_reachable(self) -> int | None:
         """Count the agents with a handshake in the last 180 s, and update ``presence``.
 
-        It also tells the TLS listener whose links it has. Returns None if the device is unreadable.
+        It also tells the TLS listener whose links it has. Returns None if the interface is
+        unreadable.
         """
-        if self._device is None:
+        if self._wireguard is None:
             return None
-        with suppress(DeviceError):
-            dump = await self._device.dump()
+        with suppress(WireGuardError):
+            dump = await self._wireguard.dump()
             unix_time = time.clock_gettime(time.CLOCK_REALTIME)
             self.presence = await asyncio.to_thread(
                 self._last_heard.update, self._plan.peer_keys(), dump, clock.now(), unix_time
@@ -286,7 +294,7 @@ class ControlPeers:
         return None
 
     def _endpoint_owners(self, dump: Dump, unix_time: float) -> Iterator[tuple[Endpoint, int]]:
-        """Yield the endpoint and the instance of each tunnel with a session. Raises DeviceError."""
+        """Yield the endpoint and instance of each tunnel with a session. Raises WireGuardError."""
         state = self._machine.state
         for owner, key in self._plan.all_keys():
             row = state.peers.get(owner) if isinstance(owner, int) else state.invitations.get(owner)
@@ -327,35 +335,35 @@ class ControlPeers:
                 self._plan.set_suspended, instance, hosts, is_suspended=is_suspended
             )
 
-    async def _synchronize(self, device: Device) -> None:
+    async def _synchronize(self, wireguard: WireGuardInterface) -> None:
         """Do a full sync, and then apply changes of the tables until the next one is due."""
         started_at = clock.now()
         processor_s = time.process_time()
-        index = interface_index(device.name)
-        await self.compare(device)
+        index = interface_index(wireguard.name)
+        await self.compare(wireguard)
         pause_s = FULL_SYNC_PAUSE_FACTOR * (time.process_time() - processor_s)
         next_sync_at = started_at + min(
             max(FULL_SYNC_INTERVAL_S, pause_s), MAX_FULL_SYNC_INTERVAL_S
         )
         while True:
             self._tables_changed.clear()
-            await self.apply_plan(device)
+            await self.apply_plan(wireguard)
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_INTERVAL_S):
                     await self._tables_changed.wait()
-            if clock.now() >= next_sync_at or interface_index(device.name) != index:
+            if clock.now() >= next_sync_at or interface_index(wireguard.name) != index:
                 return
 
-    async def compare(self, device: Device) -> None:
-        """Read all peers of the device, plan the repairs, and save the endpoints."""
-        self._device = device
-        state = await device.read()
+    async def compare(self, wireguard: WireGuardInterface) -> None:
+        """Read all peers of the interface, plan the repairs, and save the endpoints."""
+        self._wireguard = wireguard
+        state = await wireguard.read()
         async with self._plan_lock:
             await asyncio.to_thread(self._plan.compare, state, self._saved_endpoints)
             await asyncio.to_thread(self._plan.reset_silent, clock.now(), state)
             await asyncio.to_thread(self._save_endpoints, state)
 
-    async def apply_plan(self, device: Device) -> None:
+    async def apply_plan(self, wireguard: WireGuardInterface) -> None:
         """Apply all changes and resets. Changes, such as revocations, never wait for resets."""
         while True:
             async with self._plan_lock:
@@ -364,11 +372,11 @@ class ControlPeers:
                 resets = () if changes else self._plan.pop_resets()
             if not changes and not resets:
                 return
-            await device.configure(DeviceConfig(peers=changes or resets))
+            await wireguard.configure(InterfaceConfig(peers=changes or resets))
             # The kernel answers at once, so without a pause nothing else would run until the end.
             await asyncio.sleep(RESET_PAUSE_S if resets else 0)
 
-    def _save_endpoints(self, state: DeviceState) -> None:
+    def _save_endpoints(self, state: InterfaceState) -> None:
         saved = self._saved_endpoints
         endpoints = self._plan.endpoints(state, saved)
         has_news = any(saved.get(key) != endpoint for key, endpoint in endpoints.items())

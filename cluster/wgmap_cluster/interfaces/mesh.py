@@ -27,11 +27,17 @@ from wgmap.addresses import Endpoint, HostPort, dns_names, expand, host_prefix
 from wgmap.net.iproute import Network
 from wgmap.net.resolver import Addresses, Resolver
 from wgmap.net.routes import Route
-from wgmap.wg.device import Device, DeviceConfig, DeviceState, PeerConfig, PeerState
+from wgmap.wg.interface import (
+    InterfaceConfig,
+    InterfaceState,
+    PeerConfig,
+    PeerState,
+    WireGuardInterface,
+)
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.endpoints import control_endpoints, given_endpoints
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity
-from wgmap_cluster.interfaces.setup import TunnelSpec, configure_network, run_with_device
+from wgmap_cluster.interfaces.setup import TunnelSpec, configure_network, run_with_interface
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 from wgmap_cluster.stream.watch import follow
@@ -56,18 +62,18 @@ class Sighting:
 
 
 class MeshPlan:
-    """Computes the changes that the mesh device needs, without I/O.
+    """Computes the changes that the mesh interface needs, without I/O.
 
     Attributes:
         peers: The desired peers, each with the first of its endpoints that has an address.
-        state: The device at the last step.
+        state: The interface at the last step.
     """
 
     def __init__(self, own_key: PublicKey, hints: Mapping[str, HostPort] | None = None) -> None:
         """``hints`` is ``[mesh.peers]``: a further candidate for some servers, by their names."""
         self._own_key = own_key
         self.peers: dict[PublicKey, PeerConfig] = {}
-        self.state = DeviceState("", None, 0, {})
+        self.state = InterfaceState("", None, 0, {})
         self._hints = hints or {}
         self._servers: dict[PublicKey, Server] = {}  # the others
         self._index = 0  # of that table in the log
@@ -161,9 +167,9 @@ class MeshPlan:
         return candidates[0] if candidates else None
 
     def step(
-        self, now: float, state: DeviceState, *, refresh_endpoints: bool = False
+        self, now: float, state: InterfaceState, *, refresh_endpoints: bool = False
     ) -> list[PeerConfig]:
-        """Return the changes that a device in ``state`` needs.
+        """Return the changes that an interface in ``state`` needs.
 
         Set ``refresh_endpoints`` after a change of this host's addresses or routes. Each endpoint
         is then set again, unchanged. Otherwise WireGuard would keep sending from the old source
@@ -248,14 +254,14 @@ class MeshPeers:
         self,
         spec: TunnelSpec,
         network: Network,
-        open_device: Callable[[], Awaitable[Device]],
+        open_wireguard: Callable[[], Awaitable[WireGuardInterface]],
         machine: Machine,
         hints: Mapping[str, HostPort] | None = None,
     ) -> None:
         """Subscribe to the kernel's network changes. ``hints`` is ``[mesh.peers]``."""
         self._spec = spec
         self._network = network
-        self._open_device = open_device
+        self._open_wireguard = open_wireguard
         self._machine = machine
         self._network_changes = network.changes()
         self._network_changed = False
@@ -267,7 +273,7 @@ class MeshPeers:
         """Maintain the mesh until cancelled."""
         with self._network_changes:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(run_with_device(self._open_device, self._synchronize))
+                tasks.create_task(run_with_interface(self._open_wireguard, self._synchronize))
                 tasks.create_task(self._follow_servers())
                 tasks.create_task(self._resolver.run())
                 while True:
@@ -281,7 +287,7 @@ class MeshPeers:
                 self.plan.update(servers, self._machine.index)
                 self._sync_now.set()
 
-    async def _synchronize(self, device: Device) -> None:
+    async def _synchronize(self, wireguard: WireGuardInterface) -> None:
         """Correct the routes and peers once, and then wait until the next sync is due."""
         self._sync_now.clear()
         network_changed = self._network_changed
@@ -298,11 +304,11 @@ class MeshPeers:
         ]
         await self._network.set_routes(self._spec.interface, routes)
         now = clock.now()
-        changes = self.plan.step(now, await device.read(), refresh_endpoints=network_changed)
+        changes = self.plan.step(now, await wireguard.read(), refresh_endpoints=network_changed)
         for name in self.plan.take_names(now):
             self._resolver.request(name)
         if changes:
-            await device.configure(DeviceConfig(peers=tuple(changes)))
+            await wireguard.configure(InterfaceConfig(peers=tuple(changes)))
         with suppress(TimeoutError):
             async with asyncio.timeout(SYNC_INTERVAL_S):
                 await self._sync_now.wait()

@@ -17,7 +17,7 @@ from wgmap.errors import ConfigError, WgmapError
 from wgmap.net.iproute import Network
 from wgmap.net.routes import MIN_MTU, SCOPE_UNIVERSE, Route
 from wgmap.wg import probe
-from wgmap.wg.device import Backend, Device, DeviceConfig
+from wgmap.wg.interface import Backend, InterfaceConfig, WireGuardInterface
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster import membership_file
 from wgmap_cluster.config import ServerConfig
@@ -90,29 +90,31 @@ def _load_own_key(config: ServerConfig, name: str, expected: bytes) -> PrivateKe
     return key
 
 
-async def open_interface(name: str) -> Device:
-    """Open an interface to read or configure its peers. Raises DeviceError and ConfigError."""
+async def open_interface(name: str) -> WireGuardInterface:
+    """Open an interface to read or configure its peers. Raises WireGuardError and ConfigError."""
     backend = await probe.choose()
     return await backend.open(name)
 
 
-async def ensure_interface(backend: Backend, network: Network, spec: TunnelSpec) -> Device:
-    """Open or create an interface and correct its settings. Raises DeviceError and NetworkError."""
-    device = await backend.open(spec.interface)
+async def ensure_interface(
+    backend: Backend, network: Network, spec: TunnelSpec
+) -> WireGuardInterface:
+    """Open or create an interface and correct it. Raises WireGuardError and NetworkError."""
+    wireguard = await backend.open(spec.interface)
     try:
-        state = await device.read()
-        # Setting a private key ends all sessions of a device, even if the key is the same.
-        change = DeviceConfig(
+        state = await wireguard.read()
+        # Setting a private key ends all sessions of an interface, even if the key is the same.
+        change = InterfaceConfig(
             private_key=None if state.public_key == spec.key.public else spec.key,
             listen_port=None if state.listen_port == spec.port else spec.port,
         )
-        if change != DeviceConfig():
-            await device.configure(change)
+        if change != InterfaceConfig():
+            await wireguard.configure(change)
         await configure_network(network, spec)
     except WgmapError:
-        await device.close()
+        await wireguard.close()
         raise
-    return device
+    return wireguard
 
 
 async def configure_network(network: Network, spec: TunnelSpec) -> None:
@@ -142,21 +144,22 @@ def interface_index(interface: str) -> int:
         return 0
 
 
-async def run_with_device(
-    open_device: Callable[[], Awaitable[Device]], step: Callable[[Device], Awaitable[None]]
+async def run_with_interface(
+    open_wireguard: Callable[[], Awaitable[WireGuardInterface]],
+    step: Callable[[WireGuardInterface], Awaitable[None]],
 ) -> NoReturn:
-    """Open a device, and call ``step`` with it repeatedly until cancelled.
+    """Open an interface, and call ``step`` with it repeatedly until cancelled.
 
-    After an error the device is opened again, because it may have been deleted or replaced.
+    After an error the interface is opened again, because it may have been deleted or replaced.
     """
     while True:
         try:
-            device = await open_device()
+            wireguard = await open_wireguard()
             try:
                 while True:
-                    await step(device)
+                    await step(wireguard)
             finally:
-                await device.close()
+                await wireguard.close()
         except (WgmapError, OSError) as error:
             _LOG.warning("interface failed; reopening it", reason=error, retry_in_s=RETRY_S)
         await asyncio.sleep(RETRY_S)

@@ -18,7 +18,7 @@ from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ConfigError, ExitCode, WgmapError, first_error
 from wgmap.net.iproute import Network
 from wgmap.wg import probe
-from wgmap.wg.device import Device
+from wgmap.wg.interface import WireGuardInterface
 from wgmap_cluster import membership_file, watchdog
 from wgmap_cluster.config import EtcdSection, ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
@@ -118,13 +118,13 @@ async def _open_mesh(
 ) -> MeshPeers:
     """Create the mesh interface and return the manager of its peers. Raises WgmapError."""
 
-    async def open_device() -> Device:
+    async def open_wireguard() -> WireGuardInterface:
         return await ensure_interface(await probe.choose(), network, spec)
 
     # The interface must exist before the log binds its port to it.
-    device = await open_device()
-    await device.close()
-    mesh = MeshPeers(spec, network, open_device, machine, config.mesh.peers)
+    wireguard = await open_wireguard()
+    await wireguard.close()
+    mesh = MeshPeers(spec, network, open_wireguard, machine, config.mesh.peers)
     mesh.plan.update({server.name: server for server in saved.servers}, saved.index)
     return mesh
 

@@ -10,7 +10,7 @@ from wgmap_cluster.stream.watch import follow
 
 # A full collection is considered every hour, because operators' requests leave garbage.
 FULL_GC_EVERY = 360
-GC_MAX_NEW_OBJECTS = 10_000  # Reading the device makes several for each peer.
+GC_MAX_NEW_OBJECTS = 10_000  # Reading the interface makes several for each peer.
 
 
 async def collect() -> NoReturn:

@@ -36,8 +36,8 @@ ADDRESSES_INTERVAL_S = 1.0
 KEY_CHECK_S = 0.2
 RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
 RENEWALS = 8  # per lease duration
-# Counting the reachable agents dumps the device, which takes longer with more peers. So the pause
-# between two counts is a multiple of the last count's duration, within these bounds.
+# Counting the reachable agents dumps the interface, which takes longer with more peers. So the
+# pause between two counts is a multiple of the last count's duration, within these bounds.
 COUNT_PAUSE_FACTOR = 60
 MIN_COUNT_PAUSE_S = 1.0
 MAX_COUNT_PAUSE_S = 25.0

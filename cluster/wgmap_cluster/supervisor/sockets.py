@@ -19,7 +19,7 @@ from wgmap.net.udp import open_socket
 from wgmap.protocol import nat_probe, search
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg import probe
-from wgmap.wg.device import Device
+from wgmap.wg.interface import WireGuardInterface
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.firewall import Firewall
 from wgmap_cluster.interfaces.setup import (
@@ -27,7 +27,7 @@ from wgmap_cluster.interfaces.setup import (
     configure_network,
     ensure_interface,
     interface_index,
-    run_with_device,
+    run_with_interface,
 )
 
 # A check of the interface costs 15 ms, so it is rare unless the kernel reports a change.
@@ -44,8 +44,8 @@ async def open_lisp_socket(
 ) -> socket.socket:
     """Set up the control interface, if there is one, and bind the LISP port. Raises WgmapError."""
     if control is not None:
-        device = await ensure_interface(await probe.choose(), network, control)
-        await device.close()
+        wireguard = await ensure_interface(await probe.choose(), network, control)
+        await wireguard.close()
         return open_socket(control.address, LISP_PORT, control.interface)
     listen = config.control.insecure_listen
     assert listen is not None, "only insecure_listen disables the control interface"
@@ -102,15 +102,15 @@ async def maintain_interface(
     name = control.interface
     bound_index = 0
 
-    async def open_device() -> Device:
+    async def open_wireguard() -> WireGuardInterface:
         nonlocal bound_index
-        device = await ensure_interface(await probe.choose(), network, control)
+        wireguard = await ensure_interface(await probe.choose(), network, control)
         bound_index = interface_index(name)
         for sock in sockets:
             bind_to_interface(sock, name)
-        return device
+        return wireguard
 
-    async def check(_: Device) -> None:
+    async def check(_: WireGuardInterface) -> None:
         # Subscribe before checking, so that no change is missed.
         with ChangeListener(include_rules=True) as changes:
             if interface_index(name) != bound_index:
@@ -124,4 +124,4 @@ async def maintain_interface(
 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(firewall.run())
-        tasks.create_task(run_with_device(open_device, check))
+        tasks.create_task(run_with_interface(open_wireguard, check))

@@ -104,13 +104,13 @@ class Listener:
             request.transport.set_write_buffer_limits(tls_link.MAX_UNSENT_BYTES)
         address = self._loopback_address(connection.source)
         try:
-            with closing(tls_link.open_device_socket(address, self._control_port)) as udp:
+            with closing(tls_link.open_wireguard_socket(address, self._control_port)) as udp:
                 connection.endpoint = Endpoint(address, udp.getsockname()[1])
                 await tls_link.carry(
                     websocket,
                     udp,
                     before_delivery=partial(self._on_client_message, connection),
-                    before_sending=partial(self._on_device_message, connection),
+                    before_sending=partial(self._on_wireguard_message, connection),
                 )
         except OSError as error:
             _LOG.warning("a link cannot be served", reason=error.strerror or error)
@@ -131,7 +131,7 @@ class Listener:
         if debt_s := self._message_limit.debt_s(payer, now()):
             await asyncio.sleep(debt_s)  # The unread messages make TCP slow the client down.
 
-    async def _on_device_message(self, connection: Connection, message: bytes) -> None:
+    async def _on_wireguard_message(self, connection: Connection, message: bytes) -> None:
         # A stranger can get a cookie reply, or an initiation for the port's former user.
         if message.startswith((tls_link.RESPONSE, tls_link.DATA)):
             self._connections.on_wireguard_answer(now(), connection)

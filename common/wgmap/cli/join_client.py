@@ -45,7 +45,7 @@ from wgmap.protocol.parts import Reassembly
 from wgmap.protocol.search import ForkError
 from wgmap.protocol.search_client import find_cluster
 from wgmap.wg import probe
-from wgmap.wg.device import Device, DeviceConfig, DeviceError, PeerConfig
+from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError, WireGuardInterface
 from wgmap.wg.keys import PublicKey
 
 MAX_INPUT = 4096  # characters of an invitation
@@ -87,7 +87,7 @@ async def ask(
     """Send a request to the servers, and return their acceptance or refusal.
 
     ``interface`` is the name of the temporary WireGuard interface. ``port`` replaces the port of
-    every server. Raises UnavailableError if no server decides, and DeviceError, NetworkError or
+    every server. Raises UnavailableError if no server decides, and WireGuardError, NetworkError or
     ConfigError if the tunnel cannot be set up.
     """
     request = encode(join_request)
@@ -109,14 +109,14 @@ async def ask(
             peers = tuple(_server_peers(invitation, resolved, attempt))
             async with AsyncExitStack() as stack:
                 stack.push_async_callback(backend.remove, interface)
-                device = await backend.open(interface)
-                stack.push_async_callback(device.close)
-                await device.configure(DeviceConfig(key, peers=peers))
+                wireguard = await backend.open(interface)
+                stack.push_async_callback(wireguard.close)
+                await wireguard.configure(InterfaceConfig(key, peers=peers))
                 await network.up(interface)
                 address = control_address(invitation.network, key.public)
                 await network.add_address(interface, ip_interface((address, 64)))
                 if tries_tls:
-                    await stack.enter_async_context(_tls_links(device, peers, resolved))
+                    await stack.enter_async_context(_tls_links(wireguard, peers, resolved))
                 with closing(open_socket(address, 0, interface)) as udp:
                     answer = await _exchange(udp, invitation, request, now() + timeout_s) or answer
             if answer is not None and answer.status is not Status.UNAVAILABLE:
@@ -126,19 +126,19 @@ async def ask(
 
 @asynccontextmanager
 async def _tls_links(
-    device: Device, peers: Iterable[PeerConfig], resolved: Resolved
+    wireguard: WireGuardInterface, peers: Iterable[PeerConfig], resolved: Resolved
 ) -> AsyncIterator[None]:
-    """Try a TLS link to each of the device's peers during the block, and use those that open."""
+    """Try a TLS link to each of the interface's peers during the block, and use those that open."""
     from wgmap.net import tls_link  # noqa: PLC0415  # Most joins do not need aiohttp.
 
-    device_port = (await device.read()).listen_port
+    device_port = (await wireguard.read()).listen_port
     hosts = {endpoint: host.host for host in resolved for endpoint in resolved[host]}
 
     async def move_peer(peer: PeerConfig, endpoint: Endpoint) -> None:
         # Without the removal, WireGuard would wait 5 s with its next initiation.
         changes = PeerConfig(peer.key, remove=True), dataclasses.replace(peer, endpoint=endpoint)
-        with suppress(DeviceError):  # The attempt then fails like any other.
-            await device.configure(DeviceConfig(peers=changes))
+        with suppress(WireGuardError):  # The attempt then fails like any other.
+            await wireguard.configure(InterfaceConfig(peers=changes))
 
     async def run_link(peer: PeerConfig) -> None:
         assert peer.endpoint is not None, "a server without an address is no peer"

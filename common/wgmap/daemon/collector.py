@@ -58,7 +58,7 @@ async def trim() -> None:
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "malloc_trim"):
         return
-    # Otherwise the threshold rises to the size of a device dump, and each thread keeps a few.
+    # Otherwise the threshold rises to the size of an interface dump, and each thread keeps a few.
     libc.mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
     while True:
         await asyncio.sleep(INTERVAL_S)

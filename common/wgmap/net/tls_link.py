@@ -1,7 +1,7 @@
 """TLS links, which carry a control tunnel to a map server through a network without UDP (ADR 27).
 
 A link is a WebSocket (RFC 6455) at ``https://SERVER/wgmap``. Each binary message is one WireGuard
-message. At both ends, a UDP socket on loopback exchanges them with the WireGuard device.
+message. At both ends, a UDP socket on loopback exchanges them with the WireGuard interface.
 
 WireGuard authenticates both ends and encrypts everything. TLS and WebSocket only make the traffic
 pass firewalls and proxies, so the client accepts any certificate.
@@ -62,12 +62,12 @@ def is_wireguard(message: bytes) -> bool:
     return has_type and MIN_MESSAGE_BYTES <= len(message) <= MAX_MESSAGE_BYTES
 
 
-def open_device_socket(source: IPv4Address, device_port: int) -> socket.socket:
-    """Open a UDP socket that talks only to the device's port on loopback. Raises OSError."""
+def open_wireguard_socket(source: IPv4Address, wireguard_port: int) -> socket.socket:
+    """Open a UDP socket that talks only to the interface's port on loopback. Raises OSError."""
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     try:
         udp.bind((str(source), 0))
-        udp.connect((str(LOOPBACK), device_port))
+        udp.connect((str(LOOPBACK), wireguard_port))
     except OSError:
         udp.close()
         raise
@@ -86,13 +86,14 @@ async def carry(
 ) -> None:
     """Copy messages both ways, until the WebSocket ends or brings one that is not WireGuard's.
 
-    ``before_delivery`` sees each message for the device, and ``before_sending`` each one from it.
+    ``before_delivery`` sees each message for the interface, and ``before_sending`` each one from
+    it.
     """
     async with asyncio.TaskGroup() as tasks:
         sender = tasks.create_task(_send_from_device(websocket, udp, before_sending))
         async for message in _receive_messages(websocket):
             await before_delivery(message)
-            with suppress(OSError):  # The device is away or busy, which is packet loss.
+            with suppress(OSError):  # The interface is away or busy, which is packet loss.
                 udp.send(message)
         sender.cancel()
 
@@ -111,7 +112,7 @@ async def _send_from_device(
 ) -> None:
     loop = asyncio.get_running_loop()
     for count in itertools.count(1):
-        # The device may be away. If the WebSocket is closed, its reader ends the link.
+        # The interface may be away. If the WebSocket is closed, its reader ends the link.
         with suppress(OSError):
             message = await loop.sock_recv(udp, MAX_MESSAGE_BYTES + 1)
             if is_wireguard(message):
@@ -124,13 +125,13 @@ async def _send_from_device(
 async def run(
     host: str,
     address: IPAddress | None,
-    device_port: int,
+    wireguard_port: int,
     on_open: Callable[[Endpoint], object],
     *,
     fwmark: int = 0,
     port: int = PORT,
 ) -> NoReturn:
-    """Open a link to a server, and carry the tunnel of the device at ``device_port`` until it ends.
+    """Open a link to a server, and carry the tunnel at ``wireguard_port`` until it ends.
 
     ``host`` is the server's DNS name or address, and ``address`` the known address of it. The proxy
     in ``https_proxy``, if any, gets only ``host``. ``on_open`` gets the endpoint on loopback that
@@ -159,7 +160,7 @@ async def run(
                     max_msg_size=2 * MAX_MESSAGE_BYTES,
                 )
             try:
-                with closing(open_device_socket(LOOPBACK, device_port)) as udp:
+                with closing(open_wireguard_socket(LOOPBACK, wireguard_port)) as udp:
                     on_open(Endpoint(LOOPBACK, udp.getsockname()[1]))
                     await carry(websocket, udp)
             finally:

@@ -1,1 +1,1 @@
-"""WireGuard: keys, and one device interface for the kernel and for wireguard-go."""
+"""WireGuard: keys, and one way to configure the kernel's interfaces and those of wireguard-go."""

@@ -29,7 +29,13 @@ from wgmap.net.netlink import (
     string_attribute,
     u32_attribute,
 )
-from wgmap.wg.device import DeviceConfig, DeviceError, DeviceState, PeerConfig, PeerState
+from wgmap.wg.interface import (
+    InterfaceConfig,
+    InterfaceState,
+    PeerConfig,
+    PeerState,
+    WireGuardError,
+)
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 
 MAX_PEERS = 500  # in one message
@@ -91,7 +97,7 @@ class Message:
     sequence: int
     attributes: Attributes = field(default_factory=dict)
     code: int | None = None  # in the last reply to a request: its errno, or 0 for success
-    interrupted: bool = False  # the device changed during the dump
+    interrupted: bool = False  # the interface changed during the dump
 
 
 # Requests
@@ -105,13 +111,13 @@ def get_family() -> bytes:
 
 
 def get_device(family: int, interface: str) -> bytes:
-    """Encode the request for a dump of a device. Only the last of its replies has a code."""
+    """Encode the request for a dump of an interface. Only the last of its replies has a code."""
     header = _GENL_HEADER.pack(WG_CMD_GET_DEVICE, WG_GENL_VERSION)
     name = string_attribute(WGDEVICE_A_IFNAME, interface)
     return netlink.request(family, NLM_F_DUMP, header + name)
 
 
-def set_device(family: int, interface: str, config: DeviceConfig) -> list[bytes]:
+def set_device(family: int, interface: str, config: InterfaceConfig) -> list[bytes]:
     """Encode a configuration as requests. Each must be acknowledged before the next is sent.
 
     Peers keep their order, so a peer can be removed and added again in one configuration.
@@ -128,7 +134,7 @@ def set_device(family: int, interface: str, config: DeviceConfig) -> list[bytes]
     return [netlink.request(family, NLM_F_ACK, body) for body in bodies]
 
 
-def _encode_device_settings(config: DeviceConfig) -> bytes:
+def _encode_device_settings(config: InterfaceConfig) -> bytes:
     data = b""
     if config.private_key is not None:
         data += attribute(WGDEVICE_A_PRIVATE_KEY, config.private_key.reveal())
@@ -232,11 +238,11 @@ def read_family(message: Message) -> int | None:
 
 
 def is_interrupted(messages: list[Message]) -> bool:
-    """Return whether the device changed during a dump, so that peers may be missing."""
+    """Return whether the interface changed during a dump, so that peers may be missing."""
     return any(message.interrupted for message in messages)
 
 
-def read_state(name: str, messages: list[Message], cache: dict[bytes, PeerState]) -> DeviceState:
+def read_state(name: str, messages: list[Message], cache: dict[bytes, PeerState]) -> InterfaceState:
     """Decode all replies to ``get_device``.
 
     ``cache`` maps the bytes of each peer in the previous dump to its state, and is updated to this
@@ -261,7 +267,7 @@ def read_state(name: str, messages: list[Message], cache: dict[bytes, PeerState]
             peers[peer.key] = _merge(peers.get(peer.key), peer)
     cache.clear()
     cache.update(decoded)
-    return DeviceState(name, public_key, listen_port, peers, fwmark)
+    return InterfaceState(name, public_key, listen_port, peers, fwmark)
 
 
 def read_dump(name: str, messages: list[Message]) -> "GenlDump":
@@ -274,7 +280,7 @@ def read_dump(name: str, messages: list[Message]) -> "GenlDump":
 
 
 class GenlDump:
-    """The kernel's implementation of ``wgmap.wg.device.Dump``."""
+    """The kernel's implementation of ``wgmap.wg.interface.Dump``."""
 
     def __init__(self, name: str, by_key: dict[bytes, list[bytes]], *, is_complete: bool) -> None:
         """``by_key`` has the encoded list elements of each peer, which may span messages."""
@@ -289,10 +295,10 @@ class GenlDump:
             for element in self._by_key.get(bytes(key), ()):
                 peer = _merge(peer, _read_peer(element))
         except FormatError as error:
-            raise DeviceError(self._name, errno.EPROTO, error.reason) from error
+            raise WireGuardError(self._name, errno.EPROTO, error.reason) from error
         if peer is None and not self._is_complete:
             reason = "the device changed during the dump, so a peer may be missing"
-            raise DeviceError(self._name, errno.EAGAIN, reason)
+            raise WireGuardError(self._name, errno.EAGAIN, reason)
         return peer
 
     def handshake_s(self, key: PublicKey) -> int:
@@ -337,7 +343,7 @@ def _merge(first: PeerState | None, continuation: PeerState) -> PeerState:
     return replace(first, allowed_ips=first.allowed_ips + continuation.allowed_ips)
 
 
-# A device is dumped often, and its endpoints and prefixes rarely change.
+# An interface is dumped often, and its endpoints and prefixes rarely change.
 @lru_cache(CACHE_SIZE)
 def _read_endpoint(data: bytes | None) -> Endpoint | None:
     if data is None:

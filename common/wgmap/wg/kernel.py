@@ -10,7 +10,7 @@ from wgmap.net import netlink
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
 from wgmap.wg import genl
-from wgmap.wg.device import DeviceConfig, DeviceError, DeviceState, PeerState
+from wgmap.wg.interface import InterfaceConfig, InterfaceState, PeerState, WireGuardError
 
 RECEIVE_BYTES = 256 * 1024
 REQUEST_TIMEOUT_S = 30.0
@@ -41,7 +41,7 @@ class Channel:
                 self._family = genl.read_family(message) or self._family
         return self._family != 0
 
-    async def configure(self, interface: str, config: DeviceConfig) -> int:
+    async def configure(self, interface: str, config: InterfaceConfig) -> int:
         """Apply a configuration; return the errno of the first refused request, or 0."""
         async with self._lock:
             for request in genl.set_device(self._family, interface, config):
@@ -50,7 +50,7 @@ class Channel:
                     return code
         return 0
 
-    def configure_now(self, interface: str, config: DeviceConfig) -> int | None:
+    def configure_now(self, interface: str, config: InterfaceConfig) -> int | None:
         """Apply a configuration synchronously, and return its errno or 0.
 
         Returns None, having sent nothing, if the socket is busy or one message is not enough. The
@@ -102,8 +102,8 @@ class Channel:
         raise OSError(errno.EMSGSIZE, "the reply has too many messages")
 
 
-class KernelDevice:
-    """The kernel's implementation of ``wgmap.wg.device.Device``."""
+class KernelInterface:
+    """The kernel's implementation of ``wgmap.wg.interface.WireGuardInterface``."""
 
     def __init__(self, name: str, channel: Channel) -> None:
         self._name = name
@@ -115,24 +115,24 @@ class KernelDevice:
         """The interface's name."""
         return self._name
 
-    async def configure(self, config: DeviceConfig) -> None:
-        """See ``Device.configure``. Many peers are split over several requests."""
-        with _device_errors(self._name, "cannot configure"):
+    async def configure(self, config: InterfaceConfig) -> None:
+        """See ``Interface.configure``. Many peers are split over several requests."""
+        with _wireguard_errors(self._name, "cannot configure"):
             code = await self._channel.configure(self._name, config)
         if code:
-            raise DeviceError(self._name, code, "the change was refused")
+            raise WireGuardError(self._name, code, "the change was refused")
 
-    def begin(self, config: DeviceConfig) -> Awaitable[None] | None:
-        """See ``Device.begin``."""
-        with _device_errors(self._name, "cannot configure"):
+    def begin(self, config: InterfaceConfig) -> Awaitable[None] | None:
+        """See ``Interface.begin``."""
+        with _wireguard_errors(self._name, "cannot configure"):
             code = self._channel.configure_now(self._name, config)
         if code:
-            raise DeviceError(self._name, code, "the change was refused")
+            raise WireGuardError(self._name, code, "the change was refused")
         return self.configure(config) if code is None else None
 
-    async def read(self) -> DeviceState:
-        """See ``Device.read``."""
-        with _device_errors(self._name, "cannot read"):
+    async def read(self) -> InterfaceState:
+        """See ``Interface.read``."""
+        with _wireguard_errors(self._name, "cannot read"):
             messages = await self._dump_messages()
             if genl.is_interrupted(messages):
                 raise OSError(errno.EAGAIN, "the device changed during every dump")
@@ -141,8 +141,8 @@ class KernelDevice:
             return await asyncio.to_thread(genl.read_state, self._name, messages, self._peer_cache)
 
     async def dump(self) -> genl.GenlDump:
-        """See ``Device.dump``."""
-        with _device_errors(self._name, "cannot read"):
+        """See ``Interface.dump``."""
+        with _wireguard_errors(self._name, "cannot read"):
             messages = await self._dump_messages()
             if len(messages) <= MAX_INLINE_MESSAGES:
                 return genl.read_dump(self._name, messages)
@@ -151,11 +151,11 @@ class KernelDevice:
     async def _dump_messages(self) -> list[genl.Message]:
         messages = await self._channel.read(self._name)
         if code := messages[-1].code:
-            raise DeviceError(self._name, code, "cannot read the device")
+            raise WireGuardError(self._name, code, "cannot read the device")
         return messages
 
     async def close(self) -> None:
-        """See ``Device.close``."""
+        """See ``Interface.close``."""
         self._channel.close()
 
 
@@ -164,34 +164,34 @@ class KernelBackend:
 
     name = "kernel"
 
-    async def open(self, interface: str) -> KernelDevice:
+    async def open(self, interface: str) -> KernelInterface:
         """Adopt the interface, or create it.
 
-        Raises DeviceError: EEXIST if an interface of another kind has the name, and EOPNOTSUPP if
-        the kernel has no WireGuard.
+        Raises WireGuardError: EEXIST if an interface of another kind has the name, and EOPNOTSUPP
+        if the kernel has no WireGuard.
         """
-        device = await _attach(interface)
+        wireguard = await _attach(interface)
         try:
-            with _device_errors(interface, "cannot create it"):
+            with _wireguard_errors(interface, "cannot create it"):
                 async with Network() as network:
                     await network.add_link(interface, "wireguard")
-            await _check_is_wireguard(device)
-        except DeviceError:
-            await device.close()
+            await _check_is_wireguard(wireguard)
+        except WireGuardError:
+            await wireguard.close()
             raise
-        return device
+        return wireguard
 
     async def remove(self, interface: str) -> None:
-        """Remove the interface if it exists. Raises DeviceError, EEXIST for another kind."""
-        device = await _attach(interface)
+        """Remove the interface if it exists. Raises WireGuardError, EEXIST for another kind."""
+        wireguard = await _attach(interface)
         try:
             if interface in dict(socket.if_nameindex()).values():
-                await _check_is_wireguard(device)
-                with _device_errors(interface, "cannot remove"):
+                await _check_is_wireguard(wireguard)
+                with _wireguard_errors(interface, "cannot remove"):
                     async with Network() as network:
                         await network.delete_link(interface)
         finally:
-            await device.close()
+            await wireguard.close()
 
 
 async def available() -> bool:
@@ -203,33 +203,33 @@ async def available() -> bool:
         return False
 
 
-async def _attach(interface: str) -> KernelDevice:
-    with _device_errors(interface, "cannot open a generic netlink socket"):
+async def _attach(interface: str) -> KernelInterface:
+    with _wireguard_errors(interface, "cannot open a generic netlink socket"):
         channel = Channel()
-    with _device_errors(interface, "no WireGuard"):
+    with _wireguard_errors(interface, "no WireGuard"):
         if await channel.resolve():
-            return KernelDevice(interface, channel)
+            return KernelInterface(interface, channel)
     channel.close()
-    raise DeviceError(interface, errno.EOPNOTSUPP, "the kernel has no WireGuard")
+    raise WireGuardError(interface, errno.EOPNOTSUPP, "the kernel has no WireGuard")
 
 
-async def _check_is_wireguard(device: KernelDevice) -> None:
+async def _check_is_wireguard(wireguard: KernelInterface) -> None:
     try:
-        await device.read()
-    except DeviceError as error:
+        await wireguard.read()
+    except WireGuardError as error:
         if error.errno not in _NOT_WIREGUARD:
             raise
         reason = "an interface that is not the kernel's WireGuard"
-        raise DeviceError(device.name, errno.EEXIST, reason) from error
+        raise WireGuardError(wireguard.name, errno.EEXIST, reason) from error
 
 
 @contextmanager
-def _device_errors(interface: str, operation: str) -> Iterator[None]:
+def _wireguard_errors(interface: str, operation: str) -> Iterator[None]:
     try:
         yield
     except netlink.FormatError as error:
-        raise DeviceError(interface, errno.EPROTO, error.reason) from error
+        raise WireGuardError(interface, errno.EPROTO, error.reason) from error
     except TimeoutError as error:
-        raise DeviceError(interface, errno.ETIMEDOUT, operation) from error
+        raise WireGuardError(interface, errno.ETIMEDOUT, operation) from error
     except (NetworkError, OSError) as error:
-        raise DeviceError(interface, error.errno or errno.EIO, operation) from error
+        raise WireGuardError(interface, error.errno or errno.EIO, operation) from error

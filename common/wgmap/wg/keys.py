@@ -62,7 +62,7 @@ class PrivateKey:
         return cls(_decode(text))
 
     def reveal(self) -> bytes:
-        """Return the 32 secret bytes, for a device or a key file."""
+        """Return the 32 secret bytes, for an interface or a key file."""
         return self._data
 
     def encode(self) -> str:

@@ -4,7 +4,7 @@ import shutil
 
 from wgmap.errors import ConfigError
 from wgmap.wg import kernel
-from wgmap.wg.device import Backend
+from wgmap.wg.interface import Backend
 from wgmap.wg.process import UserspaceBackend
 
 

@@ -20,8 +20,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from wgmap.wg import uapi
-from wgmap.wg.device import DeviceConfig, DeviceError
-from wgmap.wg.userspace import CONNECTION_LOST, Connection, UserspaceDevice, socket_path
+from wgmap.wg.interface import InterfaceConfig, WireGuardError
+from wgmap.wg.userspace import CONNECTION_LOST, Connection, UserspaceInterface, socket_path
 
 START_TIMEOUT_S = 10.0  # for a loaded machine; a start normally takes 20 ms
 EXIT_TIMEOUT_S = 3.0  # after each signal
@@ -45,8 +45,8 @@ class UserspaceBackend:
     def __init__(self, program: str = "wireguard-go") -> None:
         self._program = program
 
-    async def open(self, interface: str) -> UserspaceDevice:
-        """Adopt the interface if its process is running, or start one. Raises DeviceError.
+    async def open(self, interface: str) -> UserspaceInterface:
+        """Adopt the interface if its process is running, or start one. Raises WireGuardError.
 
         The process runs in the network namespace of the calling thread. A caller that may not write
         to the directory of the sockets, as in the daemons' units, waits for systemd to start it.
@@ -62,12 +62,12 @@ class UserspaceBackend:
         elif connection is None:
             connection = await self._start(interface)
         _check_namespace(interface, connection)
-        return UserspaceDevice(interface, connection)
+        return UserspaceInterface(interface, connection)
 
     async def remove(self, interface: str) -> None:
         """Stop the interface's process, if there is one, and remove its socket.
 
-        Raises DeviceError, with EEXIST if the interface does not belong to wireguard-go.
+        Raises WireGuardError, with EEXIST if the interface does not belong to wireguard-go.
         """
         _check_name(interface)
         connection = await _connect(interface)  # No request is sent, because the process may hang.
@@ -80,7 +80,7 @@ class UserspaceBackend:
     async def _start(self, interface: str) -> Connection:
         program = shutil.which(self._program)
         if program is None:
-            raise DeviceError(interface, errno.ENOENT, f"no program {self._program}")
+            raise WireGuardError(interface, errno.ENOENT, f"no program {self._program}")
         await _check_absent(interface)
         # With "setsid --fork" the process is not our child, so it neither ends with us nor becomes
         # a zombie. With "-f" it does not fork again: we identify it by the pid that listens.
@@ -100,7 +100,7 @@ class UserspaceBackend:
                 return connection
             text = os.pread(output, OUTPUT_BYTES, 0).rstrip(b"\0").decode(errors="replace")
         tail = " / ".join(text[-OUTPUT_TAIL_BYTES:].splitlines()) or "no output"
-        raise DeviceError(interface, errno.ETIMEDOUT, f"{self._program} does not start ({tail})")
+        raise WireGuardError(interface, errno.ETIMEDOUT, f"{self._program} does not start ({tail})")
 
 
 def exists(interface: str) -> bool:
@@ -123,7 +123,7 @@ async def _wait_for_unit(interface: str) -> Connection:
     directory = socket_path(interface).parent
     unit = f"its unit, wgmap-agent-wg@{interface} or wgmap-server-wg@{interface},"
     reason = f"{directory} is read-only, and {unit} does not run (enable and start it)"
-    raise DeviceError(interface, errno.ETIMEDOUT, reason)
+    raise WireGuardError(interface, errno.ETIMEDOUT, reason)
 
 
 async def _wait_for_start(interface: str) -> Connection | None:
@@ -178,7 +178,7 @@ async def _connect(interface: str) -> Connection | None:
         return None
     except OSError as error:
         reason = "cannot connect to its socket"
-        raise DeviceError(interface, error.errno or errno.EIO, reason) from error
+        raise WireGuardError(interface, error.errno or errno.EIO, reason) from error
 
 
 async def _adopt(interface: str) -> Connection | None:
@@ -188,28 +188,28 @@ async def _adopt(interface: str) -> Connection | None:
         return None
     try:
         async with asyncio.timeout(START_TIMEOUT_S):
-            await connection.ask(uapi.encode(DeviceConfig()))
+            await connection.ask(uapi.encode(InterfaceConfig()))
     except TimeoutError as error:
         reason = f"process {connection.pid} does not answer"
-        raise DeviceError(interface, errno.ETIMEDOUT, reason) from error
+        raise WireGuardError(interface, errno.ETIMEDOUT, reason) from error
     except CONNECTION_LOST:
         return None
     return connection
 
 
 async def _check_absent(interface: str) -> None:
-    """Raise DeviceError if the interface exists, although no wireguard-go serves it."""
+    """Raise WireGuardError if the interface exists, although no wireguard-go serves it."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + REMOVAL_TIMEOUT_S
     while exists(interface):
         if loop.time() > deadline:
-            raise DeviceError(interface, errno.EEXIST, "an interface without wireguard-go")
+            raise WireGuardError(interface, errno.EEXIST, "an interface without wireguard-go")
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def _check_name(interface: str) -> None:
     if not _INTERFACE_NAME.fullmatch(interface) or interface in {".", ".."}:
-        raise DeviceError(interface, errno.EINVAL, "not a name for an interface")
+        raise WireGuardError(interface, errno.EINVAL, "not a name for an interface")
 
 
 def _check_namespace(interface: str, connection: Connection) -> None:
@@ -221,7 +221,7 @@ def _check_namespace(interface: str, connection: Connection) -> None:
             return
         connection.close()
         reason = f"process {connection.pid} carries it in another network namespace"
-        raise DeviceError(interface, errno.EADDRINUSE, reason)
+        raise WireGuardError(interface, errno.EADDRINUSE, reason)
 
 
 # Stopping
@@ -245,10 +245,10 @@ async def _terminate(interface: str, connection: Connection) -> None:
             if await _wait_for_exit(pidfd):
                 return
     except PermissionError as error:
-        raise DeviceError(interface, errno.EPERM, f"cannot end process {pid}") from error
+        raise WireGuardError(interface, errno.EPERM, f"cannot end process {pid}") from error
     finally:
         os.close(pidfd)
-    raise DeviceError(interface, errno.EBUSY, f"process {pid} does not end")
+    raise WireGuardError(interface, errno.EBUSY, f"process {pid} does not end")
 
 
 async def _wait_for_exit(pidfd: int) -> bool:
@@ -270,4 +270,4 @@ def _remove_socket(interface: str) -> None:
         socket_path(interface).unlink(missing_ok=True)
     except OSError as error:
         reason = "cannot remove its stale socket"
-        raise DeviceError(interface, error.errno or errno.EIO, reason) from error
+        raise WireGuardError(interface, error.errno or errno.EIO, reason) from error

@@ -12,20 +12,20 @@ from functools import lru_cache
 
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.errors import WgmapError
-from wgmap.wg.device import (
-    DeviceConfig,
-    DeviceError,
-    DeviceState,
+from wgmap.wg.interface import (
+    InterfaceConfig,
+    InterfaceState,
     PeerConfig,
     PeerState,
+    WireGuardError,
 )
 from wgmap.wg.keys import KEY_BYTES, PrivateKey, PublicKey
 
 END = b"\n\n"
 GET = b"get=1\n\n"
 MAX_ANSWER_BYTES = 64 << 20  # 10,000 peers with one prefix each take 3 MB
-# Parsed endpoints and prefixes are cached. With fewer entries than a device has peers there would
-# be no hits: reading 100,000 peers then took twice as long. Full caches take 80 MB.
+# Parsed endpoints and prefixes are cached. With fewer entries than an interface has peers there
+# would be no hits: reading 100,000 peers then took twice as long. Full caches take 80 MB.
 CACHE_SIZE = 1 << 18
 MAX_U64 = (1 << 64) - 1
 NANOSECONDS = 1_000_000_000
@@ -41,7 +41,7 @@ class UapiError(WgmapError):
     """Text is not valid UAPI, or a value cannot be encoded in it."""
 
 
-def encode(config: DeviceConfig) -> bytes:
+def encode(config: InterfaceConfig) -> bytes:
     """Encode a configuration as one ``set`` request. Raises UapiError.
 
     The receiver applies it line by line, so removing a peer and adding it again resets its
@@ -97,8 +97,10 @@ def parse_errno(answer: bytes | bytearray) -> int:
     return _parse_number(line.rstrip("\n").removeprefix("errno=").removeprefix("-"), _MAX_ERRNO)
 
 
-def parse_state(name: str, answer: bytes | bytearray, cache: dict[int, PeerState]) -> DeviceState:
-    """Parse the reply to GET. Raises UapiError, or DeviceError if the reply has an errno.
+def parse_state(
+    name: str, answer: bytes | bytearray, cache: dict[int, PeerState]
+) -> InterfaceState:
+    """Parse the reply to GET. Raises UapiError, or WireGuardError if the reply has an errno.
 
     ``cache`` maps the hash (keyed, 64 bits) of each peer's text in the previous reply to its state,
     and is updated to this reply. Most peers do not change, and so are not parsed again. Unknown
@@ -126,22 +128,22 @@ def parse_state(name: str, answer: bytes | bytearray, cache: dict[int, PeerState
     if len(peers) < len(parsed):
         msg = "a peer twice"
         raise UapiError(msg)
-    return DeviceState(name, public_key, listen_port, peers, fwmark)
+    return InterfaceState(name, public_key, listen_port, peers, fwmark)
 
 
 def parse_dump(name: str, answer: bytes | bytearray) -> "UapiDump":
     """Index the peers in the reply to GET by key (0.3 us each), without parsing them.
 
-    Raises UapiError, or DeviceError if the reply has an errno.
+    Raises UapiError, or WireGuardError if the reply has an errno.
     """
     _, *texts = _split(name, answer)
     return UapiDump(name, {text[:KEY_DIGITS]: text for text in texts})
 
 
 def _split(name: str, answer: bytes | bytearray) -> Iterator[bytes]:
-    """Yield the device's own lines, then the lines of each peer, starting at its key's digits."""
+    """Yield the interface's own lines, then those of each peer, starting at its key's digits."""
     if code := parse_errno(answer):
-        raise DeviceError(name, code, "cannot read the device")
+        raise WireGuardError(name, code, "cannot read the device")
     errno_line = answer.rfind(b"errno=")
     start = 0
     while start >= 0:
@@ -155,7 +157,7 @@ def _split(name: str, answer: bytes | bytearray) -> Iterator[bytes]:
 
 
 class UapiDump:
-    """The userspace implementation of ``wgmap.wg.device.Dump``."""
+    """The userspace implementation of ``wgmap.wg.interface.Dump``."""
 
     def __init__(self, name: str, texts: dict[bytes, bytes]) -> None:
         """``texts`` has the lines of each peer, by its key in hexadecimal."""
@@ -168,7 +170,7 @@ class UapiDump:
         try:
             return None if text is None else _read_peer(text)
         except UapiError as error:
-            raise DeviceError(self._name, errno.EPROTO, str(error)) from error
+            raise WireGuardError(self._name, errno.EPROTO, str(error)) from error
 
     def handshake_s(self, key: PublicKey) -> int:
         """See ``Dump.handshake_s``."""
@@ -185,7 +187,7 @@ class UapiDump:
         try:
             return _parse_number(rest.partition(b"\n")[0].decode("ascii", "replace"), MAX_U64)
         except UapiError as error:
-            raise DeviceError(self._name, errno.EPROTO, str(error)) from error
+            raise WireGuardError(self._name, errno.EPROTO, str(error)) from error
 
 
 def _lines(text: bytes) -> Iterator[tuple[str, str]]:
@@ -231,7 +233,7 @@ class _PeerBuilder:
         )
 
 
-# A device is read often, and its endpoints and prefixes rarely change.
+# An interface is read often, and its endpoints and prefixes rarely change.
 _endpoint = lru_cache(CACHE_SIZE)(Endpoint.parse)
 
 

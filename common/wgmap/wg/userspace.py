@@ -1,4 +1,4 @@
-"""Client of wireguard-go's UAPI socket: the userspace implementation of ``Device``.
+"""Client of wireguard-go's UAPI socket: the userspace implementation of ``Interface``.
 
 ``uapi`` encodes the messages, and ``process`` starts and stops wireguard-go.
 """
@@ -15,10 +15,10 @@ from pathlib import Path
 
 from wgmap.net import unix
 from wgmap.wg import uapi
-from wgmap.wg.device import DeviceConfig, DeviceError, DeviceState, PeerState
+from wgmap.wg.interface import InterfaceConfig, InterfaceState, PeerState, WireGuardError
 
 SOCKETS = Path("/var/run/wireguard")
-REQUEST_TIMEOUT_S = 30.0  # A device with 10,000 peers answers within a second.
+REQUEST_TIMEOUT_S = 30.0  # An interface with 10,000 peers answers within a second.
 # Larger replies are parsed in a thread, or thousands of peers would stall the event loop.
 MAX_INLINE_STATE_BYTES = 128 * 1024
 MAX_INLINE_DUMP_BYTES = 1 << 20
@@ -130,7 +130,7 @@ class Connection:
                 raise OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE))
             if len(reply) > NEXT_RECEIVE_BYTES:
                 await asyncio.sleep(0)  # The next part may always be ready at once.
-        return reply  # A copy of a large device's reply would stall the event loop.
+        return reply  # A copy of a large interface's reply would stall the event loop.
 
     def close(self) -> None:
         """Close the connection at once. A request without a reply must be sent again."""
@@ -144,8 +144,8 @@ class Connection:
         self._socket.close()
 
 
-class UserspaceDevice:
-    """A device of a running wireguard-go process. Requests are sent one at a time."""
+class UserspaceInterface:
+    """An interface of a running wireguard-go process. Requests are sent one at a time."""
 
     def __init__(self, name: str, connection: Connection) -> None:
         self._name = name
@@ -165,16 +165,16 @@ class UserspaceDevice:
         """The pid of the wireguard-go process."""
         return self._pid
 
-    async def configure(self, config: DeviceConfig) -> None:
-        """See ``Device.configure``. A refused change has the errno EINVAL."""
+    async def configure(self, config: InterfaceConfig) -> None:
+        """See ``Interface.configure``. A refused change has the errno EINVAL."""
         port = config.listen_port
         if port and _is_port_in_use(port) and (await self.read()).listen_port != port:
-            raise DeviceError(self._name, errno.EADDRINUSE, f"cannot listen on port {port}")
+            raise WireGuardError(self._name, errno.EADDRINUSE, f"cannot listen on port {port}")
         with _uapi_errors(self._name):
             self._check_reply(await self._ask(uapi.encode(config)))
 
-    def begin(self, config: DeviceConfig) -> Awaitable[None] | None:
-        """See ``Device.begin``."""
+    def begin(self, config: InterfaceConfig) -> Awaitable[None] | None:
+        """See ``Interface.begin``."""
         if self._closed or self._lock.locked() or config.listen_port:
             return self.configure(config)
         with _uapi_errors(self._name):
@@ -195,10 +195,10 @@ class UserspaceDevice:
     def _check_reply(self, reply: bytes | bytearray) -> None:
         code = uapi.parse_errno(reply)
         if code:
-            raise DeviceError(self._name, code, "the change was refused")
+            raise WireGuardError(self._name, code, "the change was refused")
 
-    async def read(self) -> DeviceState:
-        """See ``Device.read``."""
+    async def read(self) -> InterfaceState:
+        """See ``Interface.read``."""
         with _uapi_errors(self._name):
             reply = await self._ask(uapi.GET)
             if len(reply) <= MAX_INLINE_STATE_BYTES:
@@ -206,7 +206,7 @@ class UserspaceDevice:
             return await asyncio.to_thread(uapi.parse_state, self._name, reply, self._peer_cache)
 
     async def dump(self) -> uapi.UapiDump:
-        """See ``Device.dump``."""
+        """See ``Interface.dump``."""
         with _uapi_errors(self._name):
             reply = await self._ask(uapi.GET)
             if len(reply) <= MAX_INLINE_DUMP_BYTES:
@@ -214,7 +214,7 @@ class UserspaceDevice:
             return await asyncio.to_thread(uapi.parse_dump, self._name, reply)
 
     async def close(self) -> None:
-        """See ``Device.close``."""
+        """See ``Interface.close``."""
         self._closed = True
         self._connection.close()
 
@@ -222,14 +222,14 @@ class UserspaceDevice:
         """Return the reply to a request; ``was_sent`` says that ``ask_now`` has sent it."""
         async with self._lock:
             if self._closed:
-                raise DeviceError(self._name, errno.EBADF, "the device was closed")
+                raise WireGuardError(self._name, errno.EBADF, "the device was closed")
             try:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     return await self._ask_with_retry(request, was_sent=was_sent)
             except TimeoutError as error:
-                raise DeviceError(self._name, errno.ETIMEDOUT, "no answer") from error
+                raise WireGuardError(self._name, errno.ETIMEDOUT, "no answer") from error
             except OSError as error:
-                raise DeviceError(self._name, error.errno or errno.EIO, "no answer") from error
+                raise WireGuardError(self._name, error.errno or errno.EIO, "no answer") from error
 
     async def _ask_with_retry(self, request: bytes, *, was_sent: bool) -> bytearray:
         """Retry once on a new connection if the first breaks. All requests are idempotent."""
@@ -242,18 +242,18 @@ class UserspaceDevice:
             return await self._connection.ask(request)
         except asyncio.IncompleteReadError as error:
             reason = "wireguard-go closed the connection"
-            raise DeviceError(self._name, errno.ECONNRESET, reason) from error
+            raise WireGuardError(self._name, errno.ECONNRESET, reason) from error
 
     async def _reconnect(self) -> None:
         try:
             self._connection = await Connection.open(self._name)
         except OSError as error:
-            raise DeviceError(self._name, errno.ENODEV, "its process is gone") from error
+            raise WireGuardError(self._name, errno.ENODEV, "its process is gone") from error
         if self._connection.pid != self._pid:
-            # A new process has an empty device. Applying a single change to it would look like
-            # success, so the caller must open the device again and apply everything.
+            # A new process has an empty interface. Applying a single change to it would look like
+            # success, so the caller must open the interface again and apply everything.
             self._connection.close()
-            raise DeviceError(self._name, errno.ENODEV, "its process was replaced")
+            raise WireGuardError(self._name, errno.ENODEV, "its process was replaced")
 
 
 def _is_port_in_use(port: int) -> bool:
@@ -278,4 +278,4 @@ def _uapi_errors(interface: str) -> Iterator[None]:
     try:
         yield
     except uapi.UapiError as error:
-        raise DeviceError(interface, errno.EPROTO, str(error)) from error
+        raise WireGuardError(interface, errno.EPROTO, str(error)) from error

@@ -11,7 +11,7 @@ from support.flows import exchange
 from support.processes.fleet import fleet
 from support.waiting import TIME_SCALE, eventually
 from wgmap.wg import probe
-from wgmap.wg.device import Backend
+from wgmap.wg.interface import Backend
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(900 * TIME_SCALE)]
 

@@ -72,7 +72,7 @@ class Host:
         for device in (Interface.CONTROL, Interface.DATA):
             shown = self.agent.namespace.run("wg", "show", self.names[device], "dump")
             own, *peers = (line.split("\t") for line in shown.splitlines())
-            state[Kind.DEVICE, device] = own
+            state[Kind.WIREGUARD, device] = own
             for key, _, endpoint, prefixes, *_, keepalive in peers:
                 state[Kind.PEER, (device, key)] = endpoint, {*prefixes.split(",")}, keepalive
         return state
@@ -87,7 +87,7 @@ class Host:
         match entry:
             case Kind.LINK, Interface() as one:
                 run("ip", "link", "set", self.names[one], "down")
-            case Kind.DEVICE, Interface() as one:
+            case Kind.WIREGUARD, Interface() as one:
                 run("wg", "set", self.names[one], "listen-port", "0", "private-key", "/dev/null")
             case Kind.PEER, (device, key):
                 run("wg", "set", self.names[device], "peer", str(key), "remove")

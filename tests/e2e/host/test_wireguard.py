@@ -17,9 +17,9 @@ import pytest_asyncio
 from support.netns import Namespace, Netbed, netbed
 from support.waiting import eventually
 from wgmap.addresses import Endpoint
-from wgmap.wg.device import Backend, DeviceError, PeerState
+from wgmap.wg.interface import Backend, PeerState, WireGuardError
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_agent.core.types import DeviceEntry, Interface, Kind, PeerEntry, StateChange
+from wgmap_agent.core.types import Interface, InterfaceEntry, Kind, PeerEntry, StateChange
 from wgmap_agent.host.wireguard import WireGuard
 
 pytestmark = pytest.mark.netns
@@ -46,7 +46,7 @@ class End:
         await self.devices.apply(StateChange(Kind.PEER, (DATA, other.key), old, new))
 
     async def sees(self, other: "End") -> PeerState | None:
-        return (await self.devices.devices[DATA].read()).peers.get(other.key)
+        return (await self.devices.interfaces[DATA].read()).peers.get(other.key)
 
 
 async def made(bed: Netbed, backend: Backend, stack: AsyncExitStack, number: int) -> End:
@@ -56,7 +56,9 @@ async def made(bed: Netbed, backend: Backend, stack: AsyncExitStack, number: int
     names = {interface: bed.name(f"{interface[0]}{number}") for interface in Interface}
     with namespace.entered():
         await devices.open(stack, backend, names)
-    await devices.apply(StateChange(Kind.DEVICE, DATA, None, DeviceEntry(secret.public, PORT)))
+    await devices.apply(
+        StateChange(Kind.WIREGUARD, DATA, None, InterfaceEntry(secret.public, PORT))
+    )
     namespace.ip("addr", "add", f"10.5.0.{number}/24", "dev", names[DATA])
     namespace.ip("link", "set", names[DATA], "up")
     prefix = ipaddress.IPv4Network(f"10.5.0.{number}/32")
@@ -134,15 +136,15 @@ async def test_a_port_that_another_program_has_is_refused_until_it_is_free(
         other = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     other.bind(("0.0.0.0", PORT + 1))
     change = StateChange(
-        Kind.DEVICE, DATA, DeviceEntry(left.key, PORT), DeviceEntry(left.key, PORT + 1)
+        Kind.WIREGUARD, DATA, InterfaceEntry(left.key, PORT), InterfaceEntry(left.key, PORT + 1)
     )
-    with pytest.raises(DeviceError) as refused:
+    with pytest.raises(WireGuardError) as refused:
         await left.devices.apply(change)
     assert refused.value.errno == errno.EADDRINUSE
-    assert (await left.devices.devices[DATA].read()).listen_port != PORT + 1
+    assert (await left.devices.interfaces[DATA].read()).listen_port != PORT + 1
     other.close()
     await left.devices.apply(change)
-    assert (await left.devices.devices[DATA].read()).listen_port == PORT + 1
+    assert (await left.devices.interfaces[DATA].read()).listen_port == PORT + 1
 
 
 async def test_another_key_leaves_the_socket_open(ends: tuple[End, End]) -> None:
@@ -157,8 +159,10 @@ async def test_another_key_leaves_the_socket_open(ends: tuple[End, End]) -> None
 
     before = sockets()
     await left.devices.apply(
-        StateChange(Kind.DEVICE, DATA, DeviceEntry(left.key, PORT), DeviceEntry(new.public, PORT))
+        StateChange(
+            Kind.WIREGUARD, DATA, InterfaceEntry(left.key, PORT), InterfaceEntry(new.public, PORT)
+        )
     )
-    assert (await left.devices.devices[DATA].read()).public_key == new.public
+    assert (await left.devices.interfaces[DATA].read()).public_key == new.public
     assert before
     assert sockets() == before

@@ -23,7 +23,7 @@ from support.netns import Namespace, Netbed, netbed
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint, control_address
 from wgmap.net.iproute import Network
-from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig, PeerState
+from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, PeerState, WireGuardInterface
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_cluster.interfaces import control
@@ -60,22 +60,22 @@ def take_tomorrow(agent: Namespace, key: PrivateKey, server: PrivateKey) -> None
     pytest.fail("the server does not take the initiation")
 
 
-async def peer_state(device: Device) -> PeerState:
+async def peer_state(device: WireGuardInterface) -> PeerState:
     (peer,) = (await device.read()).peers.values()
     return peer
 
 
-async def has_peers(device: Device) -> bool:
+async def has_peers(device: WireGuardInterface) -> bool:
     return bool((await device.read()).peers)
 
 
-async def has_repeated_its_initiation(device: Device) -> bool:
+async def has_repeated_its_initiation(device: WireGuardInterface) -> bool:
     peer = await peer_state(device)
     assert peer.last_handshake is None, "the server accepted an older timestamp"
     return peer.tx_bytes >= 2 * INITIATION_BYTES
 
 
-async def has_handshake(device: Device) -> bool:
+async def has_handshake(device: WireGuardInterface) -> bool:
     return (await peer_state(device)).last_handshake is not None
 
 
@@ -93,7 +93,7 @@ async def server(
         await network.__aenter__()
         device = await ensure_interface(backend, network, spec)
 
-    async def opened() -> Device:
+    async def opened() -> WireGuardInterface:
         return device
 
     task = asyncio.create_task(ControlPeers(opened, machine, Path(os.devnull) / "none").run())
@@ -130,7 +130,7 @@ async def test_an_agent_whose_clock_went_back_is_accepted_again(
                 device = await backend.open(bed.name("t"))
             stack.push_async_callback(device.close)
             peer = PeerConfig(key.public, SERVER, (ipaddress.ip_network(CONTROL),), 25)
-            await device.configure(DeviceConfig(agent, 51_822, peers=(peer,)))
+            await device.configure(InterfaceConfig(agent, 51_822, peers=(peer,)))
             agents.ip("link", "set", device.name, "up")
 
             await eventually(lambda: has_repeated_its_initiation(device))

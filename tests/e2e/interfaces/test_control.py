@@ -14,7 +14,7 @@ from support.netns import netbed
 from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.net.iproute import Network
-from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
+from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, WireGuardInterface
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT
 from wgmap_cluster.interfaces.control import ControlPeers
@@ -46,7 +46,7 @@ async def test_an_enrolled_peer_gets_a_tunnel_and_counts_as_reachable(
                 network = await stack.enter_async_context(Network())
                 device = await ensure_interface(backend, network, spec)
 
-            async def opened() -> Device:
+            async def opened() -> WireGuardInterface:
                 return device
 
             with agent.entered():
@@ -64,7 +64,7 @@ async def test_an_enrolled_peer_gets_a_tunnel_and_counts_as_reachable(
 
             endpoint = Endpoint(ipaddress.ip_address("192.0.2.1"), 51822)
             to_server = PeerConfig(server_key.public, endpoint, (ipaddress.ip_network(CONTROL),))
-            await tunnel.configure(DeviceConfig(key, peers=(to_server,)))
+            await tunnel.configure(InterfaceConfig(key, peers=(to_server,)))
             agent.ip("addr", "add", f"{own}/128", "dev", tunnel.name, "nodad")
             agent.ip("link", "set", tunnel.name, "up")
             agent.ip("route", "add", str(CONTROL), "dev", tunnel.name)

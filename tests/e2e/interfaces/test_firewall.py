@@ -28,7 +28,7 @@ from wgmap.addresses import (
     relay_range,
 )
 from wgmap.net.iproute import Network
-from wgmap.wg.device import Backend, DeviceConfig, PeerConfig
+from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT, ControlSection
 from wgmap_cluster.interfaces.firewall import Firewall, render_rules, throttle
@@ -98,14 +98,14 @@ class Site:
         with self.server.entered():
             device = await self.backend.open(self.spec.interface)
         peer = PeerConfig(key.public, allowed_ips=(host_prefix(control), host_prefix(relay)))
-        await device.configure(DeviceConfig(peers=(peer,)))
+        await device.configure(InterfaceConfig(peers=(peer,)))
         await device.close()
         with namespace.entered():
             tunnel = await self.backend.open(self.bed.name(f"t{name}"))
         routes = host_prefix(self.spec.address), relay_range(self.spec.key.public)
         endpoint = Endpoint(ipaddress.ip_address(f"{network}.1"), CONTROL_PORT)
         server = PeerConfig(self.spec.key.public, endpoint, routes)
-        await tunnel.configure(DeviceConfig(key, peers=(server,)))
+        await tunnel.configure(InterfaceConfig(key, peers=(server,)))
         await tunnel.close()
         for address in (control, relay):
             namespace.ip("addr", "add", f"{address}/128", "dev", tunnel.name, "nodad")

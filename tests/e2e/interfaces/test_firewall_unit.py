@@ -18,7 +18,7 @@ from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol.dns import DNS_PORT
-from wgmap.wg.device import Backend, DeviceConfig, PeerConfig
+from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 
 pytestmark = pytest.mark.netns
@@ -99,7 +99,7 @@ async def test_the_traffic_of_any_user_can_be_relayed(site: Site, backend: Backe
             device = await backend.open(site.bed.name(label))
         endpoint = Endpoint(ip_address(peer_address), DATA_PORT)
         peer = PeerConfig(peer_key.public, endpoint, (ip_network("fd66::/64"),))
-        await device.configure(DeviceConfig(own_key, listen_port=DATA_PORT, peers=(peer,)))
+        await device.configure(InterfaceConfig(own_key, listen_port=DATA_PORT, peers=(peer,)))
         await device.close()
         namespace.ip("addr", "add", f"{address}/64", "dev", device.name, "nodad")
         namespace.ip("link", "set", device.name, "up")

@@ -19,7 +19,7 @@ from support.netns import Namespace, Netbed, netbed
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import IPAddress
 from wgmap.net.iproute import Network
-from wgmap.wg.device import Backend, Device
+from wgmap.wg.interface import Backend, WireGuardInterface
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab.netem import Quality, RelayControl
 from wgmap_cluster.interfaces import mesh as mesh_module
@@ -67,7 +67,7 @@ class Server:
             control_address=bytes(16),
         )
 
-    async def opened(self) -> Device:
+    async def opened(self) -> WireGuardInterface:
         with self.namespace.entered():
             return await ensure_interface(self.backend, self.network, self.spec)
 
@@ -77,7 +77,7 @@ class Server:
         # Open it now, because only one task at a time can enter a namespace.
         device = await self.opened()
 
-        async def opened() -> Device:
+        async def opened() -> WireGuardInterface:
             return device
 
         with self.namespace.entered():

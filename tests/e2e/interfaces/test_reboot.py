@@ -19,7 +19,7 @@ from support.netns import Namespace, Netbed, netbed, room_for_devices
 from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.net.iproute import Network
-from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
+from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, WireGuardInterface
 from wgmap.wg.kernel import KernelBackend
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.interfaces import control
@@ -52,7 +52,7 @@ class Machines:
         self.key = PrivateKey.generate()
         self.spec = TunnelSpec(bed.name("c"), self.key, SERVER.port, OWN, CONTROL)
         self.keys = [PrivateKey.generate() for _ in range(AGENTS)]
-        self.devices: list[Device] = []
+        self.devices: list[WireGuardInterface] = []
 
     async def start_agents(self, stack: contextlib.AsyncExitStack) -> None:
         """Make the agents' devices; their keepalive starts the first handshakes."""
@@ -62,14 +62,14 @@ class Machines:
             stack.push_async_callback(device.close)
             self.devices.append(device)
             peer = PeerConfig(self.key.public, SERVER, (ipaddress.ip_network(CONTROL),), 25)
-            await device.configure(DeviceConfig(key, 52_000 + number, peers=(peer,)))
+            await device.configure(InterfaceConfig(key, 52_000 + number, peers=(peer,)))
             self.agents.ip("link", "set", device.name, "up")
 
     async def silence_agents(self) -> None:
         """Turn the keepalives off, so that no agent starts a handshake."""
         for device in self.devices:
             quiet = PeerConfig(self.key.public, keepalive_s=0, update_only=True)
-            await device.configure(DeviceConfig(peers=(quiet,)))
+            await device.configure(InterfaceConfig(peers=(quiet,)))
 
     @contextlib.asynccontextmanager
     async def running(self, saved: Path) -> AsyncIterator[ControlPeers]:
@@ -83,7 +83,7 @@ class Machines:
             await network.__aenter__()
             device = await ensure_interface(self.backend, network, self.spec)
 
-        async def opened() -> Device:
+        async def opened() -> WireGuardInterface:
             return device
 
         peers = ControlPeers(opened, machine, saved)

@@ -17,7 +17,7 @@ from support.netns import Namespace, Netbed, netbed
 from support.waiting import wait_until
 from wgmap.addresses import Endpoint, control_address, host_prefix
 from wgmap.net.iproute import Network
-from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
+from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, WireGuardInterface
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.config import CONTROL_PORT, MESH_PORT
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.netns
 
 CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
 OWN = ipaddress.IPv6Address("fd77:676d:6170::1")
-Make: TypeAlias = Callable[[TunnelSpec], Awaitable[Device]]
+Make: TypeAlias = Callable[[TunnelSpec], Awaitable[WireGuardInterface]]
 UNKNOWN_KEY = PublicKey(bytes(31) + b"1")
 
 
@@ -56,7 +56,7 @@ def spec(bed: Netbed) -> TunnelSpec:
 
 @pytest.fixture
 def make(server: Namespace, network: Network, backend: Backend) -> Make:
-    async def ensured(spec: TunnelSpec) -> Device:
+    async def ensured(spec: TunnelSpec) -> WireGuardInterface:
         with server.entered():
             return await ensure_interface(backend, network, spec)
 
@@ -82,7 +82,7 @@ async def test_what_is_correct_is_not_touched_and_what_differs_is_put_right(
     server: Namespace, make: Make, spec: TunnelSpec
 ) -> None:
     device = await make(spec)
-    await device.configure(DeviceConfig(peers=(PeerConfig(UNKNOWN_KEY, keepalive_s=7),)))
+    await device.configure(InterfaceConfig(peers=(PeerConfig(UNKNOWN_KEY, keepalive_s=7),)))
     server.ip("addr", "add", "fd77:676d:6170::bad/128", "dev", spec.interface)
     server.ip("link", "set", spec.interface, "mtu", "1300")
     await device.close()
@@ -124,14 +124,14 @@ async def test_an_agent_reaches_the_server_and_nothing_behind_it(
     key = PrivateKey.generate()
     own = control_address(CONTROL, key.public)
     peer = PeerConfig(key.public, allowed_ips=(host_prefix(own),))
-    await device.configure(DeviceConfig(peers=(peer,)))
+    await device.configure(InterfaceConfig(peers=(peer,)))
 
     with agent.entered():
         tunnel = await backend.open(bed.name("t"))
     endpoint = Endpoint(ipaddress.ip_address("192.0.2.1"), 51822)
     everything = (ipaddress.ip_network("::/0"),)  # as a hostile agent would configure
     await tunnel.configure(
-        DeviceConfig(key, peers=(PeerConfig(spec.key.public, endpoint, everything),))
+        InterfaceConfig(key, peers=(PeerConfig(spec.key.public, endpoint, everything),))
     )
     agent.ip("addr", "add", f"{own}/128", "dev", tunnel.name, "nodad")
     agent.ip("link", "set", tunnel.name, "up")

@@ -14,12 +14,12 @@ import pytest_asyncio
 
 from support.netns import Namespace, Netbed, netbed
 from wgmap.addresses import Endpoint
-from wgmap.wg.device import (
+from wgmap.wg.interface import (
     Backend,
-    Device,
-    DeviceConfig,
-    DeviceError,
+    InterfaceConfig,
     PeerConfig,
+    WireGuardError,
+    WireGuardInterface,
 )
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.process import exists
@@ -38,11 +38,11 @@ class End:
     """A namespace with a WireGuard device."""
 
     namespace: Namespace
-    device: Device
+    device: WireGuardInterface
     key: PrivateKey = field(default_factory=PrivateKey.generate)
 
     async def listen(self, address: str) -> None:
-        await self.device.configure(DeviceConfig(private_key=self.key, listen_port=PORT))
+        await self.device.configure(InterfaceConfig(private_key=self.key, listen_port=PORT))
         self.namespace.ip("addr", "add", address, "dev", self.device.name)
         self.namespace.ip("link", "set", self.device.name, "up", "mtu", "1420")
 
@@ -62,8 +62,8 @@ class Pair:
     async def tunnel(self) -> None:
         for end, address in ((self.left, "10.5.0.1/24"), (self.right, "10.5.0.2/24")):
             await end.listen(address)
-        await self.left.device.configure(DeviceConfig(peers=(self.right_peer(),)))
-        await self.right.device.configure(DeviceConfig(peers=(self.left_peer(),)))
+        await self.left.device.configure(InterfaceConfig(peers=(self.right_peer(),)))
+        await self.right.device.configure(InterfaceConfig(peers=(self.left_peer(),)))
 
     def right_peer(self, keepalive_s: int | None = None) -> PeerConfig:
         allowed = (ipaddress.ip_network("10.5.0.2/32"),)
@@ -115,7 +115,7 @@ async def test_a_tunnel_is_up(pair: Pair) -> None:
 async def test_a_look_says_of_each_peer_what_a_reading_says(pair: Pair) -> None:
     await pair.tunnel()
     assert pair.left.reaches("10.5.0.2")
-    await pair.left.device.configure(DeviceConfig(peers=(PeerConfig(key := unknown_key()),)))
+    await pair.left.device.configure(InterfaceConfig(peers=(PeerConfig(key := unknown_key()),)))
     dump = await pair.left.device.dump()
     state = await pair.left.device.read()
     other = pair.right.key.public
@@ -133,9 +133,9 @@ async def test_a_difference_leaves_the_rest_alone(pair: Pair) -> None:
     before = await pair.left.device.read()
     key = unknown_key()
     await pair.left.device.configure(
-        DeviceConfig(peers=(PeerConfig(key, allowed_ips=(NET_A, NET_B), keepalive_s=0),))
+        InterfaceConfig(peers=(PeerConfig(key, allowed_ips=(NET_A, NET_B), keepalive_s=0),))
     )
-    await pair.left.device.configure(DeviceConfig(peers=(PeerConfig(key, keepalive_s=7),)))
+    await pair.left.device.configure(InterfaceConfig(peers=(PeerConfig(key, keepalive_s=7),)))
     state = await pair.left.device.read()
     assert set(state.peers[key].allowed_ips) == {NET_A, NET_B}
     assert state.peers[key].keepalive_s == 7
@@ -145,7 +145,7 @@ async def test_a_difference_leaves_the_rest_alone(pair: Pair) -> None:
     assert (state.public_key, state.listen_port) == (before.public_key, before.listen_port)
 
 
-async def _apply(device: Device, config: DeviceConfig) -> None:
+async def _apply(device: WireGuardInterface, config: InterfaceConfig) -> None:
     rest = device.begin(config)
     if rest is not None:  # The device did not answer at once.
         await rest
@@ -154,7 +154,7 @@ async def _apply(device: Device, config: DeviceConfig) -> None:
 async def test_a_change_begun_is_a_change_applied(pair: Pair) -> None:
     device = pair.left.device
     for keepalive_s in (5, 6):
-        await _apply(device, DeviceConfig(peers=(pair.right_peer(keepalive_s),)))
+        await _apply(device, InterfaceConfig(peers=(pair.right_peer(keepalive_s),)))
         [peer] = (await device.read()).peers.values()
         assert peer.keepalive_s == keepalive_s
 
@@ -162,8 +162,8 @@ async def test_a_change_begun_is_a_change_applied(pair: Pair) -> None:
 async def test_a_change_begun_is_refused_with_its_errno(pair: Pair) -> None:
     with pair.left.namespace.entered():
         await pair.backend.remove(pair.left.device.name)
-    with pytest.raises(DeviceError) as caught:
-        await _apply(pair.left.device, DeviceConfig(peers=(pair.right_peer(),)))
+    with pytest.raises(WireGuardError) as caught:
+        await _apply(pair.left.device, InterfaceConfig(peers=(pair.right_peer(),)))
     assert caught.value.errno == errno.ENODEV
 
 
@@ -171,30 +171,32 @@ async def test_allowed_ips_move_to_the_peer_named_last(pair: Pair) -> None:
     first = unknown_key()
     second = unknown_key()
     await pair.left.device.configure(
-        DeviceConfig(peers=(PeerConfig(first, allowed_ips=(NET_A, NET_B)), PeerConfig(second)))
+        InterfaceConfig(peers=(PeerConfig(first, allowed_ips=(NET_A, NET_B)), PeerConfig(second)))
     )
     await pair.left.device.configure(
-        DeviceConfig(peers=(PeerConfig(second, allowed_ips=(NET_A,)),))
+        InterfaceConfig(peers=(PeerConfig(second, allowed_ips=(NET_A,)),))
     )
     state = await pair.left.device.read()
     assert state.peers[first].allowed_ips == (NET_B,)
     assert state.peers[second].allowed_ips == (NET_A,)
-    await pair.left.device.configure(DeviceConfig(peers=(PeerConfig(first, allowed_ips=()),)))
+    await pair.left.device.configure(InterfaceConfig(peers=(PeerConfig(first, allowed_ips=()),)))
     assert (await pair.left.device.read()).peers[first].allowed_ips == ()
 
 
 async def test_update_only_makes_no_peer(pair: Pair) -> None:
     key = unknown_key()
-    update = DeviceConfig(peers=(PeerConfig(key, keepalive_s=9, update_only=True),))
+    update = InterfaceConfig(peers=(PeerConfig(key, keepalive_s=9, update_only=True),))
     await pair.left.device.configure(update)
     assert (await pair.left.device.read()).peers == {}
-    await pair.left.device.configure(DeviceConfig(peers=(PeerConfig(key),)))
+    await pair.left.device.configure(InterfaceConfig(peers=(PeerConfig(key),)))
     await pair.left.device.configure(update)
     assert (await pair.left.device.read()).peers[key].keepalive_s == 9
 
 
 async def test_removing_what_is_not_there_is_no_error(pair: Pair) -> None:
-    await pair.left.device.configure(DeviceConfig(peers=(PeerConfig(unknown_key(), remove=True),)))
+    await pair.left.device.configure(
+        InterfaceConfig(peers=(PeerConfig(unknown_key(), remove=True),))
+    )
     assert (await pair.left.device.read()).peers == {}
 
 
@@ -205,7 +207,7 @@ async def test_the_handshake_reset_drops_the_handshake_in_one_request(pair: Pair
     # A responder drops an initiation that comes within 20 ms of the last one (flood limit).
     await asyncio.sleep(0.1)
     reset = (PeerConfig(key, remove=True), pair.right_peer())
-    await pair.left.device.configure(DeviceConfig(peers=reset))
+    await pair.left.device.configure(InterfaceConfig(peers=reset))
     peer = (await pair.left.device.read()).peers[key]
     assert (peer.last_handshake, peer.rx_bytes) == (None, 0)
     assert peer.endpoint == Endpoint(RIGHT, PORT)
@@ -218,12 +220,14 @@ async def test_many_peers_in_one_configuration(pair: Pair) -> None:
         for number in range(1, 1201)
     }
     await pair.left.device.configure(
-        DeviceConfig(peers=tuple(PeerConfig(key, allowed_ips=nets) for key, nets in wanted.items()))
+        InterfaceConfig(
+            peers=tuple(PeerConfig(key, allowed_ips=nets) for key, nets in wanted.items())
+        )
     )
     peers = (await pair.left.device.read()).peers
     assert {key: peer.allowed_ips for key, peer in peers.items()} == wanted
     await pair.left.device.configure(
-        DeviceConfig(peers=tuple(PeerConfig(key, remove=True) for key in wanted))
+        InterfaceConfig(peers=tuple(PeerConfig(key, remove=True) for key in wanted))
     )
     assert (await pair.left.device.read()).peers == {}
 
@@ -247,7 +251,7 @@ async def test_remove_leaves_nothing(pair: Pair) -> None:
         await pair.backend.remove(name)
         assert not exists(name)
         await pair.backend.remove(name)
-    with pytest.raises(DeviceError) as caught:
+    with pytest.raises(WireGuardError) as caught:
         await pair.left.device.read()
     assert caught.value.errno == errno.ENODEV
 
@@ -257,8 +261,8 @@ async def test_a_taken_port_is_refused_with_its_errno(pair: Pair) -> None:
     with pair.left.namespace.entered():
         other = await pair.backend.open(pair.bed.name("c"))
     pair.left.namespace.ip("link", "set", other.name, "up")
-    await pair.left.device.configure(DeviceConfig(pair.left.key, PORT))
-    with pytest.raises(DeviceError) as caught:
-        await other.configure(DeviceConfig(PrivateKey.generate(), PORT))
+    await pair.left.device.configure(InterfaceConfig(pair.left.key, PORT))
+    with pytest.raises(WireGuardError) as caught:
+        await other.configure(InterfaceConfig(PrivateKey.generate(), PORT))
     assert caught.value.errno == errno.EADDRINUSE
     await other.close()

@@ -27,7 +27,7 @@ from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import udp
 from wgmap.protocol import devices
 from wgmap.wg import probe
-from wgmap.wg.device import Backend
+from wgmap.wg.interface import Backend
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.gateway.runner import Runner, Surroundings

@@ -15,23 +15,23 @@ import pytest_asyncio
 
 from support.netns import Namespace, Netbed, netbed, paused
 from support.waiting import TIMEOUT_S, eventually, wait_until
-from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
+from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.process import OUTPUT_BYTES, UserspaceBackend, _wait_for_start, exists
-from wgmap.wg.userspace import Connection, UserspaceDevice, socket_path
+from wgmap.wg.userspace import Connection, UserspaceInterface, socket_path
 from wgmap_chaos.lab.removal import alive
 
 pytestmark = pytest.mark.netns
 
 OWNER = """
 import asyncio, sys
-from wgmap.wg.device import DeviceConfig, PeerConfig
+from wgmap.wg.interface import InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap.wg.process import UserspaceBackend
 
 async def main():
     device = await UserspaceBackend().open(sys.argv[1])
-    await device.configure(DeviceConfig(peers=(PeerConfig(PublicKey(bytes(31) + b"1")),)))
+    await device.configure(InterfaceConfig(peers=(PeerConfig(PublicKey(bytes(31) + b"1")),)))
     print(device.carrier_pid, flush=True)
     await asyncio.sleep(600)
 
@@ -59,7 +59,7 @@ def namespace(bed: Netbed) -> Namespace:
 
 
 @pytest_asyncio.fixture
-async def device(bed: Netbed, namespace: Namespace) -> AsyncIterator[UserspaceDevice]:
+async def device(bed: Netbed, namespace: Namespace) -> AsyncIterator[UserspaceInterface]:
     with namespace.entered():
         device = await UserspaceBackend().open(bed.name("w"))
     yield device
@@ -97,7 +97,7 @@ async def test_the_carrier_shares_nothing_with_us(bed: Netbed, namespace: Namesp
 
 
 async def test_a_socket_file_is_no_sign_of_life(
-    bed: Netbed, namespace: Namespace, device: UserspaceDevice
+    bed: Netbed, namespace: Namespace, device: UserspaceInterface
 ) -> None:
     os.kill(device.carrier_pid, signal.SIGKILL)
     wait_until(lambda: not alive(device.carrier_pid), "the carrier gone")
@@ -106,14 +106,14 @@ async def test_a_socket_file_is_no_sign_of_life(
         again = await UserspaceBackend().open(device.name)
     assert again.carrier_pid != device.carrier_pid
     # The old handle must not take the new, empty device for its own.
-    with pytest.raises(DeviceError) as caught:
-        await device.configure(DeviceConfig(listen_port=0))
+    with pytest.raises(WireGuardError) as caught:
+        await device.configure(InterfaceConfig(listen_port=0))
     assert caught.value.errno == errno.ENODEV
     await again.close()
 
 
 async def test_removing_takes_process_and_stale_socket(
-    namespace: Namespace, device: UserspaceDevice
+    namespace: Namespace, device: UserspaceInterface
 ) -> None:
     with namespace.entered():
         await UserspaceBackend().remove(device.name)
@@ -129,79 +129,81 @@ async def test_removing_takes_process_and_stale_socket(
 
 
 async def test_a_carrier_that_ignores_sigterm_is_killed(
-    namespace: Namespace, device: UserspaceDevice
+    namespace: Namespace, device: UserspaceInterface
 ) -> None:
     with namespace.entered(), paused(device.carrier_pid):  # A stopped process ignores SIGTERM.
         await UserspaceBackend().remove(device.name)
     assert not alive(device.carrier_pid)
 
 
-async def test_a_broken_connection_is_recreated_once(device: UserspaceDevice) -> None:
+async def test_a_broken_connection_is_recreated_once(device: UserspaceInterface) -> None:
     device._connection.close()
-    await device.configure(DeviceConfig(listen_port=0))
+    await device.configure(InterfaceConfig(listen_port=0))
     assert (await device.read()).peers == {}
 
 
-async def test_a_cancelled_request_does_not_shift_the_answers(device: UserspaceDevice) -> None:
+async def test_a_cancelled_request_does_not_shift_the_answers(device: UserspaceInterface) -> None:
     keys = [PrivateKey.generate().public for _ in range(300)]
     adding = asyncio.create_task(
-        device.configure(DeviceConfig(peers=tuple(PeerConfig(key) for key in keys)))
+        device.configure(InterfaceConfig(peers=tuple(PeerConfig(key) for key in keys)))
     )
     await asyncio.sleep(0)  # let it begin
     adding.cancel()
     await asyncio.wait([adding])
     state = await device.read()
     assert state.name == device.name
-    await device.configure(DeviceConfig(peers=(PeerConfig(keys[0], keepalive_s=5),)))
+    await device.configure(InterfaceConfig(peers=(PeerConfig(keys[0], keepalive_s=5),)))
     assert (await device.read()).peers[keys[0]].keepalive_s == 5
 
 
-async def test_a_change_that_is_not_answered_at_once_is_waited_for(device: UserspaceDevice) -> None:
+async def test_a_change_that_is_not_answered_at_once_is_waited_for(
+    device: UserspaceInterface,
+) -> None:
     """Requests that overlap with it each get their own answer."""
     keys = [PrivateKey.generate().public for _ in range(3)]
     with paused(device.carrier_pid):
-        rest = device.begin(DeviceConfig(peers=(PeerConfig(keys[0]),)))
+        rest = device.begin(InterfaceConfig(peers=(PeerConfig(keys[0]),)))
         assert rest is not None
-        busy = device.begin(DeviceConfig(peers=(PeerConfig(keys[1]),)))
+        busy = device.begin(InterfaceConfig(peers=(PeerConfig(keys[1]),)))
         assert busy is not None
         reading = asyncio.create_task(device.read())
         await asyncio.sleep(0)  # The read starts before the changes are awaited.
     await rest
     await busy
     assert keys[0] in (await reading).peers
-    last = device.begin(DeviceConfig(peers=(PeerConfig(keys[2]),)))
+    last = device.begin(InterfaceConfig(peers=(PeerConfig(keys[2]),)))
     if last is not None:  # This happens on a busy machine.
         await last
     assert set((await device.read()).peers) == set(keys)
 
 
 async def test_a_connection_that_broke_is_recreated_for_a_change_at_once(
-    device: UserspaceDevice,
+    device: UserspaceInterface,
 ) -> None:
     device._connection._socket.shutdown(socket.SHUT_RDWR)
     key = PrivateKey.generate().public
-    rest = device.begin(DeviceConfig(peers=(PeerConfig(key),)))
+    rest = device.begin(InterfaceConfig(peers=(PeerConfig(key),)))
     assert rest is not None
     await rest
     assert set((await device.read()).peers) == {key}
 
 
-async def test_requests_at_the_same_time_are_answered_each(device: UserspaceDevice) -> None:
+async def test_requests_at_the_same_time_are_answered_each(device: UserspaceInterface) -> None:
     keys = [PrivateKey.generate().public for _ in range(20)]
     await asyncio.gather(
-        *(device.configure(DeviceConfig(peers=(PeerConfig(key),))) for key in keys),
+        *(device.configure(InterfaceConfig(peers=(PeerConfig(key),))) for key in keys),
         *(device.read() for _ in range(5)),
     )
     assert set((await device.read()).peers) == set(keys)
 
 
 async def test_a_carrier_in_another_namespace_is_left_alone(
-    bed: Netbed, device: UserspaceDevice
+    bed: Netbed, device: UserspaceInterface
 ) -> None:
     elsewhere = bed.namespace("o")
     with elsewhere.entered():
         for attempt in (UserspaceBackend().open, UserspaceBackend().remove):
-            with pytest.raises(DeviceError, match="another network namespace") as caught:
+            with pytest.raises(WireGuardError, match="another network namespace") as caught:
                 await attempt(device.name)
             assert caught.value.errno == errno.EADDRINUSE
     assert alive(device.carrier_pid)
@@ -214,7 +216,7 @@ async def test_an_interface_of_another_kind_is_left_alone(
     namespace.ip("link", "add", name, "type", "bridge")
     with namespace.entered():
         for attempt in (UserspaceBackend().open, UserspaceBackend().remove):
-            with pytest.raises(DeviceError) as caught:
+            with pytest.raises(WireGuardError) as caught:
                 await attempt(name)
             assert caught.value.errno == errno.EEXIST
         assert exists(name)
@@ -235,13 +237,13 @@ async def test_a_program_that_does_not_start_is_reported_with_its_words(
 
     monkeypatch.setattr("wgmap.wg.process._wait_for_start", wait_after_output)
     monkeypatch.setattr("wgmap.wg.process.START_TIMEOUT_S", 0.3)
-    with pytest.raises(DeviceError, match=r"does not start .*no TUN today"):
+    with pytest.raises(WireGuardError, match=r"does not start .*no TUN today"):
         await UserspaceBackend(str(program)).open(bed.name("w"))
-    with pytest.raises(DeviceError, match="no program nowhere-to-be-found"):
+    with pytest.raises(WireGuardError, match="no program nowhere-to-be-found"):
         await UserspaceBackend(program="nowhere-to-be-found").open(bed.name("w"))
 
 
-def test_the_output_of_a_process_cannot_grow(device: UserspaceDevice) -> None:
+def test_the_output_of_a_process_cannot_grow(device: UserspaceInterface) -> None:
     """On a host without a route, wireguard-go logs an error for every packet."""
     with Path(f"/proc/{device.carrier_pid}/fd/2").open("ab", buffering=0) as output:
         with pytest.raises(PermissionError):
@@ -251,5 +253,5 @@ def test_the_output_of_a_process_cannot_grow(device: UserspaceDevice) -> None:
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "sixteen-letters-"])
 async def test_a_bad_name_is_refused(name: str) -> None:
-    with pytest.raises(DeviceError, match="not a name"):
+    with pytest.raises(WireGuardError, match="not a name"):
         await UserspaceBackend().open(name)

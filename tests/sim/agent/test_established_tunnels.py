@@ -202,7 +202,7 @@ def test_a_server_that_learns_our_key_late_causes_no_stall() -> None:
     lab = Lab(delay=0.02, agents=1)
     [host] = lab.hosts
     for server in lab.servers:
-        server.device.remove_all_peers()
+        server.wireguard.remove_all_peers()
     host.start()
     lab.run(0.5)
     for server in lab.servers:
@@ -215,10 +215,10 @@ def test_a_rebooted_server_gets_a_session_again_without_traffic() -> None:
     """Servers start no handshakes. WireGuard renews the session at a keepalive after 120 s."""
     lab = start_with_tunnel(servers=1)
     [server] = lab.servers
-    server.device.remove_all_peers()
+    server.wireguard.remove_all_peers()
     for host in lab.hosts:
         server.admit(host)
-    peer = server.device.peers[lab.hosts[0].control.key]
+    peer = server.wireguard.peers[lab.hosts[0].control.key]
     lab.wait_until(lambda: peer.current is not None, 120 + 25)
 
 

@@ -86,6 +86,6 @@ def test_every_server_learns_of_a_move(delay: float) -> None:
     alice.move("192.0.2.91")
     lab.run(2 * delay + 0.01)
     for server in lab.servers:
-        endpoint = server.device.peers[alice.control.key].endpoint
+        endpoint = server.wireguard.peers[alice.control.key].endpoint
         assert endpoint is not None
         assert endpoint.address == alice.address

@@ -273,6 +273,6 @@ def test_what_other_programs_remove_is_restored(delay: float) -> None:
     lab.run(2)
     alice.flush_kernel()
     assert lab.time_ping(alice, bob) <= 2 * delay + ROUNDING_S, lab.trace()
-    alice.flush_data_device()
+    alice.flush_data_interface()
     lab.run(1.1)
     assert lab.time_ping(alice, bob) <= 1, lab.trace()

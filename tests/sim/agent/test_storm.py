@@ -49,7 +49,7 @@ def test_a_lost_server_and_its_return_cause_no_storm() -> None:
     lost.die()
     assert run_and_find_peak(lab, survivors) < 0.8 * AGENTS
 
-    lost.device.remove_all_peers()  # It has rebooted, and has no session.
+    lost.wireguard.remove_all_peers()  # It has rebooted, and has no session.
     for host in lab.hosts:
         lost.admit(host)
     lost.revive()

@@ -9,10 +9,10 @@ import pytest
 
 from support.sim.agents.keys import key_of
 from support.sim.agents.network import Datagram, Fault, Machine, Network
-from support.sim.agents.wireguard import Device, Payload
+from support.sim.agents.wireguard import Payload, WireGuardInterface
 from support.sim.agents.world import World
 from wgmap.addresses import Endpoint, host_prefix
-from wgmap.wg.device import PeerConfig
+from wgmap.wg.interface import PeerConfig
 
 PORT = 51820
 
@@ -23,7 +23,7 @@ class PlainHost(Machine):
     def __init__(self, network: Network, number: int) -> None:
         super().__init__(network, f"h{number}", (ip_address(f"192.0.2.{number}"),))
         self.eid = ip_address(f"10.66.{number}.1")
-        self.device = Device(self, "data", key_of(number).public, PORT, self._on_packet)
+        self.device = WireGuardInterface(self, "data", key_of(number).public, PORT, self._on_packet)
         self.received: list[object] = []
 
     def add_peer(self, peer: "PlainHost", keepalive_s: int | None = None) -> None:

@@ -19,14 +19,14 @@ from wgmap.errors import ConfigError
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Action, Eid, Locator, MapNotify, MapReply, MapRequest, Record
 from wgmap.lisp.sync_token import OF_REGISTRATION, TRACED, SyncToken
-from wgmap.wg.device import DeviceState, PeerState
+from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
-    DeviceEntry,
     Interface,
+    InterfaceEntry,
     Kind,
     Mapping,
     PeerEntry,
@@ -46,7 +46,7 @@ STEPS_S = (0.0, 0.0, 0.001, 0.02, 0.3, 3.0, 20.0, 200.0)
 SETTINGS = Settings(
     max_lookups=4, max_tunnels=3, max_known_peers=2, max_queued_packets=50, max_early_packets=20
 )
-IN_THE_KERNEL = frozenset(Kind) - {Kind.DEVICE, Kind.PEER}
+IN_THE_KERNEL = frozenset(Kind) - {Kind.WIREGUARD, Kind.PEER}
 ODD: tuple[Any, ...] = (
     None,
     True,
@@ -126,7 +126,7 @@ class Life:
         rng = random.Random(1)
         context = Context(SETTINGS, rng, EPOCH)
         self.agent = Agent(context, identity, own, saved, State())
-        self.state[Kind.DEVICE, Interface.DATA] = DeviceEntry(own.public, identity.data_port)
+        self.state[Kind.WIREGUARD, Interface.DATA] = InterfaceEntry(own.public, identity.data_port)
         devices = {
             interface: self.device(interface) for interface in (Interface.DATA, Interface.CONTROL)
         }
@@ -236,9 +236,9 @@ class Life:
     def polled(self) -> None:
         interface = self.choices.one((Interface.DATA, Interface.CONTROL))
         asked = self.now - self.choices.one((0.0, 0.1, 5.0))
-        self.agent.on_device_dump(self.now, asked, interface, self.device(interface))
+        self.agent.on_interface_dump(self.now, asked, interface, self.device(interface))
 
-    def device(self, interface: Interface) -> DeviceState:
+    def device(self, interface: Interface) -> InterfaceState:
         """Return a dump of the configured peers; some have sessions, and some are missing."""
         peers = {}
         for kind, name in self.state:
@@ -250,9 +250,9 @@ class Life:
                 amounts = self.choices.number(250) * 100, self.choices.number(250) * 100
                 what = peer.endpoint, peer.prefixes, peer.keepalive_s
                 peers[name[1]] = PeerState(name[1], *what, handshake, *amounts)
-        device = self.state.get((Kind.DEVICE, interface))
-        key, port = device[:2] if isinstance(device, DeviceEntry) else (None, 0)
-        return DeviceState(interface, key, port, peers)
+        device = self.state.get((Kind.WIREGUARD, interface))
+        key, port = device[:2] if isinstance(device, InterfaceEntry) else (None, 0)
+        return InterfaceState(interface, key, port, peers)
 
     def found(self) -> None:
         """Report the kernel's state, from which another program may have removed an entry."""

@@ -31,7 +31,7 @@ from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
 from wgmap.protocol import joining
 from wgmap.protocol.dns import DNS_PORT, MAX_BYTES
-from wgmap.wg.device import DeviceState, PeerState
+from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
@@ -39,9 +39,9 @@ from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.early_crypto import MessageType, Secrets, read_header
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
-    DeviceEntry,
     Identity,
     Interface,
+    InterfaceEntry,
     Kind,
     PeerEntry,
     Saved,
@@ -163,17 +163,17 @@ class Host:
             if kind is Kind.PEER and name[0] is interface and isinstance(peer, PeerEntry)
         }
 
-    def device(self, interface: Interface) -> DeviceState:
+    def device(self, interface: Interface) -> InterfaceState:
         peers = {}
         for public, peer in self.peers(interface).items():
             handshake = self.handshakes.get(public)
             peers[public] = PeerState(
                 public, peer.endpoint, peer.prefixes, peer.keepalive_s, handshake, 0, 0
             )
-        device = self.state.get((Kind.DEVICE, interface))
-        if not isinstance(device, DeviceEntry):
-            return DeviceState(interface, None, 0, peers)
-        return DeviceState(interface, device.key, device.port, peers)
+        device = self.state.get((Kind.WIREGUARD, interface))
+        if not isinstance(device, InterfaceEntry):
+            return InterfaceState(interface, None, 0, peers)
+        return InterfaceState(interface, device.key, device.port, peers)
 
     def run(self, now: float) -> tuple[list[bytes], list[tuple[Endpoint, bytes]]]:
         """Run everything that is due; return the datagrams for the server and for data ports."""
@@ -189,7 +189,7 @@ class Host:
             for change in (*replies.lost, *effects.changes, *effects.elements):
                 self.state[change.kind, change.name] = change.new
             for interface in effects.poll:
-                self.agent.on_device_dump(now, now, interface, self.device(interface))
+                self.agent.on_interface_dump(now, now, interface, self.device(interface))
             if self.agent.deadline() <= now:
                 self.agent.on_timer(now)
             elif not effects.poll:

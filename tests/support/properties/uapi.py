@@ -3,14 +3,20 @@
 from dataclasses import replace
 
 from wgmap.wg import uapi
-from wgmap.wg.device import DeviceConfig, DeviceError, DeviceState, PeerConfig, PeerState
+from wgmap.wg.interface import (
+    InterfaceConfig,
+    InterfaceState,
+    PeerConfig,
+    PeerState,
+    WireGuardError,
+)
 
 
-def accept(answer: bytes) -> DeviceState | None:
+def accept(answer: bytes) -> InterfaceState | None:
     """Parse an answer; None if it is rejected or reports an error. Other exceptions are bugs."""
     try:
         return uapi.parse_state("wg0", answer, {})
-    except (uapi.UapiError, DeviceError):
+    except (uapi.UapiError, WireGuardError):
         return None
 
 
@@ -28,7 +34,7 @@ def check_answer(answer: bytes) -> None:
         for value in state.peers.values()
     )
     try:
-        written = uapi.encode(DeviceConfig(peers=changes))
+        written = uapi.encode(InterfaceConfig(peers=changes))
     except uapi.UapiError:
         return  # an endpoint whose zone cannot be written
     again = accept(written.removesuffix(b"\n") + b"errno=0\n\n")

@@ -195,7 +195,7 @@ class Discovery:
     def on_peer_silent(self, now: float) -> None:
         """Check the NAT, if there may be one: it may have restarted, with another address."""
         if self._attachment.outside is not None or not self.endpoints():
-            self._timers.call_at(now, self._check_nat)  # once for all tunnels of a device dump
+            self._timers.call_at(now, self._check_nat)  # once for all tunnels of an interface dump
 
     def on_servers_changed(self, now: float) -> None:
         """Retry soon from addresses without an answer: a server or an endpoint may be new."""

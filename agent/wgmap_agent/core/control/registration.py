@@ -47,7 +47,7 @@ HEDGE_RTTS = 3
 FIRST_RETRY_S = 0.3
 MAX_RETRY_S = 30.0
 # A new key may be committed although no answer came. Peers then keep the old one for only 15 s, and
-# the device waits for an answer, so every server must get its turn within that time.
+# the interface waits for an answer, so every server must get its turn within that time.
 MAX_KEY_RETRY_S = 2.0
 SELECTIVE_TRIES = 2  # So many Map-Registers of a change go only to servers that gave us cookies.
 RENEWALS_PER_TTL = 3

@@ -47,7 +47,7 @@ from wgmap.protocol import following
 from wgmap.protocol.cluster_key import MAX_NUMBER, ClusterKey
 from wgmap.protocol.joining import InvitedServer
 from wgmap.protocol.search import Found
-from wgmap.wg.device import DeviceState
+from wgmap.wg.interface import InterfaceState
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.map_requests import RequestEncoder
@@ -113,7 +113,7 @@ class Server:
     timed_nonce: int = 0  # of the request that measures the round trip
     timed_since: float = 0.0  # when that was sent; NEVER: its reply measures nothing
     heard_at: float | None = None  # its last LISP message
-    last_handshake: float | None = None  # as the device reports it
+    last_handshake: float | None = None  # as the interface reports it
     unanswered_since: float = NEVER  # when its oldest unanswered request was sent
     unresponsive: bool = False
     resets: int = 0  # of its control tunnel
@@ -172,7 +172,7 @@ class Servers:
         self.is_alone = False
         self._shut_out_until = -NEVER
         self.all: list[Server] = []
-        self._timers.call_at(0.0, self._poll_device)
+        self._timers.call_at(0.0, self._poll_interface)
         # A fleet that starts at one moment must not repeat its handshakes at one moment.
         jitter_s = context.rng.randint(0, context.settings.keepalive_s // 5)
         self._keepalive_s = context.settings.keepalive_s - jitter_s
@@ -322,8 +322,10 @@ class Servers:
 
     # -------------------------------------------------------------------------------- liveness
 
-    def on_device_dump(self, now: float, state: DeviceState, *, is_first: bool = False) -> None:
-        """Handle a dump of the control device, and ask the servers whose state is in doubt.
+    def on_interface_dump(
+        self, now: float, state: InterfaceState, *, is_first: bool = False
+    ) -> None:
+        """Handle a dump of the control interface, and ask the servers whose state is in doubt.
 
         After a new handshake, an unresponsive server may be back. The handshakes in the first dump
         mean nothing, because an earlier run has made them.
@@ -354,9 +356,9 @@ class Servers:
         for server in self.all:
             self.ping(now, server)
 
-    def _poll_device(self, now: float) -> None:
+    def _poll_interface(self, now: float) -> None:
         self._context.effects.poll[Interface.CONTROL] = None
-        self._timers.call_at(now + self._settings.poll_s, self._poll_device)
+        self._timers.call_at(now + self._settings.poll_s, self._poll_interface)
 
     def _expect_answer(self, now: float, server: Server) -> None:
         if server.unanswered_since != NEVER:
@@ -406,7 +408,7 @@ class Servers:
     # ------------------------------------------------------------------------- control tunnels
 
     def peers(self) -> dict[tuple[Interface, PublicKey], PeerEntry]:
-        """Return the WireGuard peers that the control device should have."""
+        """Return the WireGuard peers that the control interface should have."""
         peers = {}
         for server in self.all:
             key = server.info.control_key
@@ -427,7 +429,7 @@ class Servers:
         """Move a server's tunnel from its TLS link to UDP. The session stays."""
         server.tls_endpoint = None
         self._context.effects.wake.append((Interface.CONTROL, server.info.control_key))
-        # The question must wait until the device has the endpoint.
+        # The question must wait until the interface has the endpoint.
         self._timers.call_at(now + ENDPOINT_GRACE_S, self.ping_all)
 
     def on_move(self) -> None:

@@ -22,7 +22,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from wgmap.addresses import Endpoint, IPAddress, expand
-from wgmap.wg.device import DeviceState
+from wgmap.wg.interface import InterfaceState
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.discovery import Discovery
 from wgmap_agent.core.control.servers import SELDOM_S, Server, Servers
@@ -70,11 +70,11 @@ class TlsFallback:
 
     # ---------------------------------------------------------------------------------- events
 
-    def start(self, now: float, control_device: DeviceState) -> None:
+    def start(self, now: float, control_wireguard: InterfaceState) -> None:
         """Open links at once if the former run has left a tunnel on one."""
         self._underlay = self._attachment.underlay
         for server in self._servers.all:
-            peer = control_device.peers.get(server.info.control_key)
+            peer = control_wireguard.peers.get(server.info.control_key)
             endpoint = peer.endpoint if peer else None
             if endpoint and endpoint.address.is_loopback and endpoint not in server.candidates:
                 self._attachment.uses_tls = True

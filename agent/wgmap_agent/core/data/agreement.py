@@ -1,8 +1,9 @@
 """The agreement of two agents to reset their tunnel (docs/adr/0006-resets-by-agreement.md).
 
-A *reset* removes a peer from the WireGuard device and adds it again. That is the only way to repeat
-an initiation within 5 s, or to install a new key, but it destroys the session. So no agent resets
-alone: each climbs three steps, and takes the next one only when the peer has reached its own::
+A *reset* removes a peer from the WireGuard interface and adds it again. That is the only way to
+repeat an initiation within 5 s, or to install a new key, but it destroys the session. So no agent
+resets alone: each climbs three steps, and takes the next one only when the peer has reached its
+own::
 
     A: OFF                 (7, 0, OFF)  ->  B: OFF
     A: GONE, removes B <-  (4, 7, OFF)
@@ -27,9 +28,9 @@ _SYNC = struct.Struct("!QQB")
 class Step(IntEnum):
     """The progress of one agent in a reset."""
 
-    OFF = 0  # No traffic is given to the device, and new handshakes are ignored.
+    OFF = 0  # No traffic is given to the interface, and new handshakes are ignored.
     GONE = 1  # The peer is removed, so no old initiation can begin a session.
-    OPEN = 2  # The peer is on the device, and a new handshake counts.
+    OPEN = 2  # The peer is on the interface, and a new handshake counts.
 
 
 class Sync(NamedTuple):

@@ -241,7 +241,7 @@ class Flows:
         return True
 
     def _send_through_tunnel(self, now: float, tunnel: Tunnel, flow: Flow) -> None:
-        """Give packets to the device, except those whose acknowledgement may still come."""
+        """Give packets to the interface, except those whose acknowledgement may still come."""
         # The setup of the tunnel took at least one round trip.
         wait_s = tunnel.timeout_s(min(tunnel.setup_s + ACK_DELAY_S, MAX_RTT_S))
         flow.due_at = NEVER

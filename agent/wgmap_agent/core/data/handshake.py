@@ -7,11 +7,11 @@ Deadlines only decide when to ask. A wrong deadline costs a handshake, but never
 ===========  ================================================  =========================
 state        meaning                                           at its deadline
 ===========  ================================================  =========================
-READY        No handshake is needed; the device can make one.  -
+READY        No handshake is needed; the interface can make one.  -
 STALE        No handshake is needed; a reset must come first.  -
 PASSIVE      We wait for the peer's initiation, or our turn.   INITIATING
-INITIATING   Our device has sent an initiation.                NEGOTIATING
-DRAINING     Packets that are queued in the device leave.      NEGOTIATING
+INITIATING   Our interface has sent an initiation.                NEGOTIATING
+DRAINING     Packets that are queued in the interface leave.      NEGOTIATING
 NEGOTIATING  The agents agree on a reset; then PASSIVE.        repeat; after 5 s ALONE
 ALONE        We reset without consent, and WireGuard retries.  ALONE
 ===========  ================================================  =========================
@@ -23,7 +23,7 @@ from wgmap_agent.core.data.agreement import Agreement, Step, Sync
 from wgmap_agent.core.schedule import NEVER
 from wgmap_agent.core.settings import Settings
 
-DRAIN_S = 0.05  # for the device to send the packets that it got before traffic was taken from it
+DRAIN_S = 0.05  # for the interface to send the packets that it got before traffic was taken from it
 ALONE_RETRY_S = 6.0  # longer than WireGuard's 5 s, so that each endpoint gets an initiation
 
 
@@ -51,7 +51,7 @@ class Handshake:
         self._epoch = epoch
         self.agreement = Agreement()
         self.state = HandshakeState.READY
-        self.changed_at = -NEVER  # An older device dump says nothing about this state.
+        self.changed_at = -NEVER  # An older interface dump says nothing about this state.
         self.deadline = NEVER
         self.attempts = 0  # deadlines that have passed since the start
         self.is_postponed = False  # The next retry has already waited for its turn.
@@ -62,12 +62,12 @@ class Handshake:
 
     @property
     def is_open(self) -> bool:
-        """Whether a handshake that the device reports may carry traffic."""
+        """Whether a handshake that the interface reports may carry traffic."""
         return self.agreement.step is Step.OPEN
 
     @property
     def is_initiating(self) -> bool:
-        """Whether the device is to send initiations."""
+        """Whether the interface is to send initiations."""
         return self.state in (HandshakeState.INITIATING, HandshakeState.ALONE)
 
     def start(self, now: float, timeout_s: float) -> None:
@@ -81,22 +81,22 @@ class Handshake:
             self._enter(HandshakeState.PASSIVE, now, timeout_s)
 
     def initiate(self, now: float, timeout_s: float) -> None:
-        """Have the device send an initiation."""
+        """Have the interface send an initiation."""
         self._enter(HandshakeState.INITIATING, now, timeout_s)
 
     def complete(self, now: float) -> None:
-        """Record that the device has a new session."""
+        """Record that the interface has a new session."""
         self.state = HandshakeState.READY
         self.changed_at = now
         self.deadline = NEVER
 
     def invalidate(self, now: float) -> None:
-        """Distrust the device's sessions, but ask for no reset until a session is needed."""
+        """Distrust the interface's sessions, but ask for no reset until a session is needed."""
         self.agreement.begin(self._clock(now))
         self.state = HandshakeState.STALE
 
     def drain(self, now: float) -> None:
-        """Ask for a reset as soon as the device has sent its queued packets."""
+        """Ask for a reset as soon as the interface has sent its queued packets."""
         self.agreement.begin(self._clock(now))
         self.state = HandshakeState.DRAINING
         self.changed_at = now

@@ -237,7 +237,7 @@ class Path:
             self._observed = None
         return is_changed
 
-    def on_device_dump(self, now: float, asked: float, endpoint: Endpoint | None) -> None:
+    def on_interface_dump(self, now: float, asked: float, endpoint: Endpoint | None) -> None:
         """Follow the endpoint that WireGuard used at the time ``asked``."""
         if endpoint is None or asked < self.changed_at + HOLD_S:
             return

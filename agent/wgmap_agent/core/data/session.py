@@ -1,9 +1,9 @@
-"""The WireGuard session with one peer, as far as dumps of the device reveal it."""
+"""The WireGuard session with one peer, as far as dumps of the interface reveal it."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from wgmap.wg.device import PeerState
+from wgmap.wg.interface import PeerState
 from wgmap_agent.core.schedule import NEVER
 
 KEEPALIVE_BYTES = 32  # A keepalive gets no reply, so it does not count as data.
@@ -19,7 +19,7 @@ class Activity(NamedTuple):
 
 @dataclass(slots=True)
 class Session:
-    """The device's counters for one peer, and the times that follow from them."""
+    """The interface's counters for one peer, and the times that follow from them."""
 
     last_dump: PeerState | None = None  # None also after a reset, which clears the counters
     dumped_at: float = 0.0

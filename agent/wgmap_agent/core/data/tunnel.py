@@ -1,8 +1,8 @@
 """One tunnel: its phases, and the table of transitions for each event in each phase.
 
 No packet waits for WireGuard's handshake, because packets travel from agent to agent (``flows``)
-until a dump of the device shows a session. Only then is traffic given to the device. Whatever goes
-wrong later, the traffic is taken back and the two agents agree on a reset.
+until a dump of the interface shows a session. Only then is traffic given to the interface. Whatever
+goes wrong later, the traffic is taken back and the two agents agree on a reset.
 
 A tunnel combines four smaller parts that know nothing of each other: ``handshake``, ``path``,
 ``path_mtu`` and ``session``.
@@ -14,7 +14,7 @@ from enum import StrEnum, auto
 from wgmap.addresses import Endpoint
 from wgmap.daemon.metrics.histogram import Histogram
 from wgmap.net.routes import MIN_MTU
-from wgmap.wg.device import TRIGGER_KEEPALIVE_S, PeerState
+from wgmap.wg.interface import TRIGGER_KEEPALIVE_S, PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.agreement import Step, Sync
@@ -33,7 +33,7 @@ RELAYED_MTU = MIN_MTU  # A relayed packet crosses two tunnels, and must not be f
 class Phase(StrEnum):
     """A tunnel's phase, as ``status`` shows it. UP with unanswered data is shown as "silent"."""
 
-    IDLE = "idle"  # The device has the peer, but no session. Packets go to the agent.
+    IDLE = "idle"  # The interface has the peer, but no session. Packets go to the agent.
     PENDING = "pending"  # The handshake is in progress. Packets go to the agent, and travel early.
     UP = "up"  # Packets bypass the agent.
     CLOSED = "closed"
@@ -47,8 +47,8 @@ class Event(StrEnum):
     PACKET = auto()  # A local packet needs the tunnel.
     PEER = auto()  # The peer's agent itself says that it uses no session.
     KEY = auto()  # A map server names another key of the peer.
-    REKEYED = auto()  # Our device has got another private key.
-    SESSION = auto()  # The device has completed a handshake.
+    REKEYED = auto()  # Our interface has got another private key.
+    SESSION = auto()  # The interface has completed a handshake.
     QUIET = auto()  # Data has had no reply for ``quiet_s``, or a relay may be unnecessary by now.
     LOST = auto()  # Data has had no reply for ``lost_s``, the peer is missing, or our key changes.
     PAUSED = auto()  # We are behind a NAT, and incoming data has stopped.
@@ -106,7 +106,7 @@ class OwnEnd:
 
 
 class Tunnel:
-    """A peer that has a place on the data device."""
+    """A peer that has a place on the data interface."""
 
     def __init__(
         self, context: Context, attachment: Attachment, own: OwnEnd, mapping: Mapping, now: float
@@ -116,7 +116,7 @@ class Tunnel:
         self._attachment = attachment
         self._own = own
         self.mapping = mapping  # the newest
-        self.key = mapping.key  # on the device; a newer key replaces it with the next reset
+        self.key = mapping.key  # on the interface; a newer key replaces it with the next reset
         self.phase = Phase.IDLE
         self.since = now  # when the phase began
         self.handshake = Handshake(context.settings, context.epoch)
@@ -176,7 +176,7 @@ class Tunnel:
         return self._settings.retry_s + HANDSHAKE_RTTS * self.rtt
 
     def peer(self) -> PeerEntry | None:
-        """Return the peer as the device should have it, or None in the middle of a reset."""
+        """Return the peer as the interface should have it, or None in the middle of a reset."""
         if self.handshake.agreement.step is Step.GONE:
             return None
         keepalive_s = TRIGGER_KEEPALIVE_S if self.handshake.is_initiating else 0
@@ -296,15 +296,15 @@ class Tunnel:
             self.path.search()
             self._actions.add(Action.REVALIDATE)
 
-    def on_device_dump(self, state: PeerState | None, asked: float, now: float) -> None:
-        """Process the device's entry for the peer, if any, as of the time ``asked``."""
+    def on_interface_dump(self, state: PeerState | None, asked: float, now: float) -> None:
+        """Process the interface's entry for the peer, if any, as of the time ``asked``."""
         if asked <= max(self.since, self.handshake.changed_at):
-            return  # The dump may be older than our last change of the device.
+            return  # The dump may be older than our last change of the interface.
         if state is None:
             self.on(Event.LOST, now)
         else:
             self._on_activity(now, self.session.on_dump(now, state))
-            self.path.on_device_dump(now, asked, state.endpoint)
+            self.path.on_interface_dump(now, asked, state.endpoint)
         if self.phase is not Phase.PENDING or asked <= self.handshake.changed_at:
             return
         if self._may_initiate(asked):
@@ -378,7 +378,7 @@ class Tunnel:
         return self.is_wanted or now - self.since < self._settings.handshake_timeout_s / 2
 
     def _on_reset(self) -> None:
-        """Record that the peer is removed from the device, and added with its newest key."""
+        """Record that the peer is removed from the interface, and added with its newest key."""
         self.key = self.mapping.key
         self.session.last_dump = None
 
@@ -389,7 +389,7 @@ class Tunnel:
         """Return whether it is our turn in a handshake that no reset has preceded."""
         handshake = self.handshake
         is_first = handshake.state is HandshakeState.PASSIVE and handshake.changed_at == self.since
-        # The peer's device drops an initiation until its agent has added us.
+        # The peer's interface drops an initiation until its agent has added us.
         is_peer_ready = asked >= self.since + self._settings.poll_min_s
         return is_first and is_peer_ready and self._is_initiator() and not self.path.is_searching
 

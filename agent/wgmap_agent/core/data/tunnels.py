@@ -1,9 +1,9 @@
-"""The table of tunnels, and the desired state of the data device and the routes that it implies.
+"""The table of tunnels, and the desired state of the data interface and the routes that it implies.
 
 A tunnel belongs to a peer ID, which map servers choose: a peer cannot shed it by changing its key
 or its prefixes. An authoritative message about a peer replaces that peer's mapping.
 
-A prefix and a key each belong to one peer of a device (cryptokey routing), so one table drives
+A prefix and a key each belong to one peer of an interface (cryptokey routing), so one table drives
 AllowedIPs and routes. If a message is older than the table, or contradicts the mapping of another
 peer, the prefix is *disputed*: the agent asks the quorum, whose answer overrides the table.
 
@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.internet import DEFAULT_ROUTES
-from wgmap.wg.device import DeviceState
+from wgmap.wg.interface import InterfaceState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.access import AccessList, narrowed
@@ -44,7 +44,7 @@ MAX_TIMED_OUT = 4096  # problems of tunnels that have timed out; the oldest is e
 MAX_PREFIXES = 256  # per peer: 128 from a message, and pieces that were looked up separately
 RELAY_BLOCK_S = 1.0  # Packets to an abandoned relay are dropped for this long.
 TIMED_OUT_S = 10.0  # A peer is reported as a problem for this long after its tunnel has timed out.
-# The shortest interval between two device dumps, per peer. A dump costs 10 us per peer.
+# The shortest interval between two interface dumps, per peer. A dump costs 10 us per peer.
 IDLE_DUMP_INTERVAL_S = 500e-6
 BUSY_DUMP_INTERVAL_S = 100e-6  # while handshakes are in progress
 
@@ -98,7 +98,9 @@ class Tunnels:
         # Peers behind the same NAT can register each other's endpoints, hence the lists.
         self._by_endpoint: dict[Endpoint, list[Tunnel]] = {}
         self._indexed_endpoints: dict[Tunnel, tuple[Endpoint | None, ...]] = {}  # its inverse
-        self._switching: set[Tunnel] = set()  # The device still has the former key of these peers.
+        self._switching: set[Tunnel] = (
+            set()
+        )  # The interface still has the former key of these peers.
 
         self._entries: dict[Tunnel, Iterable[Entry]] = {}  # each tunnel's keys in ``state``
         self._touched: dict[Tunnel, None] = {}  # Their entries may be outdated.
@@ -150,7 +152,7 @@ class Tunnels:
         return [prefix for prefix in internet if tunnel.may_be_exit_for(prefix.version)]
 
     def peer_entry(self, tunnel: Tunnel) -> PeerEntry | None:
-        """Return a tunnel's peer as the device should have it, or None during a reset."""
+        """Return a tunnel's peer as the interface should have it, or None during a reset."""
         peer = tunnel.peer()
         if peer is not None and (internet := self.internet_of(tunnel)):
             return peer._replace(prefixes=(*peer.prefixes, *internet))
@@ -160,7 +162,7 @@ class Tunnels:
         """Return the tunnels whose peers have registered an endpoint, or are reached at it."""
         return tuple(self._by_endpoint.get(endpoint, ()))
 
-    # Events, timers and device dumps
+    # Events, timers and interface dumps
 
     def on(self, event: Event, now: float, tunnel: Tunnel) -> None:
         """Pass an event to a tunnel."""
@@ -206,8 +208,8 @@ class Tunnels:
         tunnel.path.abandoned_relay = None
         self._touched[tunnel] = None
 
-    def on_device_dump(self, now: float, asked: float, state: DeviceState) -> None:
-        """Process a dump of the data device, which was requested at the time ``asked``."""
+    def on_interface_dump(self, now: float, asked: float, state: InterfaceState) -> None:
+        """Process a dump of the data interface, which was requested at the time ``asked``."""
         # Dumps become rarer the longer no handshake or path has changed.
         settings = self._settings
         age_s = now - self._activity_at
@@ -220,7 +222,7 @@ class Tunnels:
             peer = state.peers.get(tunnel.key)
             is_failing = tunnel.phase is Phase.PENDING and tunnel.deadline <= asked
             problem = diagnose(now, tunnel, settings) if is_failing else None
-            tunnel.on_device_dump(peer, asked, now)
+            tunnel.on_interface_dump(peer, asked, now)
             if problem and tunnel.phase is Phase.CLOSED:
                 self._timed_out[tunnel.mapping.key] = (now, problem)
             is_changed = tunnel.has_output or now == tunnel.handshake.changed_at
@@ -245,7 +247,7 @@ class Tunnels:
         return list(problems.values())
 
     def _poll(self, now: float) -> None:
-        # The device is read even without peers, because its key and port may have been changed.
+        # The interface is read even without peers, because its key and port may have been changed.
         self._context.effects.poll[Interface.DATA] = None
         self._timers.call_at(now + self._settings.poll_s, self._poll)  # in case the dump fails
 
@@ -266,20 +268,20 @@ class Tunnels:
     def adopt(
         self,
         now: float,
-        device: DeviceState,
+        wireguard: InterfaceState,
         known_peers: Iterable[Mapping],
         kernel_state: State,
         key_since: float,
         grants: abc.Mapping[IPNetwork, str] | None,
     ) -> None:
-        """Take over the peers that a former run left on the device, and those that it saved.
+        """Take over the peers that a former run left on the interface, and those that it saved.
 
         A tunnel stays up only if ``kernel_state`` has it in the up set. Sessions from before
         ``key_since``, the wall time at which our key was installed, have ended. ``grants`` are
         those in the former run's packet filter, which is more recent than the disk, if it has one.
         """
         mappings = {mapping.key: mapping for mapping in known_peers if now < mapping.expires}
-        for peer in device.peers.values():
+        for peer in wireguard.peers.values():
             owned = [each for each in peer.allowed_ips if is_covered(each, self._identity.overlay)]
             if owned and peer.endpoint:
                 saved = mappings.get(peer.key)
@@ -297,12 +299,12 @@ class Tunnels:
                     mappings[peer.key] = replace(mapping, grants=saved.grants)
                 else:
                     mappings[peer.key] = self._access.trusted(mapping, None)
-        # The sessions of a former key of ours end when the device gets the current key.
-        has_our_key = device.public_key == self._identity.data_key
+        # The sessions of a former key of ours end when the interface gets the current key.
+        has_our_key = wireguard.public_key == self._identity.data_key
         for mapping in mappings.values():
             tunnel = self.apply_mapping(now, mapping, may_create=True)
-            if tunnel is not None and mapping.key in device.peers:
-                peer = device.peers[mapping.key]
+            if tunnel is not None and mapping.key in wireguard.peers:
+                peer = wireguard.peers[mapping.key]
                 established_at = peer.last_handshake or 0.0
                 is_in_set = any((Kind.UP, prefix) in kernel_state for prefix in mapping.prefixes)
                 was_up = is_in_set and has_our_key and established_at >= key_since
@@ -441,7 +443,7 @@ class Tunnels:
         """Return the tunnel that has a mapping's key and one of its prefixes, under another ID.
 
         Its peer was suspended and resumed, and we have missed the revocation of the former ID.
-        The next packet sets up the new tunnel, after the device has dropped the old session.
+        The next packet sets up the new tunnel, after the interface has dropped the old session.
         """
         holder = self._by_key.get(mapping.key)
         if holder is None or holder.mapping.prefixes.keys().isdisjoint(mapping.prefixes):

@@ -241,7 +241,7 @@ class MeshTransport(Transport):
         self._dialling: dict[str, asyncio.Task[None]] = {}
         self._server: asyncio.Server | None = None
         self._running = False
-        self._device_index: int | None = None
+        self._interface_index: int | None = None
         self._relistening: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -252,7 +252,7 @@ class MeshTransport(Transport):
 
     async def _listen(self) -> None:
         listener = await self._bind_with_retry()
-        self._device_index = self._current_device_index()
+        self._interface_index = self._current_device_index()
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
             lambda: _Connection(self, None),
@@ -284,7 +284,7 @@ class MeshTransport(Transport):
     def _rebind_if_recreated(self) -> None:
         """Listen again if the interface was recreated: sockets stay bound to the old index."""
         index = self._current_device_index()
-        if index in (None, self._device_index) or self._relistening is not None:
+        if index in (None, self._interface_index) or self._relistening is not None:
             return
         _LOG.warning(f"{self._device} was recreated; listening again")
         if self._server is not None:

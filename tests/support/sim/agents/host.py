@@ -1,4 +1,4 @@
-"""An agent's machine: a kernel, two WireGuard devices, a disk, an application and the agent."""
+"""An agent's machine: a kernel, two WireGuard interfaces, a disk, an application and the agent."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from support.sim.agents.application import Application
 from support.sim.agents.keys import control_key_of, key_of
 from support.sim.agents.loop import Loop
 from support.sim.agents.network import Datagram, Machine, Network
-from support.sim.agents.wireguard import Device, Payload
+from support.sim.agents.wireguard import Payload, WireGuardInterface
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, relay_address
 from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, parts, search
@@ -58,9 +58,9 @@ class Host(Machine):
         saved: The agent's state on the disk.
         data_secret: The private data key on the disk.
         clock_offset_s: The error of its wall clock, from the next start of the agent on.
-        dump_wait_s: The time from the agent's request for a device dump until the dump is made.
+        dump_wait_s: The time from the agent's request for an interface dump until the dump is made.
         dump_age_s: The time from then until the agent gets it.
-        device_queue_s: The time that a routed packet waits in front of the data device.
+        interface_queue_s: The time that a routed packet waits in front of the data interface.
         message_cost_s: The time that the agent needs for each message from a peer. Later messages
             wait in the agent's queues meanwhile, as on an overloaded machine.
     """
@@ -96,13 +96,15 @@ class Host(Machine):
         self.clock_offset_s = 0.0
         self.dump_wait_s = 0.0
         self.dump_age_s = 0.001
-        self.device_queue_s = 0.0
+        self.interface_queue_s = 0.0
         self.message_cost_s = 0.0
         self._unread = DataPortQueues(Counter(), secret=b"")
-        self.is_tampered_with = False  # The agent has not noticed a change of its device yet.
+        self.is_tampered_with = False  # The agent has not noticed a change of its interface yet.
         self.kernel = kernel.Kernel()
-        self.data = Device(self, "data", self.data_key, DATA_PORT, self._on_tunnel_packet)
-        self.control = Device(
+        self.data = WireGuardInterface(
+            self, "data", self.data_key, DATA_PORT, self._on_tunnel_packet
+        )
+        self.control = WireGuardInterface(
             self, "ctl", self.control_secret.public, CONTROL_PORT, self._on_control_packet
         )
         self.app = Application(self.world, self.eid, self.route)
@@ -112,7 +114,7 @@ class Host(Machine):
 
     @property
     def data_key(self) -> PublicKey:
-        """The public data key on the disk. During a rotation the device still has the old one."""
+        """The public data key on the disk. During a rotation WireGuard still has the old one."""
         return self.data_secret.public
 
     @property
@@ -181,13 +183,13 @@ class Host(Machine):
     # What can happen to a host
 
     def start(self) -> None:
-        """Start the agent, or restart it if it runs. The kernel and the devices stay."""
+        """Start the agent, or restart it if it runs. The kernel and the interfaces stay."""
         self.stop()
         self._loop = Loop(self)
         self._loop.start()
 
     def stop(self) -> None:
-        """Kill the agent. The kernel and the devices stay."""
+        """Kill the agent. The kernel and the interfaces stay."""
         if self._loop is not None:
             self._loop.stop()
             self._loop = None
@@ -240,8 +242,8 @@ class Host(Machine):
         if self.is_running:
             self.call(self.agent.on_kernel_state, {}, kernel.KINDS)
 
-    def flush_data_device(self) -> None:
-        """Remove all peers of the data device. Only its next dump tells the agent."""
+    def flush_data_interface(self) -> None:
+        """Remove all peers of the data interface. Only its next dump tells the agent."""
         self.data.remove_all_peers()
         self.is_tampered_with = True
 
@@ -256,15 +258,15 @@ class Host(Machine):
             self.world.log(self.name, "cannot route", len(packet), "bytes to", header.destination)
         elif interface is Interface.DATA:
             payload = Payload(header.source, header.destination, packet)
-            if self.device_queue_s:
-                self.world.after(self.device_queue_s, self.data.send, payload)
+            if self.interface_queue_s:
+                self.world.after(self.interface_queue_s, self.data.send, payload)
             else:
                 self.data.send(payload)
         elif self.is_running:
             self.call(self.agent.on_packet, packet)
 
     def send_through_tunnel(self, packet: bytes) -> None:
-        """Pass a packet to the data device, whatever the kernel would choose."""
+        """Pass a packet to the data interface, whatever the kernel would choose."""
         header = ip.read_header(packet)
         assert header is not None
         self.data.send(Payload(header.source, header.destination, packet))

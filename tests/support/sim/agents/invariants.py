@@ -41,10 +41,10 @@ class Invariants:
         return sessions
 
     def _check_up_set(self, host: Host) -> None:
-        """Assert that a prefix is in the up set only while both devices share a session.
+        """Assert that a prefix is in the up set only while both interfaces share a session.
 
-        The peer's device may lack the session for reasons that no agreement can prevent: a reboot,
-        another program, a closed tunnel, a reset alone, or WireGuard's own faults.
+        The peer's interface may lack the session for reasons that no agreement can prevent: a
+        reboot, another program, a closed tunnel, a reset alone, or WireGuard's own faults.
         """
         if host.is_tampered_with:
             return
@@ -68,7 +68,7 @@ def _check_status(host: Host, status: Status) -> None:
         for key, peer in host.data.peers.items()
     }
     for peer in status.peers:
-        if peer.state == "pending":  # In the middle of a reset, the device lacks the peer.
+        if peer.state == "pending":  # In the middle of a reset, the interface lacks the peer.
             configured.setdefault(peer.key, set(peer.eids))
     if configured == reported:
         host.is_tampered_with = False

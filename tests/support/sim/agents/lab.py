@@ -142,7 +142,7 @@ class BaseLab(ABC, Generic[Server]):
         return all(host.tunnel_state(peer) in {"up", "silent"} for host, peer in pairs)
 
     def resets(self) -> int:
-        """Return how often any agent has removed a peer from its data device."""
+        """Return how often any agent has removed a peer from its data interface."""
         return sum(host.data.removals for host in self.hosts)
 
     def assert_quiet(self) -> None:

@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, TypeVarTuple
 
 from support.sim.agents import kernel
 from support.sim.agents.tls import TlsLinks
-from support.sim.agents.wireguard import Device
+from support.sim.agents.wireguard import WireGuardInterface
 from support.sim.agents.world import EPOCH, Timer
 from wgmap.internet import DEFAULT_ROUTES
 from wgmap.protocol.following import Assignment, Report
 from wgmap.protocol.parts import Reassembly
-from wgmap.wg.device import DeviceState, PeerConfig
+from wgmap.wg.interface import InterfaceState, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.types import (
-    DeviceEntry,
     Effects,
     Interface,
+    InterfaceEntry,
     Kind,
     PeerEntry,
     Replies,
@@ -41,7 +41,7 @@ class Loop:
     def __init__(self, host: "Host") -> None:
         self._host = host
         self._world = host.world
-        self._devices = {Interface.DATA: host.data, Interface.CONTROL: host.control}
+        self._interfaces = {Interface.DATA: host.data, Interface.CONTROL: host.control}
         self._timer = Timer(host.world, self._on_timer)
         self._is_running = True
         self._assigned: Assignment | None = None
@@ -51,7 +51,9 @@ class Loop:
         base = kernel.base_state(identity.overlay[0], host.eid)
         for prefix in DEFAULT_ROUTES if identity.exit_node else ():
             base[Kind.ROUTE, prefix] = base[Kind.ROUTE, identity.overlay[0]]
-        base[Kind.DEVICE, Interface.CONTROL] = DeviceEntry(host.control.key, host.control.port)
+        base[Kind.WIREGUARD, Interface.CONTROL] = InterfaceEntry(
+            host.control.key, host.control.port
+        )
         context = Context(host.settings, random.Random(host.world.rng.getrandbits(64)), self._epoch)
         self._reassembly = Reassembly(context.counters)
         # The core changes its ``Saved`` in place, but only ``Effects.save`` reaches the disk.
@@ -60,7 +62,7 @@ class Loop:
 
     def start(self) -> None:
         host = self._host
-        dumps = {interface: device.dump() for interface, device in self._devices.items()}
+        dumps = {interface: wireguard.dump() for interface, wireguard in self._interfaces.items()}
         key_since = self._epoch + host.data_secret_written_at
         self.call(self.agent.start, dict(host.kernel.state), dumps, host.addresses, key_since)
         if host.reports:
@@ -129,7 +131,7 @@ class Loop:
         for endpoint, sync in effects.syncs:
             host.send_from_data_port(endpoint, sync)
         for interface, key in effects.wake:
-            _wake(self._devices[interface], key)
+            _wake(self._interfaces[interface], key)
         for answer in effects.answers:
             self._world.after(0.0, self._follow, answer.assignment)
         if effects.save is not None:
@@ -147,11 +149,11 @@ class Loop:
             self.call(self.agent.report, Report(0, "1", digest=assigned.digest()))
 
     def _dump(self, requested_at: float, interface: Interface) -> None:
-        state = self._devices[interface].dump()
+        state = self._interfaces[interface].dump()
         self._world.after(self._host.dump_age_s, self._on_dump, requested_at, interface, state)
 
-    def _on_dump(self, requested_at: float, interface: Interface, state: DeviceState) -> None:
-        self._call_periodic(self.agent.on_device_dump, requested_at, interface, state)
+    def _on_dump(self, requested_at: float, interface: Interface, state: InterfaceState) -> None:
+        self._call_periodic(self.agent.on_interface_dump, requested_at, interface, state)
 
     def _apply_change(self, change: StateChange) -> None:
         self._world.log(self._host.name, "sets", change.kind, change.name, "to", change.new)
@@ -159,13 +161,13 @@ class Loop:
             case StateChange(Kind.PEER, (interface, key), old, new):
                 assert isinstance(old, PeerEntry | None)
                 assert isinstance(new, PeerEntry | None)
-                self._devices[interface].configure(*_peer_configs(key, old, new))
-            case StateChange(Kind.DEVICE, interface, _, DeviceEntry(key, port, fwmark)):
-                device = self._devices[interface]
-                device.port = port
-                device.fwmark = fwmark
-                if key != device.key:
-                    device.set_key(key)
+                self._interfaces[interface].configure(*_peer_configs(key, old, new))
+            case StateChange(Kind.WIREGUARD, interface, _, InterfaceEntry(key, port, fwmark)):
+                wireguard = self._interfaces[interface]
+                wireguard.port = port
+                wireguard.fwmark = fwmark
+                if key != wireguard.key:
+                    wireguard.set_key(key)
             case _:
                 self._host.kernel.apply(change)
 
@@ -181,10 +183,10 @@ def _peer_configs(key: PublicKey, old: PeerEntry | None, new: PeerEntry | None) 
     return [PeerConfig(key, endpoint, new.prefixes, new.keepalive_s)]
 
 
-def _wake(device: Device, key: PublicKey) -> None:
+def _wake(wireguard: WireGuardInterface, key: PublicKey) -> None:
     """Set a peer's endpoint again, and send it a keepalive."""
-    if peer := device.peers.get(key):
-        device.configure(
+    if peer := wireguard.peers.get(key):
+        wireguard.configure(
             PeerConfig(key, peer.endpoint, keepalive_s=0),
             PeerConfig(key, keepalive_s=WAKE_KEEPALIVE_S),
             PeerConfig(key, keepalive_s=peer.keepalive_s),

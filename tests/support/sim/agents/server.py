@@ -1,4 +1,4 @@
-"""A map server's machine: its control device, its relay, and its answers to NAT probes."""
+"""A map server's machine: its control interface, its relay, and its answers to NAT probes."""
 
 from abc import abstractmethod
 from dataclasses import replace
@@ -10,10 +10,10 @@ from support.sim.agents.host import CONTROL_PORT, Host
 from support.sim.agents.kernel import TUNNEL_MTU
 from support.sim.agents.keys import control_key_of
 from support.sim.agents.network import Datagram, Machine, Network
-from support.sim.agents.wireguard import Device, Payload
+from support.sim.agents.wireguard import Payload, WireGuardInterface
 from wgmap.addresses import HostPort, IPAddress, host_prefix, relay_address
 from wgmap.protocol import parts, search
-from wgmap.wg.device import PeerConfig
+from wgmap.wg.interface import PeerConfig
 from wgmap_agent.core.types import ServerInfo
 
 
@@ -53,21 +53,23 @@ class ServerHost(Machine):
             first_endpoint(server_info(number, version)).address for version in (4, 6)
         )
         super().__init__(network, self.info.name, addresses)
-        self.device = Device(self, "ctl", self.info.control_key, CONTROL_PORT, self._on_packet)
+        self.wireguard = WireGuardInterface(
+            self, "ctl", self.info.control_key, CONTROL_PORT, self._on_packet
+        )
         self.is_relay = True
         self.relayed = 0
         self._reassembly = parts.Reassembly()
 
     @property
     def is_dead(self) -> bool:
-        return self.device.is_dead
+        return self.wireguard.is_dead
 
     def die(self) -> None:
         """Stop silently, and keep all state."""
-        self.device.is_dead = True
+        self.wireguard.is_dead = True
 
     def revive(self) -> None:
-        self.device.is_dead = False
+        self.wireguard.is_dead = False
 
     def offer_tls(self) -> None:
         """Accept TLS links at all addresses."""
@@ -77,12 +79,12 @@ class ServerHost(Machine):
         """Accept the control tunnel of a host."""
         relay = relay_address(self.info.control_key, host.control_address)
         allowed_ips = host_prefix(host.control_address), host_prefix(relay)
-        self.device.configure(PeerConfig(host.control.key, None, allowed_ips))
+        self.wireguard.configure(PeerConfig(host.control.key, None, allowed_ips))
 
     def send_lisp(self, agent: IPv6Address, label: str, message: bytes) -> None:
         """Send a LISP message to a control address; ``label`` ends its ``Datagram.kind``."""
         for datagram in self._split(agent, message):
-            self.device.send(Payload(self.info.control_address, agent, datagram, label))
+            self.wireguard.send(Payload(self.info.control_address, agent, datagram, label))
 
     def _split(self, _agent: IPv6Address, message: bytes, /) -> list[bytes]:
         return parts.split(message)
@@ -98,7 +100,7 @@ class ServerHost(Machine):
         if datagram.destination.port != CONTROL_PORT or self.is_dead:
             return
         if not isinstance(datagram.content, bytes):
-            self.device.receive(datagram)
+            self.wireguard.receive(datagram)
         elif datagram.content[0] != search.QUERY:
             self._answer_probe(datagram)
         elif answer := self.answer_search(datagram.content, datagram.source.address):
@@ -119,4 +121,4 @@ class ServerHost(Machine):
                 self.on_lisp(payload.source, message)
         elif self.is_relay and payload.content.size <= TUNNEL_MTU:  # It drops fragments.
             self.relayed += 1
-            self.device.send(payload)
+            self.wireguard.send(payload)

@@ -28,10 +28,10 @@ class Connection:
     is_open: bool = True
 
     def carry(self, sender: Machine, kind: str, content: object, length: int) -> None:
-        """Pass a message to the control device at the other end."""
+        """Pass a message to the control interface at the other end."""
         receiver = self.server if sender is self.host else self.host
-        device = Endpoint(LOOPBACK, self.host.control.port)
-        datagram = Datagram(kind, self.endpoint, device, content, length)
+        wireguard = Endpoint(LOOPBACK, self.host.control.port)
+        datagram = Datagram(kind, self.endpoint, wireguard, content, length)
         delay_s = self.host.network.delay_s + EXTRA_DELAY_S
         self.host.world.after(delay_s, self._deliver, receiver, datagram)
 

@@ -1,24 +1,24 @@
-"""A model of a WireGuard device, with the behaviour that can stall or break a handshake.
+"""A model of a WireGuard interface, with the behaviour that can stall or break a handshake.
 
 - A peer has one handshake state, so a received initiation overwrites our own.
 - After an initiation or a response, no initiation is sent to that peer for 5 s.
 - An initiation is dropped silently if its sender is unknown, if it was made for another key than
-  the device has, or if it follows another within 20 ms.
+  the interface has, or if it follows another within 20 ms.
 - 128 packets are staged while there is no session.
-- The socket of a device in user space takes no more datagrams at once than its buffer holds.
+- The socket of an interface in user space takes no more datagrams at once than its buffer holds.
 - A peer's endpoint follows its authenticated packets, and answers leave from the address at which
   those arrived.
 - The initiator of a session renews it after 120 s.
 - Removing a peer forgets all of this.
-- With a new private key the device no longer sends in the old sessions, but still receives in them.
+- With a new private key it no longer sends in the old sessions, but still receives in them.
 
 There is no cryptography: a message names its sender's key, and is believed.
 
-Real devices process handshakes in several threads, and check an initiation for replay before they
-record it. So an initiation that arrives twice at once can be accepted twice (wireguard-go: 16 of
-3000 on two processors; the kernel's code has the same two steps). The device then responds twice
-and forgets the session of its first response, which is the session that the initiator uses. In this
-model that happens to every initiation that arrives twice within ``SIMULTANEOUS_S``.
+Real interfaces process handshakes in several threads, and check an initiation for replay before
+they record it. So an initiation that arrives twice at once can be accepted twice (wireguard-go: 16
+of 3000 on two processors; the kernel's code has the same two steps). The interface then responds
+twice and forgets the session of its first response, which is the session that the initiator uses.
+In this model that happens to every initiation that arrives twice within ``SIMULTANEOUS_S``.
 """
 
 from collections import deque
@@ -32,7 +32,7 @@ from support.sim.agents.network import Datagram, Machine
 from support.sim.agents.world import Timer
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.protocol.parts import PACKET_BYTES
-from wgmap.wg.device import DeviceState, PeerConfig, PeerState
+from wgmap.wg.interface import InterfaceState, PeerConfig, PeerState
 from wgmap.wg.keys import PublicKey
 
 # From the WireGuard paper, sections 6.1 to 6.5.
@@ -48,8 +48,8 @@ MAX_ATTEMPTS = 18
 MAX_STAGED = 128
 MIN_INITIATION_INTERVAL_S = 0.02
 SIMULTANEOUS_S = 0.001
-SOCKET_WAIT_S = 0.008  # until a device on a busy machine reads its socket
-STALE_SOURCE_S = 15.0  # after a move, until the device clears a cached source address by itself
+SOCKET_WAIT_S = 0.008  # until an interface on a busy machine reads its socket
+STALE_SOURCE_S = 15.0  # after a move, until the interface clears a cached source address by itself
 
 
 class Payload(NamedTuple):
@@ -74,7 +74,7 @@ class Message(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Peer:
-    """A device's state for one peer. Sessions and initiations are identified by numbers."""
+    """An interface's state for one peer. Sessions and initiations are identified by numbers."""
 
     key: PublicKey
     endpoint: Endpoint | None = None
@@ -93,7 +93,7 @@ class Peer:
     accepted_at: float = -inf
 
     previous: int | None = None
-    current: int | None = None  # the session in which the device sends
+    current: int | None = None  # the session in which the interface sends
     next: int | None = None  # a responder's new session, until the first packet confirms it
     established_at: float = -inf
     is_initiator: bool = False  # of the current session
@@ -106,15 +106,15 @@ class Peer:
 
     @property
     def sessions(self) -> set[int]:
-        """The sessions in which the device accepts packets from this peer."""
+        """The sessions in which the interface accepts packets from this peer."""
         return {session for session in (self.previous, self.current, self.next) if session}
 
 
-class Device:
+class WireGuardInterface:
     """A WireGuard interface of a machine.
 
     Attributes:
-        is_dead: The device neither sends nor receives.
+        is_dead: The interface neither sends nor receives.
         socket_capacity: The number of datagrams that fit into its socket; None for any number.
         removals: How often a peer was removed, which is how an agent resets a handshake.
         removed_peers: Those peers with their sessions, until the invariants have seen them.
@@ -175,7 +175,7 @@ class Device:
         for peer in self.peers.values():
             peer.source_stale_until = self._world.now + STALE_SOURCE_S
 
-    def dump(self) -> DeviceState:
+    def dump(self) -> InterfaceState:
         peers = {
             peer.key: PeerState(
                 peer.key,
@@ -188,7 +188,7 @@ class Device:
             )
             for peer in self.peers.values()
         }
-        return DeviceState(self.name, self.key, self.port, peers, self.fwmark)
+        return InterfaceState(self.name, self.key, self.port, peers, self.fwmark)
 
     def _add(self, key: PublicKey) -> Peer:
         peer = Peer(key)

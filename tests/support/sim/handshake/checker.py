@@ -12,8 +12,8 @@ Progress, from every state: once faults end, both hosts are up after a few deadl
 WireGuard's own retry and without a reset alone.
 
 Assumptions: no datagram outlives its sender's reboot, and an agent that restarts at GONE, when the
-peer is not on its device, counts as rebooted. Not modelled: the expiry of sessions, paths, and
-packets that are queued in a device when its peer is removed.
+peer is not on its interface, counts as rebooted. Not modelled: the expiry of sessions, paths, and
+packets that are queued in an interface when its peer is removed.
 """
 
 import itertools

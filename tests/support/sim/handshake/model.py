@@ -1,7 +1,7 @@
-"""One host in the model: the decisions of its agent, and the sessions of its WireGuard device.
+"""One host in the model: the decisions of its agent, and the sessions of its WireGuard interface.
 
 Messages are handled by the product's ``Agreement``. The rest of the agent is reduced to the rules
-that connect it with the device and the up set. Keys are 0 at first, and 1 after a rotation.
+that connect it with the interface and the up set. Keys are 0 at first, and 1 after a rotation.
 """
 
 from dataclasses import dataclass, field, fields
@@ -22,8 +22,8 @@ class Rule(Enum):
     """A rule of the design. A test leaves it out to show that it is needed."""
 
     ECHO = auto()  # A sync is consent only if it echoes our newest number.
-    GONE = auto()  # The peer stays off the device until it has removed us too.
-    TRUST_UP_SET = auto()  # A restarted agent believes the up set, and not the device's session.
+    GONE = auto()  # The peer stays off the interface until it has removed us too.
+    TRUST_UP_SET = auto()  # A restarted agent believes the up set, and not the interface's session.
     AGREE_WHEN_IDLE = auto()  # Even an idle tunnel takes a peer's new key only by an agreed reset.
     ANSWER_STALE = auto()  # A sync with an old number is answered.
     OVERTAKE_ECHO = auto()  # An echo above our own number begins a reset with a greater number.
@@ -64,7 +64,7 @@ class Data(NamedTuple):
 
 
 class Dump(NamedTuple):
-    """A device dump. It shows the time of the last handshake, which identifies a session."""
+    """An interface dump. It shows the time of the last handshake, which identifies a session."""
 
     session: Session | None
 
@@ -75,7 +75,7 @@ HostState: TypeAlias = tuple[Any, ...]  # the values of a ``Host``, which can be
 
 @dataclass(slots=True)
 class Host:
-    """An agent and its device. Its methods are the steps of the model."""
+    """An agent and its interface. Its methods are the steps of the model."""
 
     index: int
     omitted: Rule | None
@@ -92,7 +92,7 @@ class Host:
     registered_key: int = 0  # its own
     mapped_key: int = 0  # the peer's, according to a map server
 
-    # The device.
+    # The interface.
     device_key: int = 0
     peer_key: int = 0
     resets: int = 0
@@ -114,7 +114,7 @@ class Host:
 
     @property
     def sessions(self) -> set[Session]:
-        """The sessions in which the device accepts packets."""
+        """The sessions in which the interface accepts packets."""
         return {session for session in (self.previous, self.current, self.next) if session}
 
     @property
@@ -122,7 +122,7 @@ class Host:
         return self.phase is Phase.PENDING and self.step is Step.OPEN
 
     def can_send_to(self, peer: "Host") -> bool:
-        """Return whether the device sends in a session that the peer's device can read."""
+        """Return whether the interface sends in a session that the peer's interface can read."""
         return self.current in peer.sessions and self.current not in self.receive_only
 
     def receive(self, message: Message) -> None:
@@ -174,7 +174,7 @@ class Host:
         self.registered_key = 1
 
     def switch_key(self) -> None:
-        """Take the peer out of the up set, and give the registered key to the device."""
+        """Take the peer out of the up set, and give the registered key to the interface."""
         self.device_key = self.registered_key
         self.sent_initiation = 0
         self.is_rate_limited = False
@@ -192,7 +192,7 @@ class Host:
         self._follow(agreement)
 
     def restart(self) -> None:
-        """Lose the agent's memory. The up set and the device stay."""
+        """Lose the agent's memory. The up set and the interface stay."""
         self.ours = 0
         self.theirs = 0
         self.seen_session = self.current
@@ -243,7 +243,7 @@ class Host:
         return Agreement(self.ours, self.theirs, self.step)
 
     def _follow(self, agreement: Agreement) -> None:
-        """Store an agreement, and make the up set and the device as its step says."""
+        """Store an agreement, and make the up set and the interface as its step says."""
         if agreement.ours != self.ours:  # A reset has begun.
             self.clock += CLOCK_TICK
             self.phase = Phase.PENDING
@@ -256,7 +256,7 @@ class Host:
         self.theirs = agreement.theirs
         self.step = agreement.step
 
-    # The device
+    # The interface
 
     def initiate(self) -> None:
         self.initiations += 1

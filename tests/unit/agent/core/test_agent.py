@@ -337,7 +337,7 @@ def test_packets_in_front_of_the_device_leave_before_its_key_changes(
     lab, alice, bob = start_pair(delay, reverse)
     packets = alice.app.send_every(0.005, bob.eid, 2000)
     lab.run(5)
-    alice.device_queue_s = 0.03  # as on a busy machine
+    alice.interface_queue_s = 0.03  # as on a busy machine
     alice.rotate(7)
     lab.run(8)
     assert bob.app.delivery(packets).is_exactly_once
@@ -719,7 +719,7 @@ def cause_random_event(lab: Lab, rng: random.Random, step: int) -> None:
         case 3:
             host.flush_kernel()
         case 4:
-            host.flush_data_device()
+            host.flush_data_interface()
         case 5 if host.is_running:
             host.start()
         case _:

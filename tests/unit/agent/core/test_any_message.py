@@ -106,7 +106,7 @@ class Walk:
                 control.traces.start(self.now, UNDERLAY[0], CONTACT + rng.getrandbits(60))
             case 2:
                 servers = rng.sample(SERVERS, rng.randrange(4))
-                control.servers.on_device_dump(self.now, handshakes(self.now, *servers))
+                control.servers.on_interface_dump(self.now, handshakes(self.now, *servers))
             case 3:
                 control.register(self.now, rng.choice(((), UNDERLAY)))
             case _:

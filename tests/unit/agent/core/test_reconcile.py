@@ -8,13 +8,13 @@ import pytest
 from support.sim.agents.keys import key_of
 from wgmap.addresses import Endpoint
 from wgmap.net.routes import Rule
-from wgmap.wg.device import DeviceState, PeerState
+from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.reconcile import Reconciler
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.core.types import (
-    DeviceEntry,
     Interface,
+    InterfaceEntry,
     Kind,
     PeerEntry,
     RouteEntry,
@@ -35,8 +35,8 @@ DESIRED: State = {
 KERNEL = frozenset((Kind.LINK, Kind.ROUTE))
 
 
-def device(*peers: PeerState) -> DeviceState:
-    return DeviceState("data", OWN, 51820, {one.key: one for one in peers})
+def device(*peers: PeerState) -> InterfaceState:
+    return InterfaceState("data", OWN, 51820, {one.key: one for one in peers})
 
 
 def settled() -> Reconciler:
@@ -84,11 +84,11 @@ def test_what_others_removed_comes_back_and_what_they_added_goes() -> None:
 def test_a_peer_that_others_removed_comes_back_and_one_that_moved_does_not() -> None:
     kernel, elsewhere = settled(), Endpoint(ipaddress.ip_address("192.0.2.9"), 51820)
     peer = PeerState(KEY, elsewhere, (PREFIX,), 0, None, 0, 0)
-    kernel.on_device_dump(1.0, 0.9, Interface.DATA, device(peer))
+    kernel.on_interface_dump(1.0, 0.9, Interface.DATA, device(peer))
     moved = {**DESIRED, (Kind.PEER, (Interface.DATA, KEY)): PEER._replace(endpoint=elsewhere)}
-    own: State = {(Kind.DEVICE, Interface.DATA): DeviceEntry(OWN, 51820)}
+    own: State = {(Kind.WIREGUARD, Interface.DATA): InterfaceEntry(OWN, 51820)}
     assert kernel.changes(1.0, {**moved, **own}, moved) == []
-    kernel.on_device_dump(2.0, 1.9, Interface.DATA, device())
+    kernel.on_interface_dump(2.0, 1.9, Interface.DATA, device())
     [change] = kernel.changes(2.0, {**moved, **own}, ())
     assert (change.old, change.new) == (None, PEER._replace(endpoint=elsewhere))
 
@@ -96,17 +96,21 @@ def test_a_peer_that_others_removed_comes_back_and_one_that_moved_does_not() -> 
 def test_a_change_that_others_undid_shows_though_the_dump_is_the_same() -> None:
     kernel, same = settled(), device(PeerState(KEY, HERE, (PREFIX,), 0, None, 0, 0))
     entry, new = (Kind.PEER, (Interface.DATA, KEY)), PEER._replace(keepalive_s=25)
-    desired: State = {**DESIRED, entry: new, (Kind.DEVICE, Interface.DATA): DeviceEntry(OWN, 51820)}
-    kernel.on_device_dump(1.0, 0.9, Interface.DATA, same)
+    desired: State = {
+        **DESIRED,
+        entry: new,
+        (Kind.WIREGUARD, Interface.DATA): InterfaceEntry(OWN, 51820),
+    }
+    kernel.on_interface_dump(1.0, 0.9, Interface.DATA, same)
     assert kernel.changes(1.0, desired, [entry]) == [StateChange(*entry, PEER, new)]
-    kernel.on_device_dump(2.0, 1.9, Interface.DATA, same)
+    kernel.on_interface_dump(2.0, 1.9, Interface.DATA, same)
     assert kernel.changes(2.0, desired, ()) == [StateChange(*entry, PEER, new)]
 
 
 def test_a_dump_from_before_a_change_says_nothing() -> None:
     kernel = settled()
     kernel.changes(5.0, {**DESIRED, (Kind.LINK, Interface.TUN): 1420}, [(Kind.LINK, Interface.TUN)])
-    kernel.on_device_dump(5.1, 4.9, Interface.DATA, device())
+    kernel.on_interface_dump(5.1, 4.9, Interface.DATA, device())
     assert kernel.changes(5.1, DESIRED, DESIRED) == []
 
 
@@ -136,7 +140,7 @@ def test_what_fails_for_weeks_is_still_tried_every_minute() -> None:
 
 
 NAMES = {
-    Kind.DEVICE: (Interface.DATA, "the key and port of the data interface"),
+    Kind.WIREGUARD: (Interface.DATA, "the key and port of the data interface"),
     Kind.LINK: (Interface.TUN, "the state and MTU of the tun interface"),
     Kind.ADDRESS: ((Interface.TUN, PREFIX), "the address 10.66.2.1/32 of the tun interface"),
     Kind.RULE: (Rule(family=4, priority=4342, table=254), "the policy rule with priority 4342"),
@@ -178,5 +182,5 @@ def test_the_first_comparison_takes_over_what_is_there() -> None:
     there = PeerState(KEY, HERE, (PREFIX,), 0, None, 0, 0)
     found: State = {(Kind.LINK, Interface.DATA): 1420, (Kind.ROUTE, PREFIX): ROUTE}
     kernel.start(found, {Interface.DATA: device(there)})
-    own: State = {(Kind.DEVICE, Interface.DATA): DeviceEntry(OWN, 51820)}
+    own: State = {(Kind.WIREGUARD, Interface.DATA): InterfaceEntry(OWN, 51820)}
     assert kernel.changes(0.0, {**DESIRED, **own}, ()) == []

@@ -211,7 +211,7 @@ class NoTun(FileIO):
         self.take = self.read
 
 
-class NoDevices(Loop):
+class NoInterfaces(Loop):
     """An agent that has no devices, and changes nothing."""
 
     async def open(self, stack: AsyncExitStack) -> None:
@@ -233,7 +233,7 @@ class NoDevices(Loop):
 @pytest.fixture
 def alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "Tun", NoTun)
-    monkeypatch.setattr(service, "Loop", NoDevices)
+    monkeypatch.setattr(service, "Loop", NoInterfaces)
 
 
 @pytest.mark.usefixtures("alone")
@@ -243,7 +243,7 @@ async def test_an_agent_that_starts_takes_a_new_configuration_and_ends(
     """A signal may come while WireGuard's processes start."""
     signals = [waiting.reload, waiting.stop]
 
-    class Slow(NoDevices):
+    class Slow(NoInterfaces):
         async def open(self, stack: AsyncExitStack) -> None:
             await super().open(stack)
             signals.pop(0)()
@@ -308,7 +308,9 @@ async def test_an_interface_that_is_gone_ends_the_agents_sockets(
 ) -> None:
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
+        loop = NoInterfaces(
+            waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
+        )
         await loop.open(stack)
         with_empty_host(loop, monkeypatch)
         results = [State(), NetworkError("wgm-ctl", errno.EBUSY), NetworkError("", errno.ENODEV)]
@@ -324,7 +326,9 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
 ) -> None:
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
+        loop = NoInterfaces(
+            waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
+        )
         began = now()
         await loop.open(stack)
         read = list[int]()
@@ -353,7 +357,9 @@ async def test_a_failover_does_not_wait_for_the_routes_of_a_peer(
     events = list[object]()
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
+        loop = NoInterfaces(
+            waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
+        )
         await loop.open(stack)
         with_empty_host(loop, monkeypatch)
 
@@ -389,7 +395,9 @@ async def test_an_agent_that_ends_leaves_new_packets_to_the_next_one(waiting: Se
         stack.enter_context(kernels)
         tun: Any = stack.enter_context(FileIO(ours.detach(), "r+"))
         tun.take = partial(tun.read, 2000)
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
+        loop = NoInterfaces(
+            waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
+        )
         await loop.open(stack)
         for answer in (b"first", b"second"):
             kernels.send(answer)
@@ -411,7 +419,9 @@ async def test_an_element_that_waits_for_the_device_is_not_set_once_its_session_
     effects = Effects([peer, route], elements=[lost, kept])
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
+        loop = NoInterfaces(
+            waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
+        )
         await loop.open(stack)
 
         async def meanwhile(_: StateChange) -> None:
@@ -439,7 +449,9 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
 
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop = NoDevices(waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role)
+        loop = NoInterfaces(
+            waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
+        )
         await loop.open(stack)
         loop._servers = (), {}
         devices = {Interface.DATA: SimpleNamespace(read=AsyncMock())}
@@ -447,7 +459,9 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
         monkeypatch.setattr(loop, "_wireguard", wireguard, raising=False)
         monkeypatch.setattr(loop, "flush", lambda: None)
         monkeypatch.setattr(loop.agent, "take_effects", lambda _: effects)
-        monkeypatch.setattr(loop.agent, "on_device_dump", lambda _, at, *__: times.update(asked=at))
+        monkeypatch.setattr(
+            loop.agent, "on_interface_dump", lambda _, at, *__: times.update(asked=at)
+        )
         await Loop.apply(loop)
     assert times["asked"] < times["decided"]
 
@@ -458,7 +472,7 @@ async def test_a_key_made_while_the_agent_reloads_is_given_to_the_new_one(
 ) -> None:
     """Writing the key to disk may take a while."""
     rotating = list[Loop]()
-    monkeypatch.setattr(NoDevices, "rotate", lambda rotated, _: rotating.append(rotated))
+    monkeypatch.setattr(NoInterfaces, "rotate", lambda rotated, _: rotating.append(rotated))
     running = asyncio.create_task(waiting.run())
     await eventually(lambda: waiting.loop is not None)
     before = waiting.loop

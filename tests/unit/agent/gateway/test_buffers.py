@@ -9,7 +9,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from wgmap.net import buffers, sysctl
-from wgmap.wg.userspace import UserspaceDevice
+from wgmap.wg.userspace import UserspaceInterface
 from wgmap_agent.cli.formatting import describe_gateway
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.gateway.runner import RECEIVE_BUFFER_BYTES, Runner
@@ -32,7 +32,7 @@ def test_status_names_the_reason(
 ) -> None:
     monkeypatch.setattr(buffers, "enlarge_udp_buffers", Mock(side_effect=[outcome]))
     monkeypatch.setattr(sysctl, "read", lambda *_: str(default_bytes))
-    runner = MagicMock(_device=Mock(UserspaceDevice), buffer_error="an earlier one")
+    runner = MagicMock(_device=Mock(UserspaceInterface), buffer_error="an earlier one")
     Runner._repair_buffers(runner)
     service = GatewayService(Mock(), Problems())
     service._settings = MagicMock()

@@ -20,7 +20,7 @@ from wgmap.protocol.devices import (
     Hint,
     Hinted,
 )
-from wgmap.wg.device import PeerConfig, PeerState
+from wgmap.wg.interface import PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import client, core
 from wgmap_agent.gateway.client import ChangeSet

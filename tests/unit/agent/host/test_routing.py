@@ -5,7 +5,7 @@ from ipaddress import ip_network
 import pytest
 
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, Action, Rule
-from wgmap.wg.device import PeerState
+from wgmap.wg.interface import PeerState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, StateChange
 from wgmap_agent.host.kernel import order_changes

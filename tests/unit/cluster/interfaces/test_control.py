@@ -15,11 +15,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from support.fakes.device import MemoryDevice
+from support.fakes.interface import MemoryInterface
 from support.waiting import eventually
 from wgmap import clock
 from wgmap.addresses import Endpoint, control_address, host_prefix, relay_address
-from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
+from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces import control, setup
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, LastHeard
@@ -79,10 +79,10 @@ lost = st.sets(st.integers(1, 9))  # the rows missing after a restore
 async def test_the_device_ends_with_what_the_table_says(
     rounds: list[tuple[list[Peer], set[int]]], stale: set[int]
 ) -> None:
-    device = MemoryDevice()
+    device = MemoryInterface()
     plan = ControlPlan()
     for number in stale:
-        await device.configure(DeviceConfig(peers=(PeerConfig(key(number), allowed_ips=()),)))
+        await device.configure(InterfaceConfig(peers=(PeerConfig(key(number), allowed_ips=()),)))
     plan.compare(await device.read(), {})
     table: dict[int, Peer] = {}
     for some, lacking in rounds:
@@ -93,7 +93,7 @@ async def test_the_device_ends_with_what_the_table_says(
             table = {number: value for number, value in table.items() if number not in lacking}
             plan.replace(table.values())
         while batch := plan.pop_changes():
-            await device.configure(DeviceConfig(peers=batch))
+            await device.configure(InterfaceConfig(peers=batch))
         wanted = {
             PublicKey(value.control_key): (host_prefix(IPv6Address(value.control_address)),)
             for value in table.values()
@@ -104,10 +104,10 @@ async def test_the_device_ends_with_what_the_table_says(
 
 async def test_a_server_that_relays_has_a_second_address_for_each_peer() -> None:
     server = key(77)
-    device = MemoryDevice()
+    device = MemoryInterface()
     plan = ControlPlan(server)
     plan.put(row(1))
-    await device.configure(DeviceConfig(peers=plan.pop_changes()))
+    await device.configure(InterfaceConfig(peers=plan.pop_changes()))
     allowed = tuple(map(host_prefix, (address(1), relay_address(server, address(1)))))
     assert device.peers[key(1)].allowed_ips == allowed
     for kept in (allowed, allowed[::-1]):  # devices use their own order
@@ -140,8 +140,8 @@ def test_the_key_of_a_deleted_peer_is_enrolled_again_while_the_tables_are_read()
 
 
 async def test_a_peer_was_last_heard_when_its_counter_last_rose() -> None:
-    device = MemoryDevice()
-    await device.configure(DeviceConfig(peers=(PeerConfig(key(1)), PeerConfig(key(2)))))
+    device = MemoryInterface()
+    await device.configure(InterfaceConfig(peers=(PeerConfig(key(1)), PeerConfig(key(2)))))
     last_heard = LastHeard()
 
     async def heard(now: float, rx_bytes: int, handshake: float | None) -> dict[int, float]:
@@ -166,16 +166,16 @@ def test_plain_clients_are_no_wireguard_peers() -> None:
 
 async def test_tunnels_of_an_invitation_are_for_one_host_after_the_other() -> None:
     """A used tunnel forgets its host, whatever that host's clock says, and starts no handshake."""
-    device = MemoryDevice()
+    device = MemoryInterface()
     plan = ControlPlan()
     keys = (bytes(key(7)),)
     addresses = (address(7).packed,)
     invitation = Invitation("i1", "{host}", 0, PeerSpec(), keys, addresses, 60.0, 1, replaces=0)
     plan.replace([row(1), invitation])
-    await device.configure(DeviceConfig(peers=plan.pop_changes()))
+    await device.configure(InterfaceConfig(peers=plan.pop_changes()))
     assert {*device.peers} == {key(1), key(7)}
     at_home = tuple(PeerConfig(key(number), HOME) for number in (1, 7))
-    await device.configure(DeviceConfig(peers=at_home))
+    await device.configure(InterfaceConfig(peers=at_home))
     state = await device.read()
     assert plan.endpoints(state, {}) == {key(1): HOME}
     plan.reset_silent(0.0, state)
@@ -194,7 +194,7 @@ class Rig:
     """The control interface under test, with its device, table and clock."""
 
     def __init__(self, folder: Path) -> None:
-        self.device = MemoryDevice()
+        self.device = MemoryInterface()
         self.machine = Copy()
         self.now = 1000.0
         self.saved = folder / "control-endpoints"
@@ -282,7 +282,7 @@ async def test_revoked_peers_are_removed_from_a_device_that_takes_no_more(
 
     def apply_if_there_is_room(change: PeerConfig) -> None:
         if change.key not in rig.device.peers and not change.remove and len(rig.device.peers) > 9:
-            raise DeviceError("wg", errno.EINVAL, "too many peers")
+            raise WireGuardError("wg", errno.EINVAL, "too many peers")
         apply(change)
 
     monkeypatch.setattr(rig.device, "_apply", apply_if_there_is_room)
@@ -325,7 +325,7 @@ async def test_reachable_is_who_is_enrolled_and_shook_hands(rig: Rig) -> None:
     assert await rig.peers.count_reachable() is None, "nobody has looked"
     async with rig.running(1, 2):
         assert await rig.peers.count_reachable() == 0
-        await rig.device.configure(DeviceConfig(peers=(PeerConfig(key(3)),)))
+        await rig.device.configure(InterfaceConfig(peers=(PeerConfig(key(3)),)))
         for number in (2, 3):
             rig.seen(number, handshake=1e12)
         assert await rig.peers.count_reachable() == 1

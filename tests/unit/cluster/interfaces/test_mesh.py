@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from support.fakes.device import MemoryDevice
+from support.fakes.interface import MemoryInterface
 from wgmap.addresses import Endpoint, HostPort, host_prefix
-from wgmap.wg.device import DeviceConfig, PeerConfig
+from wgmap.wg.interface import InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.mesh import (
@@ -49,15 +49,15 @@ TO_HIGH = peer_config(SERVERS["high"])
 class Side:
     """One server's plan on a device in memory."""
 
-    def __init__(self, own: PublicKey, device: MemoryDevice | None = None) -> None:
-        self.device = device or MemoryDevice()
+    def __init__(self, own: PublicKey, device: MemoryInterface | None = None) -> None:
+        self.device = device or MemoryInterface()
         self.other = HIGH if own == LOW else LOW
         self.plan = MeshPlan(own)
         self.plan.update(SERVERS)
 
     async def step(self, now: float, *, refresh_endpoints: bool = False) -> list[PeerConfig]:
         changes = self.plan.step(now, await self.device.read(), refresh_endpoints=refresh_endpoints)
-        await self.device.configure(DeviceConfig(peers=tuple(changes)))
+        await self.device.configure(InterfaceConfig(peers=tuple(changes)))
         return changes
 
     def hears(self, rx_bytes: int, endpoint: Endpoint | None = None) -> None:

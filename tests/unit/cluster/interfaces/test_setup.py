@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from support.fakes.device import MemoryDevice
+from support.fakes.interface import MemoryInterface
 from wgmap.errors import ConfigError
-from wgmap.wg.device import Device
+from wgmap.wg.interface import WireGuardInterface
 from wgmap_cluster.interfaces import setup
 
 
@@ -18,16 +18,16 @@ async def test_a_server_without_wireguard_for_a_moment_continues(
     has_wireguard = iter((False, True))
     kept = asyncio.Event()
 
-    async def opened() -> Device:
+    async def opened() -> WireGuardInterface:
         if not next(has_wireguard):
             raise ConfigError("no WireGuard")
-        return MemoryDevice()
+        return MemoryInterface()
 
-    async def step(_: Device) -> None:
+    async def step(_: WireGuardInterface) -> None:
         kept.set()
         await asyncio.sleep(60)
 
-    keeping = asyncio.create_task(setup.run_with_device(opened, step))
+    keeping = asyncio.create_task(setup.run_with_interface(opened, step))
     await asyncio.wait((keeping, asyncio.create_task(kept.wait())), return_when="FIRST_COMPLETED")
     assert not keeping.done()
     keeping.cancel()

@@ -22,14 +22,14 @@ from support.builders.state_machine import (
     register,
     server,
 )
-from support.fakes.device import MemoryDevice
+from support.fakes.interface import MemoryInterface
 from support.fakes.log import MemoryLog
 from support.fakes.responder import Client
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now
 from wgmap.config import parse
 from wgmap.errors import UnavailableError
-from wgmap.wg.device import DeviceConfig, PeerConfig
+from wgmap.wg.interface import InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster import membership_file
 from wgmap_cluster.admin.api.root import AdminApi
@@ -67,7 +67,7 @@ class Whole:
         self.config = parse(written.encode(), ServerConfig, "test")
         self.machine = Machine()
         self.log = MemoryLog(self.machine)
-        self.device = MemoryDevice()
+        self.device = MemoryInterface()
         tunnels = ControlPeers(self.device.open, self.machine, directory / "control-endpoints")
         self.replica = Replica(self.config, self.machine, self.log, self.log, tunnels)
 
@@ -157,7 +157,7 @@ async def test_a_server_that_kept_its_keys_saves_no_table_of_its_former_life(
 
 
 async def test_tunnels_stay_as_they_are_until_it_has_caught_up(whole: Whole) -> None:
-    left_over = DeviceConfig(peers=(PeerConfig(UNKNOWN_KEY, allowed_ips=()),))
+    left_over = InterfaceConfig(peers=(PeerConfig(UNKNOWN_KEY, allowed_ips=()),))
     await whole.device.configure(left_over)
     whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
     whole.log.quorum = False

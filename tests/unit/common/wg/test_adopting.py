@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from wgmap.wg import userspace
-from wgmap.wg.device import DeviceError
+from wgmap.wg.interface import WireGuardError
 from wgmap.wg.process import UserspaceBackend
 
 PROCESS = """
@@ -40,7 +40,7 @@ async def test_a_process_whose_interface_is_gone_makes_room_for_another(
     process: subprocess.Popen[bytes],
 ) -> None:
     """Another program has renamed it, or moved it elsewhere: wireguard-go keeps answering."""
-    with pytest.raises(DeviceError, match="no program to-start"):
+    with pytest.raises(WireGuardError, match="no program to-start"):
         await UserspaceBackend(program="to-start").open("wg-renamed")
     assert process.wait(10) < 0
 
@@ -51,6 +51,6 @@ async def test_a_sandboxed_daemon_leaves_the_start_to_the_service_manager(
     """Its own process could not listen, and would meanwhile take the name from systemd's."""
     monkeypatch.setattr("os.access", lambda *_: False)  # root may write anywhere
     monkeypatch.setattr("wgmap.wg.process.START_TIMEOUT_S", 1.0)
-    with pytest.raises(DeviceError, match=r"wgmap-server-wg@wg-renamed, does not run"):
+    with pytest.raises(WireGuardError, match=r"wgmap-server-wg@wg-renamed, does not run"):
         await UserspaceBackend(program="to-start").open("wg-renamed")
     assert process.wait(10) < 0

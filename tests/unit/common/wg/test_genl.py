@@ -13,7 +13,7 @@ from pyroute2.netlink.generic.wireguard import wgmsg
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.net import netlink
 from wgmap.wg import genl
-from wgmap.wg.device import DeviceConfig, PeerConfig, PeerState
+from wgmap.wg.interface import InterfaceConfig, PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 FAMILY = 30
@@ -50,7 +50,7 @@ def library(request: bytes) -> Any:
 
 class TestEncode:
     def test_a_device_as_the_library_reads_it(self) -> None:
-        config = DeviceConfig(PRIVATE, 51820, 7, (PeerConfig(KEY, V4, NETS, 25),))
+        config = InterfaceConfig(PRIVATE, 51820, 7, (PeerConfig(KEY, V4, NETS, 25),))
         (request,) = genl.set_device(FAMILY, "wg0", config)
         message = library(request)
         assert message["header"]["type"] == FAMILY
@@ -69,7 +69,7 @@ class TestEncode:
         assert allowed == ["10.66.2.0/24", "fd66:2::/64"]
 
     def test_an_ipv6_endpoint_as_the_library_reads_it(self) -> None:
-        (request,) = genl.set_device(FAMILY, "wg0", DeviceConfig(peers=(PeerConfig(KEY, V6),)))
+        (request,) = genl.set_device(FAMILY, "wg0", InterfaceConfig(peers=(PeerConfig(KEY, V6),)))
         (peer,) = library(request).get_attr("WGDEVICE_A_PEERS")
         endpoint = peer.get_attr("WGPEER_A_ENDPOINT")
         assert (endpoint["addr"], endpoint["port"]) == ("2001:db8::1", 51821)
@@ -84,17 +84,19 @@ class TestEncode:
         ],
     )
     def test_flags(self, peer: PeerConfig, flags: int) -> None:
-        (request,) = genl.set_device(FAMILY, "wg0", DeviceConfig(peers=(peer,)))
+        (request,) = genl.set_device(FAMILY, "wg0", InterfaceConfig(peers=(peer,)))
         (found,) = library(request).get_attr("WGDEVICE_A_PEERS")
         assert found.get_attr("WGPEER_A_FLAGS") == flags
 
     def test_nothing_to_change_is_still_a_request(self) -> None:
-        (request,) = genl.set_device(FAMILY, "wg0", DeviceConfig())
+        (request,) = genl.set_device(FAMILY, "wg0", InterfaceConfig())
         assert library(request).get_attr("WGDEVICE_A_IFNAME") == "wg0"
 
     def test_many_peers_go_in_bounded_messages_in_their_order(self) -> None:
         keys = [PublicKey(number.to_bytes(32, "big")) for number in range(1, 1203)]
-        config = DeviceConfig(PRIVATE, peers=tuple(PeerConfig(key, V6, NETS, 25) for key in keys))
+        config = InterfaceConfig(
+            PRIVATE, peers=tuple(PeerConfig(key, V6, NETS, 25) for key in keys)
+        )
         requests = genl.set_device(FAMILY, "wg0", config)
         assert all(len(request) < 65536 for request in requests)
         found = [
@@ -105,12 +107,12 @@ class TestEncode:
         assert found == keys
         with_key = [r for r in requests if library(r).get_attr("WGDEVICE_A_PRIVATE_KEY")]
         assert with_key == requests[:1]
-        removals = DeviceConfig(peers=tuple(PeerConfig(key, remove=True) for key in keys))
+        removals = InterfaceConfig(peers=tuple(PeerConfig(key, remove=True) for key in keys))
         assert len(genl.set_device(FAMILY, "wg0", removals)) == 3
 
     def test_more_prefixes_than_one_message_carries(self) -> None:
         nets = tuple(ipaddress.ip_network((0x0A000000 + n, 32)) for n in range(2100))
-        config = DeviceConfig(peers=(PeerConfig(KEY, allowed_ips=nets),))
+        config = InterfaceConfig(peers=(PeerConfig(KEY, allowed_ips=nets),))
         flags = []
         found = []
         for request in genl.set_device(FAMILY, "wg0", config):
@@ -123,14 +125,14 @@ class TestEncode:
     def test_a_zone_must_be_a_number(self) -> None:
         named = Endpoint(ipaddress.ip_address("fe80::1%eth0"), 1)
         with pytest.raises(netlink.FormatError, match="zone"):
-            genl.set_device(FAMILY, "wg0", DeviceConfig(peers=(PeerConfig(KEY, named),)))
+            genl.set_device(FAMILY, "wg0", InterfaceConfig(peers=(PeerConfig(KEY, named),)))
 
 
 class TestParse:
     @given(st.lists(peers, max_size=6, unique_by=lambda peer: peer.key))
     def test_what_is_set_comes_back(self, states: list[PeerState]) -> None:
         """A dump has the same attributes as a set request, so the request can serve as a dump."""
-        config = DeviceConfig(
+        config = InterfaceConfig(
             listen_port=51820,
             peers=tuple(
                 PeerConfig(p.key, p.endpoint, p.allowed_ips, keepalive_s=p.keepalive_s)
@@ -154,7 +156,7 @@ class TestParse:
         nets: tuple[IPNetwork, ...] = tuple(
             ipaddress.ip_network((0x0A000000 + n, 32)) for n in range(1200)
         )
-        config = DeviceConfig(peers=(PeerConfig(KEY, V4, nets, 25),))
+        config = InterfaceConfig(peers=(PeerConfig(KEY, V4, nets, 25),))
         messages = [m for r in genl.set_device(FAMILY, "wg0", config) for m in genl.parse(r)]
         peer = genl.read_state("wg0", messages, {}).peers[KEY]
         assert (peer.allowed_ips, peer.endpoint, peer.keepalive_s) == (nets, V4, 25)

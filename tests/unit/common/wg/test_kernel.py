@@ -7,8 +7,8 @@ import pytest
 
 from wgmap.addresses import Endpoint
 from wgmap.wg import genl
-from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
-from wgmap.wg.kernel import Channel, KernelDevice
+from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError
+from wgmap.wg.kernel import Channel, KernelInterface
 from wgmap.wg.keys import PublicKey
 
 KEY, OTHER = (PublicKey(bytes(31) + end) for end in (b"1", b"2"))
@@ -20,21 +20,21 @@ class Changing(Channel):
 
     async def _exchange(self, request: bytes) -> list[genl.Message]:
         assert request
-        [data] = genl.set_device(0, "wg0", DeviceConfig(peers=(PeerConfig(KEY, HOME),)))
+        [data] = genl.set_device(0, "wg0", InterfaceConfig(peers=(PeerConfig(KEY, HOME),)))
         return [*genl.parse(data), genl.Message(0, code=0, interrupted=True)]
 
 
 async def test_what_an_interrupted_listing_has_is_known_and_what_it_lacks_is_not() -> None:
-    device = KernelDevice("wg0", Changing())
+    device = KernelInterface("wg0", Changing())
     dump = await device.dump()
     peer = dump.peer(KEY)
     assert peer is not None
     assert peer.endpoint == HOME
     assert dump.rx_bytes(KEY) == peer.rx_bytes
     for read in (dump.peer, dump.handshake_s, dump.rx_bytes):
-        with pytest.raises(DeviceError) as caught:
+        with pytest.raises(WireGuardError) as caught:
             read(OTHER)
         assert caught.value.errno == errno.EAGAIN
-    with pytest.raises(DeviceError, match="cannot read"):
+    with pytest.raises(WireGuardError, match="cannot read"):
         await device.read()
     await device.close()

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from wgmap.addresses import Endpoint
 from wgmap.wg import uapi
-from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig, PeerState
+from wgmap.wg.interface import InterfaceConfig, PeerConfig, PeerState, WireGuardError
 from wgmap.wg.keys import KEY_BYTES, PrivateKey, PublicKey
 
 KEY = PublicKey(bytes(range(32)))
@@ -54,7 +54,7 @@ def text_of(state: PeerState) -> str:
 
 class TestEncode:
     def test_a_whole_configuration(self) -> None:
-        config = DeviceConfig(
+        config = InterfaceConfig(
             private_key=PRIVATE,
             listen_port=51820,
             fwmark=7,
@@ -84,18 +84,20 @@ class TestEncode:
         ]
 
     def test_what_is_not_named_is_not_written(self) -> None:
-        assert uapi.encode(DeviceConfig()) == b"set=1\n\n"
-        assert uapi.encode(DeviceConfig(peers=(PeerConfig(KEY),))) == (
+        assert uapi.encode(InterfaceConfig()) == b"set=1\n\n"
+        assert uapi.encode(InterfaceConfig(peers=(PeerConfig(KEY),))) == (
             f"set=1\npublic_key={KEY.hex()}\n\n".encode()
         )
 
     def test_no_prefix_is_not_the_same_as_unchanged_prefixes(self) -> None:
-        request = uapi.encode(DeviceConfig(peers=(PeerConfig(KEY, allowed_ips=()),)))
+        request = uapi.encode(InterfaceConfig(peers=(PeerConfig(KEY, allowed_ips=()),)))
         assert b"replace_allowed_ips=true" in request
         assert b"allowed_ip=" not in request
 
     def test_the_handshake_reset_keeps_its_order(self) -> None:
-        config = DeviceConfig(peers=(PeerConfig(KEY, remove=True), PeerConfig(KEY, keepalive_s=1)))
+        config = InterfaceConfig(
+            peers=(PeerConfig(KEY, remove=True), PeerConfig(KEY, keepalive_s=1))
+        )
         assert uapi.encode(config).decode().splitlines()[1:5] == [
             f"public_key={KEY.hex()}",
             "remove=true",
@@ -106,7 +108,7 @@ class TestEncode:
     def test_a_zone_cannot_smuggle_a_line(self) -> None:
         endpoint = Endpoint(ipaddress.ip_address("fe80::1%x\nprivate_key=00"), 1)
         with pytest.raises(uapi.UapiError, match="no endpoint"):
-            uapi.encode(DeviceConfig(peers=(PeerConfig(KEY, endpoint),)))
+            uapi.encode(InterfaceConfig(peers=(PeerConfig(KEY, endpoint),)))
 
 
 class TestParse:
@@ -126,7 +128,9 @@ class TestParse:
         wanted = tuple(
             PeerConfig(p.key, p.endpoint, p.allowed_ips, keepalive_s=p.keepalive_s) for p in peers
         )
-        lines = uapi.encode(DeviceConfig(listen_port=1, peers=wanted)).decode().splitlines()[1:-1]
+        lines = (
+            uapi.encode(InterfaceConfig(listen_port=1, peers=wanted)).decode().splitlines()[1:-1]
+        )
         kept = [line for line in lines if line != "replace_allowed_ips=true"]
         state = uapi.parse_state("wg0", "\n".join([*kept, "errno=0\n\n"]).encode(), {})
         got = tuple(
@@ -173,7 +177,7 @@ class TestParse:
                 assert [peer.rx_bytes for peer in found if peer] == [key[-1] for key in keys]
 
     def test_a_look_at_an_answer_that_is_none(self) -> None:
-        with pytest.raises(DeviceError) as caught:
+        with pytest.raises(WireGuardError) as caught:
             uapi.parse_dump("wg0", b"errno=-5\n\n")
         assert caught.value.errno == errno.EIO
         for wrong in (b"", b"\n\n", f"public_key={KEY.hex()}\n\n".encode()):
@@ -186,11 +190,11 @@ class TestParse:
             keys = "".join(f"public_key={key.hex()}\n" for key in (KEY, other)).encode()
             dump = uapi.parse_dump("wg0", keys + line + b"\nerrno=0\n\n")
             assert dump.peer(KEY) is not None
-            with pytest.raises(DeviceError) as caught:
+            with pytest.raises(WireGuardError) as caught:
                 dump.peer(other)
             assert caught.value.errno == errno.EPROTO
         answer = f"public_key={KEY.hex()}\nlast_handshake_time_sec=x\nerrno=0\n\n".encode()
-        with pytest.raises(DeviceError):
+        with pytest.raises(WireGuardError):
             uapi.parse_dump("wg0", answer).handshake_s(KEY)
         answer = f"public_key={KEY.hex()}\nendpoint=192.0.2.1:0\nerrno=0\n\n".encode()
         peer = uapi.parse_dump("wg0", answer).peer(KEY)
@@ -204,7 +208,7 @@ class TestParse:
     def test_the_errno_is_kept(self) -> None:
         assert uapi.parse_errno(b"errno=-22\n\n") == errno.EINVAL
         assert uapi.parse_errno(b"errno=98\n\n") == errno.EADDRINUSE
-        with pytest.raises(DeviceError) as caught:
+        with pytest.raises(WireGuardError) as caught:
             uapi.parse_state("wg0", b"errno=-5\n\n", {})
         assert caught.value.errno == errno.EIO
 
@@ -267,7 +271,7 @@ class TestParse:
     def parse_or_refuse(data: bytes) -> None:
         try:
             state = uapi.parse_state("wg0", data, {})
-        except (uapi.UapiError, DeviceError):
+        except (uapi.UapiError, WireGuardError):
             return
         assert all(key == peer.key for key, peer in state.peers.items())
 

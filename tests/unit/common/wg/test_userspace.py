@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from wgmap.wg import userspace
-from wgmap.wg.device import DeviceConfig, DeviceError
-from wgmap.wg.userspace import Connection, UserspaceDevice
+from wgmap.wg.interface import InterfaceConfig, WireGuardError
+from wgmap.wg.userspace import Connection, UserspaceInterface
 
-CHANGE = DeviceConfig(listen_port=1)
+CHANGE = InterfaceConfig(listen_port=1)
 
 
 class Process(asyncio.Protocol):
@@ -37,10 +37,10 @@ async def test_a_device_is_usable_after_a_change_that_was_not_answered_in_time(
     monkeypatch.setattr(userspace, "REQUEST_TIMEOUT_S", 0.05)
     path = userspace.socket_path("wg0")
     async with await asyncio.get_running_loop().create_unix_server(Process, path):
-        device = UserspaceDevice("wg0", await Connection.open("wg0"))
+        device = UserspaceInterface("wg0", await Connection.open("wg0"))
         late = device.begin(CHANGE)
         assert late is not None
-        with pytest.raises(DeviceError) as caught:
+        with pytest.raises(WireGuardError) as caught:
             await late
         assert caught.value.errno == errno.ETIMEDOUT
         monkeypatch.setattr(Process, "answers", True)
@@ -57,11 +57,11 @@ async def test_a_port_that_another_program_has_is_refused_while_the_link_is_down
     monkeypatch.setattr(Process, "answers", True)
     path = userspace.socket_path("wg0")
     async with await asyncio.get_running_loop().create_unix_server(Process, path):
-        device = UserspaceDevice("wg0", await Connection.open("wg0"))
+        device = UserspaceInterface("wg0", await Connection.open("wg0"))
         with socket.socket(type=socket.SOCK_DGRAM) as other:
             other.bind(("", 0))
-            change = DeviceConfig(listen_port=other.getsockname()[1])
-            with pytest.raises(DeviceError) as caught:
+            change = InterfaceConfig(listen_port=other.getsockname()[1])
+            with pytest.raises(WireGuardError) as caught:
                 await (device.begin(change) or asyncio.sleep(0))
             assert caught.value.errno == errno.EADDRINUSE
             monkeypatch.setattr(Process, "port", change.listen_port)  # it is the device's own

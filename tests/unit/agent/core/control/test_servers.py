@@ -172,7 +172,7 @@ def idle(control: Control, start: int, end: int, alive: set[str]) -> int:
     """Let time pass while WireGuard works on all servers; return the number of requests."""
     count = 0
     for at in range(start, end):
-        control.servers.on_device_dump(at, handshakes(at // 20 * 20, *SERVERS))
+        control.servers.on_interface_dump(at, handshakes(at // 20 * 20, *SERVERS))
         for name, message in control.sent():
             count += isinstance(message, MapRequest)
             if name in alive and isinstance(message, MapRequest):

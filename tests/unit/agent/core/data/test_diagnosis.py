@@ -9,7 +9,7 @@ import pytest
 from support.core_control import EPOCH
 from support.sim.agents.keys import key_of
 from wgmap.addresses import Endpoint
-from wgmap.wg.device import PeerState
+from wgmap.wg.interface import PeerState
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.agreement import Step, Sync
 from wgmap_agent.core.data.diagnosis import SEARCH_S, diagnose
@@ -42,7 +42,7 @@ def problem_of(tunnel: Tunnel, now: float = 10.0) -> Problem:
 
 def silent_tunnel() -> Tunnel:
     tunnel = tunnel_after(Event.PACKET, Event.SESSION)
-    tunnel.on_device_dump(PeerState(KEY, DIRECT, (), 0, EPOCH, 0, 1000), 1.0, 1.0)
+    tunnel.on_interface_dump(PeerState(KEY, DIRECT, (), 0, EPOCH, 0, 1000), 1.0, 1.0)
     return tunnel
 
 
@@ -69,7 +69,7 @@ def test_a_reset_that_the_peer_begins_and_abandons_is_no_problem() -> None:
     tunnel.on_sync(0.0, Sync(4, 0, Step.OFF))
     tunnel.on_sync(0.01, Sync(4, tunnel.handshake.agreement.ours, Step.OFF))
     assert tunnel.peer() is None
-    tunnel.on_device_dump(None, 0.02, 0.02)
+    tunnel.on_interface_dump(None, 0.02, 0.02)
     assert diagnose(4.0, tunnel, SETTINGS) is None
 
 

@@ -14,7 +14,7 @@ from support.sim.agents.kernel import KINDS
 from support.sim.agents.lab import Lab, start_lab
 from support.sim.agents.network import ALWAYS, Captured, Fault
 from wgmap.addresses import Endpoint
-from wgmap.wg.device import DeviceState, PeerState
+from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap_agent.core.data.early_crypto import MessageType, Secrets, read_header
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Interface, Kind, StateChange
@@ -151,7 +151,7 @@ EVENTS = (
     "on_packet",
     "on_server_message",
     "on_peer_message",
-    "on_device_dump",
+    "on_interface_dump",
     "on_kernel_state",
     "on_change_failed",
     "on_addresses",
@@ -212,13 +212,13 @@ def happen(lab: Lab, name: str, rng: random.Random, real_messages: list[bytes]) 
         rng.randrange(999),
         rng.randrange(999),
     )
-    state = DeviceState("x", rng.choice((None, alice.data_key)), 0, {peer.key: peer})
+    state = InterfaceState("x", rng.choice((None, alice.data_key)), 0, {peer.key: peer})
     server = lab.servers[0].info.control_address
     values: dict[str, tuple[Any, ...]] = {
         "on_packet": (rng.choice((data, ip_packet(alice.eid, bob.eid, data))),),
         "on_server_message": (rng.choice((server, bob.control_address)), data),
         "on_peer_message": (rng.choice((FAR, bob.endpoint)), data),
-        "on_device_dump": (lab.now - rng.random(), rng.choice(list(Interface)[1:]), state),
+        "on_interface_dump": (lab.now - rng.random(), rng.choice(list(Interface)[1:]), state),
         "on_kernel_state": ({}, KINDS),
         "on_change_failed": (StateChange(Kind.ROUTE, bob.prefixes[0], None, None), "error"),
         "on_addresses": (rng.choice(((), (FAR.address,), alice.addresses)),),

@@ -89,9 +89,9 @@ def test_the_endpoint_in_use_stays_while_the_servers_name_it() -> None:
 def test_wireguard_is_followed_but_not_right_after_a_change() -> None:
     path = make_path()
     path.on_answer(1.0, B)
-    path.on_device_dump(1.2, 1.2, A)
+    path.on_interface_dump(1.2, 1.2, A)
     assert path.endpoint == B
-    path.on_device_dump(1.6, 1.6, ELSEWHERE)
+    path.on_interface_dump(1.6, 1.6, ELSEWHERE)
     assert path.endpoint == ELSEWHERE
 
 
@@ -150,10 +150,10 @@ def test_wireguard_is_not_followed_to_a_relay_while_the_peer_answers_directly() 
     """A handshake that began on the relay, or data on its way there, leads WireGuard back."""
     path = path_through_nat()
     path.on_answer(1.0, A)
-    path.on_device_dump(2.0, 1.9, RELAY)
+    path.on_interface_dump(2.0, 1.9, RELAY)
     assert (path.endpoint, path.abandoned_relay, path.changed_at) == (A, RELAY, 2.0)
     path.search()  # The peer hears nothing, so the relay may be its only way by now.
-    path.on_device_dump(3.0, 2.9, RELAY)
+    path.on_interface_dump(3.0, 2.9, RELAY)
     assert path.is_relayed
 
 
@@ -176,6 +176,6 @@ def test_a_relay_that_wireguard_returned_to_is_soon_left_again() -> None:
     path = path_through_nat()
     assert path.on_answer(1.0, B)
     path.search()
-    path.on_device_dump(2.0, 2.0, RELAY)
+    path.on_interface_dump(2.0, 2.0, RELAY)
     assert path.is_relayed
     assert path.try_better(2.0 + RELAY_RETRY_S)

@@ -9,7 +9,7 @@ import pytest
 from support.core_control import EPOCH
 from support.sim.agents.keys import key_of
 from wgmap.addresses import Endpoint
-from wgmap.wg.device import PeerState
+from wgmap.wg.interface import PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.agreement import Step, Sync
@@ -61,7 +61,7 @@ def consent(tunnel: Tunnel, now: float, step: Step) -> None:
 def pass_deadline(tunnel: Tunnel) -> float:
     """Deliver a dump without a session from just after the deadline, and return its time."""
     now = tunnel.deadline + 0.001
-    tunnel.on_device_dump(dump(), now, now)
+    tunnel.on_interface_dump(dump(), now, now)
     return now
 
 
@@ -81,9 +81,9 @@ def test_each_event_does_what_the_table_says(event: Event, phase: Phase) -> None
 def test_only_the_lower_key_initiates_at_once(own_key: PublicKey, is_first: bool) -> None:
     tunnel = make_tunnel(own_key=own_key)
     tunnel.on(Event.CONTACT, 0.0)
-    tunnel.on_device_dump(dump(), 0.001, 0.002)
+    tunnel.on_interface_dump(dump(), 0.001, 0.002)
     assert not entry(tunnel).keepalive_s, "the peer's device may not know us yet"
-    tunnel.on_device_dump(dump(), 0.011, 0.012)
+    tunnel.on_interface_dump(dump(), 0.011, 0.012)
     assert bool(entry(tunnel).keepalive_s) is is_first
 
 
@@ -96,7 +96,7 @@ def test_the_higher_key_initiates_after_its_deadline_without_a_reset() -> None:
 
 def test_a_failed_handshake_is_not_reset_without_consent() -> None:
     tunnel = make_tunnel(Phase.PENDING)
-    tunnel.on_device_dump(dump(), 0.02, 0.02)
+    tunnel.on_interface_dump(dump(), 0.02, 0.02)
     pass_deadline(tunnel)
     assert tunnel.handshake.is_sync_due
     assert entry(tunnel).reset == 0
@@ -105,14 +105,14 @@ def test_a_failed_handshake_is_not_reset_without_consent() -> None:
 def test_a_handshake_that_was_not_started_has_not_failed() -> None:
     """A device with thousands of peers is seldom read: the first dump may follow the deadline."""
     tunnel = make_tunnel(Phase.PENDING)
-    tunnel.on_device_dump(dump(), 1.0, 1.1)
+    tunnel.on_interface_dump(dump(), 1.0, 1.1)
     assert entry(tunnel).keepalive_s
     assert (entry(tunnel).reset, tunnel.take_actions()) == (0, set())
 
 
 def test_a_dump_from_before_the_phase_is_ignored() -> None:
     tunnel = make_tunnel(Phase.PENDING, now=5.0)
-    tunnel.on_device_dump(dump(handshake=EPOCH), 4.9, 5.1)
+    tunnel.on_interface_dump(dump(handshake=EPOCH), 4.9, 5.1)
     assert tunnel.phase is Phase.PENDING
 
 
@@ -130,10 +130,10 @@ def test_a_handshake_counts_only_after_the_reset() -> None:
     tunnel = make_tunnel(Phase.UP)
     tunnel.on(Event.LOST, 10.0)
     now = pass_deadline(tunnel)
-    tunnel.on_device_dump(dump(handshake=EPOCH), now + 0.01, now + 0.01)
+    tunnel.on_interface_dump(dump(handshake=EPOCH), now + 0.01, now + 0.01)
     assert tunnel.status(now).state == "pending"
     consent(tunnel, now + 0.02, Step.GONE)
-    tunnel.on_device_dump(dump(handshake=EPOCH + 1), now + 0.03, now + 0.03)
+    tunnel.on_interface_dump(dump(handshake=EPOCH + 1), now + 0.03, now + 0.03)
     assert tunnel.phase is Phase.UP
 
 
@@ -162,11 +162,11 @@ def test_a_new_key_is_installed_even_if_the_peer_never_agrees() -> None:
 def test_unanswered_data_is_doubted_and_then_lost_but_keepalives_are_not() -> None:
     tunnel = make_tunnel(Phase.UP)
     for second in range(1, 60):
-        tunnel.on_device_dump(dump(tx=32 * second), second, second)
+        tunnel.on_interface_dump(dump(tx=32 * second), second, second)
     assert tunnel.take_actions() == set()
     actions = {}
     for second in range(60, 76):
-        tunnel.on_device_dump(dump(tx=2000 + 100 * second), second, second)
+        tunnel.on_interface_dump(dump(tx=2000 + 100 * second), second, second)
         if taken := tunnel.take_actions():
             actions[second] = taken
     assert actions == {
@@ -179,14 +179,14 @@ def test_unanswered_data_is_doubted_and_then_lost_but_keepalives_are_not() -> No
 def test_the_age_of_a_handshake_does_not_follow_the_wall_clock(step_s: float) -> None:
     """Many machines set their clock soon after the boot, when the agent already runs."""
     tunnel = make_tunnel(Phase.UP)
-    tunnel.on_device_dump(dump(handshake=EPOCH + step_s + 100.0), 100.0, 100.0)
+    tunnel.on_interface_dump(dump(handshake=EPOCH + step_s + 100.0), 100.0, 100.0)
     assert tunnel.status(160.0).last_handshake_s == 60.0
 
 
 def test_traffic_in_one_direction_keeps_a_tunnel_in_use() -> None:
     tunnel = make_tunnel(Phase.UP)
     for second in range(1, 170):  # WireGuard answers with a keepalive every 10 s.
-        tunnel.on_device_dump(dump(rx=32 * (second // 10), tx=1000 * second), second, second)
+        tunnel.on_interface_dump(dump(rx=32 * (second // 10), tx=1000 * second), second, second)
     tunnel.on(Event.EXPIRED, 170.0)
     assert tunnel.deadline == 169.0 + SETTINGS.idle_timeout_s
 
@@ -203,11 +203,11 @@ def test_a_peer_that_never_answers_is_given_up_as_configured(timeout_s: float) -
 
 def test_a_peer_that_moves_is_followed() -> None:
     tunnel = make_tunnel(Phase.UP)
-    tunnel.on_device_dump(replace(dump(), endpoint=THERE), 5.0, 5.0)
+    tunnel.on_interface_dump(replace(dump(), endpoint=THERE), 5.0, 5.0)
     assert entry(tunnel).endpoint == THERE
     tunnel.on_mapping(6.0, replace(MAPPING, endpoints=(THERE, HERE)))
     assert tunnel.take_actions() == {Action.WAKE}
-    tunnel.on_device_dump(dump(), 5.9, 6.1)  # This dump was requested before the change.
+    tunnel.on_interface_dump(dump(), 5.9, 6.1)  # This dump was requested before the change.
     assert entry(tunnel).endpoint == THERE
 
 

@@ -1,4 +1,4 @@
-"""The interface to a WireGuard device, which the kernel and wireguard-go backends implement.
+"""A WireGuard interface, as the backends for the kernel and for wireguard-go provide it.
 
 A configuration is always incremental: fields left at their default and peers that are not listed
 stay as they are.
@@ -19,19 +19,19 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 TRIGGER_KEEPALIVE_S = 25
 
 
-class DeviceError(WgmapError):
-    """A device refused a change or no longer exists; ``errno`` is the error code."""
+class WireGuardError(WgmapError):
+    """An interface refused a change or no longer exists; ``errno`` is the error code."""
 
-    def __init__(self, device: str, code: int, reason: str) -> None:
-        self.device = device
+    def __init__(self, interface: str, code: int, reason: str) -> None:
+        self.interface = interface
         self.errno = code
         name = errno.errorcode.get(code, str(code))
-        super().__init__(f"{device}: {reason}: {os.strerror(code)} ({name})")
+        super().__init__(f"{interface}: {reason}: {os.strerror(code)} ({name})")
 
 
 @dataclass(frozen=True, slots=True)
 class PeerConfig:
-    """A change to one peer of a device; None means unchanged."""
+    """A change to one peer of an interface; None means unchanged."""
 
     key: PublicKey
     endpoint: Endpoint | None = None
@@ -42,8 +42,8 @@ class PeerConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class DeviceConfig:
-    """A change to a device. Its peers are applied in order.
+class InterfaceConfig:
+    """A change to an interface. Its peers are applied in order.
 
     Removing a peer and adding the same key again resets its handshake state at once.
     """
@@ -56,7 +56,7 @@ class DeviceConfig:
 
 @dataclass(frozen=True, slots=True)
 class PeerState:
-    """The state of one peer of a device."""
+    """The state of one peer of an interface."""
 
     key: PublicKey
     endpoint: Endpoint | None
@@ -68,8 +68,8 @@ class PeerState:
 
 
 @dataclass(frozen=True, slots=True)
-class DeviceState:
-    """The state of a device: its key, port, firewall mark and peers."""
+class InterfaceState:
+    """The state of an interface: its key, port, firewall mark and peers."""
 
     name: str
     public_key: PublicKey | None
@@ -79,16 +79,16 @@ class DeviceState:
 
 
 class Dump(Protocol):
-    """A dump of all peers of a device, of which each is parsed only when it is accessed.
+    """A dump of all peers of an interface, of which each is parsed only when it is accessed.
 
     WireGuard can only dump all peers at once. Most callers need just a few, and parsing a peer
     takes longer than finding it.
     """
 
     def peer(self, key: PublicKey) -> PeerState | None:
-        """Return the state of a peer, or None if the device does not have it.
+        """Return the state of a peer, or None if the interface does not have it.
 
-        Raises DeviceError: EPROTO for invalid data, or EAGAIN if the peer is missing from a dump
+        Raises WireGuardError: EPROTO for invalid data, or EAGAIN if the peer is missing from a dump
         that was interrupted by changes.
         """
         ...
@@ -96,7 +96,7 @@ class Dump(Protocol):
     def handshake_s(self, key: PublicKey) -> int:
         """Return the time of a peer's last handshake in whole seconds since 1970, or 0 for never.
 
-        This is meant for callers that check every peer. Raises DeviceError as ``peer`` does.
+        This is meant for callers that check every peer. Raises WireGuardError as ``peer`` does.
         """
         ...
 
@@ -105,7 +105,7 @@ class Dump(Protocol):
         ...
 
 
-class Device(Protocol):
+class WireGuardInterface(Protocol):
     """An existing WireGuard interface."""
 
     @property
@@ -113,31 +113,31 @@ class Device(Protocol):
         """The interface's name."""
         ...
 
-    async def configure(self, config: DeviceConfig) -> None:
-        """Apply a change. Raises DeviceError."""
+    async def configure(self, config: InterfaceConfig) -> None:
+        """Apply a change. Raises WireGuardError."""
         ...
 
-    def begin(self, config: DeviceConfig) -> Awaitable[None] | None:
+    def begin(self, config: InterfaceConfig) -> Awaitable[None] | None:
         """Apply a change synchronously if possible. This is on the path of every first packet.
 
         Returns None if the change is applied. Otherwise await the result before the next request.
-        Either step may raise DeviceError.
+        Either step may raise WireGuardError.
         """
         ...
 
-    async def read(self) -> DeviceState:
-        """Return the whole state, in time proportional to the peers. Raises DeviceError."""
+    async def read(self) -> InterfaceState:
+        """Return the whole state, in time proportional to the peers. Raises WireGuardError."""
         ...
 
     async def dump(self) -> Dump:
-        """Dump the device, to inspect some of its peers. Raises DeviceError.
+        """Dump the interface, to inspect some of its peers. Raises WireGuardError.
 
-        For the caller this costs a thirtieth of ``read``. For the device it costs the same.
+        For the caller this costs a thirtieth of ``read``. For the interface it costs the same.
         """
         ...
 
     async def close(self) -> None:
-        """Release the device. The interface and its tunnels stay up."""
+        """Release this handle. The interface and its tunnels stay up."""
         ...
 
 
@@ -146,8 +146,8 @@ class Backend(Protocol):
 
     name: str
 
-    async def open(self, interface: str) -> Device:
-        """Adopt the interface if it works, or create it. Raises DeviceError.
+    async def open(self, interface: str) -> WireGuardInterface:
+        """Adopt the interface if it works, or create it. Raises WireGuardError.
 
         The interface outlives the caller, and so does its wireguard-go process, if it has one.
         """

@@ -1,4 +1,4 @@
-"""An in-memory WireGuard device that keeps peers as a real one does, and can fail on demand."""
+"""An in-memory WireGuard interface that keeps peers as a real one does, and can fail on demand."""
 
 import asyncio
 import errno
@@ -6,21 +6,21 @@ from collections.abc import Awaitable
 from dataclasses import replace
 from typing import Self
 
-from wgmap.wg.device import (
-    DeviceConfig,
-    DeviceError,
-    DeviceState,
+from wgmap.wg.interface import (
     Dump,
+    InterfaceConfig,
+    InterfaceState,
     PeerConfig,
     PeerState,
+    WireGuardError,
 )
 from wgmap.wg.keys import PublicKey
 
 
 class StateDump:
-    """A dump that is backed by a DeviceState."""
+    """A dump that is backed by an InterfaceState."""
 
-    def __init__(self, state: DeviceState) -> None:
+    def __init__(self, state: InterfaceState) -> None:
         self._peers = state.peers
 
     def peer(self, key: PublicKey) -> PeerState | None:
@@ -37,48 +37,48 @@ class StateDump:
         return 0 if peer is None else int(peer.last_handshake or 0)
 
 
-class MemoryDevice:
-    """A fake device: it applies differences, and each prefix belongs to one peer."""
+class MemoryInterface:
+    """A fake interface: it applies differences, and each prefix belongs to one peer."""
 
     def __init__(self, name: str = "wg") -> None:
         self.name = name
         self.peers = dict[bytes, PeerState]()
-        self.log: list[DeviceConfig] = []
+        self.log: list[InterfaceConfig] = []
         self.reads = 0
         self.slow = False
         self.read_s = 0.0
         self.refuses: int | None = None  # an errno
 
     async def open(self) -> Self:
-        """Return this device, reopening it if it was closed."""
+        """Return this interface, reopening it if it was closed."""
         if self.refuses == errno.EBADF:
             self.refuses = None
         return self
 
-    def begin(self, config: DeviceConfig) -> Awaitable[None] | None:
+    def begin(self, config: InterfaceConfig) -> Awaitable[None] | None:
         """Apply a difference at once; if ``slow`` is set, return an awaitable that applies it."""
         if self.slow:
             return self.configure(config)
         self._configure(config)
         return None
 
-    async def configure(self, config: DeviceConfig) -> None:
+    async def configure(self, config: InterfaceConfig) -> None:
         """Apply a difference."""
         self._configure(config)
 
-    def _configure(self, config: DeviceConfig) -> None:
+    def _configure(self, config: InterfaceConfig) -> None:
         if self.refuses is not None:
-            raise DeviceError(self.name, self.refuses, "refused")
+            raise WireGuardError(self.name, self.refuses, "refused")
         self.log.append(config)
         for change in config.peers:
             self._apply(change)
 
-    async def read(self) -> DeviceState:
+    async def read(self) -> InterfaceState:
         """Return a snapshot, after ``read_s`` seconds."""
         if self.refuses is not None:
-            raise DeviceError(self.name, self.refuses, "refused")
+            raise WireGuardError(self.name, self.refuses, "refused")
         self.reads += 1
-        state = DeviceState(self.name, None, 0, {peer.key: peer for peer in self.peers.values()})
+        state = InterfaceState(self.name, None, 0, {peer.key: peer for peer in self.peers.values()})
         await asyncio.sleep(self.read_s)
         return state
 
