@@ -2,10 +2,9 @@
 
 Replies (packets and messages) are sent at once. Effects (changes of interfaces, routes and the
 disk) are applied slightly later, so that they do not take the processor from an application that
-waits for a reply. One task applies effects in order and dumps the interfaces. A second one does the
-slow work for which no packet waits: it rereads the kernel's state, and changes links, routes and
-rules. The routes of tunnels come last and in batches, because a peer can change its prefixes
-without end. "Early" messages carry packets between two agents while their tunnel is not up yet.
+waits for a reply. One task applies effects in order and dumps the interfaces. The slow work for
+which no packet waits is left to ``upkeep``. "Early" messages carry packets between two agents while
+their tunnel is not up yet.
 
 An unexpected exception is a bug and ends the process. The tunnels stay up, and the next start
 reconciles them.
@@ -16,16 +15,15 @@ import errno
 import random
 import secrets
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from contextlib import AsyncExitStack, closing, contextmanager
 from enum import Enum
 from functools import partial
 from ipaddress import IPv6Address
 from typing import Any, NoReturn, TypeVar
 
-from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
+from wgmap.addresses import Endpoint, IPNetwork, host_prefix
 from wgmap.clock import now
 from wgmap.daemon import tcp_listener
-from wgmap.daemon.log import Log
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import rawport, resolver, udp
 from wgmap.net.errors import NetworkError, suppress_errno
@@ -34,7 +32,7 @@ from wgmap.net.resolver import Addresses, Resolver
 from wgmap.protocol import parts
 from wgmap.protocol.following import Answer
 from wgmap.wg import probe
-from wgmap.wg.interface import InterfaceState, WireGuardError
+from wgmap.wg.interface import WireGuardError
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
@@ -45,38 +43,29 @@ from wgmap_agent.core.types import (
     Entry,
     Interface,
     InterfaceEntry,
-    Kind,
     Replies,
     StateChange,
     TlsLink,
 )
-from wgmap_agent.host import desired, forwarding, membership, routing
+from wgmap_agent.host import desired, membership
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.enforcement import Enforcement
 from wgmap_agent.host.inbox import Inbox, receive_from_server
-from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
+from wgmap_agent.host.kernel import KINDS, Changed, open_kernel
 from wgmap_agent.host.names import underlay_dns
 from wgmap_agent.host.names.service import Names
 from wgmap_agent.host.packets import PacketSocket, Tun, send_error
 from wgmap_agent.host.store import DATA_KEY, Store, wall_time
 from wgmap_agent.host.tls_links import TlsLinks
+from wgmap_agent.host.upkeep import Upkeep, log_change
 from wgmap_agent.host.wireguard import WireGuard
 
 EFFECTS_DELAY_S = 0.005  # from a reply until the effects are applied
-SETTLE_S = 0.01  # from a kernel event until the state is read, because events come in bursts
-# The shortest time between two scans of the underlay while other programs keep changing routes.
-MIN_SCAN_INTERVAL_S = 1.0
-FULL_READ_INTERVAL_S = 60.0  # between two reads of the whole state, even without events
+DRAIN_POLL_S = 0.01
 DRAIN_TIMEOUT_S = 2.0  # for queued packets before a reload; a first contact takes milliseconds
-FORWARDING_CHECK_S = 1.0  # between two reads of the sysctls, at a router or an exit
-ROUTE_BATCH = 8  # routes of tunnels that are changed before other slow work may run
 INTERFACE_GONE = {errno.ENODEV, errno.EBADFD}
-HIDDEN_PEER = "hidden peer"  # keys of problems
-DIVERTED = "diverted overlay"
 T = TypeVar("T")
-
-log = Log("agent")
 
 
 class End(Enum):
@@ -104,30 +93,17 @@ class Loop:
         role at the start and after each change, once the kernel has been set up for it.
         """
         self._on_role = on_role
-        self._role: membership.Role | None = None  # as ``on_role`` last got it
-        self._is_base_for_holder = False  # The base state has the prefixes of the host's group.
         self._on_answer = on_answer
         self._config = config
         self._store = store
+        self.problems = store.problems
         self.tun = tun
         self.is_applied = False  # The kernel has got the state with which this loop began.
         self._end: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._timer: asyncio.TimerHandle | None = None
         self._work_due = asyncio.Event()  # wakes ``_work``
-        self._apply_lock = asyncio.Lock()
+        self.apply_lock = asyncio.Lock()  # held while the sets or the interfaces change
         self._pending_elements: dict[Entry, StateChange] = {}  # to add after the interfaces
-        self._slow_work_due = asyncio.Event()  # wakes ``_work_slowly``
-        self._slow_lock = asyncio.Lock()
-        self._readers = Readers(self._slow_lock.locked)  # A move or a failover waits for that work.
-        self._slow_changes: dict[Entry, StateChange] = {}  # in order; the newest of each entry
-        self._tunnel_routes: dict[Entry, StateChange] = {}  # likewise
-        self._underlay: tuple[IPAddress, ...] = ()  # the addresses that are registered
-        self._local_networks: dict[IPNetwork, str] = {}  # inside the overlay, with their interfaces
-        self._connected_networks: Collection[IPNetwork] = ()  # inside the overlay or not
-        self._changed = Changed.NOTHING  # by other programs, since the last scan
-        self._last_scan_at = 0.0
-        self._next_full_read_at = now() + FULL_READ_INTERVAL_S
-        self._next_scan_at = self._next_full_read_at
         self._resolver = Resolver(self._on_resolved, self._look_up)
         self._tls_links = TlsLinks(config, self._on_link_opened, self._on_link_failed)
 
@@ -154,32 +130,30 @@ class Loop:
         group = membership.still_accepted(config, saved.group)
         identity = desired.identity(config, control_key.public, data_key.public, group)
         identity = desired.with_exit(identity, config, saved, store.exit_choice())
-        self._compute_base = partial(
+        compute_base = partial(
             desired.base_state, config, identity, control_key.public, self._kernel, saved
         )
-        underlay, self._base = await self._compute_base()
-        self._underlay = underlay.addresses
-        self._local_networks = desired.local_networks(config, underlay)
-        self._connected_networks = underlay.networks
-        # These are the servers as of the last computation of the base state.
-        self._servers = saved.servers, saved.resolved
+        upkeep = Upkeep(self, config, self._kernel, saved, compute_base, self._on_role)
+        self._upkeep = upkeep
+        await upkeep.open()
         # A former server sees enough nonces in one search to predict an ordinary generator.
         rng = random.SystemRandom()
         epoch = wall_time() - now()  # the wall time at which ``now`` was 0
         context = Context(desired.settings(config), rng, epoch, store.problems)
-        self.agent = Agent(context, identity, data_key, saved, self._base)
+        self.agent = Agent(context, identity, data_key, saved, upkeep.base)
         self._counters = context.counters
         self._open_inboxes(stack)
 
-        interfaces = {
+        dumps = {
             name: await wireguard.read() for name, wireguard in self._wireguard.interfaces.items()
         }
         key_since = store.written_at(DATA_KEY)
         tables = self._kernel.firewall.access
         self.enforcement = Enforcement(self.agent, tables, store.problems)
         grants = tables.read_grants()
-        self.agent.start(now(), kernel_state, interfaces, self._underlay, key_since, grants)
-        self._follow_floating_address(underlay)
+        addresses = upkeep.underlay.addresses
+        self.agent.start(now(), kernel_state, dumps, addresses, key_since, grants)
+        upkeep.follow_floating_address()
         if (next_key := store.next_key()) is not None:
             self.rotate(next_key)
         self.names = Names(config, identity.control_address, self.control_addresses, store.problems)
@@ -211,34 +185,36 @@ class Loop:
         """Run until ``end`` is called, and return its reason. Any exception is a bug."""
         loop = asyncio.get_running_loop()
         agent = self.agent
+        upkeep = self._upkeep
         loop.set_exception_handler(self._on_exception)
-        await self._apply_everything()  # The first replies need the control tunnel.
-        self._tell_role()
+        await upkeep.apply_everything()  # The first replies need the control tunnel.
+        upkeep.tell_role()
         self.is_applied = True
-        self._check_forwarding()
+        readers = Readers(upkeep.is_busy)  # A move or a failover waits for that work.
         read_remote = partial(self._read, is_remote=True)
-        self._readers.add(self.tun, partial(self._read, self.tun.take, agent.on_packet))
+        readers.add(self.tun, partial(self._read, self.tun.take, agent.on_packet))
         servers = self._server_inbox
-        self._readers.add(servers, partial(read_remote, servers.take, self._on_message))
+        readers.add(servers, partial(read_remote, servers.take, self._on_message))
         for inbox in self._data_inboxes:
-            self._readers.add(inbox, partial(read_remote, inbox.take, self._on_early))
+            readers.add(inbox, partial(read_remote, inbox.take, self._on_early))
         for events in self._kernel.events:
-            self._readers.add(events, self._on_kernel_event)
+            readers.add(events, upkeep.on_kernel_event)
         try:
             async with asyncio.TaskGroup() as tasks:
-                jobs = (self._work(), self._work_slowly(), self._resolver.run())
+                jobs = (self._work(), upkeep.run(), upkeep.watch_forwarding(), self._resolver.run())
                 workers = [tasks.create_task(job) for job in jobs]
                 self.flush()
                 if await self._end is End.RELOADED:
+                    readers.remove(self.tun)
                     await self._drain_queued_packets()
-                await self._apply_everything()  # This includes packets just read from the TUN.
+                await upkeep.apply_everything()  # This includes packets just read from the TUN.
                 self._store.save(self._saved)
                 for worker in workers:
                     worker.cancel()
             return self._end.result()
         finally:
             loop.set_exception_handler(tcp_listener.on_loop_exception)
-            self._readers.close()
+            readers.close()
             await self._tls_links.close()
             if self._timer is not None:
                 self._timer.cancel()
@@ -248,13 +224,17 @@ class Loop:
         if not self._end.done():
             self._end.set_result(reason)
 
+    def end_if_interface_is_gone(self, code: int | None) -> None:
+        """End the loop if an ``errno`` says that one of its interfaces was removed."""
+        if code in INTERFACE_GONE:
+            self.end(End.LOST)
+
     async def _drain_queued_packets(self) -> None:
-        """Stop reading the TUN, and wait until the core has sent the packets that it queued."""
-        self._readers.remove(self.tun)
-        for _ in range(int(DRAIN_TIMEOUT_S / SETTLE_S)):
+        """Wait until the core has sent the packets that it queued."""
+        for _ in range(int(DRAIN_TIMEOUT_S / DRAIN_POLL_S)):
             if not self.agent.status(now()).counters["now.queued_packets"]:
                 break
-            await asyncio.sleep(SETTLE_S)
+            await asyncio.sleep(DRAIN_POLL_S)
 
     def _on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """End the loop with the exception of a callback, and log all other reports of asyncio.
@@ -277,37 +257,13 @@ class Loop:
         """Return the directly connected networks, and the addresses of the map servers."""
         servers = self.agent.ordered_servers(now())
         endpoints = (endpoint for server in servers for endpoint in server.candidates)
-        return [*self._connected_networks, *(host_prefix(each.address) for each in endpoints)]
+        connected = self._upkeep.underlay.networks
+        return [*connected, *(host_prefix(each.address) for each in endpoints)]
 
     @property
     def may_be_exit(self) -> bool:
         """Whether the servers last allowed this host to be an exit. It must also offer that."""
         return self._saved.is_exit
-
-    def _check_forwarding(self) -> None:
-        """Report forwarding that is off. If this host has to forward, repeat that periodically."""
-        if self._end.done():
-            return
-        identity = self.agent.identity
-        interface = self._config.data.interface
-        versions = forwarding.check(identity, interface, self._underlay, self._store.problems)
-        self.agent.set_exit_versions(versions)
-        if identity.is_exit or identity.networks:
-            asyncio.get_running_loop().call_later(FORWARDING_CHECK_S, self._check_forwarding)
-
-    def _follow_floating_address(self, underlay: desired.Underlay) -> None:
-        """Call this right after each computation of the base state."""
-        self.agent.on_group_address(now(), has_address=underlay.has_floating_address)
-        self._is_base_for_holder = self._saved.is_holder
-
-    def _tell_role(self) -> None:
-        group = self.agent.identity.group
-        is_holder = group is not None and self._is_base_for_holder
-        regains = self.agent.attachment.regains
-        role = membership.Role(self._config, group, is_holder, self.agent.identity.is_exit, regains)
-        if role != self._role:
-            self._role = role
-            self._on_role(role)
 
     def control_addresses(self) -> list[IPv6Address]:
         """Return the control addresses of the map servers, the preferred one first."""
@@ -330,8 +286,7 @@ class Loop:
             pass  # The source is empty.
         except OSError as error:
             self._counters["read_failed"] += 1
-            if error.errno in INTERFACE_GONE:
-                self.end(End.LOST)
+            self.end_if_interface_is_gone(error.errno)
         self._set_timer(EFFECTS_DELAY_S if is_reply_awaited else 0.0)
 
     def _on_message(self, at: float, message: Message) -> None:
@@ -363,6 +318,10 @@ class Loop:
         """Send the core's replies now, and schedule its effects. Call this after each event."""
         self._set_timer(EFFECTS_DELAY_S if self._send(self.agent.take_replies(now())) else 0.0)
 
+    def follow_deadline(self) -> None:
+        """Have the core's timer run at the core's deadline, at the latest."""
+        self._set_timer(self.agent.deadline() - now())
+
     def _set_timer(self, delay_s: float) -> None:
         """Run the core's timer after a delay, unless it is already set to run earlier."""
         loop = asyncio.get_running_loop()
@@ -376,7 +335,7 @@ class Loop:
         self.agent.on_timer(now())
         self._send(self.agent.take_replies(now()))
         self._work_due.set()
-        self._set_timer(self.agent.deadline() - now())
+        self.follow_deadline()
 
     def _send(self, replies: Replies) -> bool:
         """Send the core's replies; return whether there were any packets or messages."""
@@ -424,155 +383,24 @@ class Loop:
         except OSError:
             self._counters[f"send_failed_{kind}"] += 1
 
-    def _on_kernel_event(self) -> None:
-        if changed := self._kernel.changed():
-            self._schedule_scan(changed)
-
-    def _schedule_scan(self, changed: Changed) -> None:
-        self._changed = max(self._changed, changed)
-        delay_s = SETTLE_S
-        if changed is Changed.FOREIGN_ROUTES:
-            delay_s = max(delay_s, self._last_scan_at + MIN_SCAN_INTERVAL_S - now())
-        self._next_scan_at = min(self._next_scan_at, now() + delay_s)
-        asyncio.get_running_loop().call_later(delay_s, self._slow_work_due.set)
-
     async def _work(self) -> NoReturn:
         """Apply the core's effects whenever they are due."""
         while True:
             await self._work_due.wait()
             self._work_due.clear()
             await self.apply()
-            self._set_timer(self.agent.deadline() - now())
-
-    async def _work_slowly(self) -> NoReturn:
-        """Read the kernel's state when that is due, and apply the slow changes."""
-        while True:
-            await self._slow_work_due.wait()
-            self._slow_work_due.clear()
-            async with self._slow_lock:
-                is_scan_due = self._next_scan_at <= now()
-                if is_scan_due:
-                    await self._scan()
-                    await self.apply()
-                await self._apply_slow_changes()
-                self._tell_role()
-                if is_scan_due:
-                    await self._report_diversion()
-                await self._apply_tunnel_routes(ROUTE_BATCH)
-            self._set_timer(self.agent.deadline() - now())
-
-    async def _apply_everything(self) -> None:
-        """Apply the core's pending output, and wait for the slow changes too."""
-        async with self._slow_lock:
-            await self.apply()
-            await self._apply_slow_changes()
-            await self._apply_tunnel_routes(len(self._tunnel_routes))
-
-    async def _apply_slow_changes(self) -> None:
-        while self._slow_changes:
-            await self._apply_oldest(self._slow_changes)
-
-    async def _apply_tunnel_routes(self, limit: int) -> None:
-        """Apply up to ``limit`` of the queued routes, and leave the rest to the next round."""
-        for _ in range(limit):
-            if self._tunnel_routes:
-                await self._apply_oldest(self._tunnel_routes)
-        if self._tunnel_routes:
-            self._slow_work_due.set()
-
-    async def _apply_oldest(self, queue: dict[Entry, StateChange]) -> None:
-        change = queue.pop(next(iter(queue)))
-        with self._report_failure(change):
-            await self._kernel.apply(change)
-            _log_change(change)
-
-    async def _scan(self) -> None:
-        """Recompute the base state, and pass the kernel's state to the core.
-
-        If only other programs' routes have changed, just the underlay is read.
-        """
-        is_full_read = (
-            self._changed is not Changed.FOREIGN_ROUTES or self._next_full_read_at <= now()
-        )
-        if is_full_read:
-            self._next_full_read_at = now() + FULL_READ_INTERVAL_S
-        self._changed = Changed.NOTHING
-        self._last_scan_at = now()
-        self._next_scan_at = self._next_full_read_at
-        try:
-            underlay, base = await self._compute_base()
-            self._follow_floating_address(underlay)
-            self.flush()
-            self._local_networks = desired.local_networks(self._config, underlay)
-            self._connected_networks = underlay.networks
-            if underlay.addresses != self._underlay:
-                log.info("underlay", addresses=",".join(map(str, underlay.addresses)) or "none")
-                self._underlay = underlay.addresses
-                self.agent.on_addresses(now(), underlay.addresses)
-                self.flush()
-            if is_full_read or base != self._base:
-                self._base.clear()
-                self._base.update(base)
-                await self._read_kernel()
-        except NetworkError as error:
-            log.warning("the kernel's state cannot be read", reason=error)
-            self._next_full_read_at = now() + MIN_SCAN_INTERVAL_S
-            self._next_scan_at = self._next_full_read_at
-            if error.errno in INTERFACE_GONE:
-                self.end(End.LOST)
-
-    async def _read_kernel(self) -> None:
-        """Pass the kernel's state to the core. Raises NetworkError."""
-        await self.enforcement.repair()
-        state = await self._kernel.read()
-        # The core takes a change for applied as soon as it has handed it over.
-        for entry, change in (self._slow_changes | self._tunnel_routes).items():
-            state[entry] = change.new
-        self.agent.on_kernel_state(now(), state, KINDS)
-        async with self._apply_lock:
-            # This runs in a thread, or thousands of elements would delay packets.
-            elements = await asyncio.to_thread(self._kernel.firewall.read_elements)
-            self.agent.on_kernel_state(now(), elements, SET_KINDS)
-
-    async def _report_diversion(self) -> None:
-        """Report a rule of another program that ours could not get in front of."""
-        problems = self._store.problems
-        with suppress(NetworkError):  # A link may just have been removed.
-            network = self._kernel.network
-            config = membership.holding_config(self._config, self.agent.attachment.held)
-            diversion = await routing.find_diversion(config, network, self._local_networks)
-            if diversion is None:
-                problems.remove(DIVERTED)
-                return
-            prefix, interface = diversion
-            what = f"packets to {prefix} are dropped, because a rule routes them to {interface}"
-            fix = f"give that rule a priority above {routing.PRIORITIES}; `ip rule` lists it"
-            problems.add(now(), DIVERTED, what, fix)
-
-    def _report_hidden_peers(self, wireguard: InterfaceState) -> None:
-        """Report peers whose packets go to a local network instead of their tunnels."""
-        problems = self._store.problems
-        peers = wireguard.peers.values() if self._local_networks else ()
-        hidden = next(routing.hidden_peers(peers, self._local_networks), None)
-        if hidden is None:
-            problems.remove(HIDDEN_PEER)
-            return
-        prefix, network = hidden
-        interface = self._local_networks[network]
-        what = f"the local network {network} on {interface} hides the peer at {prefix}"
-        fix = "renumber that network, or give the peer an address outside of it"
-        problems.add(now(), HIDDEN_PEER, what, fix)
+            self.follow_deadline()
 
     async def apply(self) -> None:
         """Apply the core's pending output to the sets, WireGuard and the disk; queue the rest."""
-        async with self._apply_lock:
+        async with self.apply_lock:
             # The dumps below are dated to this moment, because they reflect no later decision.
             started_at = now()
             self.enforcement.update()
             effects = self.agent.take_effects(started_at)
             self._tls_links.update(effects.tls_links)
             self._pending_elements = {(new.kind, new.name): new for new in effects.elements}
-            self._queue_slow_changes([change for change in effects.changes if change.kind in KINDS])
+            self._upkeep.queue([change for change in effects.changes if change.kind in KINDS])
             failures = self._counters["change_failed"]
             self._update_elements([old for old in effects.changes if old.kind in SET_KINDS])
             for change in effects.changes:
@@ -589,8 +417,8 @@ class Loop:
             for name in effects.resolve:
                 self._resolver.request(name)
             self._pass_answers(effects.answers)
-            self._rescan_if_base_is_outdated()
-            with self._report_failure():
+            self._upkeep.follow_core()
+            with self.report_failure():
                 if effects.wake:  # These peers get their endpoint set again, and a keepalive.
                     await self._wireguard.wake(effects.wake)
                 for interface in effects.poll:
@@ -598,16 +426,7 @@ class Loop:
                     self.agent.on_interface_dump(now(), started_at, interface, state)
                     self.flush()
                     if interface is Interface.DATA:
-                        self._report_hidden_peers(state)
-
-    def _rescan_if_base_is_outdated(self) -> None:
-        # Each server needs a relay address and route, and the way to it ranks our addresses.
-        servers = self._saved.servers, self._saved.resolved
-        if servers != self._servers or self._is_base_for_holder != self._saved.is_holder:
-            self._servers = servers
-            self._schedule_scan(Changed.STATE)
-        if self._role and self._role.regains != self.agent.attachment.regains:
-            self._slow_work_due.set()  # That work ends with telling the role.
+                        self._upkeep.report_hidden_peers(state)
 
     def _pass_answers(self, answers: list[Answer]) -> None:
         for answer in answers:
@@ -618,37 +437,25 @@ class Loop:
         for endpoint, sync in syncs:
             self._send_early(endpoint, sync)
 
-    def _queue_slow_changes(self, changes: list[StateChange]) -> None:
-        for change in order_changes(changes):
-            entry = change.kind, change.name
-            # The newer change takes its own place in the order.
-            self._slow_changes.pop(entry, None)
-            self._tunnel_routes.pop(entry, None)
-            is_for_tunnel = change.kind is Kind.ROUTE and entry not in self._base
-            queue = self._tunnel_routes if is_for_tunnel else self._slow_changes
-            queue[entry] = change
-        if changes or self._next_scan_at <= now():
-            self._slow_work_due.set()
-
     def _update_elements(self, changes: Collection[StateChange]) -> None:
         if not changes:
             return
-        with self._report_failure(*changes):
+        with self.report_failure(*changes):
             if self._kernel.firewall.update_elements(changes):
                 # Until the new set has its rule, the agent forwards the packets to its prefixes.
-                self._schedule_scan(Changed.STATE)
+                self._upkeep.schedule_scan(Changed.STATE)
             for change in changes:
-                _log_change(change)
+                log_change(change)
 
     async def _configure_interface(self, change: StateChange) -> None:
-        with self._report_failure(change):
+        with self.report_failure(change):
             await self._wireguard.apply(change)
-            _log_change(change)
+            log_change(change)
             if isinstance(change.new, InterfaceEntry) and change.name is Interface.DATA:
                 self._store.use_next_key(change.new.key)
 
     @contextmanager
-    def _report_failure(self, *changes: StateChange) -> Iterator[None]:
+    def report_failure(self, *changes: StateChange) -> Iterator[None]:
         """Report refused changes to the core, which retries them. End if an interface is gone."""
         try:
             yield
@@ -656,9 +463,4 @@ class Loop:
             for change in changes:
                 self._counters["change_failed"] += 1
                 self.agent.on_change_failed(now(), change, str(error))
-            if error.errno in INTERFACE_GONE:
-                self.end(End.LOST)
-
-
-def _log_change(change: StateChange) -> None:
-    log.debug("set", kind=change.kind, name=change.name, value=change.new)
+            self.end_if_interface_is_gone(error.errno)

@@ -131,7 +131,7 @@ async def _tls_links(
     """Try a TLS link to each of the interface's peers during the block, and use those that open."""
     from wgmap.net import tls_link  # noqa: PLC0415  # Most joins do not need aiohttp.
 
-    device_port = (await wireguard.read()).listen_port
+    wireguard_port = (await wireguard.read()).listen_port
     hosts = {endpoint: host.host for host in resolved for endpoint in resolved[host]}
 
     async def move_peer(peer: PeerConfig, endpoint: Endpoint) -> None:
@@ -146,7 +146,7 @@ async def _tls_links(
             await tls_link.run(
                 hosts[peer.endpoint],
                 peer.endpoint.address,
-                device_port,
+                wireguard_port,
                 lambda endpoint: tasks.append(asyncio.create_task(move_peer(peer, endpoint))),
             )
 

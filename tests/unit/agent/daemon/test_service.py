@@ -55,8 +55,9 @@ from wgmap_agent.host import desired, exit_choice, store
 from wgmap_agent.host.control_client import Json, request
 from wgmap_agent.host.enforcement import Enforcement
 from wgmap_agent.host.kernel import Changed
-from wgmap_agent.host.loop import ROUTE_BATCH, End, Loop
+from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.store import make_keys
+from wgmap_agent.host.upkeep import ROUTE_BATCH, Upkeep
 
 CONFIG = """
 [agent]
@@ -222,6 +223,9 @@ class NoInterfaces(Loop):
         self._control = stack.enter_context(socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
         self._open_inboxes(stack)
         self._kernel = MagicMock(events=(), apply=AsyncMock(), read=AsyncMock(return_value={}))
+        self._kernel.firewall.read_elements = State
+        empty_host = AsyncMock(return_value=(desired.Underlay((), {}, 0), State()))
+        self._upkeep = Upkeep(self, self._config, self._kernel, Saved(), empty_host, self._on_role)
         context = Context(Settings(), random.Random(1), EPOCH)
         self.agent = Agent(context, IDENTITY, own, Saved(), State())
         self.enforcement = Enforcement(self.agent, MagicMock(), Problems())
@@ -294,15 +298,6 @@ async def test_nothing_is_left_of_an_agent_that_ended(waiting: Service) -> None:
     assert asyncio.get_running_loop().get_exception_handler() == handler
 
 
-def with_empty_host(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a loop scan a host that has no address, no base state and no set elements."""
-    compute_base = AsyncMock(return_value=(desired.Underlay((), {}, 0), State()))
-    monkeypatch.setattr(loop, "_compute_base", compute_base, raising=False)
-    monkeypatch.setattr(loop._kernel.firewall, "read_elements", State)
-    loop._underlay = ()
-    loop._base = State()
-
-
 async def test_an_interface_that_is_gone_ends_the_agents_sockets(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -312,11 +307,10 @@ async def test_an_interface_that_is_gone_ends_the_agents_sockets(
             waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
         )
         await loop.open(stack)
-        with_empty_host(loop, monkeypatch)
         results = [State(), NetworkError("wgm-ctl", errno.EBUSY), NetworkError("", errno.ENODEV)]
         monkeypatch.setattr(loop._kernel, "read", AsyncMock(side_effect=results))
         for is_lost in (False, False, True):
-            await loop._scan()
+            await loop._upkeep._scan()
             assert loop._end.done() is is_lost
         assert loop._end.result() is End.LOST
 
@@ -337,12 +331,11 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
             read.append(second)
             return State()
 
-        with_empty_host(loop, monkeypatch)
         for second in range(25, 200, 25):
-            monkeypatch.setattr("wgmap_agent.host.loop.now", partial(float, began + second))
+            monkeypatch.setattr("wgmap_agent.host.upkeep.now", partial(float, began + second))
             monkeypatch.setattr(loop._kernel, "read", partial(note, second))
-            loop._changed = Changed.FOREIGN_ROUTES
-            await loop._scan()
+            loop._upkeep._changed = Changed.FOREIGN_ROUTES
+            await loop._upkeep._scan()
     assert read == [75, 150]
 
 
@@ -361,25 +354,24 @@ async def test_a_failover_does_not_wait_for_the_routes_of_a_peer(
             waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
         )
         await loop.open(stack)
-        with_empty_host(loop, monkeypatch)
 
         async def apply(change: StateChange) -> None:
             if change is routes[0]:  # The floating address arrives.
-                loop._next_scan_at = now()
-                loop._slow_work_due.set()
+                loop._upkeep._next_scan_at = now()
+                loop._upkeep._work_due.set()
             events.append(change)
 
         async def scan() -> None:
-            loop._next_scan_at = now() + TIMEOUT_S
-            loop._queue_slow_changes([address])
+            loop._upkeep._next_scan_at = now() + TIMEOUT_S
+            loop._upkeep.queue([address])
 
         monkeypatch.setattr(loop._kernel, "apply", apply)
-        monkeypatch.setattr(loop, "_scan", scan)
-        monkeypatch.setattr(loop, "_tell_role", lambda: events.append("role"))
-        monkeypatch.setattr(loop, "_report_diversion", AsyncMock())
+        monkeypatch.setattr(loop._upkeep, "_scan", scan)
+        monkeypatch.setattr(loop._upkeep, "tell_role", lambda: events.append("role"))
+        monkeypatch.setattr(loop._upkeep, "_report_diversion", AsyncMock())
         monkeypatch.setattr(loop, "_set_timer", MagicMock())
-        loop._queue_slow_changes(routes)
-        stack.callback(asyncio.create_task(loop._work_slowly()).cancel)
+        loop._upkeep.queue(routes)
+        stack.callback(asyncio.create_task(loop._upkeep.run()).cancel)
         await eventually(lambda: routes[-1] in events and address in events)
     position = events.index(address)
     assert events[position + 1] == "role"
@@ -427,14 +419,12 @@ async def test_an_element_that_waits_for_the_device_is_not_set_once_its_session_
         async def meanwhile(_: StateChange) -> None:
             loop._send(Replies(lost=[removal]))
 
-        loop._servers = (), {}
-        loop._base = State()
         monkeypatch.setattr(loop, "_wireguard", SimpleNamespace(apply=meanwhile), raising=False)
         monkeypatch.setattr(loop._kernel.firewall, "update_elements", applied.extend)
         monkeypatch.setattr(loop.agent, "take_effects", lambda _: effects)
         await Loop.apply(loop)
     assert applied == [removal, kept]
-    assert list(loop._tunnel_routes.values()) == [route], "the elements did not wait for it"
+    assert list(loop._upkeep._tunnel_routes.values()) == [route], "the elements did not wait for it"
 
 
 async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
@@ -453,7 +443,6 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
             waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
         )
         await loop.open(stack)
-        loop._servers = (), {}
         devices = {Interface.DATA: SimpleNamespace(read=AsyncMock())}
         wireguard = SimpleNamespace(apply=meanwhile, devices=devices)
         monkeypatch.setattr(loop, "_wireguard", wireguard, raising=False)

@@ -1,0 +1,311 @@
+"""The agent's slow work on the kernel, for which no packet waits.
+
+A *scan* computes the base state from the underlay, and passes the kernel's state to the core. The
+core's changes of links, routes and rules are then applied here, one by one. The routes of tunnels
+come last and in batches, because a peer can change its prefixes without end.
+
+Start reading at ``Upkeep.run``. The path of packets is in ``loop``.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, suppress
+from typing import NoReturn, Protocol
+
+from wgmap.addresses import IPNetwork
+from wgmap.clock import now
+from wgmap.daemon.log import Log
+from wgmap.net.errors import NetworkError
+from wgmap.wg.interface import InterfaceState
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.core.agent import Agent
+from wgmap_agent.core.problems import Problems
+from wgmap_agent.core.types import SET_KINDS, Entry, Kind, Saved, State, StateChange
+from wgmap_agent.host import desired, forwarding, membership, routing
+from wgmap_agent.host.enforcement import Enforcement
+from wgmap_agent.host.kernel import KINDS, Changed, Kernel, order_changes
+
+SETTLE_S = 0.01  # from a kernel event until the state is read, because events come in bursts
+# The shortest time between two scans of the underlay while other programs keep changing routes.
+MIN_SCAN_INTERVAL_S = 1.0
+FULL_READ_INTERVAL_S = 60.0  # between two reads of the whole state, even without events
+FORWARDING_CHECK_S = 1.0  # between two reads of the sysctls, at a router or an exit
+ROUTE_BATCH = 8  # routes of tunnels that are changed before other slow work may run
+HIDDEN_PEER = "hidden peer"  # keys of problems
+DIVERTED = "diverted overlay"
+
+log = Log("agent")
+
+
+class PacketPath(Protocol):
+    """The members of ``Loop`` that the upkeep uses."""
+
+    agent: Agent
+    enforcement: Enforcement
+    problems: Problems
+    apply_lock: asyncio.Lock
+
+    def flush(self) -> None:
+        """Send the core's replies, and schedule its effects."""
+
+    async def apply(self) -> None:
+        """Apply the core's effects, and pass the slow ones to ``Upkeep.queue``."""
+
+    def follow_deadline(self) -> None:
+        """Set the core's timer."""
+
+    def report_failure(self, *changes: StateChange) -> AbstractContextManager[None]:
+        """Tell the core if the block fails to apply these changes."""
+
+    def end_if_interface_is_gone(self, code: int | None) -> None:
+        """End the loop if an ``errno`` says that one of its interfaces was removed."""
+
+
+class Upkeep:
+    """Keeps the host's links, routes and rules as the core wants them.
+
+    Attributes:
+        base: The state that the host needs without any tunnel. The core reads the same object.
+        underlay: The host's attachment, as of the last scan.
+    """
+
+    def __init__(
+        self,
+        path: PacketPath,
+        config: AgentConfig,
+        kernel: Kernel,
+        saved: Saved,
+        compute_base: Callable[[], Awaitable[tuple[desired.Underlay, State]]],
+        on_role: Callable[[membership.Role], None],
+    ) -> None:
+        """``on_role`` gets each new role of the host, once the kernel has been set up for it."""
+        self._path = path
+        self._config = config
+        self._kernel = kernel
+        self._saved = saved
+        self._compute_base = compute_base
+        self._on_role = on_role
+        self.base = State()
+        self.underlay = desired.Underlay((), {}, 0)
+        self._local_networks = dict[IPNetwork, str]()  # inside the overlay, with their interfaces
+        self._servers = saved.servers, saved.resolved  # for which the base state is computed
+        self._role: membership.Role | None = None  # as ``on_role`` last got it
+        self._is_base_for_holder = False  # The base state has the prefixes of the host's group.
+        self._work_due = asyncio.Event()  # wakes ``run``
+        self._lock = asyncio.Lock()
+        self._changes: dict[Entry, StateChange] = {}  # in order; the newest of each entry
+        self._tunnel_routes: dict[Entry, StateChange] = {}  # likewise
+        self._changed = Changed.NOTHING  # by other programs, since the last scan
+        self._last_scan_at = 0.0
+        self._next_full_read_at = now() + FULL_READ_INTERVAL_S
+        self._next_scan_at = self._next_full_read_at
+
+    async def open(self) -> None:
+        """Compute the first base state, with which the core is made. Raises NetworkError."""
+        self.underlay, self.base = await self._compute_base()
+        self._local_networks = desired.local_networks(self._config, self.underlay)
+
+    async def run(self) -> NoReturn:
+        """Scan when that is due, and apply the queued changes."""
+        while True:
+            await self._work_due.wait()
+            self._work_due.clear()
+            async with self._lock:
+                is_scan_due = self._next_scan_at <= now()
+                if is_scan_due:
+                    await self._scan()
+                    await self._path.apply()
+                await self._apply_changes()
+                self.tell_role()
+                if is_scan_due:
+                    await self._report_diversion()
+                await self._apply_tunnel_routes(ROUTE_BATCH)
+            self._path.follow_deadline()
+
+    def is_busy(self) -> bool:
+        """Return whether a scan or a change is in progress."""
+        return self._lock.locked()
+
+    # Changes
+
+    def queue(self, changes: list[StateChange]) -> None:
+        """Queue changes of KINDS. Each replaces an older change of its entry."""
+        for change in order_changes(changes):
+            entry = change.kind, change.name
+            # The newer change takes its own place in the order.
+            self._changes.pop(entry, None)
+            self._tunnel_routes.pop(entry, None)
+            is_for_tunnel = change.kind is Kind.ROUTE and entry not in self.base
+            queue = self._tunnel_routes if is_for_tunnel else self._changes
+            queue[entry] = change
+        if changes or self._next_scan_at <= now():
+            self._work_due.set()
+
+    async def apply_everything(self) -> None:
+        """Apply the core's pending output, and wait for the slow changes too."""
+        async with self._lock:
+            await self._path.apply()
+            await self._apply_changes()
+            await self._apply_tunnel_routes(len(self._tunnel_routes))
+
+    async def _apply_changes(self) -> None:
+        while self._changes:
+            await self._apply_oldest(self._changes)
+
+    async def _apply_tunnel_routes(self, limit: int) -> None:
+        """Apply up to ``limit`` of the queued routes, and leave the rest to the next round."""
+        for _ in range(limit):
+            if self._tunnel_routes:
+                await self._apply_oldest(self._tunnel_routes)
+        if self._tunnel_routes:
+            self._work_due.set()
+
+    async def _apply_oldest(self, queue: dict[Entry, StateChange]) -> None:
+        change = queue.pop(next(iter(queue)))
+        with self._path.report_failure(change):
+            await self._kernel.apply(change)
+            log_change(change)
+
+    # Scans
+
+    def on_kernel_event(self) -> None:
+        """Read the kernel's events, and schedule a scan if another program has caused one."""
+        if changed := self._kernel.changed():
+            self.schedule_scan(changed)
+
+    def schedule_scan(self, changed: Changed) -> None:
+        """Scan soon; ``changed`` says how much of the kernel's state has to be read."""
+        self._changed = max(self._changed, changed)
+        delay_s = SETTLE_S
+        if changed is Changed.FOREIGN_ROUTES:
+            delay_s = max(delay_s, self._last_scan_at + MIN_SCAN_INTERVAL_S - now())
+        self._next_scan_at = min(self._next_scan_at, now() + delay_s)
+        asyncio.get_running_loop().call_later(delay_s, self._work_due.set)
+
+    def follow_core(self) -> None:
+        """Schedule the work that is due if the core has learned of other servers or a new role."""
+        # Each server needs a relay address and route, and the way to it ranks our addresses.
+        servers = self._saved.servers, self._saved.resolved
+        if servers != self._servers or self._is_base_for_holder != self._saved.is_holder:
+            self._servers = servers
+            self.schedule_scan(Changed.STATE)
+        if self._role and self._role.regains != self._path.agent.attachment.regains:
+            self._work_due.set()  # Each round of ``run`` tells the role.
+
+    async def _scan(self) -> None:
+        """Recompute the base state, and pass the kernel's state to the core.
+
+        If only other programs' routes have changed, just the underlay is read.
+        """
+        is_full_read = (
+            self._changed is not Changed.FOREIGN_ROUTES or self._next_full_read_at <= now()
+        )
+        if is_full_read:
+            self._next_full_read_at = now() + FULL_READ_INTERVAL_S
+        self._changed = Changed.NOTHING
+        self._last_scan_at = now()
+        self._next_scan_at = self._next_full_read_at
+        try:
+            underlay, base = await self._compute_base()
+            self._follow_underlay(underlay)
+            if is_full_read or base != self.base:
+                self.base.clear()
+                self.base.update(base)
+                await self._read_kernel()
+        except NetworkError as error:
+            log.warning("the kernel's state cannot be read", reason=error)
+            self._next_full_read_at = now() + MIN_SCAN_INTERVAL_S
+            self._next_scan_at = self._next_full_read_at
+            self._path.end_if_interface_is_gone(error.errno)
+
+    def _follow_underlay(self, underlay: desired.Underlay) -> None:
+        has_moved = underlay.addresses != self.underlay.addresses
+        self.underlay = underlay
+        self._local_networks = desired.local_networks(self._config, underlay)
+        self.follow_floating_address()
+        self._path.flush()
+        if has_moved:
+            log.info("underlay", addresses=",".join(map(str, underlay.addresses)) or "none")
+            self._path.agent.on_addresses(now(), underlay.addresses)
+            self._path.flush()
+
+    async def _read_kernel(self) -> None:
+        """Pass the kernel's state to the core. Raises NetworkError."""
+        agent = self._path.agent
+        await self._path.enforcement.repair()
+        state = await self._kernel.read()
+        # The core takes a change for applied as soon as it has handed it over.
+        for entry, change in (self._changes | self._tunnel_routes).items():
+            state[entry] = change.new
+        agent.on_kernel_state(now(), state, KINDS)
+        async with self._path.apply_lock:
+            # This runs in a thread, or thousands of elements would delay packets.
+            elements = await asyncio.to_thread(self._kernel.firewall.read_elements)
+            agent.on_kernel_state(now(), elements, SET_KINDS)
+
+    # The host's role
+
+    def follow_floating_address(self) -> None:
+        """Tell the core whether the host has its group's address, after each new base state."""
+        self._path.agent.on_group_address(now(), has_address=self.underlay.has_floating_address)
+        self._is_base_for_holder = self._saved.is_holder
+
+    def tell_role(self) -> None:
+        """Call ``on_role`` if the role has changed. The queued changes must be applied before."""
+        agent = self._path.agent
+        group = agent.identity.group
+        is_holder = group is not None and self._is_base_for_holder
+        regains = agent.attachment.regains
+        role = membership.Role(self._config, group, is_holder, agent.identity.is_exit, regains)
+        if role != self._role:
+            self._role = role
+            self._on_role(role)
+
+    # Problems that only an operator can solve
+
+    async def watch_forwarding(self) -> None:
+        """Report forwarding that is off. If this host has to forward, repeat that periodically."""
+        agent = self._path.agent
+        interface = self._config.data.interface
+        while True:
+            identity = agent.identity
+            addresses = self.underlay.addresses
+            versions = forwarding.check(identity, interface, addresses, self._path.problems)
+            agent.set_exit_versions(versions)
+            if not (identity.is_exit or identity.networks):
+                return
+            await asyncio.sleep(FORWARDING_CHECK_S)
+
+    async def _report_diversion(self) -> None:
+        """Report a rule of another program that ours could not get in front of."""
+        problems = self._path.problems
+        with suppress(NetworkError):  # A link may just have been removed.
+            network = self._kernel.network
+            config = membership.holding_config(self._config, self._path.agent.attachment.held)
+            diversion = await routing.find_diversion(config, network, self._local_networks)
+            if diversion is None:
+                problems.remove(DIVERTED)
+                return
+            prefix, interface = diversion
+            what = f"packets to {prefix} are dropped, because a rule routes them to {interface}"
+            fix = f"give that rule a priority above {routing.PRIORITIES}; `ip rule` lists it"
+            problems.add(now(), DIVERTED, what, fix)
+
+    def report_hidden_peers(self, dump: InterfaceState) -> None:
+        """Report peers of the data interface whose packets go to a local network instead."""
+        problems = self._path.problems
+        peers = dump.peers.values() if self._local_networks else ()
+        hidden = next(routing.hidden_peers(peers, self._local_networks), None)
+        if hidden is None:
+            problems.remove(HIDDEN_PEER)
+            return
+        prefix, network = hidden
+        interface = self._local_networks[network]
+        what = f"the local network {network} on {interface} hides the peer at {prefix}"
+        fix = "renumber that network, or give the peer an address outside of it"
+        problems.add(now(), HIDDEN_PEER, what, fix)
+
+
+def log_change(change: StateChange) -> None:
+    """Log a change that was applied, at the level debug."""
+    log.debug("set", kind=change.kind, name=change.name, value=change.new)
