@@ -10,7 +10,7 @@ peers (``tunnels``, ``peer_protocol``). Invalid input is counted and dropped. An
 The host's packet filter must have ``access`` before a packet is delivered or an effect is applied.
 """
 
-from collections import ChainMap, abc, deque
+from collections import ChainMap, abc
 from collections.abc import Iterable
 from dataclasses import replace
 from ipaddress import IPv6Address
@@ -18,6 +18,7 @@ from ipaddress import IPv6Address
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.lisp.messages import MapReply
 from wgmap.protocol import following, holding, nat_probe, search
+from wgmap.token_bucket import RateLimiter
 from wgmap.wg.interface import InterfaceState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core import packet as ip
@@ -143,7 +144,7 @@ class Agent:
             self._exit = ExitNode(context, identity, choice, self._tunnels, self._ask_exit)
         self._reconciler = Reconciler(context.timers, context.problems)
         self._own_state = State()  # the desired entries of our data interface and the control peers
-        self._icmp_sent_at = deque[float](maxlen=context.settings.icmp_errors_per_s)
+        self._icmp_limit = RateLimiter(*context.settings.icmp_errors)
         self._moved_at = -NEVER
         self._installed_key = identity.data_key  # A new key reaches the interface last.
 
@@ -730,14 +731,15 @@ class Agent:
         self._peers.transmit(now, tunnel)
 
     def _reject(self, now: float, packets: Iterable[bytes], refusal: Refusal) -> None:
-        """Answer undeliverable packets with ICMP errors, up to ``icmp_errors_per_s``."""
-        sent_at = self._icmp_sent_at
+        """Answer undeliverable packets with ICMP errors, within the rate ``icmp_errors``."""
         for packet in packets:
-            if len(sent_at) == sent_at.maxlen and now - sent_at[0] < 1.0:
-                self._counters["icmp_unreachable_rate_limited"] += 1
-            elif error := ip.icmp_error(packet, refusal):
-                if self.identity.is_exit and is_within(error[0], self.identity.internet):
-                    continue  # The error would show the Internet a client's overlay address.
+            error = ip.icmp_error(packet, refusal)
+            if error is None:
+                continue
+            if self.identity.is_exit and is_within(error[0], self.identity.internet):
+                continue  # The error would show the Internet a client's overlay address.
+            if self._icmp_limit.allows(None, now):
                 self._counters["icmp_unreachable_sent"] += 1
                 self._context.replies.errors.append(error)
-                sent_at.append(now)
+            else:
+                self._counters["icmp_unreachable_rate_limited"] += 1

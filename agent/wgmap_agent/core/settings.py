@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from wgmap.token_bucket import Rate
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -37,7 +39,7 @@ class Settings:
     # Half of what a server can handle. More would queue in its WireGuard, ahead of other agents.
     lookups_per_s: float = 1_000.0
     refreshes_per_s: float = 100.0  # lookups for which no packet waits
-    icmp_errors_per_s: int = 100  # to local senders
+    icmp_errors: Rate = (100.0, 100)  # to local senders
 
     # Tunnels.
     retry_s: float = 0.05  # A handshake is restarted after this time plus three round trips.

@@ -17,8 +17,8 @@ from typing import NamedTuple, TypeAlias
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.protocol.devices import PairAnswer, PairQuery
 from wgmap.protocol.grants import NOTHING
+from wgmap.token_bucket import RateLimiter
 from wgmap_agent.core.prefixes import PrefixTable, is_within
-from wgmap_agent.core.rate_limit import LeakyBucket, SenderLimit
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.gateway.client import ServerClient
 
@@ -35,7 +35,6 @@ PACKETS_PER_S = 200
 PACKET_BURST = 400
 MUTE_S = 5.0
 MAX_MUTED = 256
-MAX_BUCKETS = 16_384  # The least recently used one is dropped.
 QUERIES_PER_S = 1_000  # for all senders; a third of what a server allows a peer
 QUERY_BURST = 100
 MAX_QUERIES = 1_024  # that are unanswered
@@ -134,10 +133,10 @@ class Pairs:
         self._devices: dict[bytes, _Device] = {}  # by key
         self._device_keys = PrefixTable[bytes]()
         self._senders: dict[Hashable, _Sender] = {}  # while they have pairs or packets
-        self._packet_limit = SenderLimit(PACKETS_PER_S, PACKET_BURST, MAX_BUCKETS)
+        self._packet_limit = RateLimiter(PACKETS_PER_S, PACKET_BURST)
         self._turns = OrderedDict[_Sender, None]()  # the senders with unasked pairs
         self._asked: set[Pair] = set()
-        self._query_bucket = LeakyBucket(QUERIES_PER_S)
+        self._query_limit = RateLimiter(QUERIES_PER_S, QUERY_BURST)
         self._waiting_packets = 0
         self._muted: dict[Hashable, Prefixes] = {}
         self._has_muted_changed = False
@@ -201,7 +200,7 @@ class Pairs:
 
     def _admit(self, now: float, owner: Owner) -> bool:
         """Charge a sender for a packet, and return whether it is within its limits."""
-        if not self._packet_limit.admit(now, owner.name):
+        if not self._packet_limit.allows(owner.name, now):
             self._mute(now, owner)
             return False
         limit = MAX_PACKETS if self._waiting_packets < MAX_ALL_PACKETS else RESERVED_PACKETS
@@ -223,7 +222,7 @@ class Pairs:
     def _ask(self, now: float) -> None:
         """Send the queries that the limits allow, one for each sender in turn."""
         while self._turns:
-            if len(self._asked) >= MAX_QUERIES or not self._query_bucket.admit(now, QUERY_BURST):
+            if len(self._asked) >= MAX_QUERIES or not self._query_limit.allows(None, now):
                 if not self._timers.is_set(self._ask):
                     self._timers.call_at(now + PAUSE_S, self._ask)
                 return

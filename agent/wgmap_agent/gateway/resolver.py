@@ -23,8 +23,8 @@ from wgmap.clock import now
 from wgmap.net import rawport, socket_filter, udp
 from wgmap.net.errors import named_errors
 from wgmap.protocol.dns import DNS_PORT, read_query
+from wgmap.token_bucket import RateLimiter
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.rate_limit import LeakyBucket, SenderLimit
 from wgmap_agent.core.schedule import BoundedDict
 from wgmap_agent.host.names.dns import Asker, Forwarder
 from wgmap_agent.host.names.dns_listener import (
@@ -42,7 +42,6 @@ ALL_QUERIES = 150  # a second, and at once
 QUIET_RESERVE = 75  # of that burst, for devices that stay within the next two limits
 QUIET_QUERIES = 0.5  # a second
 QUIET_BURST = 10
-MAX_BUCKETS = 4096  # A device that has not asked for so long has an empty one anyway.
 MAX_CONNECTIONS = 64
 CONNECTIONS_PER_DEVICE = 4
 MAX_RELAYED = 1 << 14  # unanswered queries; the oldest is forgotten
@@ -53,16 +52,16 @@ class QueryLimit:
     """Limits the queries of each device, and of all together. Quiet devices come first."""
 
     def __init__(self) -> None:
-        self._devices = SenderLimit(QUERIES_PER_DEVICE, DEVICE_BURST, MAX_BUCKETS)
-        self._quiet = SenderLimit(QUIET_QUERIES, QUIET_BURST, MAX_BUCKETS)
-        self._all = LeakyBucket(ALL_QUERIES)
+        self._devices = RateLimiter(QUERIES_PER_DEVICE, DEVICE_BURST)
+        self._quiet = RateLimiter(QUIET_QUERIES, QUIET_BURST)
+        self._all = RateLimiter(ALL_QUERIES, ALL_QUERIES)
 
     def admit(self, now: float, device: PublicKey) -> bool:
         """Count a query, unless it exceeds a limit. A device's excess costs the others nothing."""
-        if not self._devices.admit(now, device):
+        if not self._devices.allows(device, now):
             return False
-        is_quiet = self._quiet.admit(now, device)
-        return self._all.admit(now, ALL_QUERIES if is_quiet else ALL_QUERIES - QUIET_RESERVE)
+        is_quiet = self._quiet.allows(device, now)
+        return self._all.allows(None, now, reserve=0 if is_quiet else QUIET_RESERVE)
 
 
 class Resolver(DnsSockets):

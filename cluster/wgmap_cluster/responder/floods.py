@@ -10,8 +10,8 @@ from typing import NoReturn
 
 from wgmap.clock import now
 from wgmap.daemon.log import Log
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.interfaces import firewall
-from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.follower import Follower
 
 # Datagrams of one tenant: per second, and burst. The firewall passes fewer, so a throttled tenant

@@ -21,7 +21,7 @@ from wgmap.protocol.holding import (
     decode_heartbeat,
     encode,
 )
-from wgmap_cluster.rate_limit import RateLimiter
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Effects, Follower
 from wgmap_cluster.responder.log_gate import LogGate

@@ -11,8 +11,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from wgmap.addresses import IPAddress
+from wgmap.token_bucket import Rate, RateLimiter, Unlimited
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.rate_limit import TENANT_SHARE, ProcessorBudget, Rate, RateLimiter, Unlimited
+from wgmap_cluster.rate_limit import TENANT_SHARE, ProcessorBudget
 from wgmap_cluster.responder.actions import RefusedError
 from wgmap_cluster.responder.shares import TenantTime
 from wgmap_cluster.state.rows import Peer

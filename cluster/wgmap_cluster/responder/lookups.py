@@ -20,8 +20,8 @@ from wgmap.lisp.messages import Encapsulated, MapRequest
 from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
 from wgmap.protocol.parts import packet_count
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.policy.access import Verdict
-from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError, Requeue, Send
 from wgmap_cluster.responder.answers import encode_mapping, join_records, without_key
 from wgmap_cluster.responder.follower import Follower

@@ -35,9 +35,9 @@ from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import NOTHING_HELD
 from wgmap.protocol.parts import packet_count
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.policy.access import Verdict
 from wgmap_cluster.policy.groups import announced_spec
-from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
 from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower

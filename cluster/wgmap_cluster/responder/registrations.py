@@ -37,7 +37,8 @@ from wgmap.lisp.messages import MAX_TTL_MINUTES, AuthAlgorithm, Eid, MapRegister
 from wgmap.lisp.records import encode_record
 from wgmap.lisp.sync_token import CLONED, SyncToken
 from wgmap.protocol import nat_probe
-from wgmap_cluster.rate_limit import RateLimiter, has_room
+from wgmap.token_bucket import RateLimiter
+from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.responder.actions import PROPOSAL_TIMEOUT_S, Action, RefusedError, Send
 from wgmap_cluster.responder.answers import encode_mapping
 from wgmap_cluster.responder.cookies import Cookies

@@ -23,7 +23,7 @@ from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
 from wgmap.protocol import devices, following, holding, parts
 from wgmap.protocol.parts import packet_count
-from wgmap_cluster.rate_limit import RateLimiter
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.devices import Devices

@@ -12,7 +12,7 @@ from math import ceil
 
 import msgspec
 
-from wgmap_cluster.rate_limit import RateLimiter
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.state.commands import Command
 from wgmap_cluster.state.quota import scale
 from wgmap_cluster.state.rows import Peer, Row

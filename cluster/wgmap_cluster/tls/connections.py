@@ -18,7 +18,8 @@ from typing import Any
 
 from wgmap.addresses import Endpoint
 from wgmap.net.tls_link import MAX_UNSENT_BYTES
-from wgmap_cluster.rate_limit import TENANT_SHARE, RateLimiter
+from wgmap.token_bucket import RateLimiter
+from wgmap_cluster.rate_limit import TENANT_SHARE
 
 MAX_ANONYMOUS = 1024
 MAX_ADMITTED = 4096

@@ -22,7 +22,8 @@ from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.net import tls_link
-from wgmap_cluster.rate_limit import RateLimiter, source_of
+from wgmap.token_bucket import RateLimiter
+from wgmap_cluster.rate_limit import source_of
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.stream.link_owners import SOURCE_NETWORK
 from wgmap_cluster.tls.connections import Connection, Connections

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, replace
 
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.lisp.messages import MapReply, Record
+from wgmap.token_bucket import RateLimiter
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.known_peers import KnownPeers
 from wgmap_agent.core.control.map_requests import RequestEncoder
@@ -29,7 +30,6 @@ from wgmap_agent.core.control.records import MappingUpdate, RecordReader, is_con
 from wgmap_agent.core.control.servers import Server, Servers
 from wgmap_agent.core.events import CoreEvent
 from wgmap_agent.core.nonces import SEQUENCE_BITS, Purpose, purpose_of
-from wgmap_agent.core.rate_limit import LeakyBucket
 from wgmap_agent.core.schedule import BoundedDict, backoff
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Mapping, Refusal
@@ -108,7 +108,7 @@ class Lookups:
         self._by_prefix: dict[IPNetwork, Lookup] = {}
         self._by_nonce: dict[int, Lookup] = {}
         # Any local program can cause CONTACT lookups, for example by a scan, so they are paced.
-        self._contact_limit = LeakyBucket(context.settings.lookups_per_s)
+        self._contact_limit = RateLimiter(self._settings.lookups_per_s, self._settings.max_lookups)
         self._negative_cache = BoundedDict[IPAddress, Refusal](MAX_NEGATIVE_ENTRIES)
         self._overload_delay_s = 0.0  # of the last lookup's first reply; 0 unless that was slow
 
@@ -127,7 +127,7 @@ class Lookups:
             if purpose_of(pending.nonce) >= purpose_of(nonce):
                 return False
             self._remove(pending)
-        elif self._is_full() or not self._admit(now, nonce, self._settings.max_lookups):
+        elif self._is_full() or not self._admit(now, nonce):
             self._counters["lookup_limit_reached"] += 1
             return False
         servers = self._servers.order(now)
@@ -249,8 +249,8 @@ class Lookups:
             lookup.repeats += 1
             # A repeat can wait for its next turn and a first packet cannot, so repeats get only
             # half of the burst. The first one is free: it may be the first to find a live server.
-            burst = self._settings.max_lookups // 2
-            if lookup.repeats == 1 or self._admit(now, lookup.nonce, burst):
+            reserve = self._settings.max_lookups // 2
+            if lookup.repeats == 1 or self._admit(now, lookup.nonce, reserve):
                 self._counters["lookup_retried"] += 1
                 self._send(now, lookup, self._choose_for_repeat(lookup, servers))
         self._set_timeout(now, lookup)
@@ -274,8 +274,9 @@ class Lookups:
     def _is_full(self) -> bool:
         return len(self._by_prefix) >= self._settings.max_lookups
 
-    def _admit(self, now: float, nonce: int, burst: int) -> bool:
-        return purpose_of(nonce) is not Purpose.CONTACT or self._contact_limit.admit(now, burst)
+    def _admit(self, now: float, nonce: int, reserve: int = 0) -> bool:
+        is_paced = purpose_of(nonce) is Purpose.CONTACT
+        return not is_paced or self._contact_limit.allows(None, now, reserve=reserve)
 
     def _add(self, now: float, prefix: IPNetwork, nonce: int, servers: list[Server]) -> None:
         self._counters["lookup_sent"] += 1

@@ -32,9 +32,9 @@ from wgmap.daemon.stream_server import StreamServer
 from wgmap.net import rawport, socket_filter, udp
 from wgmap.net.errors import named_errors
 from wgmap.protocol.dns import DNS_PORT, MAX_BYTES, read_query
+from wgmap.token_bucket import RateLimiter
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import first_addresses
-from wgmap_agent.core.rate_limit import LeakyBucket
 from wgmap_agent.host.names.dns import LISTEN
 from wgmap_agent.host.nft_syntax import FAMILIES, base_chain, interfaces
 
@@ -183,7 +183,7 @@ class Listener(DnsSockets):
             restrict = partial(socket_filter.bind_to_interface, interface="lo")
         super().__init__(Endpoint(address, port), restrict, MAX_CONNECTIONS)
         self._answer = answer
-        self._limit = LeakyBucket(MAX_QUERIES_PER_S)
+        self._limit = RateLimiter(MAX_QUERIES_PER_S, MAX_QUERIES_PER_S)
 
     def _open_senders(self, stack: AsyncExitStack, datagrams: socket.socket) -> None:
         self._send_reply: Callable[[bytes, udp.SocketAddress], object] = datagrams.sendto
@@ -193,7 +193,7 @@ class Listener(DnsSockets):
 
     def _admit_query(self) -> bool:
         """Count a query, and return whether it is within the rate limit."""
-        return self._limit.admit(now(), burst=MAX_QUERIES_PER_S)
+        return self._limit.allows(None, now())
 
     def _on_datagram(self, data: bytes, source: udp.SocketAddress) -> None:
         if len(self._tasks) < MAX_PENDING and self._admit_query():

@@ -16,6 +16,7 @@ from wgmap.config import Section
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
 from wgmap.internet import is_public
 from wgmap.protocol.grants import Service
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin import policy_diff
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
@@ -31,7 +32,6 @@ from wgmap_cluster.policy import file
 from wgmap_cluster.policy.ends import End, peer_with
 from wgmap_cluster.policy.explain import Explanation
 from wgmap_cluster.policy.rules import Document, RuleSet
-from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.state import policies
 from wgmap_cluster.state.commands import Origin, PutPolicyPiece, SetPolicy
 from wgmap_cluster.state.machine import Machine

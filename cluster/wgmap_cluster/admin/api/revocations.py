@@ -10,13 +10,13 @@ from typing_extensions import TypedDict
 from wgmap.clock import now
 from wgmap.config import NameField
 from wgmap.errors import NotFoundError, UnavailableError
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import catch_up
 from wgmap_cluster.admin.api.fields import InstanceRef, Number, format_key, format_prefixes
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
-from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.state.commands import DeletePeer, Origin, Revoke, SetSuspended
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Peer, Revocation, Role

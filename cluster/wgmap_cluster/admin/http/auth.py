@@ -14,13 +14,14 @@ from aiohttp.typedefs import Handler
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import ForbiddenError, UnavailableError
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TENANT, MAX_PER_TOKEN, Connections
 from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, TOKEN, problem
 from wgmap_cluster.admin.metering import Meter
-from wgmap_cluster.rate_limit import RateLimiter, SourceLimiter, source_of
+from wgmap_cluster.rate_limit import SourceLimiter, source_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
 

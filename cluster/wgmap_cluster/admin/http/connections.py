@@ -23,9 +23,10 @@ from typing import NoReturn
 
 from wgmap.clock import now
 from wgmap.daemon.log import Log
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.metering import Meter
-from wgmap_cluster.rate_limit import ProcessorBudget, RateLimiter, source_of
+from wgmap_cluster.rate_limit import ProcessorBudget, source_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
 

@@ -25,12 +25,12 @@ from wgmap.config import describe_validation_error
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ForbiddenError, TooFastError, UnavailableError, WgmapError
 from wgmap.net import unix
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.openapi import PROBLEM_JSON, Problem
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.api.route import Pieces, Route, parse
 from wgmap_cluster.log.interface import LogError
-from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.rows import Author, Token
 

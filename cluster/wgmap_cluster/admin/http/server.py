@@ -18,6 +18,7 @@ from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError
 from wgmap.net import unix
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.api.route import Route
@@ -28,7 +29,6 @@ from wgmap_cluster.admin.http.routing import CALLER, REFUSALS, SERVER, make_hand
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
 from wgmap_cluster.config import AdminSection
-from wgmap_cluster.rate_limit import RateLimiter
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests

@@ -1,4 +1,4 @@
-"""The agent's service and event loop, without real devices: startup, reload and shutdown."""
+"""The agent's service and event loop, without real interfaces: startup, reload and shutdown."""
 
 import asyncio
 import errno
@@ -213,7 +213,7 @@ class NoTun(FileIO):
 
 
 class NoInterfaces(Loop):
-    """An agent that has no devices, and changes nothing."""
+    """An agent that has no interfaces, and changes nothing."""
 
     async def open(self, stack: AsyncExitStack) -> None:
         own = PrivateKey.generate()
@@ -399,10 +399,10 @@ async def test_an_agent_that_ends_leaves_new_packets_to_the_next_one(waiting: Se
         assert tun.take() == b"second"
 
 
-async def test_an_element_that_waits_for_the_device_is_not_set_once_its_session_is_lost(
+async def test_an_element_that_waits_for_wireguard_is_not_set_once_its_session_is_lost(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Packets would go to a device that drops them, without the core knowing."""
+    """Packets would go to an interface that drops them, without the core knowing."""
     applied = list[StateChange]()
     lost, kept = (StateChange(Kind.UP, ip_network(f"10.66.{n}.1"), None, True) for n in (2, 3))
     removal = lost._replace(old=True, new=None)
@@ -444,7 +444,7 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
         )
         await loop.open(stack)
         devices = {Interface.DATA: SimpleNamespace(read=AsyncMock())}
-        wireguard = SimpleNamespace(apply=meanwhile, devices=devices)
+        wireguard = SimpleNamespace(apply=meanwhile, interfaces=devices)
         monkeypatch.setattr(loop, "_wireguard", wireguard, raising=False)
         monkeypatch.setattr(loop, "flush", lambda: None)
         monkeypatch.setattr(loop.agent, "take_effects", lambda _: effects)

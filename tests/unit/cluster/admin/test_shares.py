@@ -11,6 +11,7 @@ import pytest
 
 from support.builders.state_machine import Driver, enrol, set_instance
 from support.builders.tls_api import Opened, issue, opening
+from wgmap import token_bucket
 from wgmap_cluster import rate_limit
 from wgmap_cluster.admin import fleet, metering
 from wgmap_cluster.admin.api import paging
@@ -70,7 +71,7 @@ async def test_many_requests_and_tasks_of_a_tenant_get_one_turn() -> None:
 
 async def test_debt_stops_the_requests_that_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[str] = []
-    monkeypatch.setattr(rate_limit, "MAX_DEBT_S", 1e6)
+    monkeypatch.setattr(token_bucket, "MAX_DEBT_S", 1e6)
     monkeypatch.setattr(rate_limit, "thread_time", lambda: 1000.0 * steps.count("h"))
     monkeypatch.setattr(metering, "TOTAL_PROCESSOR", (1.0, 1e6))
     meter = Meter()

@@ -30,7 +30,7 @@ from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, acknowledgement, e
 from wgmap.lisp.messages import Eid, Encapsulated, MapRequest, RequestRecord
 from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import SyncToken
-from wgmap_cluster.rate_limit import MAX_DEBT_S
+from wgmap.token_bucket import MAX_DEBT_S
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.limits import Settings

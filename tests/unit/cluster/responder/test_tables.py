@@ -22,7 +22,6 @@ from support.builders.tables import (
     unmapped,
 )
 from wgmap.addresses import prefix_from_bytes
-from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.lookups import MAX_REFRESHES
 from wgmap_cluster.responder.shares import Room
@@ -321,24 +320,6 @@ def test_subscriptions_drop_the_oldest_and_count_it() -> None:
     assert subscriptions.subscribers(first, 15.0) == [3]
     assert subscriptions.subscribers(other, 25.0) == []
     assert subscriptions.subjects() == [first]
-
-
-def test_a_limit_lets_the_burst_through_and_then_the_rate() -> None:
-    limit = RateLimiter(rate=10.0, burst=5, max_keys=3)
-    assert sum(limit.allows("a", 0.0) for _ in range(9)) == 5
-    assert sum(limit.allows("a", 0.35) for _ in range(9)) == 3
-    assert limit.allows("b", 0.0)
-    assert limit.allows("c", 0.0)
-    clients = [limit.allows(f"n{n}", 0.0) for n in range(20)]  # all busy: they share one bucket
-    assert sum(clients) == 5
-    assert limit.allows("n1", 100.0)
-
-
-def test_a_full_limit_is_not_swept_for_each_new_name() -> None:
-    limit = RateLimiter(rate=8.0, burst=1, max_keys=2)
-    assert [limit.allows(name, 0.0) for name in "abcd"] == [True, True, True, False]
-    assert [limit.allows(name, 0.5) for name in "ef"] == [True, False]  # a sweep would make room
-    assert [limit.allows(name, 1.0) for name in "gh"] == [True, True]
 
 
 def test_the_replica_gets_counters_and_sizes_every_second() -> None:

@@ -20,8 +20,8 @@ from wgmap.addresses import Endpoint
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.net import tls_link
 from wgmap.protocol import nat_probe, search
+from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.config import ControlSection
-from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.tls import certificate, connections
 from wgmap_cluster.tls.listener import Listener
