@@ -32,7 +32,7 @@ def test_status_names_the_reason(
 ) -> None:
     monkeypatch.setattr(buffers, "enlarge_udp_buffers", Mock(side_effect=[outcome]))
     monkeypatch.setattr(sysctl, "read", lambda *_: str(default_bytes))
-    runner = MagicMock(_device=Mock(UserspaceInterface), buffer_error="an earlier one")
+    runner = MagicMock(_wireguard=Mock(UserspaceInterface), buffer_error="an earlier one")
     Runner._repair_buffers(runner)
     service = GatewayService(Mock(), Problems())
     service._settings = MagicMock()

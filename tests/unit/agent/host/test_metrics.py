@@ -17,7 +17,7 @@ PEER = PeerStatus("key", ("10.66.2.1/32",), None, "direct", None, None, None, "u
 
 
 def test_every_counter_is_described() -> None:
-    files = [*(PACKAGE / "core").glob("*.py"), *(PACKAGE / "host").glob("*.py")]
+    files = [*(PACKAGE / "core").rglob("*.py"), *(PACKAGE / "host").rglob("*.py")]
     names = {name for file in files for name in COUNTED.findall(file.read_text())}
     assert len(names) > 20
     assert not [key for key in names if not any(spec.matches(key) for spec in metrics.COUNTERS)]
