@@ -4,6 +4,7 @@ import fcntl
 import logging
 import os
 import signal
+from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from functools import cache
@@ -183,3 +184,11 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
         with suppress(PermissionError), FAILURES.open("a") as file:
             output = "".join(f"\n--- {name}\n{text}" for name, text in report.sections)
             file.write(f"==== {report.nodeid} ({report.when})\n{report.longreprtext}{output}\n\n")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print one line for each reason to skip. The option ``-rs`` prints one for each place."""
+    skipped = terminalreporter.stats.get("skipped", ())
+    reasons = Counter(report.longrepr[-1].removeprefix("Skipped: ") for report in skipped)
+    for reason, count in reasons.most_common():
+        terminalreporter.line(f"{count} skipped: {reason}")
