@@ -26,7 +26,7 @@ from wgmap.net.rawport import build_packet
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import table
-from wgmap_agent.host.firewall import table_name
+from wgmap_agent.host.firewall.table import table_name
 from wgmap_agent.host.store import wall_time
 from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.devices import StockDevice

@@ -38,7 +38,8 @@ from wgmap_agent.cli import formatting
 from wgmap_agent.config import AgentConfig, load
 from wgmap_agent.core.control.servers import BLOCKED, SHUT_OUT
 from wgmap_agent.core.types import ServerInfo
-from wgmap_agent.host import control_client, desired, firewall
+from wgmap_agent.host import control_client, desired
+from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.names.dns import LISTEN
 from wgmap_agent.host.store import learned_servers, wall_time
 
@@ -295,7 +296,7 @@ def _check_names(config: AgentConfig) -> Iterator[Finding]:
 def _check_access_rules(config: AgentConfig) -> Iterator[Finding]:
     """Say that the host is under a policy, and what that means for saving its ruleset."""
     interfaces = config.tun.interface, config.data.interface
-    with suppress(NetworkError), closing(firewall.Table(*interfaces)) as tables:
+    with suppress(NetworkError), closing(Table(*interfaces)) as tables:
         if tables.access.read_grants() is not None:
             hint = f"`nft -f` loads a saved ruleset only without {tables.access.owned_name}"
             yield passed("access rules", f"they are enforced; {hint}")

@@ -23,7 +23,8 @@ from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
 from wgmap.net.nflog import Logged, PacketLog
-from wgmap.net.nftrules import Hook
+from wgmap.net.nftables.nftrules import Hook
+from wgmap.net.nftables.twin_tables import TwinTables
 from wgmap.net.routes import Redirect
 from wgmap.protocol.devices import Device
 from wgmap.wg.keys import PublicKey
@@ -32,9 +33,8 @@ from wgmap_agent.core.problems import Problems
 from wgmap_agent.gateway.client import ChangeSet
 from wgmap_agent.gateway.pair_tables import FROM_SERVER, Layout, PairTables
 from wgmap_agent.gateway.pairs import Packet, Pairs
-from wgmap_agent.host.firewall import table_name
+from wgmap_agent.host.firewall.table import table_name
 from wgmap_agent.host.packets import Tun, send_raw
-from wgmap_agent.host.twin_tables import TwinTables
 
 MAX_PACKET_BYTES = 2_048  # A longer packet starts the lookup, but is lost.
 BATCH_SIZE = 64  # packets that are read before other work may run

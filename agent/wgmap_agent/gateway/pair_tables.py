@@ -1,7 +1,7 @@
 """The packet filter of the device interface (ADR 26). It exists only under a policy.
 
 Every packet that enters or leaves by that interface is judged by the first addresses and port of
-its connection, like those of peers in ``host.access_filter``. An ICMP error passes if the pair of
+its connection, like those of peers in ``access_filter``. An ICMP error passes if the pair of
 the connection that it quotes has any right. No rule accepts a packet for being "established"::
 
     judge:     pick a TCP connection up;  goto straight, or turned
@@ -29,18 +29,28 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork, host_prefix
-from wgmap.net import nftrules
 from wgmap.net.errors import NetworkError, suppress_errno
-from wgmap.net.nftmaps import AddressMap, ChainMap, Meter
-from wgmap.net.nftrules import ACCEPT, DROP, End, Hook, State, goto, jump, new_chain, new_rule
-from wgmap.net.nftsets import ADDRESS_BYTES, Message
+from wgmap.net.nftables import nftrules
+from wgmap.net.nftables.nftmaps import AddressMap, ChainMap, Meter
+from wgmap.net.nftables.nftrules import (
+    ACCEPT,
+    DROP,
+    End,
+    Hook,
+    State,
+    goto,
+    jump,
+    new_chain,
+    new_rule,
+)
+from wgmap.net.nftables.nftsets import ADDRESS_BYTES, Message
+from wgmap.net.nftables.twin_tables import COUNT_DENIED, TwinTables
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, MAX_PORT, Grant, parse_grants
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway.pairs import PACKET_BURST, PACKETS_PER_S, Pair
-from wgmap_agent.host.access_filter import BEFORE_DNAT, PICKED_UP
-from wgmap_agent.host.firewall import LAST_PRIORITY
-from wgmap_agent.host.twin_tables import COUNT_DENIED, TwinTables
+from wgmap_agent.host.firewall.access_filter import BEFORE_DNAT, PICKED_UP
+from wgmap_agent.host.firewall.chains import LAST_PRIORITY
 
 # The lowest port that Linux and Android give to clients. Apple and Windows begin at 49152.
 FIRST_EPHEMERAL_PORT = 32_768

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
-from wgmap_agent.host.firewall import table_name
+from wgmap_agent.host.firewall.table import table_name
 from wgmap_agent.host.membership import Role
 
 

@@ -12,16 +12,12 @@ from ipaddress import IPv4Address
 
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.internet import NON_PUBLIC
-from wgmap.net import nftsets
 from wgmap.net.errors import named_errors, suppress_errno
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
-from wgmap.net.nftmaps import EndpointSet
-from wgmap.net.nftsets import Element, PrefixSet
-from wgmap.protocol.dns import DNS_PORT
-from wgmap_agent.core.prefixes import is_covered
-from wgmap_agent.gateway.settings import Settings
-from wgmap_agent.host.firewall import LAST_PRIORITY, TO_AGENT_MARK, Rules
-from wgmap_agent.host.nft_syntax import (
+from wgmap.net.nftables import nftsets
+from wgmap.net.nftables.nftmaps import EndpointSet
+from wgmap.net.nftables.nftsets import Element, PrefixSet
+from wgmap.net.nftables.syntax import (
     FAMILIES,
     SOURCE_NETWORK,
     address_rules,
@@ -31,6 +27,11 @@ from wgmap_agent.host.nft_syntax import (
     meters,
     over_rate,
 )
+from wgmap.net.nftables.text_rules import Rules
+from wgmap.protocol.dns import DNS_PORT
+from wgmap_agent.core.prefixes import is_covered
+from wgmap_agent.gateway.settings import Settings
+from wgmap_agent.host.firewall.chains import LAST_PRIORITY, TO_AGENT_MARK
 
 MODULES = "nf_tables, nft_ct, nft_limit, nft_reject_inet and, for names, nft_tproxy"
 FEEDER = IPv4Address("127.0.0.1")  # the source and destination of fed initiations

@@ -40,7 +40,9 @@ from wgmap_agent.core.types import (
     Saved,
     State,
 )
-from wgmap_agent.host import exit_guard, firewall, masquerade, membership, routing
+from wgmap_agent.host import membership, routing
+from wgmap_agent.host.firewall import chains, exit_guard, masquerade
+from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.kernel import Kernel
 from wgmap_agent.host.names import dns_listener
 
@@ -267,7 +269,7 @@ async def base_state(
     destinations = (*prefixes, *exit_destinations(agent, underlay))
     ports = config.data.port, config.control.port
     state[Kind.FIREWALL, kernel.firewall.name] = (
-        firewall.overlay_chains(
+        chains.overlay_chains(
             config.data.interface,
             kernel.firewall.prefix_sets,
             agent.overlay,
@@ -275,13 +277,13 @@ async def base_state(
             fwmark=agent.fwmark,
             sources=(*agent.served, *prefixes),
         )
-        + firewall.source_chains(kernel.names, agent.overlay, exceptions, hosts, ports)
-        + firewall.destination_chains(config.data.interface, destinations)
+        + chains.source_chains(kernel.names, agent.overlay, exceptions, hosts, ports)
+        + chains.destination_chains(config.data.interface, destinations)
         + _pool_chain(config, agent)
-        + firewall.control_chain(config.control.interface)
-        + firewall.fragment_chain(config.control.interface)
-        + firewall.tunnel_chain(kernel.names, *ports)
-        + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)
+        + chains.control_chain(config.control.interface)
+        + chains.fragment_chain(config.control.interface)
+        + chains.tunnel_chain(kernel.names, *ports)
+        + chains.message_chains(kernel.names, config.data.port, config.tun.mtu)
     )
     if name_chains:
         state[Kind.FIREWALL, kernel.firewall.name_service.name] = name_chains
@@ -292,7 +294,7 @@ async def base_state(
 def _pool_chain(config: AgentConfig, agent: Identity) -> str:
     inner_lans = [lan for lan in agent.lans if is_covered(lan, agent.pools)]
     tunnels = config.data.interface, config.gateway.interface
-    return firewall.pool_chain(tunnels, agent.pools, inner_lans, agent.fwmark)
+    return chains.pool_chain(tunnels, agent.pools, inner_lans, agent.fwmark)
 
 
 def _nat_and_exit_state(
@@ -300,7 +302,7 @@ def _nat_and_exit_state(
     agent: Identity,
     underlay: Underlay,
     host_rules: Collection[Rule],
-    tables: firewall.Table,
+    tables: Table,
 ) -> State:
     """Return the entries of a host that masquerades, is an exit, or uses one."""
     state = State()

@@ -16,7 +16,8 @@ from wgmap.errors import ConfigError, NotFoundError, UnavailableError, WgmapErro
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.types import ExitChoice, ExitState, ExitStatus
-from wgmap_agent.host import desired, exit_guard
+from wgmap_agent.host import desired
+from wgmap_agent.host.firewall import exit_guard
 from wgmap_agent.host.kernel import open_kernel
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.store import EXIT_NODE, Store

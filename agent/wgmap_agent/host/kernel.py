@@ -24,7 +24,8 @@ from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import ChangeListener, Network, route_protocol
 from wgmap.net.routes import PROTOCOL, Action, Redirect, Route, Rule
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, State, StateChange
-from wgmap_agent.host import firewall
+from wgmap_agent.host.firewall import chains
+from wgmap_agent.host.firewall.table import Table
 
 # The kinds of entries that this module handles.
 KINDS: Final = frozenset(
@@ -53,7 +54,7 @@ class Kernel:
         table: int,
         network: Network,
         changes: ChangeListener,
-        nftables: firewall.Table,
+        nftables: Table,
     ) -> None:
         """``table`` is the routing table of our routes."""
         self.names = names
@@ -66,7 +67,7 @@ class Kernel:
         tun = names[Interface.TUN]
         # The host sees only the data interface (docs/adr/0014-one-interface.md).
         self._redirects = {
-            Interface.DATA: Redirect(data, tun, is_ingress=False, mark=firewall.TO_AGENT_MARK),
+            Interface.DATA: Redirect(data, tun, is_ingress=False, mark=chains.TO_AGENT_MARK),
             Interface.TUN: Redirect(tun, data, is_ingress=True),
         }
 
@@ -202,7 +203,7 @@ async def open_kernel(names: Mapping[Interface, str], table: int) -> AsyncIterat
     async with AsyncExitStack() as stack:
         network = await stack.enter_async_context(Network())
         changes = stack.enter_context(ChangeListener(include_rules=True, include_filters=True))
-        tables = firewall.Table(names[Interface.TUN], names[Interface.DATA])
+        tables = Table(names[Interface.TUN], names[Interface.DATA])
         nftables = stack.enter_context(closing(tables))
         yield Kernel(names, table, network, changes, nftables)
 

@@ -50,7 +50,7 @@ from wgmap_agent.core.types import (
 from wgmap_agent.host import desired, membership
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
-from wgmap_agent.host.enforcement import Enforcement
+from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.inbox import Inbox, receive_from_server
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel
 from wgmap_agent.host.names import underlay_dns

@@ -21,8 +21,8 @@ from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, PROTOCOL, Action, Rule
 from wgmap.wg.interface import PeerState
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_covered, is_inside, is_within
-from wgmap_agent.host.exit_guard import DHCP_CLIENT_PORT
-from wgmap_agent.host.firewall import LINK_SCOPE
+from wgmap_agent.host.firewall.chains import LINK_SCOPE
+from wgmap_agent.host.firewall.exit_guard import DHCP_CLIENT_PORT
 
 FIRST_PRIORITY = 4343  # unless other programs have rules before ours; a map server uses 4342
 PRIORITIES = 4

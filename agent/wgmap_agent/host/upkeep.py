@@ -22,7 +22,7 @@ from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import SET_KINDS, Entry, Kind, Saved, State, StateChange
 from wgmap_agent.host import desired, forwarding, membership, routing
-from wgmap_agent.host.enforcement import Enforcement
+from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.kernel import KINDS, Changed, Kernel, order_changes
 
 SETTLE_S = 0.01  # from a kernel event until the state is read, because events come in bursts

@@ -10,7 +10,7 @@ from random import Random
 
 from wgmap.addresses import IPAddress
 from wgmap.net.routes import PROTOCOL
-from wgmap_agent.host.firewall import table_name
+from wgmap_agent.host.firewall.table import table_name
 from wgmap_chaos.faults import processes, victims
 from wgmap_chaos.faults.fault import Effect, FaultType, against, only_on
 from wgmap_chaos.lab import observation, shell

@@ -15,9 +15,9 @@ from support.lanes import slow
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
 from support.waiting import eventually
-from wgmap.net.nftsets import PrefixSet
+from wgmap.net.nftables.nftsets import PrefixSet
 from wgmap_agent.core.types import Entry, Interface, Kind, State, StateChange
-from wgmap_agent.host.firewall import table_name
+from wgmap_agent.host.firewall.table import table_name
 from wgmap_agent.host.kernel import Kernel, open_kernel
 
 pytestmark = pytest.mark.netns

@@ -22,7 +22,7 @@ from support.netns import Namespace, netbed
 from support.properties.policy import ModelPeer, ModelPolicy, random_peer, random_policy
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import IPAddress, IPNetwork
-from wgmap_agent.host.access_filter import MAX_UNUSED_SETS, AccessFilter
+from wgmap_agent.host.firewall.access_filter import MAX_UNUSED_SETS, AccessFilter
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
 

@@ -12,6 +12,7 @@ import pytest
 from support.netns import netbed
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
+from wgmap.net.nftables.syntax import meters
 from wgmap.net.rawport import build_packet
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.gateway.settings import Settings
@@ -23,7 +24,6 @@ from wgmap_agent.gateway.table import (
     QUIET_DNS_PACKET_BURST,
     Table,
 )
-from wgmap_agent.host.nft_syntax import meters
 from wgmap_chaos.lab.namespace import socket_in
 
 pytestmark = pytest.mark.netns

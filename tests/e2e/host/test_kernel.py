@@ -17,13 +17,15 @@ from support.overlay import up_prefixes
 from support.waiting import eventually
 from wgmap.addresses import IPNetwork
 from wgmap.net.errors import NetworkError
+from wgmap.net.nftables.text_rules import OTHER_RULES
 from wgmap.net.routes import MAIN_TABLE, PROTOCOL, Action, Rule
 from wgmap_agent.core import reconcile
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, State, StateChange
-from wgmap_agent.host import firewall
+from wgmap_agent.host.firewall import chains
+from wgmap_agent.host.firewall.table import HOST_SETS, Table
 from wgmap_agent.host.kernel import Changed, Kernel, open_kernel
 
 pytestmark = pytest.mark.netns
@@ -226,11 +228,11 @@ def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
     prefixes = {*hosts, PEER4, *(PEER4.supernet(new_prefix=length) for length in range(1, 32))}
     expected = {(Kind.UP, prefix): True for prefix in prefixes}
     namespace = bed.namespace("nft")
-    with namespace.entered(), closing(firewall.Table("tun+", "data")) as table:
+    with namespace.entered(), closing(Table("tun+", "data")) as table:
         assert (table.read_rules(), table.read_elements()) == (None, {})
         assert table.update_elements([StateChange(*entry, None, True) for entry in expected])
         for overlay in ([OVERLAY4], [OVERLAY4, PEER4, OVERLAY6]):
-            rules = firewall.overlay_chains(
+            rules = chains.overlay_chains(
                 "data+", table.prefix_sets, overlay, [EID4], 7, sources=[EID4]
             )
             table.write_rules(rules)
@@ -243,10 +245,10 @@ def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
             )
             assert table.read_elements() == {}
         namespace.run("nft", f"add rule inet {table.name} overlay accept")
-        assert table.read_rules() == firewall.OTHER_RULES
+        assert table.read_rules() == OTHER_RULES
         namespace.run("nft", "flush ruleset")
         namespace.run("nft", f"table inet {table.name} {{ set up4_32 {{ type mark; }}; }}")
-        rules = firewall.overlay_chains("data", firewall.HOST_SETS, [OVERLAY4], [], 7, sources=[])
+        rules = chains.overlay_chains("data", HOST_SETS, [OVERLAY4], [], 7, sources=[])
         table.write_rules(rules)
         assert table.read_rules() == rules
         table.write_rules(None)
@@ -257,8 +259,8 @@ def test_a_foreign_change_right_after_a_write_is_not_taken_for_our_own(
     bed: Netbed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     namespace = bed.namespace("nft")
-    rules = firewall.overlay_chains("data", firewall.HOST_SETS, [OVERLAY4], [], 7, sources=[])
-    with namespace.entered(), closing(firewall.Table("tun", "data")) as table:
+    rules = chains.overlay_chains("data", HOST_SETS, [OVERLAY4], [], 7, sources=[])
+    with namespace.entered(), closing(Table("tun", "data")) as table:
         foreign_changes = [f"add rule inet {table.name} overlay ip daddr 192.0.2.99 accept"]
         run_nft = table._run_nft
 

@@ -15,10 +15,11 @@ from support.netns import Namespace, netbed, taken
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.net import rawport
+from wgmap.net.nftables.syntax import base_chain
 from wgmap_agent.core.types import Interface
-from wgmap_agent.host import firewall
 from wgmap_agent.host.dataport import DataPort
-from wgmap_agent.host.nft_syntax import base_chain
+from wgmap_agent.host.firewall import chains
+from wgmap_agent.host.firewall.table import Table
 
 pytestmark = pytest.mark.netns
 
@@ -64,10 +65,10 @@ def link() -> Iterator[Link]:
             [f"{IPV4.neighbour}/24", f"{IPV6.neighbour}/64"],
         )
         link.host.run("sysctl", "-w", *(f"net.ipv4.conf.{x}.rp_filter=0" for x in ("all", port)))
-        with link.host.entered(), closing(firewall.Table("tun", "data")) as table:
+        with link.host.entered(), closing(Table("tun", "data")) as table:
             table.write_rules(
-                firewall.source_chains(NAMES, OVERLAY, LOCAL, OWN, (DATA_PORT, CONTROL_PORT))
-                + firewall.message_chains(NAMES, DATA_PORT, MTU)
+                chains.source_chains(NAMES, OVERLAY, LOCAL, OWN, (DATA_PORT, CONTROL_PORT))
+                + chains.message_chains(NAMES, DATA_PORT, MTU)
             )
         yield link
 
@@ -139,8 +140,8 @@ def test_the_control_interface_takes_no_fragments_even_with_connection_tracking(
     with netbed("wn") as bed:
         host, server = bed.namespace("h"), bed.namespace("s")
         control, _ = bed.veth(host, server, [f"{IPV6.host}/64"], [f"{IPV6.neighbour}/64"])
-        with host.entered(), closing(firewall.Table("tun", "data")) as table:
-            table.write_rules(firewall.fragment_chain(control) + tracking)
+        with host.entered(), closing(Table("tun", "data")) as table:
+            table.write_rules(chains.fragment_chain(control) + tracking)
         with (
             bound(host, socket.AF_INET6, IPV6.host) as receiver,
             bound(server, socket.AF_INET6, IPV6.neighbour) as sender,

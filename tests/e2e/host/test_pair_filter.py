@@ -21,10 +21,11 @@ from support.netns import Namespace, Netbed, netbed
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import prefix_to_bytes
 from wgmap.clock import now
-from wgmap.net import netlink, nftsets
+from wgmap.net import netlink
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.nftables import nftsets
 from wgmap.protocol.devices import Device, Hinted
 from wgmap.protocol.grants import EVERYTHING
 from wgmap.wg.keys import PublicKey
@@ -36,7 +37,7 @@ from wgmap_agent.gateway.client import ChangeSet
 from wgmap_agent.gateway.pair_filter import PairFilter, layout_of
 from wgmap_agent.gateway.pair_tables import MAX_UNUSED_CHAINS, PairTables
 from wgmap_agent.gateway.pairs import NOBODY, Packet, Pair, Pairs
-from wgmap_agent.host.access_filter import AccessFilter
+from wgmap_agent.host.firewall.access_filter import AccessFilter
 
 pytestmark = pytest.mark.netns
 ARRIVED = Outcome.ARRIVED

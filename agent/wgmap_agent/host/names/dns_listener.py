@@ -31,12 +31,12 @@ from wgmap.daemon.log import Log
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.net import rawport, socket_filter, udp
 from wgmap.net.errors import named_errors
+from wgmap.net.nftables.syntax import FAMILIES, base_chain, interfaces
 from wgmap.protocol.dns import DNS_PORT, MAX_BYTES, read_query
 from wgmap.token_bucket import RateLimiter
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import first_addresses
 from wgmap_agent.host.names.dns import LISTEN
-from wgmap_agent.host.nft_syntax import FAMILIES, base_chain, interfaces
 
 # The limits apply to each listener, so containers cannot use up the host's share. Queries and
 # lookups have one budget of 3,000 a second at a map server, and lookups must keep most of it.

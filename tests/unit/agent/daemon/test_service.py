@@ -53,7 +53,7 @@ from wgmap_agent.daemon.control_socket import ControlSocket
 from wgmap_agent.daemon.service import Service
 from wgmap_agent.host import desired, exit_choice, store
 from wgmap_agent.host.control_client import Json, request
-from wgmap_agent.host.enforcement import Enforcement
+from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.kernel import Changed
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.store import make_keys

@@ -1,19 +1,19 @@
 """The nftables chains that masquerade: for a LAN without a route back, and at an exit node.
 
 They have a table of their own, so only these hosts need the kernel's modules for NAT. Which
-destinations a peer may reach is decided before, by ``firewall.destination_chains``.
+destinations a peer may reach is decided before, by ``chains.destination_chains``.
 """
 
 from collections.abc import Collection
 
 from wgmap.addresses import IPNetwork
-from wgmap_agent.core.types import Identity
-from wgmap_agent.host.nft_syntax import (
+from wgmap.net.nftables.syntax import (
     address_rules,
     base_chain,
     chain,
     interfaces,
 )
+from wgmap_agent.core.types import Identity
 
 # Masquerading keeps a client's source port if it can. With the port of a tunnel or a service of the
 # exit, a client would get the packets that were meant for that. These are ephemeral ports.

@@ -24,13 +24,13 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
-from wgmap.net import nftrules, nftsets
 from wgmap.net.errors import NetworkError, suppress_errno
-from wgmap.net.nftrules import ACCEPT, DROP, Hook, State, new_rule
-from wgmap.net.nftsets import Element, Message, PrefixSet
+from wgmap.net.nftables import nftrules, nftsets
+from wgmap.net.nftables.nftrules import ACCEPT, DROP, Hook, State, new_rule
+from wgmap.net.nftables.nftsets import Element, Message, PrefixSet
+from wgmap.net.nftables.twin_tables import COUNT_DENIED, TwinTables
 from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, Grant, Service, parse_grants
 from wgmap_agent.core.prefixes import is_covered, is_inside
-from wgmap_agent.host.twin_tables import COUNT_DENIED, TwinTables
 
 REQUIREMENTS = "Linux 5.13, and the kernel modules nft_ct and nft_reject_inet"
 MAX_UNUSED_SETS = 32  # Each costs every packet a lookup, so the tables are then written anew.

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 from wgmap.addresses import IPNetwork
 from wgmap.net import netlink
 from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, string_attribute
-from wgmap.net.nftsets import ADDRESS_BYTES, Message, PrefixSet, dump
+from wgmap.net.nftables.nftsets import ADDRESS_BYTES, Message, PrefixSet, dump
 from wgmap.net.udp import FAMILIES
 
 _Value: TypeAlias = "bytes | str | int | dict[int, _Value]"

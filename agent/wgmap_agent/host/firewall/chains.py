@@ -1,4 +1,4 @@
-"""The agent's nftables table, which stays in place while the agent is stopped.
+"""The chains of the agent's nftables table, which stays in place while the agent is stopped.
 
 It decides which packets go to WireGuard and which to the agent, keeps the overlay's packets off
 other interfaces in both directions and the tunnels' packets out of the overlay, and limits the rate
@@ -9,23 +9,12 @@ table drops, and tracks no connections.
 Interfaces are matched by name, so a ruleset that was saved with this table loads without them.
 """
 
-import errno
 import ipaddress
-import re
-import subprocess
-from collections.abc import Collection, Iterable, Mapping
-from contextlib import ExitStack, closing
-from functools import partial
+from collections.abc import Collection, Mapping
 
 from wgmap.addresses import IPNetwork
-from wgmap.net import netlink, nftrules, nftsets
-from wgmap.net.errors import NetworkError, named_errors
-from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP, Netlink
-from wgmap.net.nftsets import Element, PrefixSet
-from wgmap_agent.core.types import SET_KINDS, Interface, Kind, State, StateChange
-from wgmap_agent.host.access_filter import AccessFilter
-from wgmap_agent.host.dataport import MESSAGE_TYPES
-from wgmap_agent.host.nft_syntax import (
+from wgmap.net.nftables.nftsets import PrefixSet
+from wgmap.net.nftables.syntax import (
     SOURCE_NETWORK,
     address_rules,
     base_chain,
@@ -34,18 +23,11 @@ from wgmap_agent.host.nft_syntax import (
     meters,
     over_rate,
 )
+from wgmap_agent.core.types import Interface, Kind
+from wgmap_agent.host.dataport import MESSAGE_TYPES
 
 # A tc filter redirects packets with this mark from the data interface to the TUN.
 TO_AGENT_MARK = 0x77670001
-# The sets for single addresses always exist. Others are created with their first element.
-HOST_SETS = frozenset(
-    (PrefixSet(Kind.UP, 4, 32), PrefixSet(Kind.UP, 6, 128), PrefixSet(Kind.BLOCKED, 6, 128))
-)
-OTHER_RULES = "# not written by this agent"
-NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
-MASQUERADE_MODULES = "nft_ct, nft_chain_nat and nft_masq"
-NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
-MAX_WRITE_ATTEMPTS = 3  # The last one counts, because some hosts change other tables all the time.
 # Messages from one sender to the agent's data port. A contact has 1,000 early packets at most, and
 # as many acknowledgements; the agent needs up to 70 us for each.
 MESSAGES_PER_S = 2_000
@@ -246,137 +228,3 @@ def message_chains(names: Mapping[Interface, str], data_port: int, mtu: int) -> 
             f"udp dport {data_port} jump messages",
         )
     )
-
-
-def table_name(tun: str) -> str:
-    """Return the name of the table that belongs to the agent with this TUN device."""
-    return "wgmap_" + re.sub("[=+]", "_", tun)  # nft allows neither character in a name.
-
-
-class Rules:
-    """The rules of a table. The program nft writes them. Methods raise NetworkError."""
-
-    def __init__(self, name: str, reader: Netlink, modules: str) -> None:
-        """``modules`` names the kernel modules that the rules need, for errors."""
-        self.name = name
-        self._reader = reader
-        self._modules = modules
-        # The last ``write_rules``: the kernel's encoding of the rules, and our text.
-        self._written: tuple[list[nftrules.ListedRule], str] = [], ""
-
-    def read_rules(self) -> str | None:
-        """Return the text of the last ``write_rules``, OTHER_RULES if they differ, or None."""
-        current = self._list_rules()
-        if not current:
-            return None
-        written, text = self._written
-        return text if current == written else OTHER_RULES
-
-    def write_rules(self, text: str | None) -> None:
-        """Replace all rules in one transaction, and keep the elements; None removes the table."""
-        if text is None:
-            table = f"table inet {self.name}"
-            self._run_nft(f"{table}\ndelete {table}\n")
-            return
-        # We learn the kernel's encoding by listing the table, and another program's transaction
-        # may come in between. Its change would then count as ours, and never be repaired.
-        for _ in range(MAX_WRITE_ATTEMPTS):
-            generation = self._read_generation()
-            self._replace_rules(text)
-            self._written = self._list_rules(), text
-            if self._read_generation() == generation + 1:
-                break
-
-    def _replace_rules(self, text: str) -> None:
-        table = f"table inet {self.name}"
-        definition = f"{table} {{\n{text}\n}}\n"
-        try:
-            self._run_nft(f"{table}\nflush {table}\n{definition}")
-        except NetworkError:
-            # A chain or set of ours may exist with another definition. The agent forwards the
-            # packets of established tunnels until it has restored the elements.
-            self._run_nft(f"{table}\ndelete {table}\n{definition}")
-
-    def _read_generation(self) -> int:
-        try:
-            return nftsets.read_generation(self._reader)
-        except NetworkError as error:
-            raise NetworkError("the kernel module nf_tables", error.errno) from error
-
-    def _list_rules(self) -> list[nftrules.ListedRule]:
-        try:
-            return list(nftrules.list_rules(self._reader, self.name))
-        except NetworkError as error:
-            raise NetworkError("rules of the kernel module nf_tables", error.errno) from error
-
-    def _run_nft(self, script: str) -> None:
-        try:
-            run = partial(subprocess.run, capture_output=True, text=True, timeout=NFT_TIMEOUT_S)
-            result = run(["nft", "-f", "-"], input=script)
-        except OSError as error:
-            raise NetworkError("nft, of the package nftables", error.errno or errno.EIO) from error
-        except subprocess.TimeoutExpired as error:
-            raise NetworkError("nft", errno.ETIMEDOUT) from error
-        if result.returncode:
-            reason, _, _ = result.stderr.partition("\n")
-            modules = f"which needs the kernel modules {self._modules}"
-            raise NetworkError(f"nft, {modules}: {reason}", errno.EINVAL)
-
-
-class Table(Rules):
-    """Our table in the calling thread's network namespace, with the elements of its sets.
-
-    ``name_service`` is a second table, for the chains of ``dns_listener``. A table is written as a
-    whole or not at all, and a kernel that lacks their modules must not cost us all other rules.
-    For the same reason, the modules ``masquerade`` and ``exit_guard`` have a table each.
-    ``access`` has the tables of the access rules.
-    """
-
-    def __init__(self, tun: str, data: str) -> None:
-        """Open the sockets. The arguments are the names of the TUN and the data interface."""
-        # Each of these sets needs a rule. They are never removed, and there are 163 at most.
-        self.prefix_sets = set(HOST_SETS)
-        with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
-            self.events = stack.enter_context(netlink.listen(NETLINK_NETFILTER, NFTABLES_GROUP))
-            # Reading has its own socket, because it runs in a thread while elements change.
-            reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
-            self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
-            access = AccessFilter(f"{table_name(tun)}_access", data)
-            self.access = stack.enter_context(closing(access))
-            self.close = stack.pop_all().close
-        super().__init__(table_name(tun), reader, "nf_tables and nft_limit")
-        self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
-        self.masquerade = Rules(f"{self.name}_nat", reader, MASQUERADE_MODULES)
-        self.exit_guard = Rules(f"{self.name}_exit", reader, "nft_ct")
-        tables = self, self.name_service, self.masquerade, self.exit_guard
-        self.rules_by_table = {rules.name: rules for rules in tables}
-
-    def is_foreign_change(self, event: netlink.Frame) -> bool:
-        """Return whether an event is about our tables, and not caused by our own sockets."""
-        if event.port in (self._writer.port, self.access.port):
-            return False
-        names = (*self.rules_by_table, self.access.name)
-        return any(f"{name}\0".encode() in event.body for name in names)
-
-    def read_elements(self) -> State:
-        """Return the entries of SET_KINDS."""
-        state = State()
-        try:
-            for prefix_set in nftsets.list_sets(self._reader, self.name):
-                if prefix_set.group in SET_KINDS:
-                    kind = Kind(prefix_set.group)
-                    self.prefix_sets.add(prefix_set)
-                    prefixes = nftsets.list_prefixes(self._reader, self.name, prefix_set)
-                    state |= {(kind, prefix): True for prefix in prefixes}
-        except NetworkError as error:
-            if error.errno != errno.ENOENT:  # The table is missing, or was deleted meanwhile.
-                raise NetworkError("sets of the kernel module nf_tables", error.errno) from error
-        return state
-
-    def update_elements(self, changes: Iterable[StateChange]) -> bool:
-        """Apply changes of SET_KINDS; return whether that made a set that has no rule yet."""
-        elements = [Element(change.kind, change.name, bool(change.new)) for change in changes]
-        nftsets.update(self._writer, self.name, elements)
-        known = len(self.prefix_sets)
-        self.prefix_sets.update(PrefixSet.of(group, prefix) for group, prefix, _ in elements)
-        return len(self.prefix_sets) > known

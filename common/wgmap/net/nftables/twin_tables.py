@@ -7,10 +7,10 @@ One is *owned* by our socket, so no flush removes it, but it ends with the agent
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
 
-from wgmap.net import nftrules, nftsets
 from wgmap.net.errors import named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
-from wgmap.net.nftsets import Message
+from wgmap.net.nftables import nftrules, nftsets
+from wgmap.net.nftables.nftsets import Message
 
 SEND_BUFFER_BYTES = 32 << 20  # A transaction is one datagram.
 _COUNTER = "denied"

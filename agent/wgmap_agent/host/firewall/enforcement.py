@@ -10,7 +10,7 @@ from wgmap.internet import DEFAULT_ROUTES
 from wgmap.net.errors import NetworkError
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.host.access_filter import REQUIREMENTS, AccessFilter
+from wgmap_agent.host.firewall.access_filter import REQUIREMENTS, AccessFilter
 
 RETRY_S = 1.0
 NO_FILTER = "the access rules cannot be enforced, so this host has no tunnels"

@@ -1,4 +1,4 @@
-"""Chains, sets and matches in the syntax of the program nft, for ``firewall.Rules``.
+"""Chains, sets and matches in the syntax of the program nft, for ``text_rules.Rules``.
 
 Chains and sets end with a line break, so a table's text is their sum.
 """

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from wgmap.addresses import Endpoint
 from wgmap.net import netlink
 from wgmap.net.netlink import NLA_F_NESTED, Netlink
-from wgmap.net.nftrules import (
+from wgmap.net.nftables.nftrules import (
     JUMP,
     LOAD_PRIORITY,
     REGISTER,
@@ -23,7 +23,7 @@ from wgmap.net.nftrules import (
     encode,
     expression,
 )
-from wgmap.net.nftsets import (
+from wgmap.net.nftables.nftsets import (
     ADDRESS_BYTES,
     DELETE_ELEMENTS,
     GET_ELEMENTS,

@@ -8,9 +8,9 @@ They also keep the exit from opening connections in the name of the Internet.
 from collections.abc import Collection
 
 from wgmap.addresses import IPNetwork
+from wgmap.net.nftables.syntax import address_rules, base_chain, chain, interfaces
 from wgmap_agent.config import AgentConfig
-from wgmap_agent.host.firewall import LAST_PRIORITY, LINK_SCOPE
-from wgmap_agent.host.nft_syntax import address_rules, base_chain, chain, interfaces
+from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
 
 DHCP_CLIENT_PORT = 68  # A lease is renewed at its server, which may be beyond the link.
 DHCP_SERVER_PORT = 67

@@ -1,0 +1,86 @@
+"""The agent's nftables tables in the kernel: their names, rules and elements."""
+
+import errno
+import re
+from collections.abc import Iterable
+from contextlib import ExitStack, closing
+
+from wgmap.net import netlink
+from wgmap.net.errors import NetworkError, named_errors
+from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP, Netlink
+from wgmap.net.nftables import nftsets
+from wgmap.net.nftables.nftsets import Element, PrefixSet
+from wgmap.net.nftables.text_rules import Rules
+from wgmap_agent.core.types import SET_KINDS, Kind, State, StateChange
+from wgmap_agent.host.firewall.access_filter import AccessFilter
+
+# The sets for single addresses always exist. Others are created with their first element.
+HOST_SETS = frozenset(
+    (PrefixSet(Kind.UP, 4, 32), PrefixSet(Kind.UP, 6, 128), PrefixSet(Kind.BLOCKED, 6, 128))
+)
+NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
+MASQUERADE_MODULES = "nft_ct, nft_chain_nat and nft_masq"
+
+
+def table_name(tun: str) -> str:
+    """Return the name of the table that belongs to the agent with this TUN device."""
+    return "wgmap_" + re.sub("[=+]", "_", tun)  # nft allows neither character in a name.
+
+
+class Table(Rules):
+    """Our table in the calling thread's network namespace, with the elements of its sets.
+
+    ``name_service`` is a second table, for the chains of ``dns_listener``. A table is written as a
+    whole or not at all, and a kernel that lacks their modules must not cost us all other rules.
+    For the same reason, the modules ``masquerade`` and ``exit_guard`` have a table each.
+    ``access`` has the tables of the access rules.
+    """
+
+    def __init__(self, tun: str, data: str) -> None:
+        """Open the sockets. The arguments are the names of the TUN and the data interface."""
+        # Each of these sets needs a rule. They are never removed, and there are 163 at most.
+        self.prefix_sets = set(HOST_SETS)
+        with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
+            self.events = stack.enter_context(netlink.listen(NETLINK_NETFILTER, NFTABLES_GROUP))
+            # Reading has its own socket, because it runs in a thread while elements change.
+            reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            access = AccessFilter(f"{table_name(tun)}_access", data)
+            self.access = stack.enter_context(closing(access))
+            self.close = stack.pop_all().close
+        super().__init__(table_name(tun), reader, "nf_tables and nft_limit")
+        self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
+        self.masquerade = Rules(f"{self.name}_nat", reader, MASQUERADE_MODULES)
+        self.exit_guard = Rules(f"{self.name}_exit", reader, "nft_ct")
+        tables = self, self.name_service, self.masquerade, self.exit_guard
+        self.rules_by_table = {rules.name: rules for rules in tables}
+
+    def is_foreign_change(self, event: netlink.Frame) -> bool:
+        """Return whether an event is about our tables, and not caused by our own sockets."""
+        if event.port in (self._writer.port, self.access.port):
+            return False
+        names = (*self.rules_by_table, self.access.name)
+        return any(f"{name}\0".encode() in event.body for name in names)
+
+    def read_elements(self) -> State:
+        """Return the entries of SET_KINDS."""
+        state = State()
+        try:
+            for prefix_set in nftsets.list_sets(self._reader, self.name):
+                if prefix_set.group in SET_KINDS:
+                    kind = Kind(prefix_set.group)
+                    self.prefix_sets.add(prefix_set)
+                    prefixes = nftsets.list_prefixes(self._reader, self.name, prefix_set)
+                    state |= {(kind, prefix): True for prefix in prefixes}
+        except NetworkError as error:
+            if error.errno != errno.ENOENT:  # The table is missing, or was deleted meanwhile.
+                raise NetworkError("sets of the kernel module nf_tables", error.errno) from error
+        return state
+
+    def update_elements(self, changes: Iterable[StateChange]) -> bool:
+        """Apply changes of SET_KINDS; return whether that made a set that has no rule yet."""
+        elements = [Element(change.kind, change.name, bool(change.new)) for change in changes]
+        nftsets.update(self._writer, self.name, elements)
+        known = len(self.prefix_sets)
+        self.prefix_sets.update(PrefixSet.of(group, prefix) for group, prefix, _ in elements)
+        return len(self.prefix_sets) > known
