@@ -13,6 +13,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import MAX_DOUBLINGS, BoundedDict, Timers
 from wgmap_agent.core.types import (
+    SET_KINDS,
     Entry,
     Interface,
     InterfaceEntry,
@@ -25,6 +26,9 @@ from wgmap_agent.core.types import (
 RETRY_S = 0.2  # before a failed change is tried again
 MAX_IMMEDIATE_REPAIRS = 3  # of one entry in a row; further repairs back off exponentially
 MAX_BACKOFF_S = 60.0
+# The nftables tables protect the host, so a fight with another program gets only a brief pause.
+TABLE_KINDS = frozenset((Kind.FIREWALL, *SET_KINDS))
+TABLE_PAUSE_S = 0.05
 STABLE_S = 10.0  # An entry that needed no repair for this long starts its count again.
 MAX_REPAIRED_ENTRIES = 4096  # whose repairs are counted
 # How problems describe an entry. The arguments are the parts of its name.
@@ -56,8 +60,9 @@ class Reconciler:
         self._timers = timers
         self._problems = problems
         self._actual = State()  # The value None means that the entry is absent.
-        # The number of an entry's repairs in a row, and the time of the last.
-        self._repairs = BoundedDict[Entry, tuple[int, float]](MAX_REPAIRED_ENTRIES)
+        # The number of an entry's repairs in a row, and the time of the last. Failures count apart,
+        # or a single one after a fight would get the longest backoff.
+        self._repairs = BoundedDict[tuple[Entry, bool], tuple[int, float]](MAX_REPAIRED_ENTRIES)
         self._dirty: set[Entry] | None = None  # the entries to compare next; None means all
         self._changed_at = 0.0
         # The peers of each interface in its last dump. A peer is None if its entry has changed
@@ -159,12 +164,15 @@ class Reconciler:
     def _repair(self, now: float, entry: Entry, value: object, error: str = "") -> None:
         """Record an unexpected value, schedule its repair, and report it if it keeps returning."""
         self._record(entry, value)
-        count, repaired_at = self._repairs.get(entry, (0, now))
+        has_failed = bool(error)
+        count, repaired_at = self._repairs.get((entry, has_failed), (0, now))
         count = 1 if now - repaired_at > STABLE_S else count + 1
         wait_s = RETRY_S if error else 0.0
         if count > MAX_IMMEDIATE_REPAIRS:
             wait_s = min(MAX_BACKOFF_S, 2.0 ** min(count - MAX_IMMEDIATE_REPAIRS, MAX_DOUBLINGS))
-        self._repairs[entry] = (count, now + wait_s)
+            if entry[0] in TABLE_KINDS and not has_failed:
+                wait_s = TABLE_PAUSE_S
+        self._repairs[entry, has_failed] = (count, now + wait_s)
         if count >= MAX_IMMEDIATE_REPAIRS:
             text = f"{_describe(entry)}: {error or CONFLICT_CAUSE}"
             fix = FAILURE_FIX if error else CONFLICT_FIX

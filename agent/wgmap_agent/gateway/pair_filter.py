@@ -23,6 +23,7 @@ from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
 from wgmap.net.nflog import Logged, PacketLog
+from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftrules import Hook
 from wgmap.net.nftables.twin_tables import TwinTables
 from wgmap.net.routes import Redirect
@@ -39,7 +40,7 @@ from wgmap_agent.host.packets import Tun, send_raw
 MAX_PACKET_BYTES = 2_048  # A longer packet starts the lookup, but is lost.
 BATCH_SIZE = 64  # packets that are read before other work may run
 RETRY_S = 1.0
-CHECK_INTERVAL_S = 5.0  # between two comparisons of the tables
+CHECK_INTERVAL_S = 5.0  # between two checks of the path through the agent
 EXPIRY_INTERVAL_S = 300.0  # A pair goes after one or two of these without a packet.
 NO_FILTER = "the access rules cannot be enforced, so this gateway admits no device"
 NO_FILTER_FIX = (
@@ -65,6 +66,11 @@ def remove_tables(interface: str) -> None:
         tables.remove()
 
 
+def log_failed_repair(error: NetworkError) -> None:
+    """Log that one of a gateway's tables cannot be repaired."""
+    log.warning("firewall rules cannot be set", reason=error)
+
+
 def _table_name(interface: str) -> str:
     return f"{table_name(interface)}_pairs"
 
@@ -88,6 +94,7 @@ class PairFilter:
         self._denied_before = counters["packet_denied"]  # by former filters
         self._flush = flush
         self._tables = PairTables(_table_name(layout.interface), layout)
+        self._keeper = Keeper([self._tables.name], [self._tables.port])
         self._has_policy = False
         self._is_current = False  # The tables are as ``_has_policy`` demands.
         self._retry_at = -inf
@@ -110,18 +117,28 @@ class PairFilter:
     def close(self) -> None:
         """Close the sockets. The lasting table stays."""
         self._resources.close()
+        self._keeper.close()
         self._tables.close()
         self._problems.remove(NO_FILTER)
 
     async def maintain(self, network: Network) -> NoReturn:
         """Repair the tables and the path through the agent, and let unused pairs expire."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keeper.run(self._repair_tables, log_failed_repair))
+            await self._check_forever(network)
+        raise AssertionError
+
+    async def _repair_tables(self) -> None:
+        if not await self._read_tables(self._tables.is_intact):
+            self._is_current = False
+            self._flush()
+
+    async def _check_forever(self, network: Network) -> NoReturn:
         expire_at = now() + EXPIRY_INTERVAL_S
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)  # The owned table protects us meanwhile.
+            await asyncio.sleep(CHECK_INTERVAL_S)
             await self._repair_path(network)
             with suppress(NetworkError):  # The next round tries again.
-                if not await self._read_tables(self._tables.is_intact):
-                    self._is_current = False
                 if now() >= expire_at:
                     await self.expire()
                     expire_at = now() + EXPIRY_INTERVAL_S

@@ -1,7 +1,8 @@
 """Runs a gateway's core on this host: its interface, routes, table and sockets.
 
 One task applies the core's effects, for which a device waits. Another one periodically compares
-the kernel's state with the settings, and WireGuard's peers with the core's.
+the kernel's state with the settings, and WireGuard's peers with the core's. A third one repairs the
+table when the kernel reports a change.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ from wgmap_agent.core.schedule import NEVER, Timers
 from wgmap_agent.core.types import Mapping
 from wgmap_agent.gateway.client import ServerClient
 from wgmap_agent.gateway.core import Effects, Gateway
-from wgmap_agent.gateway.pair_filter import PairFilter, layout_of
+from wgmap_agent.gateway.pair_filter import PairFilter, layout_of, log_failed_repair
 from wgmap_agent.gateway.pairs import NOBODY, Owner, Pairs
 from wgmap_agent.gateway.port import DevicePort
 from wgmap_agent.gateway.resolver import QueryLimit, Resolver
@@ -81,6 +82,7 @@ class Runner:
         self._effects_due = asyncio.Event()
         self._rules_lock = asyncio.Lock()
         self._are_rules_outdated = False
+        self._rules = ""  # as last rendered for the table
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Adopt or create the interface, and start the core. Raises WgmapError or OSError."""
@@ -120,6 +122,7 @@ class Runner:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._apply_forever())
                 tasks.create_task(self.filter.maintain(self._network))
+                tasks.create_task(self._table.keeper.run(self._repair_table, log_failed_repair))
                 self.flush()
                 await self._scan_forever()
         finally:
@@ -272,7 +275,9 @@ class Runner:
             await self._repair_interface(state)
             self.core.on_dump(now(), started_at, state.peers)
             self.flush()
-            await self._repair_table()
+            if self._render_rules() != self._rules:  # The host's networks have changed.
+                await self._repair_rules()
+            await self._update_endpoints()
             await self._repair_link()
             self._repair_buffers()
             await self._repair_resolvers()
@@ -309,19 +314,25 @@ class Runner:
     async def _repair_table(self) -> None:
         self._table.expect(self.core.owners)
         await self._repair_rules()
-        endpoints = [peer.endpoint for peer in self.core.peers.values() if peer.endpoint]
-        async with self._rules_lock:  # It also guards the socket for reading.
-            await asyncio.to_thread(self._table.set_endpoints, endpoints)
+        await self._update_endpoints()
+        async with self._rules_lock:
             present = await asyncio.to_thread(self._table.read_present)
         wanted = set(self.core.owners)
         self._table.set_present({prefix: prefix in wanted for prefix in present ^ wanted})
 
+    async def _update_endpoints(self) -> None:
+        endpoints = [peer.endpoint for peer in self.core.peers.values() if peer.endpoint]
+        async with self._rules_lock:  # It also guards the socket for reading.
+            await asyncio.to_thread(self._table.set_endpoints, endpoints)
+
     async def _repair_rules(self) -> None:
         async with self._rules_lock:
             self._are_rules_outdated = False
-            rules = self._table.render(self.settings, self._surroundings.local_networks())
-            if self._table.rules.read_rules() != rules:
-                await asyncio.to_thread(self._table.rules.write_rules, rules)
+            self._rules = self._render_rules()
+            await asyncio.to_thread(self._table.rules.repair_rules, self._rules)
+
+    def _render_rules(self) -> str:
+        return self._table.render(self.settings, self._surroundings.local_networks())
 
     async def _repair_link(self) -> None:
         """Bring the interface up with the MTU of the data interface, and route the pools to it.

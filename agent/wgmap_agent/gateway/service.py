@@ -175,8 +175,7 @@ async def remove(config: AgentConfig) -> None:
                 raise
             await _disconnect(await backend.open(interface))
     with closing(Table(gateway_table(config))) as nftables:
-        if nftables.rules.read_rules() is not None:
-            await asyncio.to_thread(nftables.rules.write_rules, None)
+        await asyncio.to_thread(nftables.rules.repair_rules, None)
     remove_tables(interface)
 
 

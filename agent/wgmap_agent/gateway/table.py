@@ -15,6 +15,7 @@ from wgmap.internet import NON_PUBLIC
 from wgmap.net.errors import named_errors, suppress_errno
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import nftsets
+from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftmaps import EndpointSet
 from wgmap.net.nftables.nftsets import Element, PrefixSet
 from wgmap.net.nftables.syntax import (
@@ -328,6 +329,8 @@ class Table:
             # Reading has its own socket, because it runs in a thread while elements change.
             self._reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            keeper = Keeper([name], (self._reader.port, self._writer.port))
+            self.keeper = stack.enter_context(closing(keeper))
             self.close = stack.pop_all().close
         self.rules = Rules(name, self._reader, MODULES)
         self._prefix_sets = set(_HOST_SETS)  # Each needs a rule. They are never removed.

@@ -12,7 +12,6 @@ sets, for which packets do wait, are changed through ``Kernel.firewall``.
 import asyncio
 import errno
 import ipaddress
-import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from enum import IntEnum
@@ -60,7 +59,8 @@ class Kernel:
         self.names = names
         self.network = network
         self.firewall = nftables
-        self.events = changes.socket, nftables.events
+        self.events = changes.socket, nftables.keeper.events
+        self._changes = changes
         self._table = table
         self._indexes: dict[Interface, int] = {}  # as of the last ``read``
         data = names[Interface.DATA]
@@ -133,23 +133,22 @@ class Kernel:
 
     def changed(self) -> Changed:
         """Drain the sockets in ``events``, and return how much other programs have changed."""
-        return max(map(self._drain, self.events))
+        changed = self._drain_changes()
+        return Changed.STATE if self.firewall.keeper.is_repair_due() else changed
 
-    def _drain(self, event_socket: socket.socket) -> Changed:
+    def _drain_changes(self) -> Changed:
         changed = Changed.NOTHING
         try:
             while True:
-                for event in netlink.parse_frames(event_socket.recv(netlink.RECEIVE_BYTES)):
-                    changed = max(changed, self._classify(event_socket, event))
+                for event in netlink.parse_frames(self._changes.socket.recv(netlink.RECEIVE_BYTES)):
+                    changed = max(changed, self._classify(event))
         except BlockingIOError:
             return changed
         except (OSError, netlink.FormatError):  # Events were lost (ENOBUFS) or truncated.
             return Changed.STATE
 
-    def _classify(self, event_socket: socket.socket, event: netlink.Frame) -> Changed:
+    def _classify(self, event: netlink.Frame) -> Changed:
         """Judge an event by its header, because a routing daemon can cause thousands a second."""
-        if event_socket is self.firewall.events:
-            return Changed.STATE if self.firewall.is_foreign_change(event) else Changed.NOTHING
         if event.port == self.network.port:
             return Changed.NOTHING
         if route_protocol(event) in {None, PROTOCOL}:

@@ -18,7 +18,7 @@ from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import UNDERLAY4, Engine
 from wgmap_chaos.lab.waiting import until
-from wgmap_cluster.interfaces.firewall import TABLES
+from wgmap_cluster.interfaces.firewall import CONTROL_TABLE
 
 SPARE_ADDRESS = UNDERLAY4[254]  # no other host ever has it
 RELOADED_ROLES = ("replica", "responder", "admin")  # A reload restarts them in turn.
@@ -170,13 +170,13 @@ async def flush_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
     async def has_rules() -> bool:
         tables = await _run_on_server(server, "nft", "list", "tables")
-        return all(table in tables for table in TABLES)
+        return CONTROL_TABLE in tables
 
     supervisor = lab.pids(server.name, ("supervisor",))
     await until(has_rules, f"{server.name} has firewall rules")
     await processes.stop(supervisor)
     try:
-        await _run_on_server(server, "nft", "; ".join(f"delete table {table}" for table in TABLES))
+        await _run_on_server(server, "nft", f"delete table netdev {CONTROL_TABLE}")
         assert not await has_rules(), "they are gone"
     finally:
         await processes.resume(supervisor)

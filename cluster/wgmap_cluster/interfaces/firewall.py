@@ -11,25 +11,30 @@ that the excess of one uses up nothing of the next.
 """
 
 import asyncio
-import errno
 import json
 import socket
 from asyncio.subprocess import PIPE
 from collections.abc import Container, Iterable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, closing
 from typing import NamedTuple, NoReturn
 
 from wgmap.addresses import relay_prefix, relay_range
 from wgmap.daemon.log import Log
 from wgmap.errors import WgmapError
 from wgmap.lisp.messages import LISP_PORT
-from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP, RECEIVE_BYTES, listen
+from wgmap.net.errors import NetworkError, named_errors
+from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.nftables.keeper import Keeper
+from wgmap.net.nftables.nftsets import Family
+from wgmap.net.nftables.syntax import base_chain
+from wgmap.net.nftables.text_rules import Rules
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.config import ControlSection
-from wgmap_cluster.interfaces.setup import RETRY_S, TunnelSpec
+from wgmap_cluster.interfaces.setup import TunnelSpec, interface_index
 from wgmap_cluster.rate_limit import TENANT_SHARE
 
-TABLES = ("netdev wgmap_control", "inet wgmap_ports")  # family and name
+CONTROL_TABLE = "wgmap_control"  # of the family netdev
+PORTS_TABLE = "wgmap_ports"  # of the family inet; it exists only for ``control.also_port``
 MAX_SENDERS = 262_144  # with a rate limit each; packets of further senders are not relayed
 # For a tenant that floods the responder: packets a second from all its hosts, and from each.
 THROTTLED_TENANT_RATE = 6000
@@ -37,21 +42,22 @@ THROTTLED_HOST_RATE = 1000
 THROTTLED_GATEWAYS_RATE = 1500  # Its gateways count apart, so that they learn of revoked devices.
 THROTTLE_S = 600
 _GATEWAY_BIT = 1 << 30  # in the mark of a throttled packet, whose lower bits tell tenants apart
-REPAIR_PAUSE_S = 0.05  # A fight with another program over the rules must not saturate a processor.
 _SOURCE_BIT = 64  # offsets in the IPv6 header (RFC 8200, section 3)
 _DESTINATION_BIT = 192
 # Bytes 4 to 7 of the source address, each paired with the same byte of the destination.
 _INSTANCE_BYTES = [
     f"@nh,{_SOURCE_BIT + bit},8 . @nh,{_DESTINATION_BIT + bit},8" for bit in (32, 40, 48, 56)
 ]
+_CONTROL_MODULES = "nf_tables, nft_fwd_netdev and nft_limit"
+_PORTS_MODULES = "nft_chain_nat, nft_fib_inet and nft_redir"
 _LOG = Log("interfaces.firewall")
 
 
 class FirewallError(WgmapError):
-    """The rules cannot be set."""
+    """nft cannot change or read the elements and counters of the rules."""
 
 
-def render_rules(control: ControlSection, spec: TunnelSpec) -> str:
+def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
     """Return the rules of a control interface in nft's syntax.
 
     Fragments are neither stored nor relayed: long messages travel in ``wgmap.protocol.parts``.
@@ -70,15 +76,9 @@ def render_rules(control: ControlSection, spec: TunnelSpec) -> str:
             add @senders {{ ip6 saddr limit rate {control.relay_rate} mbytes/second }} \
             goto relay_share
 """
-    redirect_chain = f"""
-    chain in {{
-        type nat hook prerouting priority dstnat
-        fib daddr type local udp dport {control.also_port} redirect to :{control.port}
-    }}
-"""
-    control_table, ports_table = TABLES
+    # The kernel's rules hold the interface's index, so a recreated interface needs new ones.
     return f"""
-table {control_table} {{
+    # for the interface with the index {interface_index(spec.interface)}
     counter relayed {{ }}
     counter relay_dropped {{ }}
     set senders {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
@@ -115,12 +115,17 @@ table {control_table} {{
         meta mark set ip6 saddr map @throttled jump throttle
         meta l4proto ipv6-icmp accept
         udp dport {{ {DNS_PORT}, {LISP_PORT} }} accept
+        drop comment "also if another program changes the policy"
     }}
-}}
-table {ports_table} {{
-    {redirect_chain if control.also_port else ""}
-}}
 """
+
+
+def _port_rules(control: ControlSection) -> str | None:
+    """Return the rules that lead a second port to the control interface, if there is one."""
+    if not control.also_port:
+        return None
+    redirect = f"fib daddr type local udp dport {control.also_port} redirect to :{control.port}"
+    return base_chain("in", "prerouting", "dstnat", redirect, kind="nat")
 
 
 def _over(rate: int) -> str:
@@ -139,7 +144,7 @@ async def throttle(tenants: Mapping[int, Iterable[bytes]], gateways: Container[b
         for mark, addresses in enumerate(tenants.values(), 1)
         for address in addresses
     )
-    name = f"{TABLES[0]} throttled"
+    name = f"netdev {CONTROL_TABLE} throttled"
     addition = f"add element {name} {{ {elements} }}\n" if elements else ""
     await _run_nft("-f", "-", stdin=f"flush map {name}\n{addition}")
 
@@ -147,69 +152,36 @@ async def throttle(tenants: Mapping[int, Iterable[bytes]], gateways: Container[b
 class Firewall:
     """Installs the rules, and restores them when another program changes or flushes them."""
 
-    def __init__(self, rules: str) -> None:
-        """Subscribe to nftables changes. ``rules`` is the result of ``render_rules``."""
-        self._rules = rules
-        self._expected_listing = ""  # our tables as nft listed them after the last load
-        self._notifications = listen(NETLINK_NETFILTER, NFTABLES_GROUP)
+    def __init__(self, control: ControlSection, spec: TunnelSpec) -> None:
+        """Open the sockets. No table is changed yet. Raises NetworkError."""
+        self._control = control
+        self._spec = spec
+        with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
+            reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            self._keeper = stack.enter_context(closing(Keeper((CONTROL_TABLE, PORTS_TABLE))))
+            self.close = stack.pop_all().close
+        self._control_table = Rules(CONTROL_TABLE, reader, _CONTROL_MODULES, Family.NETDEV)
+        self._ports_table = Rules(PORTS_TABLE, reader, _PORTS_MODULES)
         self._lock = asyncio.Lock()
-        self.close = self._notifications.close
 
     async def apply(self) -> None:
-        """Install the rules unless they are already in force. Raises FirewallError."""
+        """Install the rules unless they are already in force. Raises NetworkError."""
         async with self._lock:
-            with suppress(BlockingIOError):  # Only changes after this check matter.
-                while True:
-                    _discard_notification(self._notifications)
-            if not self._expected_listing or await _list_tables() != self._expected_listing:
-                await self._load()
-
-    async def _load(self) -> None:
-        """Replace our tables, and repeat that until two listings in a row are equal.
-
-        Otherwise a foreign change between loading and listing would count as ours from then on.
-        """
-        # Declaring a table first makes its deletion succeed even if it does not exist.
-        delete_tables = "".join(f"table {table}\ndelete table {table}\n" for table in TABLES)
-        previous_listing = None
-        while self._expected_listing != previous_listing:
-            previous_listing = self._expected_listing
-            await _run_nft("-f", "-", stdin=delete_tables + self._rules)
-            self._expected_listing = await _list_tables()
+            rules = _control_rules(self._control, self._spec)
+            await asyncio.to_thread(self._control_table.repair_rules, rules)
+            await asyncio.to_thread(self._ports_table.repair_rules, _port_rules(self._control))
 
     async def run(self) -> NoReturn:
         """Repair the rules as soon as they change, since without them agents reach every port."""
-        while True:
-            try:
-                await self.apply()
-            except FirewallError as error:
-                _LOG.warning("firewall rules cannot be set", reason=error, retry_in_s=RETRY_S)
-                await asyncio.sleep(RETRY_S)
-            else:
-                await asyncio.sleep(REPAIR_PAUSE_S)
-                await self._wait_for_change()
-
-    async def _wait_for_change(self) -> None:
-        """Wait for a notification that names one of our tables, or until notifications are lost."""
-        loop = asyncio.get_running_loop()
-        names = [table.split()[1].encode() for table in TABLES]
-        with suppress(OSError):
-            while True:
-                notification = await loop.sock_recv(self._notifications, RECEIVE_BYTES)
-                if any(name in notification for name in names):
-                    return
+        await self._keeper.run(self.apply, _log_failure)
 
 
-def _discard_notification(notifications: socket.socket) -> None:
-    try:
-        notifications.recv(RECEIVE_BYTES)
-    except OSError as error:
-        if error.errno != errno.ENOBUFS:
-            raise
+def _log_failure(error: NetworkError) -> None:
+    _LOG.warning("firewall rules cannot be set", reason=error)
 
 
 class RelayCounters(NamedTuple):
-    """The relay's traffic since its rules were last loaded."""
+    """The relay's traffic since its table was created."""
 
     packets: int
     bytes: int
@@ -218,19 +190,10 @@ class RelayCounters(NamedTuple):
 
 async def read_relay_counters() -> RelayCounters:
     """Read the relay's counters from nftables. Raises FirewallError."""
-    listing = json.loads(await _run_nft("-j", "list", "counters", "table", *TABLES[0].split()))
+    listing = json.loads(await _run_nft("-j", "list", "counters", "table", "netdev", CONTROL_TABLE))
     counters = {item["counter"]["name"]: item["counter"] for item in listing["nftables"][1:]}
     relayed = counters["relayed"]
     return RelayCounters(relayed["packets"], relayed["bytes"], counters["relay_dropped"]["packets"])
-
-
-async def _list_tables() -> str:
-    """List our tables without counters and set elements. Returns "" if a table is missing."""
-    try:
-        listings = [await _run_nft("-s", "-t", "list", "table", *name.split()) for name in TABLES]
-    except FirewallError:
-        return ""
-    return "".join(listings)
 
 
 async def _run_nft(*arguments: str, stdin: str = "") -> str:

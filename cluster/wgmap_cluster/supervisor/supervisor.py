@@ -26,7 +26,7 @@ from wgmap.errors import ConfigError, WgmapError, first_error
 from wgmap.net.iproute import Network
 from wgmap_cluster import state_dir
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.interfaces.firewall import Firewall, render_rules
+from wgmap_cluster.interfaces.firewall import Firewall
 from wgmap_cluster.interfaces.setup import TunnelSpec, control_tunnel, mesh_tunnel
 from wgmap_cluster.log import etcd
 from wgmap_cluster.supervisor.children import Child
@@ -87,7 +87,7 @@ async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, rep
                 if control:
                     udp_sockets = [lisp_socket, *open_dns_sockets(control)]
                     sockets = [*udp_sockets, *open_probe_sockets(control)]
-                    firewall = Firewall(render_rules(config.control, control))
+                    firewall = Firewall(config.control, control)
                     await firewall.apply()
                     background.append(maintain_interface(udp_sockets, control, network, firewall))
                 try:

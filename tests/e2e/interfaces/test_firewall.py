@@ -31,7 +31,7 @@ from wgmap.net.iproute import Network
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT, ControlSection
-from wgmap_cluster.interfaces.firewall import Firewall, render_rules, throttle
+from wgmap_cluster.interfaces.firewall import Firewall, throttle
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.supervisor import sockets as supervisor_sockets
 
@@ -118,8 +118,8 @@ class Site:
 
     async def firewall(self, control: ControlSection = CONTROL) -> Firewall:
         """Apply the firewall's rules."""
-        with self.server.entered():  # nft inherits the namespace.
-            firewall = Firewall(render_rules(control, self.spec))
+        with self.server.entered():  # The thread that runs nft inherits the namespace.
+            firewall = Firewall(control, self.spec)
             await firewall.apply()
         return firewall
 
@@ -285,11 +285,24 @@ async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
                 "flush ruleset",
                 "flush ruleset",
                 "flush chain netdev wgmap_control relay",
+                "add table netdev wgmap_control { flags dormant; }",
                 saved,  # An operator's saved rules must load, although they double ours.
             ):
                 subprocess.run(["nft", "-f", "-"], input=change, text=True, check=True)  # noqa: ASYNC221
                 await eventually(lambda: site.server.run("nft", "-s", "list", "ruleset") == wanted)
             keeping.cancel()
+    firewall.close()
+
+
+async def test_a_recreated_interface_gets_the_rules_again(site: Site) -> None:
+    firewall = await site.firewall()
+    wanted = site.server.run("nft", "-s", "list", "ruleset")
+    with site.server.entered():
+        await site.backend.remove(site.spec.interface)
+        async with Network() as network:
+            await (await ensure_interface(site.backend, network, site.spec)).close()
+        await firewall.apply()
+    assert site.server.run("nft", "-s", "list", "ruleset") == wanted
     firewall.close()
 
 

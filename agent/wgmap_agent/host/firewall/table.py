@@ -5,10 +5,10 @@ import re
 from collections.abc import Iterable
 from contextlib import ExitStack, closing
 
-from wgmap.net import netlink
 from wgmap.net.errors import NetworkError, named_errors
-from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP, Netlink
+from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import nftsets
+from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftsets import Element, PrefixSet
 from wgmap.net.nftables.text_rules import Rules
 from wgmap_agent.core.types import SET_KINDS, Kind, State, StateChange
@@ -41,26 +41,20 @@ class Table(Rules):
         # Each of these sets needs a rule. They are never removed, and there are 163 at most.
         self.prefix_sets = set(HOST_SETS)
         with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
-            self.events = stack.enter_context(netlink.listen(NETLINK_NETFILTER, NFTABLES_GROUP))
             # Reading has its own socket, because it runs in a thread while elements change.
             reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             access = AccessFilter(f"{table_name(tun)}_access", data)
             self.access = stack.enter_context(closing(access))
+            super().__init__(table_name(tun), reader, "nf_tables and nft_limit")
+            self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
+            self.masquerade = Rules(f"{self.name}_nat", reader, MASQUERADE_MODULES)
+            self.exit_guard = Rules(f"{self.name}_exit", reader, "nft_ct")
+            tables = self, self.name_service, self.masquerade, self.exit_guard
+            self.rules_by_table = {rules.name: rules for rules in tables}
+            keeper = Keeper((*self.rules_by_table, access.name), (self._writer.port, access.port))
+            self.keeper = stack.enter_context(closing(keeper))
             self.close = stack.pop_all().close
-        super().__init__(table_name(tun), reader, "nf_tables and nft_limit")
-        self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
-        self.masquerade = Rules(f"{self.name}_nat", reader, MASQUERADE_MODULES)
-        self.exit_guard = Rules(f"{self.name}_exit", reader, "nft_ct")
-        tables = self, self.name_service, self.masquerade, self.exit_guard
-        self.rules_by_table = {rules.name: rules for rules in tables}
-
-    def is_foreign_change(self, event: netlink.Frame) -> bool:
-        """Return whether an event is about our tables, and not caused by our own sockets."""
-        if event.port in (self._writer.port, self.access.port):
-            return False
-        names = (*self.rules_by_table, self.access.name)
-        return any(f"{name}\0".encode() in event.body for name in names)
 
     def read_elements(self) -> State:
         """Return the entries of SET_KINDS."""

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 from wgmap.addresses import IPNetwork
 from wgmap.net import netlink
 from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, string_attribute
-from wgmap.net.nftables.nftsets import ADDRESS_BYTES, Message, PrefixSet, dump
+from wgmap.net.nftables.nftsets import ADDRESS_BYTES, Family, Message, PrefixSet, dump, get
 from wgmap.net.udp import FAMILIES
 
 _Value: TypeAlias = "bytes | str | int | dict[int, _Value]"
@@ -23,6 +23,7 @@ Fields: TypeAlias = dict[int, _Value]
 REGISTER = 1
 VERDICT_REGISTER = 0
 _FIRST_WORD_REGISTER = 8  # NFT_REG32_00, the first four bytes of register 1
+_TABLE_DORMANT = 1  # NFT_TABLE_F_DORMANT
 _TABLE_OWNER = 2  # NFT_TABLE_F_OWNER, since Linux 5.13
 _OBJECT_COUNTER = 1
 _COMMENT = 0  # NFTNL_UDATA_RULE_COMMENT
@@ -47,6 +48,7 @@ JUMP = -3  # NFT_JUMP
 
 class _Type(IntEnum):
     NEW_TABLE = 0
+    GET_TABLE = 1
     DELETE_TABLE = 2
     NEW_CHAIN = 3
     NEW_RULE = 6
@@ -402,9 +404,17 @@ class ListedRule(NamedTuple):
     comment: str
 
 
-def list_rules(connection: Netlink, table: str) -> Iterator[ListedRule]:
+def is_dormant(connection: Netlink, table: str, family: Family) -> bool:
+    """Return whether a table is switched off. Raises NetworkError, with ENOENT if it is missing."""
+    flags = get(connection, _Type.GET_TABLE, table, family=family)[2]  # NFTA_TABLE_FLAGS
+    return bool(int.from_bytes(flags) & _TABLE_DORMANT)
+
+
+def list_rules(
+    connection: Netlink, table: str, family: Family = Family.INET
+) -> Iterator[ListedRule]:
     """Yield the rules of a table, or none if it is missing. Raises NetworkError."""
-    for reply in dump(connection, _Type.GET_RULE, table):
+    for reply in dump(connection, _Type.GET_RULE, table, family=family):
         attributes = netlink.parse_attributes(reply)
         chain = attributes[_RULE_CHAIN]
         comment = attributes.get(_RULE_USERDATA, b"")[2:]  # after its type and length

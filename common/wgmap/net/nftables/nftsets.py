@@ -11,6 +11,7 @@ import re
 import struct
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from enum import IntEnum
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
@@ -38,11 +39,17 @@ _NFTA_SET_ELEM_LIST_ELEMENTS = 3
 _NFTA_LIST_ELEM = 1
 _NFTA_SET_ELEM_KEY = 1
 _NFTA_DATA_VALUE = 1
-_NFPROTO_INET = 1
 _NFGENMSG = struct.Struct("!BBH")  # family, version, resource ID
 KEY_TYPES = {4: 7, 6: 8}  # nft's numbers for ipv4_addr and ipv6_addr
 ADDRESS_BYTES = {4: 4, 6: 16}  # by IP version
 _SET_NAME = re.compile(r"([a-z0-9]+)([46])_(\d{1,3})")
+
+
+class Family(IntEnum):
+    """The families of our tables (NFPROTO_*). Their names in lower case are those of nft."""
+
+    INET = 1
+    NETDEV = 5
 
 
 class PrefixSet(NamedTuple):
@@ -201,10 +208,22 @@ def list_prefixes(connection: Netlink, table: str, prefix_set: PrefixSet) -> Ite
                 continue  # Another program has added an element that no packet can match.
 
 
-def dump(connection: Netlink, kind: int, table: str, selector: bytes = b"") -> list[bytes]:
+def dump(
+    connection: Netlink, kind: int, table: str, selector: bytes = b"", family: Family = Family.INET
+) -> list[bytes]:
     """Return the attributes of each object of one kind in a table. Raises NetworkError."""
-    request = _request(kind, netlink.NLM_F_DUMP, string_attribute(_NFTA_TABLE, table) + selector)
+    attributes = string_attribute(_NFTA_TABLE, table) + selector
+    request = _request(kind, netlink.NLM_F_DUMP, attributes, family)
     return [reply[_NFGENMSG.size :] for reply in connection.ask(request)]
+
+
+def get(
+    connection: Netlink, kind: int, table: str, selector: bytes = b"", family: Family = Family.INET
+) -> netlink.Attributes:
+    """Return the attributes of one object. Raises NetworkError, with ENOENT if it is missing."""
+    attributes = string_attribute(_NFTA_TABLE, table) + selector
+    (reply,) = connection.ask(_request(kind, netlink.NLM_F_ACK, attributes, family))
+    return netlink.parse_attributes(reply, _NFGENMSG.size)
 
 
 def read_generation(connection: Netlink) -> int:
@@ -213,7 +232,7 @@ def read_generation(connection: Netlink) -> int:
     return int.from_bytes(netlink.parse_attributes(reply, _NFGENMSG.size)[_NFTA_GEN_ID])
 
 
-def _request(kind: int, flags: int, attributes: bytes) -> bytes:
+def _request(kind: int, flags: int, attributes: bytes, family: Family = Family.INET) -> bytes:
     # The subsystem is the upper byte of a message's type.
     message_type = _NFNL_SUBSYS_NFTABLES << 8 | kind
-    return netlink.request(message_type, flags, _NFGENMSG.pack(_NFPROTO_INET, 0, 0) + attributes)
+    return netlink.request(message_type, flags, _NFGENMSG.pack(family, 0, 0) + attributes)

@@ -4,11 +4,12 @@ import errno
 import subprocess
 from functools import partial
 
-from wgmap.net.errors import NetworkError
+from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.netlink import Netlink
 from wgmap.net.nftables import nftrules, nftsets
+from wgmap.net.nftables.nftsets import Family
 
-OTHER_RULES = "# not written by this agent"
+OTHER_RULES = "# not written by this process"
 NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
 MAX_WRITE_ATTEMPTS = 3  # The last one counts, because some hosts change other tables all the time.
 
@@ -16,11 +17,15 @@ MAX_WRITE_ATTEMPTS = 3  # The last one counts, because some hosts change other t
 class Rules:
     """The rules of a table. The program nft writes them. Methods raise NetworkError."""
 
-    def __init__(self, name: str, reader: Netlink, modules: str) -> None:
+    def __init__(
+        self, name: str, reader: Netlink, modules: str, family: Family = Family.INET
+    ) -> None:
         """``modules`` names the kernel modules that the rules need, for errors."""
         self.name = name
         self._reader = reader
         self._modules = modules
+        self._family = family
+        self._table = f"table {family.name.lower()} {name}"  # in nft's syntax
         # The last ``write_rules``: the kernel's encoding of the rules, and our text.
         self._written: tuple[list[nftrules.ListedRule], str] = [], ""
 
@@ -30,13 +35,15 @@ class Rules:
         if not current:
             return None
         written, text = self._written
-        return text if current == written else OTHER_RULES
+        with suppress_errno(errno.ENOENT):  # The table was deleted meanwhile.
+            is_dormant = nftrules.is_dormant(self._reader, self.name, self._family)
+            return text if current == written and not is_dormant else OTHER_RULES
+        return None
 
     def write_rules(self, text: str | None) -> None:
         """Replace all rules in one transaction, and keep the elements; None removes the table."""
         if text is None:
-            table = f"table inet {self.name}"
-            self._run_nft(f"{table}\ndelete {table}\n")
+            self._run_nft(f"{self._table}\ndelete {self._table}\n")
             return
         # We learn the kernel's encoding by listing the table, and another program's transaction
         # may come in between. Its change would then count as ours, and never be repaired.
@@ -47,8 +54,13 @@ class Rules:
             if self._read_generation() == generation + 1:
                 break
 
+    def repair_rules(self, text: str | None) -> None:
+        """Call ``write_rules``, unless the table has these rules already."""
+        if self.read_rules() != text:
+            self.write_rules(text)
+
     def _replace_rules(self, text: str) -> None:
-        table = f"table inet {self.name}"
+        table = self._table
         definition = f"{table} {{\n{text}\n}}\n"
         try:
             self._run_nft(f"{table}\nflush {table}\n{definition}")
@@ -65,7 +77,7 @@ class Rules:
 
     def _list_rules(self) -> list[nftrules.ListedRule]:
         try:
-            return list(nftrules.list_rules(self._reader, self.name))
+            return list(nftrules.list_rules(self._reader, self.name, self._family))
         except NetworkError as error:
             raise NetworkError("rules of the kernel module nf_tables", error.errno) from error
 

@@ -167,6 +167,20 @@ def test_who_changes_a_thing_again_and_again_is_named(kind: Kind) -> None:
     assert kernel._problems.all(20.0) == ()
 
 
+@pytest.mark.parametrize("kind", [Kind.FIREWALL, Kind.UP, Kind.BLOCKED])
+def test_a_table_returns_at_once_however_often_it_is_flushed(kind: Kind) -> None:
+    kernel = Reconciler(Timers(), Problems())
+    desired: State = {(kind, NAMES[kind][0]): 1}
+    [change] = kernel.changes(0.0, desired, ())
+    for at in range(1, 20):
+        kernel.on_kernel_state(at, {}, frozenset((kind,)))
+        run(kernel, at + 0.1)
+        assert kernel.changes(at + 0.1, desired, ()) == [change]
+    kernel.on_change_failed(20.0, change, "timed out")
+    run(kernel, 20.3)
+    assert kernel.changes(20.3, desired, ()) == [change], "the flushes do not delay a retry"
+
+
 def test_a_removal_that_failed_is_tried_again() -> None:
     kernel = settled()
     rest = {name: value for name, value in DESIRED.items() if name[0] is not Kind.ROUTE}
