@@ -20,6 +20,7 @@ import pytest
 from support.connections import never_limit_icmp, open_socket
 from support.lab import Lab, program, running_lab
 from support.netns import paused
+from support.owned_twins import empty_twin_chain
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import Endpoint
 from wgmap.net.rawport import build_packet
@@ -162,6 +163,8 @@ def without(lab: Lab, name: str, *chains: str) -> Iterator[None]:
     processes.send([member.pids["agent"]], signal.SIGSTOP)
     try:
         lab.run(member.netns, "nft", "; ".join(f"flush chain inet {place}" for place in places))
+        for place in places:
+            empty_twin_chain(Namespace(member.netns), member.pids["agent"] or 0, *place.split())
         yield
     finally:
         processes.send([member.pids["agent"]], signal.SIGCONT)

@@ -3,6 +3,8 @@
 Inside the tunnels it confines devices to the overlay and, at an exit, the Internet, and limits the
 lookups that each can cause. Outside it limits handshakes, and gives WireGuard's packets the group's
 address. Access rules have their own table, and the masquerade of an exit is in the agent's.
+
+The chains that confine devices also have an owned twin, so a flush opens nothing while we run.
 """
 
 import errno
@@ -35,6 +37,7 @@ from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, TO_AGENT_MARK
 
 MODULES = "nf_tables, nft_ct, nft_limit, nft_reject_inet and, for names, nft_tproxy"
+CONFINING_CHAINS = "arrivals", "forward", "host"  # base chains
 FEEDER = IPv4Address("127.0.0.1")  # the source and destination of fed initiations
 # Handshake messages a second. The endpoints of devices have limits of their own, with room for the
 # answers to our calls. Conntrack cannot tell who is connected: with one key and forged sources, a
@@ -131,6 +134,11 @@ def forward_chains(settings: Settings, local_networks: Collection[IPNetwork]) ->
             "filter",
             f"iifname {devices} jump from_devices",
             f"oifname {devices} jump to_devices",
+        )
+        + base_chain(
+            "segments",
+            "forward",
+            "filter",
             f"iifname {devices} {clamp_mss}",
             f"oifname {devices} {clamp_mss}",
         )
@@ -247,13 +255,8 @@ def input_chains(settings: Settings) -> str:
             "ct status dnat accept",
             "drop",
         )
-        + base_chain(
-            "input",
-            "input",
-            "filter",
-            f"udp dport {port} goto port",
-            f'iifname "{settings.interface}" goto for_host',
-        )
+        + base_chain("input", "input", "filter", f"udp dport {port} goto port")
+        + base_chain("host", "input", "filter", f'iifname "{settings.interface}" goto for_host')
     )
 
 
@@ -332,7 +335,7 @@ class Table:
             keeper = Keeper([name], (self._reader.port, self._writer.port))
             self.keeper = stack.enter_context(closing(keeper))
             self.close = stack.pop_all().close
-        self.rules = Rules(name, self._reader, MODULES)
+        self.rules = Rules(name, self._reader, MODULES, twinned=CONFINING_CHAINS)
         self._prefix_sets = set(_HOST_SETS)  # Each needs a rule. They are never removed.
 
     def render(self, settings: Settings, local_networks: Collection[IPNetwork]) -> str:

@@ -1,4 +1,4 @@
-"""A gateway's table in a real kernel: who reaches its resolver, and the limits on floods."""
+"""A gateway's table in a real kernel: whom it confines, and the limits on floods."""
 
 import re
 import select
@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from support.connections import drain
 from support.netns import netbed
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
@@ -89,6 +90,54 @@ def count_passing_probes(known: list[Endpoint]) -> int:
 def test_a_flood_from_many_addresses_leaves_the_reserve_of_known_endpoints() -> None:
     assert count_passing_probes([DEVICE]) == PROBES
     assert count_passing_probes([]) < PROBES  # The control: as a stranger it loses some.
+
+
+@pytest.mark.parametrize("is_exit", [False, True])
+def test_a_flush_lets_no_device_into_other_networks(is_exit: bool) -> None:
+    """Nothing repairs the table here. Allowed packets come last, so none is still on its way."""
+    own_address, lan_address, private = "172.31.0.1", "10.66.200.9", "172.31.0.2"
+    with netbed("fl") as bed, ExitStack() as stack:
+        gateway, device, lan = map(bed.namespace, ("gw", "dev", "lan"))
+        link, _ = bed.veth(gateway, device, [f"{POOL[1]}/18"], [f"{POOL[2]}/18"])
+        ends = [f"{own_address}/24", "10.66.200.1/24"], [f"{private}/24", f"{lan_address}/24"]
+        bed.veth(gateway, lan, *ends, label="l")
+        gateway.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+        device.ip("route", "add", "default", "via", str(POOL[1]))
+        lan.ip("route", "add", "default", "via", own_address)
+        for address in (private, lan_address):
+            device.run("ping", "-c1", "-W60", address)  # ARP's queues would change the order.
+        sender, at_gateway, at_lan = (
+            stack.enter_context(socket_in(each.name, socket.AF_INET))
+            for each in (device, gateway, lan)
+        )
+        for receiver in (at_gateway, at_lan):
+            receiver.bind(("", 161))
+            receiver.setblocking(False)
+
+        def reached() -> set[str]:
+            allowed = str(POOL[1]), lan_address
+            for address in (own_address, private, "10.66.200.1", *allowed):
+                sender.sendto(address.encode(), (address, 161))
+            arrived: set[str] = set()
+
+            def have_allowed_arrived() -> bool:
+                arrived.update(data.decode() for data in drain(at_gateway) + drain(at_lan))
+                return arrived.issuperset(allowed)
+
+            wait_until(have_allowed_arrived, "the allowed packets arrive")
+            return arrived.difference(allowed)
+
+        own_prefixes = (*SETTINGS.own_prefixes, ip_network("10.66.200.8/29"))
+        settings = SETTINGS._replace(interface=link, is_exit=is_exit, own_prefixes=own_prefixes)
+        with gateway.entered(), closing(Table(settings.table)) as table:
+            table.rules.write_rules(table.render(SETTINGS, ()))  # The twin must follow a change.
+            table.rules.write_rules(table.render(settings, ()))
+            assert reached() == set()
+            gateway.run("nft", "flush ruleset")
+            assert reached() == set()
+        # The control: the twin ends with its owner.
+        wait_until(lambda: not gateway.run("nft", "list tables"), "the twin is gone")
+        assert reached() == {own_address, private, "10.66.200.1"}
 
 
 @pytest.mark.parametrize(("interface", "arrives"), [("data", True), ("uplink", False)])

@@ -1,13 +1,20 @@
-"""Rules that follow a configuration. They are text, which the program nft writes."""
+"""Rules that follow a configuration. They are text, which the program nft writes.
+
+Chains that confine somebody are copied into an owned twin of their table, which no flush removes.
+It ends with our socket, and then the table itself goes on alone (see ``twin_tables``).
+"""
 
 import errno
 import subprocess
+from collections.abc import Collection
 from functools import partial
 
 from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.netlink import Netlink
 from wgmap.net.nftables import nftrules, nftsets
-from wgmap.net.nftables.nftsets import Family
+from wgmap.net.nftables.chain_copies import copy_chains
+from wgmap.net.nftables.nftsets import Family, Message
+from wgmap.net.nftables.twin_tables import SEND_BUFFER_BYTES, owned_name
 
 OTHER_RULES = "# not written by this process"
 NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
@@ -18,13 +25,24 @@ class Rules:
     """The rules of a table. The program nft writes them. Methods raise NetworkError."""
 
     def __init__(
-        self, name: str, reader: Netlink, modules: str, family: Family = Family.INET
+        self,
+        name: str,
+        reader: Netlink,
+        modules: str,
+        family: Family = Family.INET,
+        *,
+        twinned: Collection[str] = (),
     ) -> None:
-        """``modules`` names the kernel modules that the rules need, for errors."""
+        """``modules`` names the kernel modules that the rules need, for errors.
+
+        The base chains ``twinned`` of an inet table get a twin, which ``reader`` owns. Packets pass
+        both, so these chains and their sets must have no state.
+        """
         self.name = name
         self._reader = reader
         self._modules = modules
         self._family = family
+        self._twinned = twinned
         self._table = f"table {family.name.lower()} {name}"  # in nft's syntax
         # The last ``write_rules``: the kernel's encoding of the rules, and our text.
         self._written: tuple[list[nftrules.ListedRule], str] = [], ""
@@ -45,14 +63,20 @@ class Rules:
         if text is None:
             self._run_nft(f"{self._table}\ndelete {self._table}\n")
             return
+        rules: list[nftrules.ListedRule] = []
+        twin: list[Message] = []
         # We learn the kernel's encoding by listing the table, and another program's transaction
         # may come in between. Its change would then count as ours, and never be repaired.
         for _ in range(MAX_WRITE_ATTEMPTS):
             generation = self._read_generation()
             self._replace_rules(text)
-            self._written = self._list_rules(), text
+            rules = self._list_rules()
+            twin = self._copy_twinned(rules)
             if self._read_generation() == generation + 1:
                 break
+        if twin:
+            self._replace_twin(twin)
+        self._written = rules, text
 
     def repair_rules(self, text: str | None) -> None:
         """Call ``write_rules``, unless the table has these rules already."""
@@ -68,6 +92,24 @@ class Rules:
             # A chain or set of ours may exist with another definition. The agent forwards the
             # packets of established tunnels until it has restored the elements.
             self._run_nft(f"{table}\ndelete {table}\n{definition}")
+
+    def _copy_twinned(self, rules: list[nftrules.ListedRule]) -> list[Message]:
+        with suppress_errno(errno.ENOENT):  # The table is gone again, and its repair will follow.
+            return copy_chains(self._reader, self.name, rules, self._twinned) if rules else []
+        return []
+
+    def _replace_twin(self, content: list[Message]) -> None:
+        name = owned_name(self.name)
+        new_table = nftrules.new_table(is_owned=True)
+        try:
+            nftsets.commit(self._reader, {name: [new_table]})
+        except NetworkError as error:
+            if error.errno == errno.EINVAL:  # Linux before 5.13 has no owned tables.
+                return
+            raise
+        self._reader.set_send_buffer(SEND_BUFFER_BYTES)
+        messages = [*nftrules.delete_table(is_owned=True), new_table, *content]
+        nftsets.commit(self._reader, {name: messages})
 
     def _read_generation(self) -> int:
         try:

@@ -17,6 +17,11 @@ _COUNTER = "denied"
 COUNT_DENIED = nftrules.count(_COUNTER)
 
 
+def owned_name(table: str) -> str:
+    """Return the name of a lasting table's owned twin."""
+    return f"{table}_owned"
+
+
 class TwinTables:
     """The base of a filter, in the calling thread's network namespace. Methods raise NetworkError.
 
@@ -29,7 +34,7 @@ class TwinTables:
     def __init__(self, name: str) -> None:
         """Open the sockets. No table is changed yet."""
         self.name = name
-        self.owned_name = f"{name}_owned"
+        self.owned_name = owned_name(name)
         with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
             self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             # Reading has its own socket, because it runs in a thread.

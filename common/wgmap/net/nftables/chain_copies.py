@@ -1,0 +1,76 @@
+"""Copies chains that the program nft has written, as messages for a table that we own.
+
+nft cannot write into such a table, so the kernel's own encoding is sent back to it. Of a set, only
+the elements at that moment are copied, and its key must not be a concatenation. The kernel refuses
+its own encoding of a statement that changes a TCP option. The numbers are the attributes
+NFTA_CHAIN_*, NFTA_SET_* and NFTA_<EXPRESSION>_* of nf_tables.h.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+
+from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, iter_attributes, nested
+from wgmap.net.nftables.nftmaps import MAX_ELEMENTS
+from wgmap.net.nftables.nftrules import Fields, ListedRule, encode, new_rule
+from wgmap.net.nftables.nftsets import GET_ELEMENTS, NEW_ELEMENTS, NEW_SET, Message, dump, get
+
+_NEW_CHAIN = 3  # types of messages
+_GET_CHAIN = 4
+_GET_SET = 10
+_CHAIN_FIELDS = 3, 4, 5, 7  # name, hook, policy, type
+_SET_FIELDS = 2, 3, 4, 5, 13  # name, flags, key type, key length, notes for nft
+_SET_ID = 10
+_ELEMENTS = 3
+
+
+def copy_chains(
+    connection: Netlink, table: str, rules: Iterable[ListedRule], first_chains: Collection[str]
+) -> list[Message]:
+    """Return the messages that create some chains of a table, and all chains and sets they use.
+
+    ``rules`` are those of the whole table. Raises NetworkError, with ENOENT if it is gone.
+    """
+    by_chain = defaultdict[str, list[ListedRule]](list)
+    for rule in rules:
+        by_chain[rule.chain].append(rule)
+    chains = list(first_chains)
+    sets: list[str] = []
+    for chain in chains:  # The list grows meanwhile.
+        for rule in by_chain[chain]:
+            chains += [name for name in _names(rule, "immediate", 2, 2, 2) if name not in chains]
+            sets += [name for name in _names(rule, "lookup", 1) if name not in sets]
+    messages = [_copy_chain(connection, table, chain) for chain in chains]
+    for number, name in enumerate(sets, 1):
+        messages += _copy_set(connection, table, name, number)
+    return messages + [new_rule(*rule) for chain in chains for rule in by_chain[chain]]
+
+
+def _names(rule: ListedRule, kind: str, *path: int) -> Iterator[str]:
+    """Yield the name at a path of attributes, from each expression of one kind that has it."""
+    for _, expression in iter_attributes(rule.expressions):
+        is_of_kind = nested(expression, 1) == f"{kind}\0".encode()
+        if is_of_kind and (name := nested(expression, 2, *path)):
+            yield name.removesuffix(b"\0").decode()
+
+
+def _copy_chain(connection: Netlink, table: str, name: str) -> Message:
+    found = get(connection, _GET_CHAIN, table, encode({3: name}))
+    return Message(_NEW_CHAIN, encode({key: found[key] for key in _CHAIN_FIELDS if key in found}))
+
+
+def _copy_set(connection: Netlink, table: str, name: str, number: int) -> Iterator[Message]:
+    selector = encode({2: name})
+    found = get(connection, _GET_SET, table, selector)
+    fields: Fields = {key: found[key] for key in _SET_FIELDS if key in found}
+    yield Message(NEW_SET, encode(fields | {_SET_ID: number}))
+    elements = [
+        element
+        for reply in dump(connection, GET_ELEMENTS, table, selector)
+        for _, element in iter_attributes(nested(reply, _ELEMENTS))
+    ]
+    # The kernel lists the bounds of intervals backwards, but needs each start before its end.
+    elements.sort(key=lambda element: (nested(element, 1, 1), not nested(element, 3)))
+    for start in range(0, len(elements), MAX_ELEMENTS):
+        batch = elements[start : start + MAX_ELEMENTS]
+        encoded = b"".join(attribute(1 | NLA_F_NESTED, element) for element in batch)
+        yield Message(NEW_ELEMENTS, selector + attribute(_ELEMENTS | NLA_F_NESTED, encoded))

@@ -1,0 +1,47 @@
+"""Empty a chain in the owned twin of an agent's table, for the control of a test.
+
+Only the owner's socket can do that, so we borrow it from the paused agent. The agent writes the
+twin anew when it repairs the lasting table.
+"""
+
+import os
+import socket
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import Mock
+
+from support.netns import Namespace
+from wgmap.net.buffers import _copy_descriptor
+from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.nftables import nftrules, nftsets
+from wgmap.net.nftables.twin_tables import owned_name
+
+GET_TABLE = 1
+TABLE_OWNER = 7  # NFTA_TABLE_OWNER
+
+
+def empty_twin_chain(host: Namespace, pid: int, table: str, chain: str) -> None:
+    """Empty a chain in the twin of ``table``, if there is one. ``pid`` is the paused agent."""
+    twin = owned_name(table)
+    if f"chain {chain} {{" not in host.run("nft", f"list table inet {twin}", check=False):
+        return
+    with host.entered(), closing(Netlink(NETLINK_NETFILTER)) as reader:
+        port = int.from_bytes(nftsets.get(reader, GET_TABLE, twin)[TABLE_OWNER])
+        with _borrow_socket(pid, port) as owner:
+            # We read no reply, or we could take one for which the agent waits. It skips ours.
+            sender = Mock(ask=lambda *messages: owner.send(b"".join(messages)))
+            nftsets.commit(sender, {twin: [nftrules.flush_chain(chain)]})
+        assert all(rule.chain != chain for rule in nftrules.list_rules(reader, twin))
+
+
+def _borrow_socket(pid: int, port: int) -> socket.socket:
+    """Return a copy of the netfilter socket that a process has at a netlink port."""
+    rows = map(str.split, Path(f"/proc/{pid}/net/netlink").read_text().splitlines())
+    [inode] = (row[-1] for row in rows if row[1:3] == [str(NETLINK_NETFILTER), str(port)])
+    links = Path(f"/proc/{pid}/fd").iterdir()
+    [descriptor] = (link for link in links if str(link.readlink()) == f"socket:[{inode}]")
+    pidfd = os.pidfd_open(pid)
+    try:
+        return socket.socket(fileno=_copy_descriptor(pidfd, int(descriptor.name)))
+    finally:
+        os.close(pidfd)
