@@ -42,7 +42,9 @@ async def guard(config: AgentConfig) -> bool:
         rules = await kernel.network.rules()
         underlay = await desired.read_underlay(config, kernel.network, (), rules)
         chains = exit_guard.chains(config, underlay.networks)
-        await asyncio.to_thread(kernel.firewall.exit_guard.write_rules, chains)
+        rules_table = kernel.firewall.exit_guard
+        rules_table.twinned = ()  # A twin would end with this command, and an agent may own one.
+        await asyncio.to_thread(rules_table.write_rules, chains)
     return True
 
 

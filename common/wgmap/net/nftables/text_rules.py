@@ -42,7 +42,8 @@ class Rules:
         self._reader = reader
         self._modules = modules
         self._family = family
-        self._twinned = twinned
+        self.twinned = twinned
+        self._has_twin = False
         self._table = f"table {family.name.lower()} {name}"  # in nft's syntax
         # The last ``write_rules``: the kernel's encoding of the rules, and our text.
         self._written: tuple[list[nftrules.ListedRule], str] = [], ""
@@ -62,9 +63,10 @@ class Rules:
         """Replace all rules in one transaction, and keep the elements; None removes the table."""
         if text is None:
             self._run_nft(f"{self._table}\ndelete {self._table}\n")
+            self._replace_twin([])
             return
         rules: list[nftrules.ListedRule] = []
-        twin: list[Message] = []
+        twin: list[Message] | None = None
         # We learn the kernel's encoding by listing the table, and another program's transaction
         # may come in between. Its change would then count as ours, and never be repaired.
         for _ in range(MAX_WRITE_ATTEMPTS):
@@ -74,7 +76,7 @@ class Rules:
             twin = self._copy_twinned(rules)
             if self._read_generation() == generation + 1:
                 break
-        if twin:
+        if twin is not None:
             self._replace_twin(twin)
         self._written = rules, text
 
@@ -93,12 +95,17 @@ class Rules:
             # packets of established tunnels until it has restored the elements.
             self._run_nft(f"{table}\ndelete {table}\n{definition}")
 
-    def _copy_twinned(self, rules: list[nftrules.ListedRule]) -> list[Message]:
-        with suppress_errno(errno.ENOENT):  # The table is gone again, and its repair will follow.
-            return copy_chains(self._reader, self.name, rules, self._twinned) if rules else []
-        return []
+    def _copy_twinned(self, rules: list[nftrules.ListedRule]) -> list[Message] | None:
+        """Return the twin's content, or None if the table is gone again and awaits its repair."""
+        chains = sorted({rule.chain for rule in rules}.intersection(self.twinned))
+        with suppress_errno(errno.ENOENT):
+            return copy_chains(self._reader, self.name, rules, chains) if rules else None
+        return None
 
     def _replace_twin(self, content: list[Message]) -> None:
+        """Write the twin in one transaction, or remove it if it has no content."""
+        if not (content or self._has_twin):
+            return
         name = owned_name(self.name)
         new_table = nftrules.new_table(is_owned=True)
         try:
@@ -108,8 +115,9 @@ class Rules:
                 return
             raise
         self._reader.set_send_buffer(SEND_BUFFER_BYTES)
-        messages = [*nftrules.delete_table(is_owned=True), new_table, *content]
+        messages = nftrules.delete_table(is_owned=True) + ([new_table, *content] if content else [])
         nftsets.commit(self._reader, {name: messages})
+        self._has_twin = bool(content)
 
     def _read_generation(self) -> int:
         try:
