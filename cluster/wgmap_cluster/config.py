@@ -115,6 +115,9 @@ class MeshSection(DocumentedSection):
     """UDP port on the underlay."""
     raft_port: Port = RAFT_PORT
     """TCP port of the Raft log inside the mesh; the same on all servers."""
+    election_timeout_s: float = Field(default=0.4, ge=0.4, le=8)
+    """Seconds for which a leader may be silent before it is replaced; the same on all servers.
+    Raise it on machines that stall. Slow disks and long round trips raise it by themselves."""
     peers: dict[NameField, HostPortField] = Field(default={})
     """`NAME = "HOST[:PORT]"`: a further place at which to look for another server, with its
     `mesh.port`. It is needed only when a majority of the servers get new addresses at once."""

@@ -14,6 +14,7 @@ from wgmap.cli.progress import Progress
 from wgmap_chaos.lab import commands, topology
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.netem import MAX_DELAY_MS, Quality
+from wgmap_chaos.lab.settings import PATIENCE_S
 from wgmap_chaos.lab.topology import Engine, GroupOptions, Nat, NatGroup
 
 
@@ -85,6 +86,12 @@ def lab() -> None:
     metavar="NAME",
     help="Block all UDP of an agent or a host. The servers then offer TLS on port 443.",
 )
+@click.option(
+    "--patient",
+    "is_patient",
+    is_flag=True,
+    help=f"Let servers stall for {PATIENCE_S:g} s before they lose leadership or their lease.",
+)
 def up(  # noqa: PLR0913  # one for each option
     *,
     servers: int,
@@ -97,6 +104,7 @@ def up(  # noqa: PLR0913  # one for each option
     lan: bool,
     is_exit: bool,
     no_udp: tuple[str, ...],
+    is_patient: bool,
     **options: float | None,
 ) -> None:
     """Create a lab and leave it running."""
@@ -116,6 +124,7 @@ def up(  # noqa: PLR0913  # one for each option
             engine=engine,
             group=group,
             no_udp=no_udp,
+            is_patient=is_patient,
         )
     _print_lab(inventory, "the lab is up")
 

@@ -48,6 +48,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     engine: Engine = Engine.EMBEDDED,
     group: GroupOptions | None = None,
     no_udp: Sequence[str] = (),
+    is_patient: bool = False,
 ) -> Inventory:
     """Create a lab and leave it running; undo everything if that fails.
 
@@ -56,6 +57,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     ConflictError if the directory has a lab already, and LabError.
     """
     topology = topologies.plan(directory, servers, agents, nats, hosts, engine, group=group)
+    topology = replace(topology, is_patient=is_patient)
     if no_udp:
         topology = replace(topology, no_udp=tuple(_select(_clients(topology), no_udp)))
     _require_root()

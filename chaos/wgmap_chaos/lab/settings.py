@@ -9,6 +9,7 @@ from wgmap_chaos.lab.topology import CONTROL_PREFIX, LAN, OVERLAY, Agent, Server
 # As etcd's operators must, but soon enough that every run of chaos meets compactions.
 ETCD_FLAGS = ("--auto-compaction-retention=1m",)
 TLS_PORT = 443
+PATIENCE_S = 5.0  # the election timeout and the staleness bound of a patient lab
 
 
 def etcd_cluster(topology: Topology) -> EtcdCluster | None:
@@ -28,7 +29,10 @@ def etcd_cluster(topology: Topology) -> EtcdCluster | None:
 def server_settings(topology: Topology, server: Server) -> dict[str, Any]:
     """Return the configuration of a server."""
     etcd = etcd_cluster(topology)
-    engine = {"etcd": etcd.settings()} if etcd else {"mesh": {"interface": server.mesh_interface}}
+    election = {"election_timeout_s": PATIENCE_S} if topology.is_patient else {}
+    staleness = {"staleness_s": PATIENCE_S} if topology.is_patient else {}
+    mesh = {"interface": server.mesh_interface, **election}
+    engine = {"etcd": etcd.settings()} if etcd else {"mesh": mesh}
     tls = {"tls_port": TLS_PORT} if topology.no_udp else {}
     return {
         "server": {
@@ -36,6 +40,7 @@ def server_settings(topology: Topology, server: Server) -> dict[str, Any]:
             "state_dir": str(topology.paths.state(server.name)),
             "endpoints": [str(interface.ip) for interface in server.underlay],
             "admin_socket": str(topology.paths.socket(server.name)),
+            **staleness,
         },
         "control": {"interface": server.control_interface, "prefix": str(CONTROL_PREFIX), **tls},
         **engine,

@@ -290,6 +290,7 @@ class Topology:
     etcd: Node | None  # the host of etcd's members
     group: Group | None = None
     no_udp: tuple[Host, ...] = ()  # hosts that start without UDP; with any, the servers offer TLS
+    is_patient: bool = False  # A stall of a few seconds ends no leadership and no lease.
 
     @property
     def engine(self) -> Engine:

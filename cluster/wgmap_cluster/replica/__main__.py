@@ -34,6 +34,7 @@ from wgmap_cluster.log import etcd
 from wgmap_cluster.log.interface import LogError, ReplicatedLog, TemporaryError
 from wgmap_cluster.log.raft import directory as log_directory
 from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.membership_file import SavedMembership
 from wgmap_cluster.replica import newcomers, removal
 from wgmap_cluster.replica.members import Roster, keep_file, member_of
@@ -166,6 +167,7 @@ def open_log(
         directory,
         machine,
         bind_device=None if is_alone else config.mesh.interface,
+        settings=Settings(election_floor_s=config.mesh.election_timeout_s),
         cluster_id=lambda: saved.cluster_id,
         on_fatal=on_fatal,
         alone=is_alone,

@@ -70,6 +70,7 @@ def test_up_has_the_defaults_of_the_contract_and_takes_nats(
         engine=Engine.EMBEDDED,
         group=None,
         no_udp=(),
+        is_patient=False,
     )
 
 

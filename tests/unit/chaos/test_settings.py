@@ -1,3 +1,4 @@
+from dataclasses import replace
 from pathlib import Path
 
 import tomli_w
@@ -8,6 +9,7 @@ from wgmap_agent.config import AgentConfig
 from wgmap_chaos.lab.settings import agent_settings, server_settings
 from wgmap_chaos.lab.topology import plan
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.log.raft.settings import Settings
 
 
 def key() -> str:
@@ -22,6 +24,17 @@ def test_a_server_accepts_its_configuration(tmp_path: Path) -> None:
     assert config.mesh.interface == lab.servers[1].mesh_interface
     assert list(map(str, config.server.endpoints)) == ["192.0.2.2", "2001:db8:6::2"]
     assert [str(prefix) for prefix in config.overlay.prefixes] == ["10.66.0.0/16", "fd66::/64"]
+
+
+def test_only_a_patient_lab_changes_the_timeouts(tmp_path: Path) -> None:
+    def timeouts_s(*, is_patient: bool) -> tuple[float, float]:
+        lab = replace(plan(tmp_path, 3, 4), is_patient=is_patient)
+        text = tomli_w.dumps(server_settings(lab, lab.servers[0]))
+        config = parse(text.encode(), ServerConfig, "test")
+        return config.mesh.election_timeout_s, config.server.staleness_s
+
+    assert timeouts_s(is_patient=False) == (Settings().election_min_s, 1.0)
+    assert timeouts_s(is_patient=True) == (5.0, 5.0)
 
 
 PRINTED = """

@@ -19,6 +19,7 @@ class Settings:
     heartbeat_s: float = 0.05
     election_min_s: float = 0.4  # The election timeout is random within this range.
     election_max_s: float = 0.8
+    election_floor_s: float = 0.0  # An operator raises election_min_s to this, as measurements do.
     election_limit_s: float = 8.0  # Measurements raise election_min_s to at most this.
     fallback_s: float = 0.4  # A leader steps down after this long without a quorum.
     connect_timeout_s: float = 1.0  # for connecting, and for the hello

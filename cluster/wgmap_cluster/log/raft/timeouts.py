@@ -30,7 +30,7 @@ class Timeouts:
         election_max_s: The upper end of that range.
         fallback_s: A leader steps down after this long without a quorum.
         extension_s: The time that is added to the deadlines of proposals and reads, and to the
-            timeout of connections. It is 0 with fast disks and short round trips.
+            timeout of connections. It is 0 while the election timeout is not raised.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -41,6 +41,7 @@ class Timeouts:
         self.election_max_s = settings.election_max_s
         self.fallback_s = settings.fallback_s
         self.extension_s = 0.0
+        self.update((), quorum=1)
 
     @property
     def peak_fsync_s(self) -> float:
@@ -89,4 +90,6 @@ class Timeouts:
     def _timeout_for(self, fsync_s: float, round_trip_s: float) -> float:
         """Return the minimum election timeout that a server with these delays needs."""
         needed_s = _FSYNCS_PER_TIMEOUT * fsync_s + _ROUND_TRIPS_PER_TIMEOUT * round_trip_s
-        return max(self._settings.election_min_s, min(needed_s, self._settings.election_limit_s))
+        settings = self._settings
+        measured_s = min(needed_s, settings.election_limit_s)
+        return max(settings.election_min_s, settings.election_floor_s, measured_s)

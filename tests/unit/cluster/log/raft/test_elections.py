@@ -13,6 +13,7 @@ from wgmap_cluster.log.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.transfer import BRIDGE_TIMEOUT_S
 from wgmap_cluster.log.voters import RefusedError
 
@@ -22,6 +23,27 @@ def test_servers_elect_one_leader_by_themselves() -> None:
     rig.run(2.5)
     assert sorted(node.is_leader for node in rig.nodes.values()) == [False, False, True]
     assert len({node.leader for node in rig.nodes.values()}) == 1
+
+
+@pytest.mark.parametrize(
+    ("floor_s", "stall_s", "is_replaced"), [(0.4, 2.0, True), (5.0, 4.5, False), (5.0, 16.0, True)]
+)
+def test_a_leader_may_stall_for_the_configured_timeout(
+    floor_s: float, stall_s: float, is_replaced: bool
+) -> None:
+    rig = Rig(settings=Settings(election_floor_s=floor_s))
+    rig.run(3 * floor_s + 1)
+    [name] = (name for name, node in rig.nodes.items() if node.is_leader)
+    term = rig.nodes[name].term
+    rig.run(stall_s, rig.names.replace(name, ""))
+    rig.run(1.0)
+    assert (rig.nodes[name].term > term) is is_replaced
+
+
+def test_a_single_server_does_not_wait_for_the_configured_timeout() -> None:
+    rig = Rig("a", Settings(election_floor_s=5.0))
+    rig.run(0.1)
+    assert rig.nodes["a"].is_leader
 
 
 def test_a_server_that_was_cut_off_disturbs_nobody() -> None:
