@@ -32,8 +32,7 @@ pytestmark = pytest.mark.netns
 ARRIVED = Outcome.ARRIVED
 PROHIBITED = Outcome.PROHIBITED
 # The two kinds of NAT leave "far" and "web" no path but the relay.
-OPTIONS = "--servers", "3", "--agents", "4", "--hosts", "1", "--nat", "a1=keep"
-NAT_OF_FAR = "--nat", "a4=symmetric"
+NATS = "--nat=a1=keep", "--nat=a4=symmetric"
 TAGS = {"a1": "web", "a2": "db", "a3": "guest", "a4": "db"}
 PORTS = ("icmp", "tcp/5432", "udp/5432")
 SILENCE_S = 0.5  # the window in which a forbidden packet must not arrive
@@ -59,6 +58,12 @@ class Site:
     def apply(self, text: str) -> None:
         self.policy("apply", text, "--yes")
 
+    def enforce_policy(self) -> None:
+        """Apply POLICY, and wait until all hosts filter, and web and db have a tunnel."""
+        self.apply(POLICY)
+        wait_until(lambda: all(map(self.tables, self.lab.file.agents)), "the filters")
+        self.connect()
+
     def connect(self) -> None:
         """Wait until web and db have a tunnel."""
         wait_until(lambda: self.lab.ping(self.web, self.db, wait_s=1), "web reaches db")
@@ -74,21 +79,25 @@ class Site:
         return [name for name in names if "_access" in name]
 
 
-@pytest.fixture(scope="module")
-def running_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with running_lab(tmp_path_factory.mktemp("access"), *OPTIONS, *NAT_OF_FAR) as lab:
+@contextmanager
+def tagged_site(directory: Path, *options: str) -> Iterator[Site]:
+    with running_lab(directory, *NATS, *options) as lab:
         for agent in lab.file.agents:
             lab.wgmap("peer", "set", agent.name, "--tag", TAGS[agent.name])
             never_limit_icmp(agent.netns)
         yield Site(lab, *lab.file.agents)
 
 
+@pytest.fixture(scope="module")
+def running_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    options = "--servers=1", "--hosts=1", "--patient"
+    with tagged_site(tmp_path_factory.mktemp("access"), *options) as site:
+        yield site
+
+
 @pytest.fixture
 def site(running_site: Site) -> Site:
-    running_site.apply(POLICY)
-    for agent in running_site.lab.file.agents:
-        wait_until(lambda agent=agent: running_site.tables(agent), "a filter")  # type: ignore[misc]
-    running_site.connect()
+    running_site.enforce_policy()
     return running_site
 
 
@@ -242,20 +251,19 @@ def test_a_change_cuts_the_open_connections_that_diff_names(
 
 
 @pytest.mark.slow
-def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(site: Site) -> None:
-    dead = site.lab.preferred_server(site.db)
-    other = next(server for server in site.lab.file.servers if server.name != dead.name)
-    with conversation(site.web, site.db, "udp/5432") as udp:
-        asyncio.run(processes.kill(site.lab.pids(dead.name)))
-        try:
-            retag = "peer", "set", site.web.name, "--tag", "guest"
-            site.lab.wgmap(*retag, server=other)
+def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(tmp_path: Path) -> None:
+    with tagged_site(tmp_path, "--servers=3") as site:
+        site.enforce_policy()
+        dead = site.lab.preferred_server(site.db)
+        other = next(server for server in site.lab.file.servers if server.name != dead.name)
+        with conversation(site.web, site.db, "udp/5432") as udp:
+            asyncio.run(processes.kill(site.lab.pids(dead.name)))
+            site.lab.wgmap("peer", "set", site.web.name, "--tag", "guest", server=other)
             wait_until(lambda: udp.directions() == 0, "the connection is cut")
-        finally:
-            site.lab.start_servers()
-            site.lab.wait_until_healthy()
-            site.lab.wgmap("peer", "set", site.web.name, "--tag", "web")
-    site.connect()
+        site.lab.start_servers()
+        site.lab.wait_until_healthy()
+        site.lab.wgmap("peer", "set", site.web.name, "--tag", "web")
+        site.connect()
 
 
 @pytest.mark.slow

@@ -24,7 +24,8 @@ CONTACT_S = 9.0  # This is below the agent's lookup timeout.
 @pytest.fixture(scope="module")
 def own_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """A lab whose peers can be revoked."""
-    with running_lab(tmp_path_factory.mktemp("cache"), "--agents", "3") as lab:
+    options = "--servers=1", "--agents=3", "--patient"
+    with running_lab(tmp_path_factory.mktemp("cache"), *options) as lab:
         yield lab
 
 
@@ -135,10 +136,9 @@ def test_a_peer_revoked_while_away_is_cut_as_soon_as_a_server_is_back(own_lab: L
     with powered_on(lab, source):
         # No server can report the revocation.
         assert lab.ping(source, third, wait_s=CONTACT_S) is not None
-        lab.start_servers(lab.file.servers[0].name, lab.file.servers[1].name)
+        lab.start_servers()
         wait_until(lambda: not knows(lab, source, third), "it is cut")
         assert lab.ping(source, third, wait_s=1.0) is None
-    lab.start_servers()
     kill_servers(lab)
     with powered_on(lab, source):  # The revoked peer is gone from the cache too.
         assert lab.ping(source, third, wait_s=3.0) is None

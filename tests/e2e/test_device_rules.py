@@ -75,7 +75,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with running_lab(tmp_path_factory.mktemp("device-rules"), *OPTIONS) as lab:
+    with running_lab(tmp_path_factory.mktemp("device-rules"), *OPTIONS, "--patient") as lab:
         phone, printer = (Node(each.name, each.netns, each.addresses) for each in lab.devices)
         server = Node("a3", lab.netns("a3"), lab.agent("a3").eids)
         gateway = Node("access", lab.netns("a1"), RESOLVERS)

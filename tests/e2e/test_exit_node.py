@@ -113,7 +113,7 @@ def _connect(bed: Netbed, host: Namespace, internet: Namespace, *ends: tuple[str
 
 @pytest.fixture(scope="module")
 def running_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    options = "--servers", "1", "--agents", "1", "--hosts", "1"
+    options = "--servers", "1", "--agents", "1", "--hosts", "1", "--patient"
     with running_lab(tmp_path_factory.mktemp("exit"), *options) as lab, netbed("ex") as bed:
         [agent] = lab.file.agents
         [host] = lab.file.hosts

@@ -27,6 +27,7 @@ from wgmap_chaos.lab.ping import first_reply_ms, ping
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
+OPTIONS = "--servers=1", "--agents=1", "--hosts=1", "--patient"
 WAIT_S = 60.0
 OFFERED = "10.66.50.0/24"
 FOREIGN = "10.66.51.0/24"
@@ -45,7 +46,7 @@ def test_a_router_gets_64_prefixes_while_no_store_takes_a_fragment(tmp_path: Pat
     """The answer to its join, its assignment, its registration and its mapping are all long."""
     addresses = [f"fd66::200:{number}" for number in range(MAX_PREFIXES + 1)]
     prefixes = [f"--prefix={address}" for address in addresses]
-    with running_lab(tmp_path, "--servers", "1", "--agents", "1", "--hosts", "1") as lab:
+    with running_lab(tmp_path, *OPTIONS) as lab:
         host = lab.file.hosts[0]
         other = lab.file.agents[0]
         join = program("wgmap-agent"), "join", "--state-dir", str(host.state_dir)
@@ -58,8 +59,7 @@ def test_a_router_gets_64_prefixes_while_no_store_takes_a_fragment(tmp_path: Pat
 
 
 def test_a_host_follows_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  # one life of a host
-    options = "--servers", "1", "--agents", "1", "--hosts", "1"
-    with running_lab(tmp_path, *options) as lab, ExitStack() as stack:
+    with running_lab(tmp_path, *OPTIONS) as lab, ExitStack() as stack:
         host = lab.file.hosts[0]
         other = lab.file.agents[0]
         config = host.state_dir / "agent.toml"

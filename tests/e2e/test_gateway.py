@@ -54,7 +54,7 @@ Count = Callable[[], int]
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    with running_lab(tmp_path_factory.mktemp("gateway"), *OPTIONS) as lab:
+    with running_lab(tmp_path_factory.mktemp("gateway"), *OPTIONS, "--patient") as lab:
         never_limit_icmp(lab.netns("a1"))
         yield lab
 

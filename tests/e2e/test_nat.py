@@ -27,7 +27,7 @@ OPTIONS = ("--servers", "1", "--agents", "4", "--nat", "a1=keep", "--nat", "a2,a
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    with running_lab(tmp_path_factory.mktemp("nat"), *OPTIONS, "--hosts", "1") as running:
+    with running_lab(tmp_path_factory.mktemp("nat"), *OPTIONS, "--hosts=1", "--patient") as running:
         yield running
 
 

@@ -45,7 +45,7 @@ PAIRS = [
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     options = [part for nat in NATS for part in ("--nat", nat)]
     directory = tmp_path_factory.mktemp("nat")
-    with running_lab(directory, "--servers", "3", "--agents", "8", *options) as lab:
+    with running_lab(directory, "--servers=3", "--agents=8", "--patient", *options) as lab:
         yield lab
 
 

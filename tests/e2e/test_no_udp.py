@@ -25,7 +25,7 @@ from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.workloads import nat_paths
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
-OPTIONS = ("--servers=1", "--agents=2", "--hosts=1", "--no-udp=a2", "--no-udp=h1")
+OPTIONS = ("--servers=1", "--agents=2", "--hosts=1", "--no-udp=a2", "--no-udp=h1", "--patient")
 
 
 @pytest.fixture(scope="module")

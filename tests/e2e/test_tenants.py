@@ -50,9 +50,9 @@ class Tenant:
         return execute(*shell.inside(portal.netns, argv), env={"WGMAP_TOKEN": self.token})
 
     def wgmap(self, *arguments: str) -> Any:
-        """Return the result of a command. A busy server may confirm a change too late."""
+        """Return the result of a command."""
         done = self.run(*arguments)
-        assert done.returncode in (ExitCode.OK, ExitCode.UNCONFIRMED), done.stderr
+        assert done.returncode == ExitCode.OK, done.stderr
         return json.loads(done.stdout)
 
     def names(self, *filters: str) -> list[str]:
@@ -72,7 +72,7 @@ class Tenant:
 @pytest.fixture
 def isp(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """Three servers with the API over TLS, five hosts that have not joined, and the portal."""
-    with running_lab(tmp_path_factory.mktemp("isp"), "--agents", "0", "--hosts", "6") as lab:
+    with running_lab(tmp_path_factory.mktemp("isp"), "--agents=0", "--hosts=6", "--patient") as lab:
         servers = lab.file.servers
         files = tls.make(lab.directory, *(str(server.underlay) for server in servers))
 
@@ -166,7 +166,7 @@ def test_three_tenants_take_a_customer_through_its_life(isp: Lab) -> None:
     wait_for_traffic(blue_office, SHOP)
     assert [row["action"] for row in blue.wgmap("audit") if row["subject"] == "shop"] == ["enrol"]
 
-    isp.wgmap("token", "revoke", "acme", check=False)  # A late confirmation is exit code 3.
+    isp.wgmap("token", "revoke", "acme")
     for server in isp.file.servers:
         check_tokens_at(server, revoked=acme, valid=blue)
     suspend_and_delete(isp, "blue", blue_office, blue_shop)
@@ -175,9 +175,9 @@ def test_three_tenants_take_a_customer_through_its_life(isp: Lab) -> None:
 
 def suspend_and_delete(isp: Lab, tenant: str, office: Agent, shop: Agent) -> None:
     """A whole tenant does not pay its bill, pays it, and leaves."""
-    isp.wgmap("instance", "suspend", tenant, check=False)  # A late confirmation is exit code 3.
+    isp.wgmap("instance", "suspend", tenant)
     wait_for_cut(isp, office, SHOP)
-    isp.wgmap("instance", "resume", tenant, check=False)
+    isp.wgmap("instance", "resume", tenant)
     wait_for_traffic(office, SHOP)
     wait_until(lambda: show(isp, shop, "peers"), "there is a tunnel")
     isp.wgmap("instance", "delete", tenant, "--with-peers", "--yes")

@@ -33,7 +33,9 @@ Fault = Callable[[Lab], AbstractContextManager[object]]
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    with running_lab(tmp_path_factory.mktemp("lab"), "--servers", "1", "--agents", "2") as running:
+    with running_lab(
+        tmp_path_factory.mktemp("lab"), "--servers=1", "--agents=2", "--patient"
+    ) as running:
         yield running
 
 

@@ -37,7 +37,7 @@ def idle_bus(tmp_path_factory: pytest.TempPathFactory) -> Bus:
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory, idle_bus: Bus) -> Iterator[Lab]:
     """Both agents know the same bus, which does not run yet."""
-    options = ("--servers", "1", "--agents", "2")
+    options = ("--servers", "1", "--agents", "2", "--patient")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DBUS_SYSTEM_BUS_ADDRESS", idle_bus.address)
         with running_lab(tmp_path_factory.mktemp("lab"), *options) as running:

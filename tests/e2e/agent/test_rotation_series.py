@@ -26,6 +26,7 @@ from wgmap_chaos.workloads.flow import Flow, FlowRecord
 
 IS_LONG = "WGMAP_ROTATIONS" in os.environ
 ROTATIONS = int(os.environ.get("WGMAP_ROTATIONS", "6"))  # When both ends rotate, that counts once.
+SERVERS = 3 if IS_LONG else 1
 PAIRS = 4 if IS_LONG else 1  # They share the rotations, side by side.
 # The number of ends that rotate, early packets, and the one-way delay in ms.
 CASES = list(product((1, 2), ("on", "off"), (0, 20))) if IS_LONG else [(2, "on", 20)]
@@ -40,7 +41,8 @@ log = logging.getLogger(__name__)
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    with running_lab(tmp_path_factory.mktemp("lab"), "--agents", str(2 * PAIRS)) as running:
+    options = f"--servers={SERVERS}", f"--agents={2 * PAIRS}", "--patient"
+    with running_lab(tmp_path_factory.mktemp("lab"), *options) as running:
         yield running
 
 

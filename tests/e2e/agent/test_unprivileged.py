@@ -16,7 +16,9 @@ pytestmark = [pytest.mark.netns, pytest.mark.slow]
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """A lab whose first agent is down."""
-    with running_lab(tmp_path_factory.mktemp("lab"), "--servers", "1", "--agents", "2") as running:
+    with running_lab(
+        tmp_path_factory.mktemp("lab"), "--servers=1", "--agents=2", "--patient"
+    ) as running:
         agent = running.file.agents[0]
         running.run(agent.netns, program("wgmap-agent"), "down", "--config", str(agent.config))
         yield running

@@ -25,7 +25,7 @@ from wgmap.lisp.messages import Locator
 from wgmap.net import rawport
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY, STATE
-from wgmap_chaos.lab import removal, topology
+from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.settings import agent_settings
 from wgmap_chaos.workloads.nat_paths import tunnel
@@ -39,7 +39,7 @@ NEW = bytes([70]) + KEY[1:]
 
 @pytest.fixture
 def twice(tmp_path: Path) -> Iterator[Lab]:
-    with running_lab(tmp_path) as lab:
+    with running_lab(tmp_path, "--servers=1", "--patient") as lab:
         lab.wgmap("instance", "set", str(INSTANCE), "--name", "other")
         a1, a2 = lab.file.agents[:2]
         for host, name, twin in (("a3", "b1", a1), ("a4", "b2", a2)):
@@ -79,7 +79,7 @@ def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> Non
         "--allowed-endpoint",
         "2001:db8:6::/64",
     )
-    plan = topology.plan(lab.directory, 3, 4)
+    plan = lab.plan
     place = next(other_agent for other_agent in plan.agents if other_agent.name == agent.name)
     settings = agent_settings(plan, place, printed)
     settings["agent"]["control_port"] = CONTROL_PORT  # With this, it asks for a relay.
