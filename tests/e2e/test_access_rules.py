@@ -20,11 +20,11 @@ from support.fragments import no_room_for_fragments
 from support.lab import COMMAND_S, Lab, program, running_lab
 from support.lanes import slow
 from support.netns import Namespace, netbed
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap_agent.cli import doctor
 from wgmap_agent.core.agent import SAVE_INTERVAL_S
 from wgmap_agent.host.store import STATE
-from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.workloads.nat_paths import wait_for_path
 
@@ -70,9 +70,7 @@ class Site:
         asyncio.run(wait_for_path(self.web, self.db, "direct"))
 
     def kill_agent(self, agent: AgentEntry) -> None:
-        pid = self.lab.agent(agent.name).pids["agent"]
-        assert pid is not None
-        asyncio.run(processes.kill([pid]))
+        kill(self.lab.agent(agent.name).pids["agent"])
 
     def tables(self, agent: AgentEntry) -> list[str]:
         names = self.lab.run(agent.netns, "nft", "list tables").split()
@@ -257,7 +255,7 @@ def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(tmp_path: Path) -
         dead = site.lab.preferred_server(site.db)
         other = next(server for server in site.lab.file.servers if server.name != dead.name)
         with conversation(site.web, site.db, "udp/5432") as udp:
-            asyncio.run(processes.kill(site.lab.pids(dead.name)))
+            kill(*site.lab.pids(dead.name))
             site.lab.wgmap("peer", "set", site.web.name, "--tag", "guest", server=other)
             wait_until(lambda: udp.directions() == 0, "the connection is cut")
         site.lab.start_servers()
@@ -307,7 +305,7 @@ def test_a_restart_without_servers_keeps_the_last_grants(site: Site) -> None:
     wait_until(lambda: not forbidden_arrivals(site), "the port is closed")
     # The periodic save must not satisfy this wait.
     wait_until(lambda: "udp/22" not in saved.read_text(), "its end is saved", SAVE_INTERVAL_S / 2)
-    asyncio.run(processes.kill([pid for name in lab.server_names for pid in lab.pids(name)]))
+    kill(*lab.pids("ms1"))
     site.kill_agent(site.db)
     try:
         # As after a reboot, the kernel has neither tables nor tunnels.

@@ -1,8 +1,6 @@
 """Agents that reboot while all map servers are down still reach their recent peers."""
 
 import json
-import os
-import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -11,9 +9,9 @@ import pytest
 
 from support.lab import Lab, execute, program, running_lab
 from support.lanes import drill
+from support.signals import kill, kill_remaining, terminate
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap_agent.host.store import STATE
-from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -30,19 +28,13 @@ def own_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 def kill_servers(lab: Lab) -> None:
-    pids = [pid for server in lab.file.servers for pid in server.pids.values() if pid is not None]
-    for pid in pids:
-        os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not any(removal.alive(pid) for pid in pids), "the servers are dead")
+    kill(*(pid for name in lab.server_names for pid in lab.pids(name)))
 
 
 def power_off(lab: Lab, *agents: AgentEntry) -> None:
     """Kill agents and remove their interfaces. Only their state directories stay."""
     for agent in agents:
-        pid = lab.file.agent(agent.name).pids["agent"]
-        if pid is not None and removal.alive(pid):
-            os.kill(pid, signal.SIGKILL)
-            wait_until(lambda p=pid: not removal.alive(p), f"{agent.name} is dead")  # type: ignore[misc]
+        kill_remaining(lab.agent(agent.name).pids.values())
         inside = ("ip", "netns", "exec", agent.netns)
         done = execute(*inside, program("wgmap-agent"), "down", "--config", str(agent.config))
         assert done.returncode == 0, done.stderr
@@ -125,10 +117,7 @@ def test_a_peer_revoked_while_away_is_cut_as_soon_as_a_server_is_back(own_lab: L
     assert lab.ping(source, third) is not None
     wait_until(lambda: is_up_and_confirmed(lab, source, third), "the tunnel is up and confirmed")
     # An agent always saves its known peers when it stops.
-    pid = lab.file.agent(source.name).pids["agent"]
-    assert pid is not None
-    os.kill(pid, signal.SIGTERM)
-    wait_until(lambda: not removal.alive(pid), "it ends")
+    terminate(lab.agent(source.name).pids["agent"])
     assert has_saved(source, third)
     power_off(lab, source)
     lab.wgmap("peer", "revoke", third.name)

@@ -4,7 +4,6 @@ a1 and a2 are the members of an exit group, and a3 is a host. tests/e2e/host/tes
 the attacks and the failures of the filter.
 """
 
-import asyncio
 import select
 import socket
 from collections.abc import Iterator
@@ -22,8 +21,8 @@ from support.builders.policies import rule
 from support.connections import Outcome, attempt, listening, never_limit_icmp, open_socket
 from support.lab import Lab, running_lab
 from support.netns import Namespace
+from support.signals import kill
 from support.waiting import TIME_SCALE, TIMEOUT_S, wait_until
-from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.gateways import PUBLIC_NAME
 from wgmap_chaos.lab.topology import PUBLIC, RESOLVERS
 
@@ -248,7 +247,7 @@ def test_connections_outlast_the_agent_and_a_failover(site: Site) -> None:
         connection(site.server, site.phone, 22) as login,
     ):
         assert outcome(site.phone, site.printer, "tcp/631") is ARRIVED
-        asyncio.run(processes.kill([lab.agent("a1").pids["agent"] or 0]))
+        kill(lab.agent("a1").pids["agent"])
         assert_flows(*upload)
         assert outcome(site.phone, site.printer, "tcp/22") is PROHIBITED
         assert resolve(site.printer, PUBLIC_NAME) == [str(PUBLIC[0])]

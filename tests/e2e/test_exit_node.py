@@ -31,11 +31,11 @@ from support.flows import transfer
 from support.lab import COMMAND_S, Lab, execute, program, running_lab
 from support.netns import Namespace, Netbed, netbed, paused
 from support.owned_twins import empty_twin_chain
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap_agent.config import load
 from wgmap_agent.core.prefixes import overlaps
 from wgmap_agent.host import control_client
-from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.observation import agent_status
 
@@ -97,9 +97,7 @@ class Site:
         return int(listing["nftables"][-1]["counter"]["packets"])
 
     def kill_client_agent(self) -> None:
-        pid = self.lab.agent(self.agent.name).pids["agent"]
-        assert pid is not None
-        asyncio.run(processes.kill([pid]))
+        kill(self.lab.agent(self.agent.name).pids["agent"])
 
 
 def _connect(bed: Netbed, host: Namespace, internet: Namespace, *ends: tuple[str, str]) -> str:

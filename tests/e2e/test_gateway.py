@@ -7,7 +7,6 @@ holder. Controls stop a member's agent, so that it cannot repair the chains that
 import asyncio
 import json
 import re
-import signal
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -21,6 +20,7 @@ from support.connections import never_limit_icmp, open_socket
 from support.lab import Lab, program, running_lab
 from support.netns import paused
 from support.owned_twins import empty_twin_chain
+from support.signals import kill
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import Endpoint
 from wgmap.net.rawport import build_packet
@@ -29,7 +29,6 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import table
 from wgmap_agent.host.firewall.table import table_name
 from wgmap_agent.host.store import wall_time
-from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.lab.observation import wireguard_pids
@@ -160,14 +159,13 @@ def without(lab: Lab, name: str, *chains: str) -> Iterator[None]:
         return [lab.run(member.netns, "nft", f"list chain inet {place}") for place in places]
 
     before = rules()
-    processes.send([member.pids["agent"]], signal.SIGSTOP)
-    try:
+    pid = member.pids["agent"]
+    assert pid is not None
+    with paused(pid):
         lab.run(member.netns, "nft", "; ".join(f"flush chain inet {place}" for place in places))
         for place in places:
-            empty_twin_chain(Namespace(member.netns), member.pids["agent"] or 0, *place.split())
+            empty_twin_chain(Namespace(member.netns), pid, *place.split())
         yield
-    finally:
-        processes.send([member.pids["agent"]], signal.SIGCONT)
     wait_until(lambda: rules() == before, "the agent repairs its rules")
 
 
@@ -526,7 +524,7 @@ def test_a_restart_of_the_agent_loses_no_packet(site: Lab, phone: StockDevice) -
         replies = (int(reply["sequence"]) for line in lines if (reply := REPLY.search(line)))
         received = [next(replies)]
         started = time.monotonic()
-        asyncio.run(processes.kill([site.agent("a1").pids["agent"] or 0]))
+        kill(site.agent("a1").pids["agent"])
         site.start_agents("a1")
         wait_until(lambda: gateway(site, "a1").get("counters", {}).get("hints_sent"))
         received += [next(replies) for _ in range(int((time.monotonic() - started) / 0.05))]

@@ -3,19 +3,18 @@
 import json
 import re
 import shutil
-import signal
 import subprocess
 import textwrap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
-from os import kill
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 from support.lab import COMMAND_S, Lab, execute, program, running_lab
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap.protocol import joining
 from wgmap_agent import config
@@ -98,9 +97,7 @@ def test_a_new_machine_takes_over_while_a_server_is_dead(lab: Lab) -> None:
     assert join(lab.file.hosts[0], lab.wgmap("invite")).code == 0  # as h1, maybe again
     addresses = json.loads(lab.wgmap("peer", "show", "h1", "--json"))["prefixes"]
     line = lab.wgmap("invite", "--replace", "h1")
-    for pid in dead.pids.values():
-        assert pid is not None
-        kill(pid, signal.SIGKILL)
+    kill(*dead.pids.values())
     try:
         joined = join(host, line)
         assert joined.code == 0, joined
@@ -190,7 +187,7 @@ def test_expiry_blocked_udp_and_a_lost_quorum_have_their_own_messages(lab: Lab) 
     rule = "type filter hook input priority 0; udp sport 51822 drop;"
     lab.run(hosts[1].netns, "nft", f"table inet t {{ chain c {{ {rule} }}; }}")
     for server in lab.file.servers[1:]:
-        lab.run(server.netns, "kill", "-9", *map(str, server.pids.values()), check=False)
+        kill(*lab.pids(server.name))
     with ThreadPoolExecutor() as pool:
         ended = [*pool.map(join, hosts, lines, ["--new"] * 3)]
     invitation = joining.read(lines[1])

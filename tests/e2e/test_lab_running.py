@@ -1,14 +1,13 @@
 """A whole lab: what lab.json promises, and starting again what has died."""
 
 import json
-import os
-import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from support.lab import Lab, chaos, execute, leftovers, program, running_lab
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap_chaos.lab import removal, topology
 
@@ -30,14 +29,6 @@ def pids_of(lab: Lab) -> list[tuple[str, int]]:
             assert pid is not None, f"{host.name}: {name} does not run"
             found.append((host.netns, pid))
     return found
-
-
-def kill(*pids: int | None) -> None:
-    """Kill processes and wait until they are gone."""
-    for pid in pids:
-        if pid is not None:
-            os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not any(pid and removal.alive(pid) for pid in pids), "they are gone")
 
 
 def addresses_on(lab: Lab, netns: str, interface: str) -> set[str]:
@@ -123,7 +114,7 @@ def test_unknown_names_are_refused(lab: Lab) -> None:
 @pytest.mark.slow
 def test_a_dead_server_is_started_again_with_its_interfaces(lab: Lab) -> None:
     before = lab.file.servers[1]
-    kill(*before.pids.values())
+    kill(*lab.pids(before.name))
     run_command(lab, "start-servers", before.name)
     after = lab.file.server(before.name)
     assert after.wireguard == before.wireguard

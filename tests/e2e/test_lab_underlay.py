@@ -1,8 +1,6 @@
 """The lab's underlay, without daemons: reachability, delay, loss, changes while it runs."""
 
-import os
 import re
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from support.lab import bare_underlay, execute
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap_chaos.lab import removal, topology
 from wgmap_chaos.lab.netem import Quality, RelayControl
@@ -173,8 +172,7 @@ def test_a_dead_relay_is_replaced(bed: Bed) -> None:
     bed.underlay.set(Quality(delay_ms=5))
     netns = removal.namespace_id(removal.NETNS_ROOT / bed.plan.netns)
     (pid,) = removal.processes({netns})
-    os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not removal.alive(pid), "the relay is dead")
+    kill(pid)
     bed.underlay.set(Quality(delay_ms=7))
     assert bed.underlay.quality() == Quality(delay_ms=7)
     assert bed.has_round_trip(SERVER4, 14)

@@ -15,11 +15,11 @@ import pytest
 
 from support.lab import Lab, chaos, execute, program, running_lab
 from support.netns import Namespace
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.cli.checks import Finding
 from wgmap_agent.cli import doctor
 from wgmap_agent.config import load
-from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.workloads import nat_paths
@@ -136,7 +136,7 @@ def test_without_the_setting_nothing_flows_and_doctor_names_it(lab: Lab) -> None
     server = lab.file.servers[0]
     assert lab.ping(peer, guest) is not None
     server.config.write_text(server.config.read_text().replace("tls_port = 443\n", ""))
-    asyncio.run(processes.kill([pid for pid in server.pids.values() if pid]))
+    kill(*lab.pids(server.name))
     lab.start_servers()
     wait_until(lambda: "refused" in str(server_status(lab, guest)["tls_error"]), "TLS is refused")
     assert server_status(lab, guest)["transport"] == "udp"

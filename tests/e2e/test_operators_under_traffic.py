@@ -3,10 +3,8 @@
 import contextlib
 import ipaddress
 import json
-import os
 import re
 import shutil
-import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,11 +15,12 @@ import pytest
 
 from support.lab import Lab, add_anew, running_lab
 from support.processes.reconfigure import reconfigured
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap.addresses import host_prefix
 from wgmap.errors import WgmapError
 from wgmap.wg import keyfile
-from wgmap_chaos.lab import daemons, founding, removal
+from wgmap_chaos.lab import daemons, founding
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = pytest.mark.netns
@@ -122,10 +121,7 @@ def test_the_audit_trail_names_the_server_and_outlives_the_leader(lab: Lab) -> N
         renamed = f"{peer}-{server.name}"
         lab.wgmap("peer", "set", name, "--name", renamed, server=server)
         name = renamed
-    for pid in leader.pids.values():
-        assert pid is not None
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+    kill(*lab.pids(leader.name))
     try:
         told = [trail(lab, server, last) for server in others]
         assert [row["server"] for row in told[0]] == [server.name for server in (*others, leader)]
@@ -195,12 +191,7 @@ def _backups(lab: Lab, directory: Path) -> Path:
 
 def _lose_everything(lab: Lab, keys: Path) -> None:
     servers = lab.file.servers
-    for server in servers:
-        for pid in filter(None, server.pids.values()):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-    pids = [pid for server in servers for pid in server.pids.values() if pid]
-    wait_until(lambda: not any(map(removal.alive, pids)) or None, "the servers are dead")
+    kill(*(pid for server in servers for pid in lab.pids(server.name)))
     for server in servers:
         for path in server.state_dir.iterdir():
             path.unlink()

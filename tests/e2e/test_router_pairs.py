@@ -3,8 +3,6 @@
 a1 and a2 are the members, and a3 is their client. tests/sim/test_groups.py has the variants.
 """
 
-import os
-import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -14,6 +12,7 @@ from typing import Any
 import pytest
 
 from support.lab import Lab, running_lab
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.namespace import Namespace
@@ -172,9 +171,7 @@ def test_either_router_serves_alone_without_an_address(pair: Lab) -> None:
     route_lan_via(pair, lan_address(first))
     assert_served(pair, first)
 
-    pid = pair.agent(first.name).pids["agent"]
-    assert pid is not None
-    os.kill(pid, signal.SIGKILL)
+    kill(pair.agent(first.name).pids["agent"])
     route_lan_via(pair, lan_address(second))
     assert_served(pair, second)
     pair.start_agents(first.name)

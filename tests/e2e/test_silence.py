@@ -5,8 +5,6 @@ The tests drop the notifications and the peer's packets that would otherwise inf
 
 import asyncio
 import functools
-import os
-import signal
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -17,10 +15,10 @@ from support.lanes import drill
 from support.netns import Namespace
 from support.overlay import is_up
 from support.processes.reconfigure import restart
+from support.signals import kill
 from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap_chaos.faults.packet_loss import ALL_PACKETS, MAP_NOTIFY, Loss, losing, match_lisp
-from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.mover import Mover
 from wgmap_chaos.lab.topology import DATA_PORT
@@ -128,10 +126,8 @@ async def test_a_new_endpoint_that_nobody_announced_is_found(
 
 def lose_the_key(lab: Lab, agent: AgentEntry) -> None:
     """Restart an agent with a new data key, after killing the device that has the old one."""
-    for pid in (lab.file.agent(agent.name).pids["agent"], agent.wireguard[agent.data_interface]):
-        assert pid is not None
-        os.kill(pid, signal.SIGKILL)
-        wait_until(lambda pid=pid: not removal.alive(pid), "it ends")  # type: ignore[misc]
+    kill(lab.agent(agent.name).pids["agent"])
+    kill(agent.wireguard[agent.data_interface])
     (agent.state_dir / "data.key").unlink()
     restart(lab, [agent.name])
 

@@ -1,7 +1,5 @@
 """The web UI of a lab shows a dead server, a revocation and a first contact."""
 
-import os
-import signal
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,6 +8,7 @@ import pytest
 from support.lab import Lab, chaos, running_lab
 from support.processes.browser import Browser, browser, needs_browser
 from support.processes.ui_proxy import proxied
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap_chaos.lab.inventory import ServerEntry
 from wgmap_chaos.lab.observation import admin_get
@@ -31,9 +30,7 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
         window.says("h1", "4 of 4 peers online")
         window.go("cluster")
         window.until(lambda: window.count(".server") == 3, "three servers")
-        for pid in last.pids.values():
-            assert pid is not None
-            os.kill(pid, signal.SIGKILL)
+        kill(*last.pids.values())
         window.wait_for(f".server.unreachable[data-server={last.name}]")
         window.says("#health", "degraded")
         _revoke(window, "a4")

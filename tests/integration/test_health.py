@@ -1,7 +1,5 @@
 """A server's metrics and health checks, while its processes are paused and killed."""
 
-import os
-import signal
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +10,7 @@ from support.builders.tables import request
 from support.netns import paused
 from support.processes.probe import Probe
 from support.processes.supervisor import Server
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap_cluster.cli.main import main as wgmap
 
@@ -49,7 +48,7 @@ def test_a_stopped_responder_is_not_ready(server: Server, probe: Probe) -> None:
 def test_killed_parts_come_back_and_so_does_readiness(server: Server, probe: Probe) -> None:
     for name in ("responder", "replica"):
         old = server.pids()[name]
-        os.kill(old, signal.SIGKILL)
+        kill(old)
         wait_until(lambda: server.pids()[name] != old, f"{name} runs again")  # noqa: B023
         wait_until(probe.well, "ready again")
 

@@ -4,10 +4,8 @@ With ``WGMAP_LONG=1`` the tests wait for the real grace period: 180 s for a TTL 
 """
 
 import os
-import signal
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +16,7 @@ from support.fakes.responder import map_register
 from support.lab import execute, program
 from support.netns import paused
 from support.processes.supervisor import Server
+from support.signals import kill_remaining
 from support.waiting import wait_until
 from wgmap.clock import now
 from wgmap_chaos.lab.observation import admin_get
@@ -103,9 +102,7 @@ def test_unchanged_registrations_cost_no_log_entries(server: Server) -> None:
 
 def kill(server: Server) -> None:
     """Kill all processes of a server at once."""
-    for pid in server.pids().values():
-        with suppress(ProcessLookupError):  # The children also die with their supervisor.
-            os.kill(pid, signal.SIGKILL)
+    kill_remaining(server.pids().values())
     server.process.wait()
 
 

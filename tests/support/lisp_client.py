@@ -8,9 +8,7 @@ Kill the agent first (``silenced``), or its own registrations interfere.
 
 import contextlib
 import itertools
-import os
 import select
-import signal
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -18,6 +16,7 @@ from types import TracebackType
 from typing import Self
 
 from support.lab import Lab
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.clock import now
@@ -30,7 +29,6 @@ from wgmap.lisp.messages import (
 )
 from wgmap.protocol import parts
 from wgmap.protocol.nat_probe import PROBE_BYTES, Proof
-from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.workloads import client_host
@@ -49,10 +47,7 @@ def silenced(lab: Lab, name: str) -> Iterator[AgentEntry]:
     The restarted agent must recover from any nonces that the test has used.
     """
     agent = lab.file.agent(name)
-    pid = agent.pids["agent"]
-    assert pid is not None
-    os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not removal.alive(pid), f"{name} is dead")
+    kill(agent.pids["agent"])
     try:
         yield agent
     finally:

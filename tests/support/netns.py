@@ -12,7 +12,6 @@ machine: name WireGuard interfaces with ``bed.name``.
 """
 
 import contextlib
-import os
 import secrets
 import signal
 import subprocess
@@ -23,6 +22,7 @@ from typing import Any, TypeVar
 
 from support.diagnostics import Host, observed
 from support.waiting import TIMEOUT_S, wait_until
+from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.namespace import Namespace as Namespace  # noqa: PLC0414  # re-exported
 
 NAMESPACES = Path("/run/netns")
@@ -160,14 +160,11 @@ def paused(*pids: int) -> Iterator[None]:
     The block starts once all their threads have stopped, which can be well after the signal.
     """
     try:
-        for pid in pids:
-            os.kill(pid, signal.SIGSTOP)
-        wait_until(lambda: all(map(stands_still, pids)), "the processes are stopped")
+        processes.send(pids, signal.SIGSTOP)
+        wait_until(lambda: all(map(processes.is_stopped, pids)), "the processes are stopped")
         yield
     finally:
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
+        processes.send(pids, signal.SIGCONT)
 
 
 def command(*argv: str) -> str:
@@ -177,18 +174,10 @@ def command(*argv: str) -> str:
     return done.stdout
 
 
-def stands_still(pid: int) -> bool:
-    """Return whether all threads of a process are stopped."""
-    threads = Path(f"/proc/{pid}/task").glob("*/stat")
-    return all(thread.read_text().rpartition(")")[2].split()[0] == "T" for thread in threads)
-
-
 def _remove_namespace(namespace: Namespace) -> None:
     def emptied() -> bool:
         left = namespace.pids()
-        for pid in left:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        processes.send(left, signal.SIGKILL)
         return not left
 
     try:

@@ -16,6 +16,7 @@ import pytest
 from support.lab import Lab, running_lab
 from support.waiting import wait_until
 from wgmap.errors import WgmapError
+from wgmap_chaos.faults import processes
 from wgmap_chaos.lab import commands, observation, topology
 from wgmap_chaos.lab.netem import RelayControl, RelayError
 from wgmap_chaos.lab.underlay import RELAY_NAME
@@ -70,9 +71,7 @@ def reset_faults(lab: Lab) -> None:
     pids = [agent.pids["agent"] for agent in inventory.agents]
     for server in inventory.servers:
         pids += observation.server_pids(server.netns, server.state_dir).values()
-    for pid in filter(None, pids):
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGCONT)
+    processes.send(pids, signal.SIGCONT)
 
 
 def problems(lab: Lab) -> list[str]:

@@ -4,8 +4,7 @@ import os
 import signal
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-
-import psutil
+from pathlib import Path
 
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.waiting import until_true
@@ -20,9 +19,10 @@ def send(pids: Iterable[int | None], number: signal.Signals) -> None:
 
 
 def is_stopped(pid: int | None) -> bool:
-    """Return whether a process is stopped by a signal."""
-    with suppress(psutil.Error):
-        return pid is not None and psutil.Process(pid).status() == psutil.STATUS_STOPPED
+    """Return whether all threads of a process are stopped; some may run well after the signal."""
+    with suppress(OSError):  # A thread has just ended.
+        threads = Path(f"/proc/{pid}/task").glob("*/stat")
+        return {thread.read_text().rpartition(")")[2].split()[0] for thread in threads} == {"T"}
     return False
 
 

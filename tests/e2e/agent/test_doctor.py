@@ -14,6 +14,7 @@ import tomli_w
 from support.lab import Lab, execute, program, running_lab
 from support.lanes import slow
 from support.netns import Namespace
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap.cli.checks import Finding
 from wgmap.errors import WgmapError
@@ -25,7 +26,6 @@ from wgmap_agent.host.control_client import request
 from wgmap_agent.host.names.dns import LISTEN
 from wgmap_chaos.faults import wallclock
 from wgmap_chaos.lab.inventory import AgentEntry
-from wgmap_chaos.lab.removal import alive
 
 pytestmark = pytest.mark.netns
 Fault = Callable[[Lab], AbstractContextManager[object]]
@@ -37,14 +37,6 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
         tmp_path_factory.mktemp("lab"), "--servers=1", "--agents=2", "--patient"
     ) as running:
         yield running
-
-
-def kill(lab: Lab, agent: AgentEntry) -> None:
-    """Kill an agent and wait for its end, because the lab starts none while it sees one."""
-    pid = agent.pids["agent"]
-    assert pid is not None
-    lab.run(agent.netns, "kill", "-9", str(pid))
-    wait_until(lambda: not alive(pid), f"{agent.name} is dead")
 
 
 def is_connected(agent: AgentEntry) -> bool:
@@ -110,7 +102,7 @@ def taken_port(lab: Lab) -> Iterator[None]:
     with Namespace(agent.netns).entered():
         other = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 
-    kill(lab, agent)
+    kill(agent.pids["agent"])
     lab.run(agent.netns, "wg", "set", agent.data_interface, "listen-port", "0")
     with other:
         other.bind(("", 51820))
@@ -220,14 +212,9 @@ def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
     with Namespace(agent.netns).entered():
         other = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 
-    def is_taken() -> bool:
-        with suppress(OSError):  # the agent has not ended yet
-            other.bind((str(LISTEN), NamesSection().port))
-        return bool(other.getsockname()[1])
-
     with other:
-        lab.run(agent.netns, "kill", "-9", str(agent.pids["agent"]))
-        wait_until(is_taken, "another program has the port")
+        kill(agent.pids["agent"])
+        other.bind((str(LISTEN), NamesSection().port))
         lab.start_agents(agent.name)
         wait_until(partial(is_connected, agent), "the agent has its tunnels")
         [finding] = found(lab)
@@ -238,7 +225,7 @@ def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
 @pytest.mark.slow
 def test_an_agent_that_does_not_run_and_ipv6_that_is_off(lab: Lab) -> None:
     agent = lab.file.agents[0]
-    kill(lab, agent)
+    kill(agent.pids["agent"])
     setting = f"net.ipv6.conf.{agent.control_interface}.disable_ipv6"
     lab.run(agent.netns, "sysctl", "-qw", f"{setting}=1")
     checks = {finding.check: finding.advice for finding in found(lab)}
@@ -260,7 +247,7 @@ def test_a_revoked_host_learns_that(lab: Lab) -> None:
 def test_a_cloned_host_learns_that(lab: Lab) -> None:
     """The second host gets the first one's keys and settings, but keeps its own paths."""
     original, clone = lab.file.agents
-    kill(lab, clone)
+    kill(clone.pids["agent"])
     config, own = (tomllib.loads(agent.config.read_text()) for agent in (original, clone))
     config |= {section: own[section] for section in ("tun", "control", "data")}
     config["agent"] |= {name: own["agent"][name] for name in ("state_dir", "socket")}

@@ -2,9 +2,7 @@
 
 import asyncio
 import ipaddress
-import os
 import re
-import signal
 import socket
 from pathlib import Path
 
@@ -14,6 +12,7 @@ from support.flows import exchange
 from support.lanes import drill, slow
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
+from support.signals import kill
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, Eid, Locator, MapNotify, Record
@@ -127,7 +126,7 @@ async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, fault: st
         # would then answer into the lost session until the next handshake.
         await eventually(lambda: session_age_s(bed.a2) > Settings().staleness_s)
         if how == "kill":
-            os.kill(carrier_of(a1, getattr(a1, which)), signal.SIGKILL)
+            kill(carrier_of(a1, getattr(a1, which)))
         else:
             a1.namespace.ip("link", "del", getattr(a1, which))
         await eventually(lambda: bool(re.search(RESTARTED, a1.log())))

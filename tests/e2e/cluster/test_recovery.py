@@ -4,19 +4,18 @@ The tests share a lab, and the last one follows docs/recovery.md.
 """
 
 import json
-import os
 import shutil
-import signal
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from support.lab import Lab, add_anew, execute, program, running_lab
+from support.signals import kill, kill_remaining
 from support.waiting import wait_until
 from wgmap.errors import WgmapError
-from wgmap_chaos.lab import founding, observation, removal, shell
+from wgmap_chaos.lab import founding, observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -29,14 +28,6 @@ RECONNECT_S = 270.0  # WireGuard replaces an idle session after two minutes.
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     with running_lab(tmp_path_factory.mktemp("lgrec"), "--agents", "3") as lab:
         yield lab
-
-
-def kill(pids: Iterable[int | None]) -> None:
-    running = list(filter(None, pids))
-    for pid in running:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not any(map(removal.alive, running)), "the processes are gone")
 
 
 def start(lab: Lab, name: str, netns: str, daemon: str, config: Path) -> None:
@@ -64,7 +55,7 @@ def test_an_agent_runs_on_the_machine_of_a_server(site: Lab) -> None:
     peer, agent, _ = site.file.agents
     netns = site.file.servers[0].netns
     usual_mtu = mtu(site, agent.netns, agent)
-    kill([agent.pids["agent"]])
+    kill(agent.pids["agent"])
     site.run(agent.netns, program("wgmap-agent"), "down", "--config", str(agent.config))
     start(site, agent.name, netns, "wgmap-agent", agent.config)
     wait_until(lambda: responsive_servers(site, agent) == 3, "all servers answer it", PATIENCE_S)
@@ -73,7 +64,7 @@ def test_an_agent_runs_on_the_machine_of_a_server(site: Lab) -> None:
 
 
 def stop(server: ServerEntry) -> None:
-    kill(observation.server_pids(server.netns, server.state_dir).values())
+    kill_remaining(observation.server_pids(server.netns, server.state_dir).values())
 
 
 def authoritative_servers(lab: Lab) -> int:

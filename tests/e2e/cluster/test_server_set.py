@@ -4,9 +4,7 @@ The tests run in order on one lab.
 """
 
 import json
-import os
 import shutil
-import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,10 +14,11 @@ import pytest
 
 from support.lab import Lab, add_anew, execute, program, running_lab
 from support.netns import Namespace
+from support.signals import kill, kill_remaining
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_agent.cli import doctor
-from wgmap_chaos.lab import founding, observation, removal, shell, topology
+from wgmap_chaos.lab import founding, observation, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.log.raft.directory import WAL_NAME
@@ -58,11 +57,7 @@ def pids(server: ServerEntry) -> list[int]:
 
 def end(*servers: ServerEntry) -> None:
     """Kill all processes of these servers at once."""
-    ended = [pid for server in servers for pid in pids(server)]
-    for pid in ended:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not any(map(removal.alive, ended)), "they are gone")
+    kill_remaining(pid for server in servers for pid in pids(server))
 
 
 def start(lab: Lab, server: ServerEntry) -> None:
@@ -147,10 +142,7 @@ def test_an_agent_that_starts_again_keeps_the_tunnels_to_servers_that_it_learnt(
     learnt = shown(four, four.file.servers[0])["ms4"]["control_key"]
     assert learnt not in agent.config.read_text()
     before = wait_until(lambda: control_peers(four, agent).get(learnt), "it heard the server")
-    pid = agent.pids["agent"]
-    assert pid is not None
-    os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not removal.alive(pid), "it is dead")
+    kill(agent.pids["agent"])
     four.start_agents(agent.name)
     # The counter of a peer that was removed and added again would restart at zero.
     assert control_peers(four, agent)[learnt] >= before

@@ -6,7 +6,6 @@ agent     fd77:...:a  == WireGuard ==  fd77:...:s   port 4342, bound to the inte
 
 import ipaddress
 import os
-import signal
 import socket
 import time
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ import pytest
 from support.builders.tables import key, request
 from support.netns import Namespace, Netbed, netbed
 from support.processes.supervisor import Server
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.lisp.codec import decode
@@ -174,8 +174,7 @@ def test_the_map_service_is_reached_through_the_tunnel_and_survives_its_interfac
     wait_until(site.asks, "answers through the tunnel")
     before = site.server.pids()
     carrier = site.wireguard(site.server_ns, site.interface)
-    os.kill(carrier, signal.SIGKILL)
-    wait_until(lambda: not alive(carrier), "the interface's process ends")
+    kill(carrier)
     wait_until(lambda: site.interface in site.server_ns.ip("-br", "link"), "it is recreated")
     wait_until(lambda: site.address in site.server_ns.ip("-br", "addr"), "and set up")
     wait_until(lambda: "UP" in site.server_ns.ip("link", "show", site.interface), "and up")

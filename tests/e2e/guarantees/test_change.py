@@ -2,8 +2,6 @@
 
 import ipaddress
 import json
-import os
-import signal
 from functools import partial
 
 import pytest
@@ -11,13 +9,14 @@ import pytest
 from support.lab import Lab
 from support.lisp_client import KEY, Voice, silenced
 from support.netns import paused
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.control_client import request
 from wgmap_chaos.faults.packet_loss import ALL_PACKETS, MAP_REPLY, Loss, losing, match_lisp
-from wgmap_chaos.lab import observation, removal
+from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = pytest.mark.netns
@@ -108,9 +107,7 @@ def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> 
     before = asked("server_restarted")
     former = responders(lab)
     assert len(former) == 3
-    for pid in former:
-        os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not any(map(removal.alive, former)), "the responders are dead")
+    kill(*former)
     wait_until(
         lambda: asked("server_restarted") >= before + 3,
         "the agent noticed three new responders",
@@ -132,11 +129,7 @@ def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> 
 def kill_whole(lab: Lab, server: ServerEntry) -> None:
     """Kill a server's processes. The supervisor is first, so that it restarts none."""
     by_role = observation.server_pids(server.netns, server.state_dir)
-    pids = [pid for role in observation.SERVER_ROLES if (pid := by_role[role]) is not None]
-    assert len(pids) == len(observation.SERVER_ROLES)
-    for pid in pids:
-        os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not any(map(removal.alive, pids)), f"{server.name} is dead")
+    kill(*(by_role[role] for role in observation.SERVER_ROLES))
 
 
 def preferred(lab: Lab, agent: AgentEntry) -> ServerEntry:

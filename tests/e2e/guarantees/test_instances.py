@@ -6,9 +6,7 @@ with the very prefixes of a1 and a2.
 
 import ipaddress
 import json
-import os
 import select
-import signal
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,13 +17,13 @@ import tomli_w
 from support.lab import Lab, execute, program, running_lab
 from support.lisp_client import KEY, Voice, ports
 from support.netns import Namespace
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, IPNetwork, control_address, host_prefix
 from wgmap.lisp.messages import Locator
 from wgmap.net import rawport
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY, STATE
-from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.settings import agent_settings
 from wgmap_chaos.workloads.nat_paths import tunnel
@@ -55,10 +53,7 @@ def twice(tmp_path: Path) -> Iterator[Lab]:
 
 def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> None:
     """Give a host new keys, and enrol it in the other instance with the prefixes of ``twin``."""
-    pid = agent.pids["agent"]
-    assert pid is not None
-    os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not removal.alive(pid), f"{agent.name} is dead")
+    kill(agent.pids["agent"])
     for secret in (CONTROL_KEY, DATA_KEY, STATE):
         (agent.state_dir / secret).unlink()
     argv = [program("wgmap-agent"), "keygen", "--dir", str(agent.state_dir), "--json"]
@@ -127,10 +122,7 @@ def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> 
     assert table == {0: keys["a2"], INSTANCE: keys["a4"]}
 
     # A change is notified only within its instance, and no peer can act in the other.
-    pid = b2.pids["agent"]
-    assert pid is not None
-    os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not removal.alive(pid), "b2 is dead")
+    kill(b2.pids["agent"])
     with Voice(control_of(lab, b2)) as voice:
         change_and_trespass(lab, voice, base, twin=a2, at=b2)
     new = str(PublicKey(NEW))
@@ -156,10 +148,7 @@ def test_the_relay_stays_within_an_instance(twice: Lab) -> None:
         target = Endpoint.parse(tunnel(b1, a2)["endpoint"])
 
         # a1 has learned that address somehow, and routes it into its tunnel to that server.
-        pid = a1.pids["agent"]
-        assert pid is not None
-        os.kill(pid, signal.SIGKILL)
-        wait_until(lambda: not removal.alive(pid), "a1 is dead")
+        kill(a1.pids["agent"])
         allowed = lab.run(a1.netns, "wg", "show", a1.control_interface, "allowed-ips")
         [(server_key, own_prefix)] = [
             (line.split()[0], ipaddress.IPv6Network(prefix))

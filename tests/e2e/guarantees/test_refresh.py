@@ -5,12 +5,12 @@ The test checks 100 answers and kills two leaders; with ``WGMAP_LONG=1``, 10,000
 
 import itertools
 import os
-import signal
 
 import pytest
 
 from support.lab import Lab
 from support.lisp_client import Voice, ports, silenced
+from support.signals import kill
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_chaos.lab import observation
@@ -31,7 +31,7 @@ def kill_the_leader(lab: Lab) -> None:
     for pid in map(int, children):
         line = lab.run(leader.netns, "cat", f"/proc/{pid}/cmdline", check=False)
         if "wgmap_cluster.replica" in line:
-            os.kill(pid, signal.SIGKILL)
+            kill(pid)
 
 
 def leader_of(lab: Lab) -> str | None:

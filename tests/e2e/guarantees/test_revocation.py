@@ -1,8 +1,6 @@
 """A revocation takes effect although a server is dead or cut off, or an agent is down."""
 
 import json
-import os
-import signal
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,10 +10,10 @@ import pytest
 from support.lab import Lab, execute, program, running_lab
 from support.lisp_client import Voice
 from support.netns import WIREGUARD_SOCKETS
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.wg import uapi
 from wgmap.wg.keys import PublicKey
-from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.workloads.nat_paths import tunnel
 
@@ -45,11 +43,7 @@ def connect(lab: Lab, source: AgentEntry, target: AgentEntry) -> None:
 
 def kill_server(lab: Lab, server: ServerEntry) -> None:
     """Kill a server's processes. The supervisor is first, so that it restarts none."""
-    pids = [server.pids[role] for role in ("supervisor", "replica", "responder")]
-    for pid in pids:
-        assert pid is not None
-        os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not any(pid and removal.alive(pid) for pid in pids), "the server is dead")
+    kill(*(server.pids[role] for role in ("supervisor", "replica", "responder")))
     wait_until(lambda: lab.status()["leader"] not in (None, server.name), "another one leads")
 
 
@@ -79,9 +73,7 @@ def test_a_revoked_peer_is_cut_off_with_a_server_dead_and_an_agent_away(own_lab:
     for agent in (*holders, away):
         connect(lab, agent, gone)
     key = data_key(lab, gone)
-    pid = away.pids["agent"]
-    assert pid is not None
-    os.kill(pid, signal.SIGKILL)
+    kill(away.pids["agent"])
     kill_server(lab, lab.file.servers[2])
 
     admin = str(lab.file.servers[0].admin_socket)

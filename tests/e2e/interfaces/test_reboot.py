@@ -9,13 +9,13 @@ import asyncio
 import contextlib
 import ipaddress
 import os
-import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
 from support.netns import Namespace, Netbed, netbed, room_for_devices
+from support.signals import kill_remaining
 from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.net.iproute import Network
@@ -98,8 +98,7 @@ class Machines:
 
     def reboot(self) -> None:
         """Kill all processes on the server's machine, which removes its interface."""
-        for pid in self.server.pids():
-            os.kill(pid, signal.SIGKILL)
+        kill_remaining(self.server.pids())
         if isinstance(self.backend, KernelBackend):  # A kernel interface has no process.
             self.server.ip("link", "delete", self.spec.interface)
         wait_until(lambda: not _has(self.server, self.spec.interface), "the interface is gone")

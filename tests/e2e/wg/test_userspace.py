@@ -3,7 +3,6 @@
 import asyncio
 import errno
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -14,7 +13,8 @@ import pytest
 import pytest_asyncio
 
 from support.netns import Namespace, Netbed, netbed, paused
-from support.waiting import TIMEOUT_S, eventually, wait_until
+from support.signals import kill
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.process import OUTPUT_BYTES, UserspaceBackend, _wait_for_start, exists
@@ -99,8 +99,7 @@ async def test_the_carrier_shares_nothing_with_us(bed: Netbed, namespace: Namesp
 async def test_a_socket_file_is_no_sign_of_life(
     bed: Netbed, namespace: Namespace, device: UserspaceInterface
 ) -> None:
-    os.kill(device.carrier_pid, signal.SIGKILL)
-    wait_until(lambda: not alive(device.carrier_pid), "the carrier gone")
+    kill(device.carrier_pid)
     assert socket_path(device.name).exists()
     with namespace.entered():
         again = await UserspaceBackend().open(device.name)
@@ -121,8 +120,7 @@ async def test_removing_takes_process_and_stale_socket(
         assert not socket_path(device.name).exists()
         assert not exists(device.name)
         again = await UserspaceBackend().open(device.name)
-        os.kill(again.carrier_pid, signal.SIGKILL)
-        wait_until(lambda: not alive(again.carrier_pid), "the carrier gone")
+        kill(again.carrier_pid)
         await UserspaceBackend().remove(device.name)
         assert not socket_path(device.name).exists()
         await again.close()

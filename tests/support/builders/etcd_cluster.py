@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from support.builders.log_cluster import ListMachine, LogCluster
-from support.netns import stands_still
 from support.waiting import TIMEOUT_S, eventually
+from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_cluster.config import EtcdSection
 from wgmap_cluster.log.etcd import keys, oneshot
@@ -78,7 +78,7 @@ class Cluster(LogCluster[EtcdLog]):
             member.freeze()
         # Some threads may go on answering well after the signal.
         pids = [pid for member in self.etcd.members if (pid := member.pid)]
-        await eventually(lambda: all(map(stands_still, pids)))
+        await eventually(lambda: all(map(processes.is_stopped, pids)))
 
     async def regain_quorum(self) -> None:
         for member in self.etcd.members:

@@ -1,7 +1,5 @@
 """Change the settings of a lab's agents temporarily."""
 
-import os
-import signal
 import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -10,6 +8,7 @@ from typing import Any
 import tomli_w
 
 from support.lab import Lab
+from support.signals import terminate
 from support.waiting import wait_until
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
@@ -39,8 +38,7 @@ def restart(lab: Lab, names: Sequence[str]) -> None:
     for name in names:
         pid = lab.file.agent(name).pids["agent"]
         if pid is not None and removal.alive(pid):
-            os.kill(pid, signal.SIGTERM)
-            wait_until(lambda p=pid: not removal.alive(p), f"{name} ends")  # type: ignore[misc]
+            terminate(pid)
     lab.start_agents(*names)
     for name in names:
         agent = lab.file.agent(name)

@@ -1,16 +1,13 @@
 """Finding unsynced bytes in a system call trace, and ending the trace."""
 
 import asyncio
-import os
 import shutil
-import signal
 import sys
 from pathlib import Path
 
 import pytest
 
-from support.waiting import eventually
-from wgmap_chaos.faults import disks
+from wgmap_chaos.faults import disks, processes
 from wgmap_chaos.faults.disks import traced, unsynced
 from wgmap_chaos.lab import removal
 
@@ -44,18 +41,13 @@ async def test_a_trace_ends_though_strace_does_not(
     try:
         async with traced(traced_one.pid, tmp_path / "trace"):
             tracer = tracer_of(traced_one.pid)
-            os.kill(tracer, signal.SIGSTOP)
-            await eventually(lambda: "T" in state_of(tracer))
+            await processes.stop([tracer])
         assert not removal.alive(tracer)
         assert tracer_of(traced_one.pid) == 0
         assert removal.alive(traced_one.pid)
     finally:
         traced_one.kill()
         await traced_one.wait()
-
-
-def state_of(pid: int) -> str:
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
 def tracer_of(pid: int) -> int:

@@ -1,8 +1,6 @@
 """A whole server without fakes: supervisor, replica, responder and admin process."""
 
 import ipaddress
-import os
-import signal
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
@@ -12,6 +10,7 @@ import pytest
 
 from support.builders.tables import key, request
 from support.processes.supervisor import Server
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
@@ -100,7 +99,7 @@ def test_a_server_serves_survives_its_parts_and_keeps_what_it_acknowledged(
 
         for role in ("replica", "responder"):
             before = server.pids()[role]
-            os.kill(before, signal.SIGKILL)
+            kill(before)
             wait_until(lambda r=role, b=before: server.pids()[r] not in (None, b), role)  # type: ignore[misc]
             assert first.ask("10.66.2.1/32").records[0].locators[0].key == key("a2")
         second.register(6, "moved")

@@ -1,6 +1,5 @@
 """A real supervisor with real children: the responder itself, and a fake for the replica."""
 
-import os
 import signal
 import socket
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ import pytest
 from support.builders.tables import request
 from support.netns import paused
 from support.processes.supervisor import ROLES, Server
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapNotify, MapReply
@@ -41,7 +41,7 @@ def test_a_child_that_is_killed_is_started_again_and_the_port_stays(
 ) -> None:
     server.ready()
     before = server.pids()
-    os.kill(before[role], signal.SIGKILL)
+    kill(before[role])
     wait_until(lambda: server.pids()[role] not in (None, before[role]), f"a new {role}")
     with pytest.raises(OSError, match="in use"), socket.socket(type=socket.SOCK_DGRAM) as other:
         other.bind(server.address)
@@ -58,7 +58,7 @@ def test_requests_that_come_while_the_responder_restarts_are_answered(server: Se
         agent.connect(server.address)  # servers of other tests notify a peer at this address too
         agent.settimeout(TIMEOUT_S)
         agent.send(request("10.66.1.1/32", nonce=99))
-        os.kill(responder, signal.SIGKILL)
+        kill(responder)
         reply = decode(agent.recv(4096))
         while isinstance(reply, MapNotify):  # The new responder may announce itself first.
             reply = decode(agent.recv(4096))
@@ -93,7 +93,7 @@ def test_a_child_that_does_not_listen_is_killed_in_the_end(server: Server) -> No
     (server.state / "deaf").touch()
     server.ready()
     before = server.pids()
-    os.kill(before["replica"], signal.SIGKILL)
+    kill(before["replica"])
     wait_until(lambda: server.pids()["replica"] not in (None, before["replica"]), "a deaf one")
     wait_until((server.state / "stream.sock").exists, "it runs")
     wait_until(lambda: server.answers(timeout_s=0.2), "answers")
@@ -112,7 +112,7 @@ def test_an_end_that_another_start_would_not_mend_ends_the_server(
     server.ready()
     pids = server.pids()
     (server.state / "fail").write_text(str(code))
-    os.kill(pids["replica"], signal.SIGKILL)
+    kill(pids["replica"])
     assert server.wait() == ends
     assert text in server.output()
     assert not any(alive(pids[role]) for role in ROLES)
@@ -122,7 +122,7 @@ def test_an_end_that_another_start_would_not_mend_ends_the_server(
 def test_a_child_that_keeps_ending_is_started_ever_more_slowly(server: Server) -> None:
     server.ready()
     (server.state / "fail").write_text("1")
-    os.kill(server.pids()["replica"], signal.SIGKILL)
+    kill(server.pids()["replica"])
     wait_until(lambda: server.output().count("replica exited") >= 4, "several ends")
     assert server.answers()  # from the responder's own tables
     (server.state / "fail").unlink()
