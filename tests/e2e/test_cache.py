@@ -104,18 +104,11 @@ def knows(lab: Lab, agent: AgentEntry, other: AgentEntry) -> bool:
     return bool(eids & {f"{other.eids[0]}/32", f"{other.eids[1]}/128"})
 
 
-def is_up_and_confirmed(lab: Lab, agent: AgentEntry, other: AgentEntry) -> bool:
-    """Return whether another agent qualifies as a known peer. A ping is answered earlier."""
-    status = lab.agent_status(agent)
-    states = [peer["state"] for peer in status["peers"] if f"{other.eids[0]}/32" in peer["eids"]]
-    return states == ["up"] and not status["counters"]["now.unconfirmed_peers"]
-
-
 def test_a_peer_revoked_while_away_is_cut_as_soon_as_a_server_is_back(own_lab: Lab) -> None:
     lab = own_lab
     source, _, third = lab.file.agents
     assert lab.ping(source, third) is not None
-    wait_until(lambda: is_up_and_confirmed(lab, source, third), "the tunnel is up and confirmed")
+    lab.settle()
     # An agent always saves its known peers when it stops.
     terminate(lab.agent(source.name).pids["agent"])
     assert has_saved(source, third)

@@ -167,6 +167,7 @@ def test_three_tenants_take_a_customer_through_its_life(isp: Lab) -> None:
     assert [row["action"] for row in blue.wgmap("audit") if row["subject"] == "shop"] == ["enrol"]
 
     isp.wgmap("token", "revoke", "acme")
+    isp.settle()
     for server in isp.file.servers:
         check_tokens_at(server, revoked=acme, valid=blue)
     suspend_and_delete(isp, "blue", blue_office, blue_shop)
@@ -186,11 +187,8 @@ def suspend_and_delete(isp: Lab, tenant: str, office: Agent, shop: Agent) -> Non
 
 
 def check_tokens_at(server: ServerEntry, *, revoked: Tenant, valid: Tenant) -> None:
-    """Wait until a server refuses one token and still accepts the other."""
+    """Check that a server refuses one token and still accepts the other."""
     revoked = replace(revoked, servers=[server])
     valid = replace(valid, servers=[server])
-    wait_until(
-        lambda: "needs a valid bearer token" in revoked.run("peer", "list").stderr,
-        f"{server.name} refuses the revoked token",
-    )
-    wait_until(lambda: valid.run("peer", "list").returncode == 0, f"{server.name} serves the other")
+    assert "needs a valid bearer token" in revoked.run("peer", "list").stderr
+    assert valid.run("peer", "list").returncode == ExitCode.OK

@@ -87,7 +87,7 @@ SAVE_INTERVAL_S = 30.0  # The known peers are written to the disk no more often 
 class Agent:
     """The logic of an agent, without I/O."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915  # one statement for each component
         self, context: Context, identity: Identity, secret: PrivateKey, saved: Saved, base: State
     ) -> None:
         """``secret`` is the private data key, and ``saved`` the state that a former run left.
@@ -147,6 +147,7 @@ class Agent:
         self._icmp_limit = RateLimiter(*context.settings.icmp_errors)
         self._moved_at = -NEVER
         self._installed_key = identity.data_key  # A new key reaches the interface last.
+        self._are_effects_due = True  # There was input since the effects were last taken.
 
     # Inputs
 
@@ -403,6 +404,7 @@ class Agent:
             "now.peers_subscriptions_0": self._subscriptions.count_peers(0),
             "now.peers_subscriptions_1": self._subscriptions.count_peers(1),
         }
+        has_handshake = any(tunnel.phase is Phase.PENDING for tunnel in tunnels)
         exit_problems = self._exit.problems(now) if self._exit else []
         return Status(
             self._registration.is_registered(now),
@@ -413,6 +415,7 @@ class Agent:
             {"tunnel_setup": self._tunnels.own.setups.snapshot()},
             group=self._holding.status(now) if self._holding else None,
             exit_node=self.exit_status(now),
+            settled=not (self._lookups or has_handshake or self._are_effects_due),
         )
 
     # Outputs
@@ -424,12 +427,14 @@ class Agent:
     def take_replies(self, now: float) -> Replies:
         """Return and clear the packets and messages that must be sent now."""
         self._settle(now)
+        self._are_effects_due = True
         replies = self._context.replies
         self._context.replies = Replies()
         return replies
 
     def take_effects(self, now: float) -> Effects:
         """Return and clear the changes for the kernel, the interfaces and the disk."""
+        self._are_effects_due = False
         timers = self._context.timers
         if self._installed_key != self._tunnels.own.key and not timers.is_set(self._install_key):
             timers.call_at(now + DRAIN_S, self._install_key)  # Only now is the up set empty.

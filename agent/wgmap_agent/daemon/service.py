@@ -208,7 +208,8 @@ class Service:
         status = self.loop.agent.status(now())
         status.counters["packet_denied"] = self.loop.enforcement.count_denied()
         problems = (*status.problems, *self.gateway.silence())
-        return replace(status, problems=problems, gateway=self.gateway.status())
+        settled = status.settled and not self.loop.is_applying
+        return replace(status, problems=problems, gateway=self.gateway.status(), settled=settled)
 
     def running(self) -> Loop:
         """Return the running loop. Raises UnavailableError, which says why there is none."""

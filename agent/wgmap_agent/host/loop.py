@@ -219,6 +219,11 @@ class Loop:
             if self._timer is not None:
                 self._timer.cancel()
 
+    @property
+    def is_applying(self) -> bool:
+        """Whether effects that were taken from the core have not all reached the kernel yet."""
+        return self.apply_lock.locked() or self._upkeep.has_work()
+
     def end(self, reason: End) -> None:
         """End the loop. Only the first reason counts."""
         if not self._end.done():

@@ -126,6 +126,10 @@ class Upkeep:
         """Return whether a scan or a change is in progress."""
         return self._lock.locked()
 
+    def has_work(self) -> bool:
+        """Return whether a scan or a change is in progress, or about to begin."""
+        return self.is_busy() or self._work_due.is_set()
+
     # Changes
 
     def queue(self, changes: list[StateChange]) -> None:

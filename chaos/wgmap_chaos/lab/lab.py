@@ -42,6 +42,7 @@ from wgmap_chaos.lab.waiting import Deadline, until, until_true
 from wgmap_cluster.cli.client import Client, Values
 
 HEALTHY_TIMEOUT_S = 60.0
+SETTLE_TIMEOUT_S = 120.0  # An agent gives up a handshake after 90 s.
 COMMAND_TIMEOUT_S = 120.0
 # An idle agent hears from a server only at WireGuard's handshake, which happens every 120 s.
 MAX_RESPONSE_AGE_S = 180.0
@@ -359,6 +360,37 @@ class Lab:
         return ""
 
     # Waiting
+
+    def settle(self) -> None:
+        """Wait until all that was committed or begun before this call has had its effect.
+
+        Every replica, responder and admin process has then reached the log index of the call, and
+        no agent has a lookup, a handshake or a change of its host pending. All daemons must run and
+        have a quorum. A notification that the underlay still delays is not seen.
+        """
+        deadline = Deadline(SETTLE_TIMEOUT_S)
+        for name in self.server_names:
+            self._settle_server(name, deadline)
+
+        def busy_agents() -> list[str]:
+            statuses = {agent.name: self.agent_status(agent) for agent in self.file.agents}
+            return [name for name, status in statuses.items() if not (status and status["settled"])]
+
+        deadline.wait(lambda: not busy_agents(), lambda: f"the agents {busy_agents()} settle")
+
+    def _settle_server(self, name: str, deadline: Deadline) -> None:
+        def caught_up() -> Any:
+            # An authoritative answer follows a read barrier of the replica and the admin process.
+            mapping = self._get(name, "/v1/resolve", eid=str(topology.OVERLAY[0][0]))
+            return mapping and mapping["authoritative"] and self._get(name, "/v1/digest")
+
+        index = deadline.wait(caught_up, lambda: f"{name} catches up")["applied_index"]
+
+        def is_served() -> bool:
+            responders = (self._get(name, "/v1/counters") or {}).get("responders", ())
+            return bool(responders) and all(each.get("index", 0) >= index for each in responders)
+
+        deadline.wait(is_served, lambda: f"the responder of {name} reaches the index {index}")
 
     async def wait_for_leader(self) -> str:
         """Wait until a majority of the servers name the same leader, and return its name."""

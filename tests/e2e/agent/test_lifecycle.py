@@ -162,6 +162,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
             "group",
             "gateway",
             "exit_node",
+            "settled",
         }
         assert [set(server) for server in status["servers"]] == [
             {"name", "control", "rtt_ms", "last_response_s", "preferred", "transport", "tls_error"}

@@ -112,8 +112,7 @@ def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> 
     # The same lookup gets a different answer in each instance.
     for asker in (a1, b1):
         assert lab.ping(asker, a2, eid=shared) is not None
-    ends = (a1, a2), (a2, a1), (b1, a2), (b2, a1)  # b1 and b2 have the addresses of a1 and a2.
-    wait_until(lambda: all(tunnel(*end) for end in ends), "the tunnels are up")
+    lab.settle()
     for here, there in ((a1, a2), (b1, b2)):
         assert prefix in peers(lab, here)[keys[there.name]]
         assert set(peers(lab, here)) == {keys[there.name]}
