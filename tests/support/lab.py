@@ -12,7 +12,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -20,6 +20,7 @@ from typing import TypeVar
 import psutil
 
 from support.diagnostics import agent_state, observed
+from support.stalls import stalling
 from support.waiting import TIME_SCALE
 from wgmap_chaos.lab import founding, observation, removal, topology
 from wgmap_chaos.lab.inventory import AgentEntry, HostEntry, ServerEntry
@@ -107,12 +108,25 @@ def running_lab(directory: Path, *options: str) -> Iterator[Lab]:
     try:
         done = chaos(directory, "up", *options)
         assert done.returncode == 0, done.stderr
-        with observed([LabHost(member, (paths.log(member.name),)) for member in lab.file.members]):
+        hosts = [LabHost(member, (paths.log(member.name),)) for member in lab.file.members]
+        with observed(hosts), _provoked_stalls(lab) if "--patient" in options else nullcontext():
             yield lab
     finally:
         ended = chaos(directory, "down")
     assert ended.returncode == 0, ended.stderr
     assert leftovers(directory) == []
+
+
+def _provoked_stalls(lab: Lab) -> AbstractContextManager[None]:
+    """Stall the lab's daemons during the block, if WGMAP_STALLS has a seed."""
+
+    def daemons() -> list[int]:
+        servers = [pid for name in lab.server_names for pid in lab.pids(name)]
+        hosts = (observation.agent_pid(agent.netns, agent.config) for agent in lab.file.agents)
+        return [*servers, *filter(None, hosts)]
+
+    seed = os.environ.get("WGMAP_STALLS")
+    return stalling(daemons, int(seed)) if seed else nullcontext()
 
 
 @contextmanager

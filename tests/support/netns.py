@@ -20,6 +20,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from support import stalls
 from support.diagnostics import Host, observed
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap_chaos.faults import processes
@@ -159,12 +160,13 @@ def paused(*pids: int) -> Iterator[None]:
 
     The block starts once all their threads have stopped, which can be well after the signal.
     """
-    try:
-        processes.send(pids, signal.SIGSTOP)
-        wait_until(lambda: all(map(processes.is_stopped, pids)), "the processes are stopped")
-        yield
-    finally:
-        processes.send(pids, signal.SIGCONT)
+    with stalls.TURN:
+        try:
+            processes.send(pids, signal.SIGSTOP)
+            wait_until(lambda: all(map(processes.is_stopped, pids)), "the processes are stopped")
+            yield
+        finally:
+            processes.send(pids, signal.SIGCONT)
 
 
 def command(*argv: str) -> str:
