@@ -15,7 +15,7 @@ from bench.samples import Sample
 
 sys.path.append(str(ROOT / "tests"))  # The simulator is not installed.
 
-from support.sim.agents.cluster import Cluster
+from support.sim.agents.lab import Lab
 
 CONTACTS_PER_HOUR = 20  # that each agent begins
 HANDLERS = ("admit", "serve", "on_replica_message")
@@ -24,7 +24,7 @@ HANDLERS = ("admit", "serve", "on_replica_message")
 class Work:
     """The processor time and the datagrams of all responders together."""
 
-    def __init__(self, lab: Cluster) -> None:
+    def __init__(self, lab: Lab) -> None:
         self.seconds = 0.0
         self.datagrams = 0
         for server in lab.servers:
@@ -63,8 +63,8 @@ def measure(run: Run) -> Iterator[Sample]:
         yield Sample(case, "datagrams to a responder", work.datagrams / agent_hours, "per agent/h")
 
 
-def _start_lab(servers: int, agents: int) -> Cluster:
-    lab = Cluster(delay=0.01, servers=servers)
+def _start_lab(servers: int, agents: int) -> Lab:
+    lab = Lab(delay=0.01, agents=0, servers=servers)
     lab.checks_invariants = False
     lab.rotate_key()
     for number in range(1, agents + 1):

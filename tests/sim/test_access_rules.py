@@ -6,13 +6,13 @@ from itertools import count
 import pytest
 
 from support.builders.policies import policy_commands, rule
-from support.builders.state_machine import set_peer
 from support.builders.tables import request
-from support.sim.agents.cluster import Cluster
+from support.sim.agents.cluster import COMMIT_S
 from support.sim.agents.host import DATA_PORT, TTL_MINUTES, Host
+from support.sim.agents.lab import Lab
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import NOTIFIES, Eid, Locator, MapRegister, Record
-from wgmap_cluster.state.commands import Done
+from wgmap_cluster.state.commands import Done, Register, decode
 
 WIDE = rule("database", "web", "db", "tcp/22", "tcp/5432")
 NARROW = rule("database", "web", "db", "tcp/5432")
@@ -20,7 +20,7 @@ IN_FORCE_S = 2.0
 pytestmark = pytest.mark.parametrize("delay", [0.0, 0.02])
 
 
-def apply(lab: Cluster, text: str) -> None:
+def apply(lab: Lab, text: str) -> None:
     """Apply a policy. Simulated hosts have no service that follows the servers' notice."""
     for command in policy_commands(text):
         assert isinstance(lab.apply(command), Done)
@@ -29,19 +29,19 @@ def apply(lab: Cluster, text: str) -> None:
             host.call(lambda now, agent=host.agent: agent.set_policy(now, has_policy=True))  # type: ignore[misc]
 
 
-def start(delay: float, policy: str | None) -> tuple[Cluster, Host, Host]:
-    lab = Cluster(delay=delay, servers=3)
+def start(delay: float, policy: str | None) -> tuple[Lab, Host, Host]:
+    lab = Lab(delay=delay, agents=0)
     web = lab.start_host(1)
     db = lab.start_host(2)
-    for name, tag in (("a1", "web"), ("a2", "db")):
-        lab.apply(set_peer(lab.driver.machine, name, tags=(tag,)))
+    lab.set_peer(web, tags=("web",))
+    lab.set_peer(db, tags=("db",))
     if policy is not None:
         apply(lab, policy)
     lab.start()
     return lab, web, db
 
 
-def connected(delay: float, policy: str | None = WIDE) -> tuple[Cluster, Host, Host]:
+def connected(delay: float, policy: str | None = WIDE) -> tuple[Lab, Host, Host]:
     lab, web, db = start(delay, policy)
     lab.time_ping(web, db)
     lab.run(20)
@@ -144,7 +144,7 @@ def test_a_host_that_cannot_enforce_has_no_tunnel(delay: float) -> None:
 def test_a_change_of_keys_keeps_no_old_grant_on_the_disk(delay: float) -> None:
     """The sender registers another key, and completes no handshake with it."""
     lab, web, db = connected(delay)
-    lab.network.block(web.address, db.address)
+    lab.network.cut_agents_apart()
     web.rotate(9)
     lab.run(5)
     apply(lab, NARROW)
@@ -160,11 +160,11 @@ def test_a_change_of_keys_keeps_no_old_grant_on_the_disk(delay: float) -> None:
 @pytest.mark.slow
 def test_a_peer_cannot_keep_a_right_by_a_record_that_looks_outdated(delay: float) -> None:
     """The sender makes a Map-Version wrap around, and then registers a key of zeros."""
-    lab = Cluster(delay=delay, servers=3)
+    lab = Lab(delay=delay, agents=0, servers=1)  # A single server commits fast enough.
     web = lab.start_host(1, "10.66.50.0/24")
     db = lab.start_host(2)
-    for name, tag in (("a1", "web"), ("a2", "db")):
-        lab.apply(set_peer(lab.driver.machine, name, tags=(tag,)))
+    lab.set_peer(web, tags=("web",))
+    lab.set_peer(db, tags=("db",))
     office = rule("office", "web 10.66.50.0/24", "db", "icmp")
     apply(lab, WIDE + office)
     lab.start()
@@ -184,13 +184,17 @@ def test_a_peer_cannot_keep_a_right_by_a_record_that_looks_outdated(delay: float
         message = encode(MapRegister(next(nonces), tuple(records)))
         web.send_lisp(lab.servers[0].info.control_address, message)
 
+    earlier_commands = len(lab.driver.log)
     # A withdrawn prefix passes its version on to all others in the same network.
     for step in range(2046):
         register(own, held, other, weight=step % 2)
         lab.world.run(0.02)  # within the rate of registrations
     for step in range(12):  # These changes share one notification.
         register(own, *[held] * (step % 2), key=bytes(32))
+        lab.world.run(1.5 * COMMIT_S)
     lab.run(1)
+    commands = map(decode, lab.driver.log[earlier_commands:])
+    assert sum(isinstance(command, Register) for command in commands) == 2046 + 12
     apply(lab, NARROW + office)
     lab.run(IN_FORCE_S)
     assert grants(db, web) in ("", "tcp/5432")

@@ -6,9 +6,8 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from support.builders import groups
-from support.builders.state_machine import set_peer
-from support.sim.agents.cluster import Cluster
 from support.sim.agents.host import Host
+from support.sim.agents.lab import Lab
 from support.sim.agents.network import Fault
 from wgmap.protocol.holding import Claim, Heartbeat, encode
 from wgmap_agent.core.prefixes import is_within
@@ -22,11 +21,11 @@ PRINTER = ip_address("10.66.200.7")
 GROUP = 1  # its peer number
 
 
-class Pair(Cluster):
+class Pair(Lab):
     """The members a1 and a2 of a group, and the client a3. At first a1 holds the group."""
 
     def __init__(self, *, has_address: bool, delay: float = 0.02, servers: int = 3) -> None:
-        super().__init__(delay=delay, servers=servers)
+        super().__init__(delay=delay, agents=0, servers=servers)
         address = groups.FLOATING if has_address else None
         settings = GroupSpec(address.packed if address else b"")
         assert self.apply(groups.add(groups.group("lan", str(LAN), settings=settings))) == Done(1)
@@ -34,7 +33,7 @@ class Pair(Cluster):
         self.second = self.add_host(2)
         self.client = self.add_host(3)
         for member in (self.first, self.second):
-            assert self.apply(set_peer(self.driver.machine, member.name, group=GROUP)) == Done(1)
+            self.set_peer(member, group=GROUP)
             member.saved = replace(member.saved, group=Group("lan", (LAN,), address))
         self.first.start()
         self.set_address(self.first, has_address=True)
@@ -196,7 +195,7 @@ def test_only_a_member_can_claim_and_only_a_new_address_displaces_a_holder(
     lab.run(0.2)
     assert lab.writes == 0
     lab.second.send_lisp(server, encode(Heartbeat(True, Claim.NEW_ADDRESS)))
-    lab.run(0.03)
+    lab.run(0.07)  # the way to the server, and a commit
     assert lab.writes == has_address
 
 

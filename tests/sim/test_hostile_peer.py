@@ -12,9 +12,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from support.lanes import slow
-from support.sim.agents.cluster import Cluster
 from support.sim.agents.host import DATA_PORT, Host
 from support.sim.agents.keys import key_of
+from support.sim.agents.lab import Lab
 from support.sim.agents.server import server_info
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.lisp.codec import encode
@@ -58,9 +58,10 @@ class Fleet:
     """Three honest hosts, and a hostile peer. The methods are the steps of a scenario."""
 
     def __init__(self, delay_s: float = 0.0, servers: int = 1) -> None:
-        self.cluster = Cluster(delay_s, servers)
-        self.hosts = {number: self.cluster.start_host(number) for number in HONEST}
-        self._control = self.cluster.enrol(HOSTILE, ADDRESS, SUBNET, AROUND_THE_HONEST)
+        # A relay would make every registration usable, whatever its endpoints are.
+        self.lab = Lab(delay=delay_s, agents=0, servers=servers, has_relays=False)
+        self.hosts = {number: self.lab.start_host(number) for number in HONEST}
+        self._control = self.lab.enrol(HOSTILE, ADDRESS, SUBNET, AROUND_THE_HONEST)
         self._counter = itertools.count(1)
         self.wait(1.0)
 
@@ -75,7 +76,7 @@ class Fleet:
             for prefix in choices.prefixes
         )
         register = encode(MapRegister(next(self._counter), records))
-        self.cluster.servers[0].on_lisp(self._control, register)
+        self.lab.servers[0].on_lisp(self._control, register)
         self.wait(0.25)
 
     def look_up(self, victim: int, server: int = 0, wait_s: float = 0.25) -> None:
@@ -83,7 +84,7 @@ class Fleet:
         asked = RequestRecord(Eid(self.hosts[victim].prefixes[0]))
         nonce = NOTIFIES | BEGINS | next(self._counter)
         request = encode(MapRequest(nonce, (self._control,), (asked,)))
-        self.cluster.servers[server].on_lisp(self._control, request)
+        self.lab.servers[server].on_lisp(self._control, request)
         self.wait(wait_s)
 
     def ping(self, sender: int, address: str) -> None:
@@ -103,14 +104,14 @@ class Fleet:
         self.wait(0.25)
 
     def restart_responder(self) -> None:
-        self.cluster.servers[0].restart()
+        self.lab.servers[0].restart()
 
     def set_prefixes(self, prefixes: Iterable[str]) -> None:
         """Change the hostile peer's enrolment, as an operator would."""
-        assert isinstance(self.cluster.set_prefixes(HOSTILE, *prefixes), Done)
+        assert isinstance(self.lab.set_prefixes(HOSTILE, *prefixes), Done)
 
     def wait(self, seconds: float) -> None:
-        self.cluster.run(seconds)
+        self.lab.run(seconds)
 
     def is_answered(self, sender: Host, address: IPAddress) -> bool:
         number = sender.app.ping(address)
@@ -182,7 +183,7 @@ def test_a_revocation_removes_the_peer_and_nothing_else_whatever_it_registered(
     for step, *arguments in plan:
         step(fleet, *arguments)
 
-    fleet.cluster.revoke(HOSTILE)
+    fleet.lab.revoke(HOSTILE)
     for number, host in fleet.hosts.items():
         if not host.is_running:
             fleet.reconnect(number)
@@ -191,7 +192,7 @@ def test_a_revocation_removes_the_peer_and_nothing_else_whatever_it_registered(
     for number in HONEST:
         prefixes = set().union(*fleet.allowed_ips(number).values())
         assert prefixes <= {host.prefixes[0] for host in fleet.hosts.values()}
-    fleet.hosts[NEWCOMER] = fleet.cluster.start_host(NEWCOMER)
+    fleet.hosts[NEWCOMER] = fleet.lab.start_host(NEWCOMER)
     fleet.wait(30.0)  # agents look their peers and the servers up again after a restart
     for sender, receiver in itertools.permutations(fleet.hosts.values(), 2):
         assert fleet.is_answered(sender, receiver.eid), f"{sender.eid} to {receiver.eid}"
@@ -240,14 +241,14 @@ def test_a_key_that_a_host_gave_up_does_not_lead_to_its_tunnel() -> None:
     observer.is_connected = True
     fleet.look_up(2)
     assert not any(len(prefixes) > 1 for prefixes in fleet.allowed_ips(2).values())
-    fleet.cluster.revoke(HOSTILE)
+    fleet.lab.revoke(HOSTILE)
     fleet.wait(2.0)
     assert fleet.is_answered(observer, victim.eid)
 
 
 def test_a_wide_prefix_does_not_get_the_packets_of_a_host_that_is_away() -> None:
     fleet = Fleet()
-    fleet.cluster.enrol(4, "10.66.4.1/32")  # it never registers
+    fleet.lab.enrol(4, "10.66.4.1/32")  # it never registers
     fleet.register(Registration((AROUND_THE_HONEST,)))
     fleet.ping(1, "10.66.4.1")
     assert (fleet.allowed_ips(1), fleet.hosts[1].app.errors) == ({}, 1)
@@ -259,7 +260,7 @@ def test_a_wide_prefix_does_not_get_the_packets_of_a_host_that_is_away() -> None
     fleet.ping(1, "10.66.5.1")
     assert is_sent_to_the_hostile_peer("10.66.5.1")
     assert not is_sent_to_the_hostile_peer("10.66.4.1")
-    fleet.cluster.enrol(5, "10.66.5.1/32")
+    fleet.lab.enrol(5, "10.66.5.1/32")
     fleet.wait(0.5)
     assert not is_sent_to_the_hostile_peer("10.66.5.1")
 
@@ -267,7 +268,7 @@ def test_a_wide_prefix_does_not_get_the_packets_of_a_host_that_is_away() -> None
 def test_a_peer_cannot_choose_a_ttl_above_an_hour() -> None:
     fleet = Fleet()
     fleet.register(replace(Registration(), ttl_minutes=44_640))
-    assert {mapping.ttl_minutes for mapping in fleet.cluster.state.mappings.values()} == {60}
+    assert {mapping.ttl_minutes for mapping in fleet.lab.state.mappings.values()} == {60}
 
 
 def test_an_idle_agent_is_subscribed_again_soon_after_a_responder_restarts() -> None:
@@ -299,7 +300,7 @@ def with_two_prefixes() -> Fleet:
 
 def test_a_server_that_is_cut_off_does_not_give_a_peer_a_prefix_back() -> None:
     fleet = with_two_prefixes()
-    fleet.cluster.servers[CUT_OFF].cut_off()
+    fleet.lab.servers[CUT_OFF].cut_off()
     fleet.look_up(1)
     fleet.wait(10.0)
     fleet.set_prefixes([ADDRESS])
@@ -311,8 +312,8 @@ def test_a_server_that_is_cut_off_does_not_give_a_peer_a_prefix_back() -> None:
 
 def test_a_server_that_is_cut_off_lets_a_revoked_peer_in_only_once() -> None:
     fleet = with_two_prefixes()
-    fleet.cluster.servers[CUT_OFF].cut_off()
-    fleet.cluster.revoke(HOSTILE)
+    fleet.lab.servers[CUT_OFF].cut_off()
+    fleet.lab.revoke(HOSTILE)
     fleet.wait(2.0)
     fleet.hosts[1].saved = Saved()  # it has forgotten the revocation
     fleet.hosts[1].reboot()
@@ -328,15 +329,15 @@ def test_a_server_that_is_cut_off_lets_a_revoked_peer_in_only_once() -> None:
 
 def test_a_change_that_was_sent_without_a_lease_is_confirmed_later() -> None:
     fleet = Fleet(0.002, servers=3)
-    router = fleet.cluster.start_host(4, LOST_SUBNET)
+    router = fleet.lab.start_host(4, LOST_SUBNET)
     fleet.wait(30.0)
     assert fleet.is_answered(fleet.hosts[1], router.eid)
     fleet.wait(30.0)
-    for responder in fleet.cluster.servers:
+    for responder in fleet.lab.servers:
         responder.set_lease(0.0)
-    fleet.cluster.set_prefixes(4, "10.66.4.1/32")
+    fleet.lab.set_prefixes(4, "10.66.4.1/32")
     fleet.wait(0.5)
-    for responder in fleet.cluster.servers:
+    for responder in fleet.lab.servers:
         responder.set_lease(math.inf)
     fleet.wait(30.0)
     assert fleet.allowed_ips(1) == {router.data.key: {router.prefixes[0]}}
@@ -346,7 +347,7 @@ def test_a_change_that_was_sent_without_a_lease_is_confirmed_later() -> None:
 def test_an_agent_subscribes_at_the_two_servers_that_have_a_quorum(cut_off: int) -> None:
     fleet = Fleet(0.002, servers=3)
     fleet.wait(40.0)
-    fleet.cluster.servers[cut_off].cut_off()
+    fleet.lab.servers[cut_off].cut_off()
     before = fleet.hosts[1].counter("mapping_refreshed")
     assert fleet.is_answered(fleet.hosts[1], fleet.hosts[2].eid)
     fleet.wait(60.0)

@@ -3,7 +3,7 @@
 import pytest
 
 from support.builders.state_machine import ORIGIN
-from support.sim.agents.cluster import Cluster
+from support.sim.agents.lab import Lab
 from wgmap_cluster.state.commands import Expire, SuspendInstance
 
 SUSPEND = SuspendInstance(0, True, ORIGIN)
@@ -11,9 +11,9 @@ RESUME = SuspendInstance(0, False, ORIGIN)
 
 
 @pytest.fixture
-def lab() -> Cluster:
+def lab() -> Lab:
     """Two servers, and two hosts with a tunnel."""
-    lab = Cluster(delay=0.01, servers=2)
+    lab = Lab(delay=0.01, agents=0, servers=2)
     for number in (1, 2):
         host = lab.add_host(number, f"192.0.2.{10 + number}")
         host.reports = True
@@ -25,11 +25,11 @@ def lab() -> Cluster:
     return lab
 
 
-def count_tunnels(lab: Cluster) -> list[int]:
+def count_tunnels(lab: Lab) -> list[int]:
     return [len(host.data.peers) for host in lab.hosts]
 
 
-def assert_no_traffic(lab: Cluster) -> None:
+def assert_no_traffic(lab: Lab) -> None:
     alice, bob = lab.hosts
     to_bob = alice.app.ping_every(1.0, bob.eid, 5)
     to_alice = bob.app.ping_every(1.0, alice.eid, 5)
@@ -38,7 +38,7 @@ def assert_no_traffic(lab: Cluster) -> None:
 
 
 @pytest.mark.parametrize("duration_s", [60.0, 30 * 86400.0])
-def test_tunnels_close_at_once_and_return_by_themselves(lab: Cluster, duration_s: float) -> None:
+def test_tunnels_close_at_once_and_return_by_themselves(lab: Lab, duration_s: float) -> None:
     alice, bob = lab.hosts
     lab.apply(SUSPEND)
     lab.run(0.1)
@@ -52,7 +52,7 @@ def test_tunnels_close_at_once_and_return_by_themselves(lab: Cluster, duration_s
 
 
 def test_a_host_that_ignores_it_reaches_nobody_through_a_server_that_is_cut_off(
-    lab: Cluster,
+    lab: Lab,
 ) -> None:
     alice, bob = lab.hosts
     bob.reports = False
@@ -67,7 +67,7 @@ def test_a_host_that_ignores_it_reaches_nobody_through_a_server_that_is_cut_off(
     assert not alice.data.peers
 
 
-def test_agents_that_were_stopped_close_their_tunnels_when_they_start(lab: Cluster) -> None:
+def test_agents_that_were_stopped_close_their_tunnels_when_they_start(lab: Lab) -> None:
     for host in lab.hosts:
         host.stop()
     lab.apply(SUSPEND)
@@ -78,7 +78,7 @@ def test_agents_that_were_stopped_close_their_tunnels_when_they_start(lab: Clust
     assert count_tunnels(lab) == [0, 0], lab.trace()
 
 
-def test_a_responder_that_finds_the_suspension_in_a_snapshot_tells_the_hosts(lab: Cluster) -> None:
+def test_a_responder_that_finds_the_suspension_in_a_snapshot_tells_the_hosts(lab: Lab) -> None:
     lab.driver.done(SUSPEND)
     lab.servers[0].restart()
     lab.run(0.1)

@@ -3,15 +3,15 @@
 from ipaddress import ip_address
 
 from support.builders.state_machine import ORIGIN
-from support.sim.agents.cluster import Cluster
 from support.sim.agents.host import Host
+from support.sim.agents.lab import Lab
 from wgmap_cluster.state.commands import DeletePeer, Done, SetSuspended
 
 RENEWAL_S = 330.0  # An agent repeats its registration within this time.
 
 
-def start_with_tunnel() -> Cluster:
-    lab = Cluster(delay=0.01, servers=2)
+def start_with_tunnel() -> Lab:
+    lab = Lab(delay=0.01, agents=0, servers=2)
     alice = lab.start_host(1)
     bob = lab.start_host(2)
     lab.start()
@@ -19,7 +19,7 @@ def start_with_tunnel() -> Cluster:
     return lab
 
 
-def assert_cut_off(lab: Cluster, alice: Host, bob: Host) -> None:
+def assert_cut_off(lab: Lab, alice: Host, bob: Host) -> None:
     """Assert that Alice drops Bob at once, and that no packet passes in either direction."""
     lab.run(0.1)
     assert bob.data_key not in alice.data.peers, lab.trace()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.sim.agents.cluster import Cluster
+from support.sim.agents.lab import Lab
 from support.sim.agents.network import Fault
 from support.sim.agents.wireguard import Payload
 from wgmap.protocol.parts import PACKET_BYTES
@@ -12,7 +12,7 @@ from wgmap_cluster.state.prefixes import MAX_PREFIXES
 
 @pytest.mark.parametrize("lossy", ["register", "reply", "push", "ack"])
 def test_a_peer_with_64_prefixes_registers_and_is_reached(lossy: str) -> None:
-    lab = Cluster(delay=0.005)
+    lab = Lab(delay=0.005, agents=0, servers=1)
     router = lab.start_host(1, *(f"10.66.{100 + each}.0/24" for each in range(MAX_PREFIXES - 1)))
     caller = lab.start_host(2)
     callee = lab.start_host(3)
@@ -29,7 +29,7 @@ def test_a_peer_with_64_prefixes_registers_and_is_reached(lossy: str) -> None:
 
 
 def test_an_agent_that_knows_one_server_learns_of_32() -> None:
-    lab = Cluster(servers=MAX_SERVERS)
+    lab = Lab(agents=0, servers=MAX_SERVERS)
     host = lab.add_host(100, "192.0.2.100")
     host.servers = host.servers[:1]
     host.start()
@@ -38,7 +38,7 @@ def test_an_agent_that_knows_one_server_learns_of_32() -> None:
 
 
 def test_the_simulator_refuses_a_datagram_that_would_need_fragments() -> None:
-    lab = Cluster()
+    lab = Lab(agents=0, servers=1)
     host = lab.start_host(1)
     server = lab.servers[0].info.control_address
     with pytest.raises(AssertionError, match="fragments"):

@@ -14,7 +14,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from support.builders import state_machine
-from support.sim.agents.cluster import Cluster
+from support.sim.agents.lab import Lab
 from wgmap.addresses import prefix_from_bytes
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.commands import Done
@@ -29,22 +29,22 @@ class Overlay:
     """One agent, and peers that only register."""
 
     def __init__(self) -> None:
-        self.cluster = Cluster()
-        self.host = self.cluster.start_host(1)
+        self.lab = Lab(agents=0, servers=1)
+        self.host = self.lab.start_host(1)
         self._nonces = itertools.count(1)
         for owner in OWNERS:
-            self.cluster.enrol(owner)
-        self.cluster.run(SETTLE_S)
+            self.lab.enrol(owner)
+        self.lab.run(SETTLE_S)
 
     def enrolled(self, owner: int) -> list[str]:
-        peer = self.cluster.state.peer(f"a{owner}")
+        peer = self.lab.state.peer(f"a{owner}")
         assert peer is not None
         return [str(prefix_from_bytes(prefix)) for prefix in peer.spec.prefixes]
 
     def enrol(self, owner: int, prefix: IPv4Network) -> None:
         """Give a prefix to a peer, which does not register it yet."""
         self.remove(owner, prefix)
-        result = self.cluster.set_prefixes(owner, *self.enrolled(owner), str(prefix))
+        result = self.lab.set_prefixes(owner, *self.enrolled(owner), str(prefix))
         assert isinstance(result, Done)
 
     def register(self, owner: int, prefix: IPv4Network) -> None:
@@ -53,23 +53,23 @@ class Overlay:
         command = state_machine.register(
             owner, next(self._nonces), *self.enrolled(owner), at="192.0.2.9"
         )
-        assert isinstance(self.cluster.apply(command), Done)
+        assert isinstance(self.lab.apply(command), Done)
 
     def remove(self, _: int, prefix: IPv4Network) -> None:
         """Take a prefix from the peer that has it, if any."""
         for owner in OWNERS:
-            self.cluster.set_prefixes(owner, *{*self.enrolled(owner)} - {str(prefix)})
+            self.lab.set_prefixes(owner, *{*self.enrolled(owner)} - {str(prefix)})
 
     def send(self, _: int, prefix: IPv4Network) -> None:
         """Send a packet to the first address of a prefix."""
-        self.cluster.run(4.0)  # a negative answer is kept for 3 s
+        self.lab.run(4.0)  # a negative answer is kept for 3 s
         self.host.app.ping(prefix[0])
-        self.cluster.run(SETTLE_S)
+        self.lab.run(SETTLE_S)
         assert self.held(prefix[0]) == self.served(prefix[0])
 
     def served(self, address: IPv4Address) -> str | None:
         """Return the key of the peer that owns an address according to the tables."""
-        mapping = self.cluster.state.match((0, b"\x20" + address.packed))
+        mapping = self.lab.state.match((0, b"\x20" + address.packed))
         return None if mapping is None else str(PublicKey(mapping.data_key))
 
     def held(self, address: IPv4Address) -> str | None:
@@ -105,14 +105,14 @@ def test_what_an_agent_holds_is_what_the_tables_say(
     overlay = Overlay()
     for action, owner, prefix in plan:
         getattr(overlay, action)(owner, prefix)
-        overlay.cluster.run(SETTLE_S)
+        overlay.lab.run(SETTLE_S)
         for address in SPACE:
             assert overlay.held(address) in (None, overlay.served(address)), address
 
 
 def test_pieces_that_did_not_fit_into_one_answer_add_up_until_their_mapping_changes() -> None:
     overlay = Overlay()
-    overlay.cluster.set_prefixes(3, *(f"10.66.7.{fourth}/32" for fourth in range(2, 250, 4)))
+    overlay.lab.set_prefixes(3, *(f"10.66.7.{fourth}/32" for fourth in range(2, 250, 4)))
     overlay.register(2, IPv4Network("10.66.7.0/24"))
     first, second = (ipaddress.IPv4Network(f"10.66.7.{fourth}/32") for fourth in (243, 247))
     overlay.send(0, first)
@@ -120,5 +120,5 @@ def test_pieces_that_did_not_fit_into_one_answer_add_up_until_their_mapping_chan
     overlay.send(0, second)
     assert overlay.held(first[0]) == overlay.held(second[0]) == overlay.served(first[0])
     overlay.enrol(4, first)
-    overlay.cluster.run(SETTLE_S)
+    overlay.lab.run(SETTLE_S)
     assert overlay.held(first[0]) is None

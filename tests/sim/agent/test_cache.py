@@ -93,8 +93,10 @@ def test_a_peer_that_was_removed_meanwhile_goes_when_a_server_is_back(revoke: bo
     reboot_without_servers(lab, alice)
     lab.time_outage(alice, bob, 20)
     assert bob.data_key in alice.data.peers
-    lab.log.withdraw(bob.prefixes[0], revoke=revoke)
-    lab.log.enrolled[bob.control_address] = ()
+    if revoke:
+        lab.revoke(bob.number)
+    else:
+        lab.set_peer(bob, prefixes=())
     lab.revive_servers()
     lab.wait_until(lambda: bob.data_key not in alice.data.peers, 15)
     lab.run(SAVED_S)

@@ -48,9 +48,9 @@ def test_busy_clones_take_the_mapping_from_each_other_once_in_30_s() -> None:
     for host in twins:
         host.app.ping_every(1.0, peer.eid, 700)
     lab.wait_until(lambda: all(map(reports_clone, twins)), 60.0)
-    before = lab.log.nonces[original.control_address]
+    before = lab.registration(original).nonce
     lab.run(600.0)
-    assert lab.log.nonces[original.control_address] - before <= 600 / MAX_RETRY_S
+    assert lab.registration(original).nonce - before <= 600 / MAX_RETRY_S
 
 
 def test_a_clone_without_saved_state_is_noticed_as_fast() -> None:
@@ -69,7 +69,7 @@ def test_the_original_is_reachable_soon_after_the_clone_is_gone(together_s: floa
     lab.run(together_s)
     clone.power_off()
     lab.run(3 * MAX_RETRY_S)
-    assert lab.log.nonces[original.control_address] == original.saved.nonce, lab.trace()
+    assert lab.registration(original).nonce == original.saved.nonce, lab.trace()
 
 
 def test_a_clone_at_the_address_of_a_former_peer_is_noticed() -> None:

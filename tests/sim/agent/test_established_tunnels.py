@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from support.lanes import slow
-from support.sim.agents.lab import Lab, server_list, start_lab
-from support.sim.agents.network import Fault
+from support.sim.agents.lab import Lab, start_lab
+from support.sim.agents.network import ALWAYS, Fault
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, SyncToken
@@ -58,20 +58,20 @@ def test_both_move_at_once(delay: float, lost_notifications: int) -> None:
 def test_a_stale_source_address_is_cleared_at_once() -> None:
     lab = start_with_tunnel()
     alice, bob = lab.hosts
-    nonce = lab.log.nonces[alice.control_address]
+    nonce = lab.registration(alice).nonce
     alice.move(alice.address)
     assert lab.time_outage(alice, bob) < 0.1
-    assert lab.log.nonces[alice.control_address] == nonce, "there is nothing to register"
+    assert lab.registration(alice).nonce == nonce, "there is nothing to register"
 
 
 def test_a_flapping_interface_is_followed_at_a_limited_rate() -> None:
     lab = start_with_tunnel()
     alice, bob = lab.hosts
-    nonce = lab.log.nonces[alice.control_address]
+    nonce = lab.registration(alice).nonce
     for number in range(40):
         lab.after(number * 0.01, alice.move, f"192.0.2.{100 + number}")
     lab.run(5)
-    assert lab.log.nonces[alice.control_address] - nonce <= 10
+    assert lab.registration(alice).nonce - nonce <= 10
     assert lab.time_outage(alice, bob) < 0.2, lab.trace()
     assert lab.is_registered()
 
@@ -127,7 +127,7 @@ def test_a_notification_about_an_unused_mapping_creates_no_tunnel() -> None:
     """The peer does not know us, so the first packet must still cause a lookup that notifies it."""
     lab = start_lab(0.02)
     alice, bob = lab.hosts
-    lab.servers[0].notify(alice.control_address, lab.log.records_of(bob.control_address))
+    lab.servers[0].notify(alice, lab.records_of(bob))
     lab.run(0.5)
     assert not alice.data.peers
     assert lab.time_answer(alice, alice.app.ping_every(0.5, bob.eid, 20)) < 4, lab.trace()
@@ -137,7 +137,10 @@ def test_a_notification_about_an_unused_mapping_creates_no_tunnel() -> None:
 def test_a_withdrawal_removes_the_peer_at_once(revoke: bool) -> None:
     lab = start_with_tunnel()
     alice, bob = lab.hosts
-    lab.log.withdraw(bob.prefixes[0], revoke=revoke)
+    if revoke:
+        lab.revoke(bob.number)
+    else:
+        lab.expire(bob)
     lab.run(0.05)
     assert not alice.data.peers
     assert not alice.kernel.up_prefixes
@@ -149,11 +152,11 @@ def test_a_withdrawal_removes_the_peer_at_once(revoke: bool) -> None:
 def test_a_late_notification_does_not_restore_a_withdrawn_peer() -> None:
     lab = start_with_tunnel()
     alice, bob = lab.hosts
-    old_records = lab.log.records_of(bob.control_address)
+    old_records = lab.records_of(bob)
     bob.stop()  # Otherwise he would register again.
-    lab.log.withdraw(bob.prefixes[0])
+    lab.expire(bob)
     lab.run(1)
-    lab.servers[0].notify(alice.control_address, old_records)
+    lab.servers[0].notify(alice, old_records)
     lab.run(1)
     assert not alice.data.peers
 
@@ -161,12 +164,12 @@ def test_a_late_notification_does_not_restore_a_withdrawn_peer() -> None:
 def test_a_late_notification_does_not_restore_an_old_key() -> None:
     lab = start_with_tunnel()
     alice, bob = lab.hosts
-    old_records = lab.log.records_of(bob.control_address)
+    old_records = lab.records_of(bob)
     bob.reboot(new_key=9)
     lab.run(5)
     assert lab.time_outage(alice, bob) < 1
     assert set(alice.data.peers) == {bob.data_key}
-    lab.servers[0].notify(alice.control_address, old_records)
+    lab.servers[0].notify(alice, old_records)
     lab.run(1)
     assert set(alice.data.peers) == {bob.data_key}
 
@@ -188,7 +191,7 @@ def test_an_answer_without_quorum_is_used_if_no_better_one_comes(
 ) -> None:
     """The agent waits for an authoritative answer, but only briefly if other servers are dead."""
     lab = start_lab(0.02)
-    lab.log.has_quorum = False
+    lab.lose_quorum()
     for server in lab.servers[1 : 1 + dead_servers]:
         server.die()
     alice, bob = lab.hosts
@@ -228,11 +231,11 @@ def test_an_agent_that_lost_its_nonce_continues_from_that_of_the_servers() -> No
     for number in range(5):
         alice.move(f"192.0.2.{120 + number}")
         lab.run(1)
-    last_nonce = lab.log.nonces[alice.control_address]
+    last_nonce = lab.registration(alice).nonce
     alice.saved = Saved()
     alice.start()
     lab.wait_until(lab.is_registered, 5)
-    assert lab.log.nonces[alice.control_address] == alice.saved.nonce == last_nonce + 1
+    assert lab.registration(alice).nonce == alice.saved.nonce == last_nonce + 1
 
 
 @pytest.mark.parametrize("dead_server", range(3))
@@ -246,25 +249,20 @@ def test_a_registration_goes_to_the_next_server_if_one_is_silent(dead_server: in
 def test_an_unchanged_registration_is_renewed_with_the_same_nonce() -> None:
     lab = start_lab(0.02, agents=1)
     [host] = lab.hosts
-    nonce = lab.log.nonces[host.control_address]
+    nonce = lab.registration(host).nonce
     sent = host.counter("registration_sent")
     lab.run(600)
-    assert lab.log.nonces[host.control_address] == nonce
+    assert lab.registration(host).nonce == nonce
     assert host.counter("registration_sent") >= sent + 2
 
 
 def test_all_servers_are_replaced_one_after_another() -> None:
-    """The agents are configured with three of six servers, and end up with the other three."""
-    lab = Lab(delay=0.02, servers=6)
-    for host in lab.hosts:
-        host.servers = host.servers[:3]
-    lab.log.server_list = server_list(lab.servers[:3])
-    lab.start()
+    """The agents are configured with three servers, and end up with three others."""
+    lab = start_lab(0.02)
     for leaving in range(3):
-        members = lab.servers[leaving + 1 : leaving + 4]
-        lab.log.server_list = server_list(members)
-        for host in lab.hosts:
-            members[0].notify(host.control_address, lab.log.server_list)
+        lab.add_server(leaving + 4)
+        lab.dismiss_server(leaving + 1)
+        members = lab.servers[leaving + 1 :]
         lab.run(1)
         for host in lab.hosts:
             assert set(host.control.peers) == {server.info.control_key for server in members}
@@ -286,7 +284,7 @@ def test_only_servers_can_notify() -> None:
     alice, bob = lab.hosts
     before = alice.status()
     trace = lab.trace()
-    forged = codec.encode(MapNotify(1, lab.log.records_of(alice.control_address)))
+    forged = codec.encode(MapNotify(1, lab.records_of(alice)))
     alice.call(alice.agent.on_server_message, bob.control_address, forged)
     after = alice.status()
     assert after.counters == {**before.counters, "datagram_unknown_source": 1}
@@ -298,6 +296,7 @@ def test_an_agent_that_was_killed_before_saving_asks_for_all_revocations() -> No
     """The agent finds the tunnels of a former run, but not the last revocation of that run."""
     lab = start_with_tunnel()
     alice, bob = lab.hosts
+    lab.network.faults.append(Fault("ctl.data.push", count=ALWAYS))  # No server tells the number.
     sent = lab.network.capture()
     alice.saved = replace(alice.saved, revocation=None)
     alice.start()

@@ -57,7 +57,11 @@ def test_one_host_starts_the_contact(delay: float, fault: str) -> None:
     for seed in range(3):
         lab = start_lab(delay, *FAULTS[fault], seed=seed)
         alice, bob = lab.hosts
-        assert lab.time_ping(alice, bob) <= limit_s(delay), lab.trace()
+        bound_s = limit_s(delay)
+        if fault == "first requests lost":
+            # The hedge and two repeats, with their full jitter, exceed that limit far from servers.
+            bound_s = max(bound_s, (1 + 1.1 + 2.2) * lab.hedge_s + lab.first_contact_s)
+        assert lab.time_ping(alice, bob) <= bound_s, lab.trace()
         lab.run(10)
         lab.assert_quiet()
 

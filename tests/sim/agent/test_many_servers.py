@@ -5,9 +5,8 @@ from ipaddress import IPv6Address
 import pytest
 
 from support.lanes import slow
-from support.sim.agents.cluster import Cluster
+from support.sim.agents.cluster import Responder
 from support.sim.agents.lab import Lab
-from support.sim.agents.map_server import MapServer
 from wgmap.lisp import codec
 from wgmap_agent.core.control.lookups import MAX_CONSULTED_SERVERS
 from wgmap_agent.core.control.servers import MAX_SERVERS
@@ -31,7 +30,7 @@ def start_large_lab(servers: int, agents: int) -> Lab:
 class Queue:
     """Lets a server answer Map-Requests at a fixed rate, and drop those that find no room."""
 
-    def __init__(self, server: MapServer, per_s: float) -> None:
+    def __init__(self, server: Responder, per_s: float) -> None:
         self.received = 0
         self._world = server.world
         self._serve = server.on_lisp
@@ -101,7 +100,7 @@ def test_the_last_live_server_is_found_and_then_asked_first(servers: int, limit_
 def test_without_a_quorum_a_lookup_asks_only_a_few_of_many_servers() -> None:
     lab = start_large_lab(MAX_SERVERS, agents=2)
     alice, bob = lab.hosts
-    lab.log.has_quorum = False
+    lab.lose_quorum()
     queues = [Queue(server, 1e6) for server in lab.servers]
     alice.app.ping(bob.eid + UNUSED)
     lab.wait_until(lambda: alice.app.errors, 1.0)
@@ -109,8 +108,8 @@ def test_without_a_quorum_a_lookup_asks_only_a_few_of_many_servers() -> None:
 
 
 @pytest.mark.slow
-def test_agents_learn_the_longest_list_of_real_servers_and_follow_a_removal() -> None:
-    lab = Cluster(DELAY_S, servers=MAX_SERVERS)
+def test_agents_learn_the_longest_list_of_servers_and_follow_a_removal() -> None:
+    lab = Lab(delay=DELAY_S, agents=0, servers=MAX_SERVERS)
     lab.rotate_key()
     alice = lab.add_host(40)
     bob = lab.add_host(41)

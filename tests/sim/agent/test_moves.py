@@ -58,7 +58,7 @@ def test_both_move_when_no_living_server_has_their_subscriptions(dead_server: in
     """Servers have restarted, and the agents have not subscribed again when the third one dies."""
     lab = start_with_flow(0.02, seed=dead_server)
     for server in lab.servers:
-        server.subscribers.clear()
+        server.lose_subscriptions()
     lab.servers[dead_server].die()
     move_both(lab)
     assert time_next_answer(lab, lab.hosts[0]) < MAX_OUTAGE_S, lab.trace()
@@ -70,9 +70,9 @@ def test_both_move_during_an_election(delay: float) -> None:
     election_s = 0.6
     for seed in range(5):
         lab = start_with_flow(delay, seed)
-        lab.log.has_quorum = False
+        lab.lose_quorum()
         move_both(lab)
-        lab.after(election_s, setattr, lab.log, "has_quorum", True)
+        lab.after(election_s, lab.regain_quorum)
         assert time_next_answer(lab, lab.hosts[0]) < election_s + MAX_OUTAGE_S, lab.trace()
         lab.run(5)
         lab.assert_quiet()

@@ -127,13 +127,13 @@ def toggle(server: ServerHost) -> None:
 
 
 def withdraw(lab: Lab, host: Host) -> None:
-    if host.prefixes[0] in lab.log.mappings:
-        lab.log.withdraw(host.prefixes[0])
+    if lab.records_of(host):
+        lab.expire(host)
 
 
 def register_again(lab: Lab, host: Host) -> None:
     """Restart the agent of a host whose mapping was withdrawn."""
-    if host.prefixes[0] not in lab.log.mappings:
+    if not lab.records_of(host):
         host.start()
 
 
@@ -149,7 +149,7 @@ def heal(lab: Lab) -> None:
     lab.network.faults.clear()
     lab.revive_servers()
     for host in lab.hosts:
-        if host.prefixes[0] not in lab.log.mappings:
+        if not lab.records_of(host):
             host.reboot()
     lab.run(60)
 

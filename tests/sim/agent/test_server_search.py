@@ -6,8 +6,8 @@ from ipaddress import IPv6Address, ip_address
 import pytest
 
 from support.fakes.signer import Signer
-from support.sim.agents.cluster import Cluster
 from support.sim.agents.host import CONTROL_PORT, Host
+from support.sim.agents.lab import Lab
 from support.sim.agents.network import Fault
 from support.sim.agents.server import ServerHost
 from wgmap.addresses import HostPort, IPAddress
@@ -27,7 +27,7 @@ ALWAYS = 1 << 30  # as the count of a fault
 class Forger(ServerHost):
     """A removed server at its old address. It is near the host, and signs with the key it knew."""
 
-    def __init__(self, lab: Cluster, number: int, stolen: SigningKey, links: int) -> None:
+    def __init__(self, lab: Lab, number: int, stolen: SigningKey, links: int) -> None:
         super().__init__(lab.network, number, generation=666)
         endpoints = (HostPort(str(self.addresses[0]), CONTROL_PORT),)
         itself = InvitedServer(bytes(self.info.control_key), endpoints, number)
@@ -44,9 +44,9 @@ class Forger(ServerHost):
         """Ignore a message."""
 
 
-def start(nat: str | None = None) -> tuple[Cluster, Host, SigningKey]:
+def start(nat: str | None = None) -> tuple[Lab, Host, SigningKey]:
     """Return a cluster, a host that has learned its key through a tunnel, and that key."""
-    lab = Cluster(delay=0.02, servers=3)
+    lab = Lab(delay=0.02, agents=0)
     lab.rotate_key()
     host = lab.add_host(1, nat=nat)
     lab.start()
@@ -54,7 +54,7 @@ def start(nat: str | None = None) -> tuple[Cluster, Host, SigningKey]:
     return lab, host, lab.state.signing_keys[1]
 
 
-def replace_all(lab: Cluster) -> None:
+def replace_all(lab: Lab) -> None:
     for number in (1, 2, 3):
         lab.replace_server(number)
 
@@ -63,7 +63,7 @@ def tunnels(host: Host) -> set[bytes]:
     return set(host.control.peers)
 
 
-def members(lab: Cluster) -> set[bytes]:
+def members(lab: Lab) -> set[bytes]:
     return {server.control_key for server in lab.state.servers.values()}
 
 
@@ -87,7 +87,7 @@ def test_a_host_that_was_off_finds_the_new_servers_at_one_old_address(nat: str |
 
 
 def test_a_host_that_never_ran_finds_them_with_its_configured_key() -> None:
-    lab = Cluster(delay=0.02, servers=3)
+    lab = Lab(delay=0.02, agents=0)
     host = lab.add_host(1)
     host.cluster_key = lab.rotate_key()
     replace_all(lab)
@@ -183,7 +183,7 @@ def test_a_new_configuration_overrules_what_was_learned() -> None:
 
 
 def test_a_server_answers_only_members_and_only_while_it_is_one() -> None:
-    lab = Cluster(servers=3)
+    lab = Lab(agents=0)
     key = lab.rotate_key()
     server = lab.servers[0]
     nonce = bytes(search.NONCE_BYTES)

@@ -68,9 +68,7 @@ def test_a_peer_that_was_revoked_while_the_agent_was_dead_goes_with_one_answer()
     lab.wait_until(lab.is_up, 5)
     alice.stop()
     alice.saved = replace(alice.saved, peers=())
-    del lab.log.enrolled[router.control_address]
-    for prefix in router.prefixes:
-        del lab.log.mappings[prefix]
+    lab.revoke(router.number)
 
     def held_prefixes() -> int:
         return sum(len(peer.eids) for peer in alice.status().peers)

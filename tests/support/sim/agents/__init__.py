@@ -7,6 +7,5 @@ Start with ``lab``, which puts the other modules together:
 - ``wireguard``, ``kernel``, ``application``: the parts of a host
 - ``host``, ``loop``: an agent's machine, and the only code that constructs an ``Agent``
 - ``server``: a map server's machine, with its relay and its answers to NAT probes
-- ``map_server``: a model of the map servers, which a test can make misbehave
-- ``cluster``: the real responder and state machine in place of that model
+- ``cluster``: the real responder on that machine, and the real state machine behind it
 """

@@ -7,52 +7,103 @@
 """
 
 import itertools
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
-from typing import Generic, TypeVar
+from math import inf
+from typing import Any
 
-from support.builders.endpoints import first_endpoint
+from msgspec import structs
+
+from support.builders import state_machine
+from support.builders.state_machine import ORIGIN
 from support.lanes import slow
-from support.sim.agents.host import TTL_MINUTES, Host
+from support.sim.agents.cluster import Log, Responder
+from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.invariants import Invariants
-from support.sim.agents.map_server import Log, MapServer
 from support.sim.agents.network import Fault, Network
-from support.sim.agents.server import ServerHost
+from support.sim.agents.server import server_info
 from support.sim.agents.world import World
-from wgmap.addresses import IPAddress, host_prefix
-from wgmap.lisp.messages import Eid, Locator, Record
+from wgmap.addresses import IPAddress, prefix_to_bytes
+from wgmap.lisp import codec
+from wgmap.lisp.messages import MapNotify, Record
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_agent.core.settings import Settings
+from wgmap_agent.core.types import ServerInfo
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.commands import Done, Refused
+from wgmap_cluster.state.registration import expires_at
+from wgmap_cluster.state.rows import Registration, Server
+from wgmap_cluster.stream.key_rotation import due_rotation
+from wgmap_cluster.stream.messages import Frame
 
 DELAYS = (0.0, 0.02, *slow(0.002, 0.08))  # the usual one-way delays of tests, in seconds
 ROUNDING_S = 1e-6  # the tolerance for times that should be exact
 START_S = 3.0
 MAX_SMALL_LAB = 80  # Hosts up to this number share 192.0.2.0/24 with the servers.
-Server = TypeVar("Server", bound=ServerHost)
+ANYWHERE = state_machine.prefix("0.0.0.0/0"), state_machine.prefix("::/0")
 
 
-class BaseLab(ABC, Generic[Server]):
-    """Hosts and map servers of any kind on one network.
+class Lab:
+    """Hosts and map servers on one network. The agents run after ``start``.
+
+    Peer N is called ``aN``. It may register any endpoint, so no server checks cookies.
 
     Attributes:
+        apply: Commits an operator's command at once.
         checks_invariants: Whether ``Invariants`` are asserted. That is slow in large labs.
     """
 
-    def __init__(self, seed: int, delay: float, settings: Settings | None) -> None:
+    def __init__(
+        self,
+        *,
+        seed: int = 0,
+        delay: float = 0.0,
+        agents: int = 2,
+        servers: int = 3,
+        settings: Settings | None = None,
+        has_relays: bool = True,
+    ) -> None:
+        """``delay`` is one way, in seconds."""
         self.world = World(seed)
         self.network = Network(self.world, delay)
         self.settings = settings or Settings()
-        self.servers: list[Server] = []
         self.hosts: list[Host] = []
         self.checks_invariants = True
         self._invariants = Invariants(self.hosts)
         self.after = self.world.after
         self.trace = self.world.format_log  # for the message of an assertion
+        self._has_relays = has_relays
+        self._log = Log()
+        self.apply = self._log.apply
+        self.driver = self._log.driver
+        self.servers = self._log.responders
+        numbers = range(1, servers + 1)
+        rows = tuple(_server_row(number, server_info(number)) for number in numbers)
+        overlay = (prefix_to_bytes(OVERLAY),)
+        self.driver.done(structs.replace(state_machine.bootstrap(), overlay=overlay, servers=rows))
+        self.state = self.driver.machine.state
+        for number in numbers:
+            self.servers.append(Responder(self.network, number, self._log, is_relay=has_relays))
+        for number in range(1, agents + 1):
+            self.add_host(number)
 
     @property
     def now(self) -> float:
         return self.world.now
+
+    @property
+    def first_contact_s(self) -> float:
+        """The round-trip time of a first packet without faults."""
+        return 4 * self.network.delay_s
+
+    @property
+    def hedge_s(self) -> float:
+        """The time after which an agent also asks a second server."""
+        round_trip_s = 2 * self.network.delay_s
+        return max(self.settings.hedge_min_s, self.settings.hedge_rtts * round_trip_s)
+
+    # Hosts
 
     def add_host(
         self,
@@ -78,25 +129,110 @@ class BaseLab(ABC, Generic[Server]):
             self.network,
             number,
             tuple(map(ip_address, addresses)) or (first_address + number,),
-            control_address=self._control_address(number),
+            control_address=_control_address(number),
             servers=tuple(server.info for server in self.servers),
             settings=settings or self.settings,
             check=self._check,
         )
         host.prefixes += tuple(map(ip_network, subnets))
         self.hosts.append(host)
-        self._enrol(host)
+        if self.state.peer(host.name) is None:  # Otherwise the host is a clone.
+            self.enrol(number, *map(str, host.prefixes))
         for server in self.servers:
             server.admit(host)
         return host
 
-    @abstractmethod
-    def _control_address(self, number: int) -> IPv6Address:
-        """Return the control address of a host."""
+    def start_host(self, number: int, *subnets: str) -> Host:
+        """Enrol a host, and start its agent."""
+        host = self.add_host(number, subnets=subnets)
+        host.start()
+        return host
 
-    @abstractmethod
-    def _enrol(self, host: Host) -> None:
-        """Allow a host to register its prefixes."""
+    def enrol(self, number: int, *prefixes: str) -> IPv6Address:
+        """Enrol a peer without a host, and return its control address."""
+        peer = state_machine.new(f"a{number}", number, *prefixes)
+        spec = structs.replace(peer.spec, allowed_endpoints=ANYWHERE)
+        self._require(commands.Enrol((structs.replace(peer, spec=spec),), ORIGIN))
+        return _control_address(number)
+
+    def set_peer(self, host: Host, **settings: Any) -> None:
+        """Change some fields of a host's ``PeerSpec``."""
+        self._require(state_machine.set_peer(self.driver.machine, host.name, **settings))
+
+    def set_prefixes(self, number: int, *prefixes: str) -> Done | Refused:
+        packed = tuple(map(state_machine.prefix, prefixes))
+        command = state_machine.set_peer(self.driver.machine, f"a{number}", prefixes=packed)
+        return self.apply(command)
+
+    def revoke(self, number: int) -> None:
+        self._require(commands.Revoke(f"a{number}", ORIGIN))
+
+    def expire(self, host: Host) -> None:
+        """Withdraw the mappings of a host. Its next Map-Register brings them back."""
+        last = self.registration(host)
+        self._require(commands.Expire(expires_at(last), (last.peer,)))
+
+    def _require(self, command: commands.Command) -> None:
+        result = self.apply(command)
+        assert isinstance(result, Done), result
+
+    # Map servers
+
+    def kill_servers(self) -> None:
+        for server in self.servers:
+            server.die()
+
+    def revive_servers(self) -> None:
+        for server in self.servers:
+            server.revive()
+
+    def lose_quorum(self) -> None:
+        """End all leases, and commit no more proposals of responders."""
+        self._log.has_quorum = False
+        for server in self.servers:
+            server.set_lease(0.0)
+
+    def regain_quorum(self) -> None:
+        self._log.has_quorum = True
+        for server in self.servers:
+            server.set_lease(0.0 if server.is_cut_off else inf)
+
+    def rotate_key(self) -> ClusterKey:
+        """Give a cluster without a usable key a new one, as the leader would, and return it."""
+        command = due_rotation(self.state, ())
+        assert command is not None
+        assert self.apply(command) == Done(1)
+        return ClusterKey(command.number, command.public)
+
+    def add_server(self, number: int, generation: int = 0) -> None:
+        """Add the next server, or a later ``generation`` of one that was removed."""
+        new = Responder(
+            self.network, number, self._log, is_relay=self._has_relays, generation=generation
+        )
+        self.servers[number - 1 : number] = [new]
+        for host in self.hosts:
+            new.admit(host)
+        row = _server_row(number, new.info)
+        self.state.put(row)
+        self._log.publish(Frame(self.driver.machine.index, (row,)))
+
+    def dismiss_server(self, number: int) -> None:
+        """Remove a server from the cluster, and leave it running."""
+        self._require(commands.RetireServer(f"ms{number}", ORIGIN))
+        self._require(commands.RemoveServer(f"ms{number}", ORIGIN))
+
+    def remove_server(self, number: int) -> None:
+        """Switch a server off and remove it. The cluster's key is not rotated yet."""
+        self.servers[number - 1].die()
+        self.servers[number - 1].cut_off()
+        self.dismiss_server(number)
+
+    def replace_server(self, number: int) -> None:
+        """Remove a server, and add one with its name and addresses and a new key."""
+        self.remove_server(number)
+        self.add_server(number, generation=self.rotate_key().number)
+
+    # Time
 
     def start(self) -> None:
         """Start the agents that do not run, and wait until their control tunnels are up."""
@@ -132,6 +268,34 @@ class BaseLab(ABC, Generic[Server]):
         pings = sender.app.ping_every(0.05, receiver.eid, int(seconds / 0.05))
         return self.time_answer(sender, pings, seconds)
 
+    # Observations
+
+    def registration(self, host: Host) -> Registration:
+        """Return the last Map-Register of a host that the log has."""
+        return self.state.registrations[self._peer_number(host)]
+
+    def records_of(self, host: Host) -> tuple[Record, ...]:
+        """Return the records of a host as the first server sends them with a lease."""
+        answers = self.servers[0].service.follower.answers
+        records = answers.peer_records(self._peer_number(host)).records
+        header = codec.map_notify_header(0, len(records), identified=False)
+        notify = codec.decode(header + b"".join(records))
+        assert isinstance(notify, MapNotify)
+        return notify.records
+
+    def registered_addresses(self, host: Host) -> list[str]:
+        """Return the underlay addresses in the mapping of a host."""
+        mapping = self.state.mappings[0, prefix_to_bytes(host.prefixes[0])]
+        return [str(ip_address(locator.address)) for locator in mapping.locators]
+
+    def _peer_number(self, host: Host) -> int:
+        return self.state.addresses[host.control_address.packed]
+
+    def lookup_nonce(self, flags: int) -> int:
+        """Return a nonce as an agent would put it into a Map-Request now, with these two flags."""
+        milliseconds = int(1000 * self.world.wall_time)
+        return flags | milliseconds << 16
+
     def is_registered(self) -> bool:
         """Return whether every agent runs and knows that it is registered."""
         return all(host.is_running and host.agent.is_registered(self.now) for host in self.hosts)
@@ -156,74 +320,15 @@ class BaseLab(ABC, Generic[Server]):
             self._invariants.check(host)
 
 
-class Lab(BaseLab[MapServer]):
-    """A lab with the model of the map servers. Its agents run after ``start``."""
-
-    def __init__(
-        self,
-        *,
-        seed: int = 0,
-        delay: float = 0.0,
-        agents: int = 2,
-        servers: int = 3,
-        settings: Settings | None = None,
-        server_ip_version: int = 4,
-    ) -> None:
-        """``delay`` is one way, in seconds."""
-        super().__init__(seed, delay, settings)
-        self.log = Log()
-        for number in range(1, servers + 1):
-            self.servers.append(MapServer(self.network, number, self.log, server_ip_version))
-        self.log.server_list = server_list(self.servers)
-        for number in range(1, agents + 1):
-            self.add_host(number)
-
-    def _control_address(self, number: int) -> IPv6Address:
-        return IPv6Address(f"fd77:676d:6170::a:{number}")
-
-    def _enrol(self, host: Host) -> None:
-        self.log.enrolled[host.control_address] = host.prefixes
-
-    @property
-    def first_contact_s(self) -> float:
-        """The round-trip time of a first packet without faults."""
-        return 4 * self.network.delay_s
-
-    @property
-    def hedge_s(self) -> float:
-        """The time after which an agent also asks a second server."""
-        round_trip_s = 2 * self.network.delay_s
-        return max(self.settings.hedge_min_s, self.settings.hedge_rtts * round_trip_s)
-
-    def kill_servers(self) -> None:
-        for server in self.servers:
-            server.die()
-
-    def revive_servers(self) -> None:
-        for server in self.servers:
-            server.revive()
-
-    def registered_addresses(self, host: Host) -> list[str]:
-        """Return the underlay addresses in the mapping of a host."""
-        record = self.log.records_of(host.control_address)[0]
-        return [str(locator.address) for locator in record.locators]
-
-    def lookup_nonce(self, flags: int) -> int:
-        """Return a nonce as an agent would put it into a Map-Request now, with these two flags."""
-        milliseconds = int(1000 * self.world.wall_time)
-        return flags | milliseconds << 16
+def _control_address(number: int) -> IPv6Address:
+    return IPv6Address(state_machine.address_of(state_machine.key(number)))
 
 
-def server_list(servers: Iterable[ServerHost]) -> tuple[Record, ...]:
-    """Return the records by which map servers tell agents which servers exist."""
-    infos = [server.info for server in servers]
-    return tuple(
-        Record(
-            Eid(host_prefix(info.control_address)),
-            (Locator(*first_endpoint(info), info.control_key),),
-            TTL_MINUTES,
-        )
-        for info in infos
+def _server_row(number: int, info: ServerInfo) -> Server:
+    return structs.replace(
+        state_machine.server(number),
+        control_key=bytes(info.control_key),
+        control_address=info.control_address.packed,
     )
 
 

@@ -12,6 +12,8 @@ from support.sim.agents.keys import control_key_of
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Payload, WireGuardInterface
 from wgmap.addresses import HostPort, IPAddress, host_prefix, relay_address
+from wgmap.lisp import codec
+from wgmap.lisp.messages import MapNotify, Record
 from wgmap.protocol import parts, search
 from wgmap.wg.interface import PeerConfig
 from wgmap_agent.core.types import ServerInfo
@@ -34,18 +36,12 @@ class ServerHost(Machine):
 
     Attributes:
         info: The server as agents know it.
-        is_relay: Whether it relays datagrams between agents.
         relayed: The number of datagrams that it has relayed.
     """
 
-    def __init__(
-        self, network: Network, number: int, ip_version: int = 4, *, generation: int = 0
-    ) -> None:
-        """``ip_version`` is that of the endpoint which agents know.
-
-        A later ``generation`` takes over the addresses of an earlier one, and has another key.
-        """
-        self.info = server_info(number, ip_version)
+    def __init__(self, network: Network, number: int, *, generation: int = 0) -> None:
+        """A later ``generation`` has the addresses of an earlier one, and another key."""
+        self.info = server_info(number)
         if generation:
             key = control_key_of(f"{self.info.name}.{generation}").public
             self.info = replace(self.info, control_key=key)
@@ -56,7 +52,6 @@ class ServerHost(Machine):
         self.wireguard = WireGuardInterface(
             self, "ctl", self.info.control_key, CONTROL_PORT, self._on_packet
         )
-        self.is_relay = True
         self.relayed = 0
         self._reassembly = parts.Reassembly()
 
@@ -85,6 +80,10 @@ class ServerHost(Machine):
         """Send a LISP message to a control address; ``label`` ends its ``Datagram.kind``."""
         for datagram in self._split(agent, message):
             self.wireguard.send(Payload(self.info.control_address, agent, datagram, label))
+
+    def notify(self, host: Host, records: tuple[Record, ...], nonce: int = 1) -> None:
+        """Send a Map-Notify that the test has made up, once. The default nonce means a change."""
+        self.send_lisp(host.control_address, "push", codec.encode(MapNotify(nonce, records)))
 
     def _split(self, _agent: IPv6Address, message: bytes, /) -> list[bytes]:
         return parts.split(message)
@@ -119,6 +118,6 @@ class ServerHost(Machine):
             assert isinstance(payload.source, IPv6Address)
             if message := self._reassemble(payload.source, payload.content):
                 self.on_lisp(payload.source, message)
-        elif self.is_relay and payload.content.size <= TUNNEL_MTU:  # It drops fragments.
+        elif payload.content.size <= TUNNEL_MTU:  # It drops fragments.
             self.relayed += 1
             self.wireguard.send(payload)

@@ -11,6 +11,7 @@ from ipaddress import ip_address
 
 import pytest
 
+from support.builders.state_machine import set_instance
 from support.lanes import slow
 from support.sim.agents.application import Delivery
 from support.sim.agents.host import Host
@@ -95,7 +96,7 @@ def test_without_early_packets_the_first_packet_waits_for_the_tunnel(
 @each_delay
 def test_a_virtual_network_without_early_packets(delay: float) -> None:
     lab = Lab(delay=delay, servers=1)
-    lab.log.allows_early_packets = False
+    lab.apply(set_instance(0, early_packets=False))
     lab.start()
     alice, bob = lab.hosts
     sent = lab.network.capture()
@@ -205,7 +206,7 @@ def test_a_resumed_server_announces_an_old_lookup(delay: float, reverse: bool) -
     assert ping(lab, alice, bob) < 1
     pings = alice.app.ping_every(0.05, bob.eid, 400)
     lab.run(2)
-    lab.servers[0].notify(bob.control_address, lab.log.records_of(alice.control_address), old_nonce)
+    lab.servers[0].notify(bob, lab.records_of(alice), old_nonce)
     lab.run(2)
     assert lab.is_up()
     lab.run(20)
@@ -469,7 +470,7 @@ def test_a_known_peer_has_changed_meanwhile(
     lab, alice, bob = start_known_peers(delay, reverse)
     apply_change, one_way_trips = CHANGES[change]
     if not is_notified:
-        lab.servers[0].subscribers.clear()
+        lab.servers[0].lose_subscriptions()
         one_way_trips = 4
     apply_change(alice, bob)
     lab.run(1)
@@ -550,7 +551,7 @@ def test_recorded_packets_are_rejected_although_a_server_names_their_contact(del
     let_session_end(lab, alice, bob)
     first_message = early_messages(sent, alice)[0]
     nonce = int.from_bytes(first_message[CONTACT_ID])
-    lab.servers[0].notify(bob.control_address, lab.log.records_of(alice.control_address), nonce)
+    lab.servers[0].notify(bob, lab.records_of(alice), nonce)
     lab.run(2 * delay)
     bob.call(bob.agent.on_peer_message, alice.endpoint, first_message)
     lab.run(1)
@@ -561,7 +562,7 @@ def test_recorded_packets_are_rejected_although_a_server_names_their_contact(del
 @each_delay
 def test_a_revoked_peer_is_no_longer_known(delay: float) -> None:
     lab, alice, bob = start_known_peers(delay)
-    lab.log.withdraw(alice.prefixes[0], revoke=True)
+    lab.revoke(alice.number)
     lab.run(1)
     alice.app.ping(bob.eid)
     lab.run(20)
@@ -575,11 +576,11 @@ def test_a_revoked_peer_is_no_longer_known(delay: float) -> None:
 def test_a_peer_is_saved_once_its_mapping_is_confirmed() -> None:
     """That holds even if its tunnel was up before."""
     lab, alice, bob = start_pair(0.01)
-    lab.log.has_quorum = False
+    lab.lose_quorum()
     ping(lab, alice, bob, 40)
     assert lab.is_up()
     assert not alice.saved.peers
-    lab.log.has_quorum = True
+    lab.regain_quorum()
     lab.run(90)
     assert [peer.key for peer in alice.saved.peers] == [bob.data_key]
 
@@ -607,7 +608,8 @@ def test_a_prefix_that_moved_while_the_agent_was_stopped_is_reached(
     lab.start()
     ping(lab, alice, old_owner, 32)
     alice.stop()
-    lab.servers[0].subscribers.clear()
+    lab.servers[0].lose_subscriptions()
+    lab.set_prefixes(old_owner.number, f"{old_owner.eid}/32")
     new_owner = lab.add_host(3, subnets=["10.66.20.1/32"])
     new_owner.start()
     lab.run(1)
@@ -622,12 +624,10 @@ def test_one_notification_introduces_a_peer_and_gives_its_prefix_to_another() ->
     lab = start_lab(0.0, agents=3, servers=1)
     alice, bob, carol = lab.hosts
     ping(lab, alice, carol, 1)
-    [of_bob] = lab.log.records_of(bob.control_address)
-    [of_carol] = lab.log.records_of(carol.control_address)
+    [of_bob] = lab.records_of(bob)
+    [of_carol] = lab.records_of(carol)
     taken_over = replace(of_carol, eid=of_bob.eid, version=of_bob.version + 1)
-    # Only an authoritative notification can give a tunnel another prefix.
-    records = [replace(record, authoritative=True) for record in (of_bob, of_carol, taken_over)]
-    notify = MapNotify(lab.lookup_nonce(NOTIFIES), tuple(records))
+    notify = MapNotify(lab.lookup_nonce(NOTIFIES), (of_bob, of_carol, taken_over))
     alice.call(
         alice.agent.on_server_message, lab.servers[0].info.control_address, codec.encode(notify)
     )

@@ -58,7 +58,7 @@ class Attack:
 
     def notify(self, nonce: int) -> None:
         """Deliver the notification that a lookup by the hostile peer causes."""
-        records = self.lab.log.records_of(self.hostile.control_address)
+        records = self.lab.records_of(self.hostile)
         server = self.lab.servers[0].info.control_address
         self.victim.call(
             self.victim.agent.on_server_message, server, codec.encode(MapNotify(nonce, records))
@@ -199,7 +199,7 @@ def cost_of_notification(other_peers: int) -> int:
     victim.saved = replace(victim.saved, peers=(*victim.saved.peers, *known))
     victim.start()
     assert len(victim.status().peers) == 1 + other_peers
-    record = lab.log.records_of(attack.hostile.control_address)[0]
+    record = lab.records_of(attack.hostile)[0]
     prefixes = ip_network("10.66.30.0/24").subnets(new_prefix=30)
     records = tuple(replace(record, eid=Eid(prefix)) for prefix in prefixes)
 
