@@ -444,7 +444,7 @@ class Agent:
         self._own_state[Kind.WIREGUARD, Interface.DATA] = InterfaceEntry(
             self._installed_key, self.identity.data_port, self.identity.fwmark
         )
-        touched = self._tunnels.update_state() | former_state.keys() | self._own_state.keys()
+        touched = (*self._tunnels.update_state(), *former_state, *self._own_state)
         desired = ChainMap(self._tunnels.state, self._own_state, self._base)
         changes = self._reconciler.changes(now, desired, touched)
         effects = self._context.effects

@@ -30,7 +30,7 @@ class MoveRegistered(CoreEvent):
 class CloneSuspected(CoreEvent):
     """Our identity was registered at these endpoints, which are not ours. A clone may be there."""
 
-    endpoints: frozenset[Endpoint]
+    endpoints: tuple[Endpoint, ...]
 
 
 @dataclass(frozen=True, slots=True)

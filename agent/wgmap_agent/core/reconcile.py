@@ -63,7 +63,8 @@ class Reconciler:
         # The number of an entry's repairs in a row, and the time of the last. Failures count apart,
         # or a single one after a fight would get the longest backoff.
         self._repairs = BoundedDict[tuple[Entry, bool], tuple[int, float]](MAX_REPAIRED_ENTRIES)
-        self._dirty: set[Entry] | None = None  # the entries to compare next; None means all
+        # The entries to compare next; None means all. A set's order would differ between runs.
+        self._dirty: dict[Entry, None] | None = None
         self._changed_at = 0.0
         # The peers of each interface in its last dump. A peer is None if its entry has changed
         # since.
@@ -128,10 +129,10 @@ class Reconciler:
             self._actual = {
                 entry: value for entry, value in self._actual.items() if value is not None
             }
-            entries = self._actual.keys() | desired.keys()
+            entries = dict.fromkeys((*self._actual, *desired))
         else:
-            entries = self._dirty.union(touched)
-        self._dirty = set()
+            entries = self._dirty | dict.fromkeys(touched)
+        self._dirty = {}
         changes = [change for entry in entries for change in self.change(entry, desired.get(entry))]
         if changes:
             self._changed_at = now
@@ -184,7 +185,7 @@ class Reconciler:
 
     def _mark_dirty(self, _now: float, entry: Entry) -> None:
         if self._dirty is not None:
-            self._dirty.add(entry)
+            self._dirty[entry] = None
 
 
 def _apply_order(change: StateChange) -> int:

@@ -110,7 +110,7 @@ def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects
             effects.changed[number] = None
     # An enrolled prefix is cut out of other peers' wider mappings (a *hole*, see ``answers``), so
     # their records change with it.
-    for place in _enrolled_prefixes(old) ^ _enrolled_prefixes(new):
+    for place in sorted(_enrolled_prefixes(old) ^ _enrolled_prefixes(new)):
         effects.changed |= {mapping.peer: None for mapping in tables.covering_mappings(place)}
 
 
@@ -156,7 +156,7 @@ def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
         is_renamed = _is_renamed(old.peers.get(subject), new.peers.get(subject))
         if before != after or may_have_other_holes or is_renamed:
             effects.changed[subject] = None
-        effects.withdrawn += [before[place] for place in before.keys() - after.keys()]
+        effects.withdrawn += [mapping for place, mapping in before.items() if place not in after]
     if old.index:  # In the first snapshot, all revocations are history rather than news.
         numbers = sorted(new.revocations.keys() - old.revocations.keys())
         effects.revocations |= {number: new.revocations[number] for number in numbers}

@@ -190,10 +190,8 @@ class Registration:
     def _use_nonce(self, now: float, nonce: int, wait_s: float) -> None:
         """Begin a change. Look for a clone at the addresses that were registered before."""
         own = self._attachment.underlay
-        former = (address for address in self._saved.underlay if address not in own)
-        if endpoints := frozenset(
-            Endpoint(address, self._identity.data_port) for address in former
-        ):
+        former = dict.fromkeys(address for address in self._saved.underlay if address not in own)
+        if endpoints := tuple(Endpoint(address, self._identity.data_port) for address in former):
             self._context.events.append(CloneSuspected(endpoints))
         self._saved.underlay = own
         self._saved.nonce = min(nonce, MAX_NONCE)

@@ -538,7 +538,7 @@ class Tunnels:
 
     # The desired state
 
-    def update_state(self) -> set[Entry]:
+    def update_state(self) -> abc.KeysView[Entry]:
         """Update ``state`` for the touched tunnels; return the entries that may have changed."""
         touched = self._touched
         self._touched = {}
@@ -551,7 +551,7 @@ class Tunnels:
         if (new_exit := self._find_exit()) is not self._exit:
             touched |= dict.fromkeys(filter(None, (self._exit, new_exit)))
             self._exit = new_exit
-        changed = {entry for tunnel in touched for entry in self._entries.pop(tunnel, ())}
+        changed = {entry: None for tunnel in touched for entry in self._entries.pop(tunnel, ())}
         for entry in changed:
             self.state.pop(entry, None)  # During a change of keys, two tunnels may share an entry.
         for tunnel in touched:
@@ -559,8 +559,8 @@ class Tunnels:
                 entries = self._desired_entries(tunnel)
                 self._entries[tunnel] = tuple(entries)
                 self.state |= entries
-                changed |= entries.keys()
-        return changed
+                changed |= dict.fromkeys(entries)
+        return changed.keys()
 
     def _desired_entries(self, tunnel: Tunnel) -> State:
         """Return the WireGuard peer, the nftables elements and the routes of a tunnel."""
