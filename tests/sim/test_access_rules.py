@@ -21,12 +21,8 @@ pytestmark = pytest.mark.parametrize("delay", [0.0, 0.02])
 
 
 def apply(lab: Lab, text: str) -> None:
-    """Apply a policy. Simulated hosts have no service that follows the servers' notice."""
     for command in policy_commands(text):
         assert isinstance(lab.apply(command), Done)
-    for host in lab.hosts:
-        if host.is_running:
-            host.call(lambda now, agent=host.agent: agent.set_policy(now, has_policy=True))  # type: ignore[misc]
 
 
 def start(delay: float, policy: str | None) -> tuple[Lab, Host, Host]:
@@ -51,7 +47,8 @@ def connected(delay: float, policy: str | None = WIDE) -> tuple[Lab, Host, Host]
 
 def grants(host: Host, source: Host) -> str:
     """Return the grants of a peer's address at a host."""
-    assert host.agent.access.is_enforced
+    if not host.agent.access.is_enforced:
+        return "everything"
     return host.agent.access.grants.get(ip_network(source.eid), "")
 
 

@@ -1,6 +1,5 @@
 """Real agents and responders, while the prefixes of a group move between its members."""
 
-from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
@@ -11,7 +10,7 @@ from support.sim.agents.lab import Lab
 from support.sim.agents.network import Fault
 from wgmap.protocol.holding import Claim, Heartbeat, encode
 from wgmap_agent.core.prefixes import is_within
-from wgmap_agent.core.types import ExitChoice, Group
+from wgmap_agent.core.types import ExitChoice
 from wgmap_cluster.responder.holders import CLAIM_RATE
 from wgmap_cluster.state.commands import Done, Hold, decode
 from wgmap_cluster.state.peer_spec import GroupSpec
@@ -34,9 +33,8 @@ class Pair(Lab):
         self.client = self.add_host(3)
         for member in (self.first, self.second):
             self.set_peer(member, group=GROUP)
-            member.saved = replace(member.saved, group=Group("lan", (LAN,), address))
         self.first.start()
-        self.set_address(self.first, has_address=True)
+        self.first.set_group_address(has_address=True)
         self.wait_until(lambda: self.holder == "a1", 5)
         self.start()
         self.time_ping(self.first, self.second)
@@ -53,9 +51,6 @@ class Pair(Lab):
         """The number of attempts to move the prefixes that have reached the log since the start."""
         commands = map(decode, self.driver.log[self._earlier_commands :])
         return sum(isinstance(command, Hold) for command in commands)
-
-    def set_address(self, member: Host, *, has_address: bool) -> None:
-        member.call(lambda now: member.agent.on_group_address(now, has_address=has_address))
 
     def outage_s(self, limit_s: float = 10.0) -> float:
         """Return the time from now until the client has an answer from the LAN."""
@@ -82,9 +77,9 @@ def test_traffic_follows_the_address_with_one_write(delay: float, is_dead: bool)
     if is_dead:
         lab.first.power_off()
     else:
-        lab.set_address(lab.first, has_address=False)
+        lab.first.set_group_address(has_address=False)
     lab.run(1.5)  # as VRRP does
-    lab.set_address(lab.second, has_address=True)
+    lab.second.set_group_address(has_address=True)
     assert lab.outage_s() < 0.3, lab.trace()
     lab.run(30)
     assert (lab.holder, lab.writes) == ("a2", 1)
@@ -95,9 +90,9 @@ def test_traffic_follows_the_address_with_one_write(delay: float, is_dead: bool)
 def test_a_former_holder_and_its_successor_exchange_the_prefixes_in_their_tunnel() -> None:
     lab = Pair(has_address=True)
     assert lab.second.peer(PRINTER) is not None
-    lab.set_address(lab.second, has_address=True)
+    lab.second.set_group_address(has_address=True)
     lab.run(0.5)
-    lab.set_address(lab.first, has_address=False)
+    lab.first.set_group_address(has_address=False)
     lab.run(0.5)
     assert lab.second.peer(PRINTER) is None
     assert lab.first.peer(PRINTER) == lab.first.peer(lab.second.eid)
@@ -106,13 +101,13 @@ def test_a_former_holder_and_its_successor_exchange_the_prefixes_in_their_tunnel
 @pytest.mark.parametrize("keeper", ["a1", "a2"])
 def test_a_split_brain_does_not_flap_and_heals_either_way(keeper: str) -> None:
     lab = Pair(has_address=True)
-    lab.set_address(lab.second, has_address=True)
+    lab.second.set_group_address(has_address=True)
     lab.run(60)
     assert (lab.holder, lab.writes) == ("a2", 1)
     assert "both this host and a2" in lab.problems(lab.first)
     assert "both this host and a1" in lab.problems(lab.second)
     winner, loser = (lab.first, lab.second) if keeper == "a1" else (lab.second, lab.first)
-    lab.set_address(loser, has_address=False)
+    loser.set_group_address(has_address=False)
     lab.run(0.3)
     lab.assert_served_by(winner)
     lab.run(30)
@@ -214,9 +209,7 @@ def test_the_internet_follows_the_holder_of_an_exit() -> None:
     lab = Pair(has_address=True)
     web = ip_address("198.51.100.7")
     for member in (lab.first, lab.second):
-        member.is_exit = True
-        member.start()
-    lab.set_address(lab.first, has_address=True)
+        lab.make_exit(member)
     lab.client.exit_node = ExitChoice("lan", PRINTER)
     lab.client.start()
     lab.run(5)
@@ -232,6 +225,6 @@ def test_the_internet_follows_the_holder_of_an_exit() -> None:
 
     assert_exit_is(lab.first)
     lab.first.power_off()
-    lab.set_address(lab.second, has_address=True)
+    lab.second.set_group_address(has_address=True)
     lab.run(0.5)
     assert_exit_is(lab.second)

@@ -3,7 +3,7 @@
 import pytest
 
 from support.builders.state_machine import ORIGIN
-from support.sim.agents.lab import Lab
+from support.sim.agents.lab import Lab, start_lab
 from wgmap_cluster.state.commands import Expire, SuspendInstance
 
 SUSPEND = SuspendInstance(0, True, ORIGIN)
@@ -13,12 +13,7 @@ RESUME = SuspendInstance(0, False, ORIGIN)
 @pytest.fixture
 def lab() -> Lab:
     """Two servers, and two hosts with a tunnel."""
-    lab = Lab(delay=0.01, agents=0, servers=2)
-    for number in (1, 2):
-        host = lab.add_host(number, f"192.0.2.{10 + number}")
-        host.reports = True
-        host.start()
-    lab.start()
+    lab = start_lab(0.01, servers=2)
     lab.time_ping(lab.hosts[0], lab.hosts[1])
     lab.run(3)
     assert count_tunnels(lab) == [1, 1]

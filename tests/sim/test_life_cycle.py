@@ -5,15 +5,16 @@ from ipaddress import ip_address
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab
+from wgmap_agent.host.assignments import SUSPENDED
 from wgmap_cluster.state.commands import DeletePeer, Done, SetSuspended
 
 RENEWAL_S = 330.0  # An agent repeats its registration within this time.
 
 
-def start_with_tunnel() -> Lab:
-    lab = Lab(delay=0.01, agents=0, servers=2)
-    alice = lab.start_host(1)
-    bob = lab.start_host(2)
+def start_with_tunnel(*, bob_follows: bool = False) -> Lab:
+    lab = Lab(delay=0.01, servers=2)
+    alice, bob = lab.hosts
+    bob.reports = bob_follows  # Otherwise only Alice can close the tunnel.
     lab.start()
     lab.time_ping(alice, bob)
     return lab
@@ -63,3 +64,27 @@ def test_a_new_address_is_reached_although_it_was_unknown_a_moment_ago() -> None
     lab.start_host(3, f"{address}/32")
     lab.run(1)
     assert lab.time_answer(alice, [alice.app.ping(address)]) < 0.5, lab.trace()
+
+
+def test_a_suspended_host_closes_its_tunnels_says_why_and_returns_at_once() -> None:
+    lab = start_with_tunnel(bob_follows=True)
+    alice, bob = lab.hosts
+    lab.apply(SetSuspended("a2", 0, True, ORIGIN))
+    lab.run(0.1)
+    assert not bob.data.peers
+    assert SUSPENDED in [problem.what for problem in bob.status().problems]
+    lab.apply(SetSuspended("a2", 0, False, ORIGIN))
+    lab.run(1)
+    assert not bob.status().problems
+    assert lab.time_ping(alice, bob) < 0.5, lab.trace()
+
+
+def test_a_running_host_serves_a_network_that_an_operator_gives_it() -> None:
+    lab = start_with_tunnel(bob_follows=True)
+    alice, bob = lab.hosts
+    lab.set_prefixes(bob.number, f"{bob.eid}/32", "10.66.50.0/24")
+    lab.run(1)
+    ping = alice.app.ping(ip_address("10.66.50.7"))
+    assert lab.time_answer(alice, [ping]) < 0.5, lab.trace()
+    assert ping in bob.app.received
+    assert lab.resets() == 0

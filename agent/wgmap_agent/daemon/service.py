@@ -20,14 +20,15 @@ from wgmap.daemon.log import Log
 from wgmap.daemon.systemd import notify, watchdog_interval_s
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.net.errors import NetworkError
-from wgmap.protocol.following import Answer, Assignment
+from wgmap.protocol.following import Answer
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.config import Files
+from wgmap_agent.config import AgentConfig, Files
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.types import Group, Interface, Status
+from wgmap_agent.core.types import Interface, Status
 from wgmap_agent.gateway.runner import Surroundings
 from wgmap_agent.gateway.service import GatewayService
-from wgmap_agent.host import exit_choice, following, membership
+from wgmap_agent.host import exit_choice, membership
+from wgmap_agent.host.assignments import Assignments
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
@@ -46,10 +47,6 @@ RESTART_ONLY = (  # A reload cannot change these settings.
     "gateway.interface",
     *(f"{interface}.interface" for interface in Interface),
 )
-REFUSED = "this host has not taken all its settings from the map servers"
-REFUSED_FIX = "change them with `wgmap peer set`, or change this host's file and reload the agent"
-SUSPENDED = "this host is suspended, and reaches no peer"
-SUSPENDED_FIX = "ask the network's operator, who can run: wgmap peer resume, or instance resume"
 
 log = Log("agent")
 
@@ -62,12 +59,9 @@ class Service:
 
         Raises ConfigError, ConflictError or UnavailableError.
         """
-        self._files = Files.read(path)
-        self.config = self._files.combine()
         self._path = path
-        self._newest = following.NewestAnswer()
-        self._report = following.make_report(self.config)
         self.problems = Problems()
+        self._assignments = Assignments(Files.read(path), self.problems)
         self.store = Store(self.config.agent.state_dir, self.problems)
         self.loop: Loop | None = None  # while it is running
         self._is_holder = False
@@ -77,6 +71,11 @@ class Service:
         self._is_stopped = False
         self._latest_loop: Loop | None = None  # even if it is still starting or has ended
         self.gateway = GatewayService(self.config, self.problems)
+
+    @property
+    def config(self) -> AgentConfig:
+        """The current configuration, with the settings that the map servers have assigned."""
+        return self._assignments.config
 
     async def run(self) -> None:
         """Run until ``stop`` is called."""
@@ -93,7 +92,7 @@ class Service:
                     continue
                 self.loop = loop
                 self.problems.remove(self)
-                loop.agent.report(now(), self._report)
+                loop.agent.report(now(), self._assignments.report)
                 end = await loop.run()
                 self.loop = None
             if end is not End.RELOADED:
@@ -126,65 +125,28 @@ class Service:
             log.warning("reload failed", reason=f"{self._path}: {reason}")
             return
         log.info("reloading")
-        self._files = files
-        self.config = new
-        # The next loop asks for the settings, because the new file may accept more or less.
-        self._report = following.make_report(new)
+        self._assignments.use(files, new)
         if self._latest_loop is not None:
             self._latest_loop.end(End.RELOADED)
 
     def _on_answer(self, answer: Answer) -> None:
         """Follow the settings in a map server's answer, unless they are old or known."""
         loop = self.running()
-        last = self._newest.answer
-        assigned = answer.assignment
-        if not self._newest.accept(now(), answer) or assigned.digest() == self._report.digest:
-            return
-        is_same_cluster = last is not None and last.cluster == answer.cluster
-        has_new_id = last and is_same_cluster and last.assignment.peer_id != assigned.peer_id
-        if has_new_id or assigned.instance != self.config.agent.instance:
-            loop.agent.start_over(now())
-        loop.agent.set_suspended(now(), is_suspended=assigned.suspended)
-        loop.agent.set_policy(now(), has_policy=assigned.has_policy)
         before = self.config
-        group = self._follow(assigned, loop)
-        has_same_role = group == loop.agent.identity.group and assigned.is_exit == loop.may_be_exit
-        loop.agent.set_role(group, is_exit=assigned.is_exit)
-        if self.config == before and has_same_role:
-            loop.agent.report(now(), self._report)
-        else:
-            loop.end(End.RELOADED)  # The next loop reports, once it has changed the kernel.
-        loop.flush()
-
-    def _follow(self, assigned: Assignment, loop: Loop) -> Group | None:
-        """Take the acceptable part of an assignment, save it, and name the rest.
-
-        Returns the acceptable part of the host's group.
-        """
-        local = loop.underlay_networks()
-        decision = following.decide(self._files, self.config, assigned, local)
-        is_member = not assigned.suspended and assigned.instance == decision.config.agent.instance
-        offered = assigned.group if is_member else None
-        group, group_refusals = membership.decide(decision.config, offered, local)
-        decision.refusals.extend(group_refusals)
-        identity = decision.files.identity
-        if identity is not None and identity != self._files.identity:
-            self.store.save_identity(to_toml(identity))
-        if decision.config != self.config:
-            agent = decision.config.agent
+        outcome = self._assignments.on_answer(
+            now(), answer, loop.agent, loop.underlay_networks(), may_be_exit=loop.may_be_exit
+        )
+        if outcome is None:
+            return
+        if outcome.identity is not None:
+            self.store.save_identity(to_toml(outcome.identity))
+        if self.config != before:
+            agent = self.config.agent
             prefixes = ",".join(map(str, agent.prefixes))
             log.info("new settings", name=agent.name, instance=agent.instance, prefixes=prefixes)
-        self._files = decision.files
-        self.config = decision.config
-        reasons = (*decision.refusals, *decision.overrides)
-        self._report = following.make_report(self.config, assigned.digest(), reasons)
-        self.problems.remove(SUSPENDED)
-        self.problems.remove(REFUSED)
-        if assigned.suspended:
-            self.problems.add(now(), SUSPENDED, SUSPENDED, SUSPENDED_FIX)
-        if decision.refusals:
-            self.problems.add(now(), REFUSED, f"{REFUSED}: {self._report.refusal}", REFUSED_FIX)
-        return group
+        if outcome.needs_reload:
+            loop.end(End.RELOADED)
+        loop.flush()
 
     def _on_role(self, role: membership.Role) -> None:
         """Tell the gateway the host's role. Each loop calls this at its start and at a change."""

@@ -16,11 +16,6 @@ PRIVATE = ip_address("192.168.9.9")
 SERVICE = ip_address("10.66.200.1")
 
 
-def make_exit(host: Host) -> None:
-    host.is_exit = True
-    host.start()
-
-
 def use_exit(host: Host, address: IPAddress | None) -> None:
     host.exit_node = ExitChoice("gw", address)
     host.start()
@@ -41,7 +36,7 @@ def is_answered(lab: Lab, host: Host, address: IPAddress) -> bool:
 def test_first_packets_reach_the_internet_and_a_restart_loses_none(delay: float) -> None:
     lab = start_lab(delay=delay)
     client, exit_node = lab.hosts
-    make_exit(exit_node)
+    lab.make_exit(exit_node)
     use_exit(client, exit_node.eid)
     client.app.ping_every(0.01, WEB, 600)
     lab.after(3, client.start)
@@ -59,7 +54,7 @@ def test_first_packets_reach_the_internet_and_a_restart_loses_none(delay: float)
 def test_only_the_exit_sends_early_packets_from_the_internet(*, is_exit: bool) -> None:
     lab = start_lab(delay=0.02)
     client, sender = lab.hosts
-    make_exit(sender)
+    lab.make_exit(sender)
     use_exit(client, sender.eid if is_exit else SERVICE)
     sender.route(ip_packet(WEB, client.eid, PING + bytes(4)))
     lab.run(5)
@@ -73,7 +68,7 @@ def test_status_follows_an_exit_that_is_none_becomes_one_and_dies() -> None:
     lab.wait_until(lambda: state_of(client) is ExitState.NO_EXIT, 2)
     assert not is_answered(lab, client, WEB)
     assert "the exit node gw is not an exit" in client.status().problems[0].what
-    make_exit(exit_node)
+    lab.make_exit(exit_node)
     lab.wait_until(lambda: state_of(client) is ExitState.UP, 35)
     assert is_answered(lab, client, WEB)
     assert client.status().problems == ()
@@ -95,7 +90,7 @@ def test_an_idle_client_finds_its_exit_again_after_an_outage(outage_s: int) -> N
     """The outages end at all stages of the client's pending tunnel."""
     lab = start_lab(delay=0.02)
     client, exit_node = lab.hosts
-    make_exit(exit_node)
+    lab.make_exit(exit_node)
     lab.network.cut_agents_apart()
     use_exit(client, exit_node.eid)
     lab.run(outage_s)

@@ -2,7 +2,9 @@
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from ipaddress import IPv6Address, ip_address, ip_network
+from pathlib import Path
 from typing import TypeVarTuple
 
 from support.sim.agents import kernel
@@ -11,16 +13,19 @@ from support.sim.agents.keys import control_key_of, key_of
 from support.sim.agents.loop import Loop
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Payload, WireGuardInterface
-from wgmap.addresses import Endpoint, IPAddress, IPNetwork, relay_address
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_to_bytes, relay_address
 from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, parts, search
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.config import Files
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.fair_queues import DataPortQueues
+from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
+    CONTROL_PREFIX,
     ExitChoice,
     Identity,
     Interface,
@@ -29,6 +34,7 @@ from wgmap_agent.core.types import (
     ServerInfo,
     Status,
 )
+from wgmap_agent.host.assignments import Assignments
 
 DATA_PORT = 51820
 CONTROL_PORT = 51822
@@ -54,7 +60,7 @@ class Host(Machine):
 
     Attributes:
         prefixes: Its overlay prefixes. Like ``servers``, ``cluster_key`` and ``settings`` they are
-            configuration, which the agent reads when it starts.
+            configuration, which the agent reads when it starts. An assignment replaces them.
         saved: The agent's state on the disk.
         data_secret: The private data key on the disk.
         clock_offset_s: The error of its wall clock, from the next start of the agent on.
@@ -86,9 +92,9 @@ class Host(Machine):
         self.servers = servers
         self.cluster_key = cluster_key
         self.settings = settings
-        self.is_exit = False  # Then its application answers for all of IPv4's Internet.
         self.exit_node: ExitChoice | None = None
-        self.reports = False  # whether its agent reports, and so learns of a suspension
+        self.reports = True  # Otherwise its agent ignores its assignment, as a hostile one would.
+        self.has_group_address = False
         self.saved = Saved()
         self.data_secret = key_of(number)
         self.data_secret_written_at = 0.0
@@ -138,10 +144,25 @@ class Host(Machine):
             servers=self.servers,
             ttl_minutes=TTL_MINUTES,
             cluster_key=self.cluster_key,
-            is_exit=self.is_exit,
+            is_exit=self.saved.is_exit and self.exit_node is None,
             exit_node=self.exit_node,
             group=self.saved.group,
         )
+
+    def files(self) -> Files:
+        """Return the files of a host that has joined, and offers any network and to be an exit."""
+        server = self.servers[0]
+        entry = {
+            "name": server.name,
+            "control_key": str(server.control_key),
+            "endpoint": str(server.endpoints[0]),
+            "control_address": str(server.control_address),
+        }
+        prefixes = [str(prefix) for prefix in sorted(self.prefixes, key=prefix_to_bytes)]
+        agent = {"name": self.name, "instance": 0, "prefixes": prefixes, "overlay": [str(OVERLAY)]}
+        identity = {"agent": agent, "control": {"prefix": str(CONTROL_PREFIX)}, "server": [entry]}
+        own = {"agent": {"managed_routes": True, "offer_exit": True}}
+        return Files(Path("agent.toml"), own, identity)
 
     # The agent
 
@@ -184,8 +205,13 @@ class Host(Machine):
 
     def start(self) -> None:
         """Start the agent, or restart it if it runs. The kernel and the interfaces stay."""
+        problems = Problems()
+        self.reload(Assignments(self.files(), problems), problems)
+
+    def reload(self, assignments: Assignments, problems: Problems) -> None:
+        """Replace the agent's core. The arguments are the state that its process keeps."""
         self.stop()
-        self._loop = Loop(self)
+        self._loop = Loop(self, assignments, problems)
         self._loop.start()
 
     def stop(self) -> None:
@@ -198,6 +224,7 @@ class Host(Machine):
         """Lose everything but the disk."""
         self.stop()
         self.is_connected = False
+        self.has_group_address = False
         self.kernel = kernel.Kernel()
         self.data.remove_all_peers()
         self.control.remove_all_peers()
@@ -235,6 +262,12 @@ class Host(Machine):
         self.control.on_move()
         if self.is_running:
             self.call(self.agent.on_addresses, self.addresses)
+
+    def set_group_address(self, *, has_address: bool) -> None:
+        """Add or remove the floating address of its group, as VRRP does."""
+        self.has_group_address = has_address
+        if self.is_running:
+            self.call(partial(self.agent.on_group_address, has_address=has_address))
 
     def flush_kernel(self) -> None:
         """Remove the agent's links, addresses and routes, as another program might."""

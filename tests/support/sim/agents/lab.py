@@ -159,6 +159,11 @@ class Lab:
         """Change some fields of a host's ``PeerSpec``."""
         self._require(state_machine.set_peer(self.driver.machine, host.name, **settings))
 
+    def make_exit(self, host: Host) -> None:
+        """Make a host an exit, and wait until it has followed. It then answers for the Internet."""
+        self.set_peer(host, is_exit=True)
+        self.wait_until(lambda: host.agent.identity.is_exit, 1.0)
+
     def set_prefixes(self, number: int, *prefixes: str) -> Done | Refused:
         packed = tuple(map(state_machine.prefix, prefixes))
         command = state_machine.set_peer(self.driver.machine, f"a{number}", prefixes=packed)

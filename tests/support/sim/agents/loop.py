@@ -3,7 +3,6 @@
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from ipaddress import IPv6Address
 from typing import TYPE_CHECKING, TypeVarTuple
 
@@ -12,12 +11,13 @@ from support.sim.agents.tls import TlsLinks
 from support.sim.agents.wireguard import WireGuardInterface
 from support.sim.agents.world import EPOCH, Timer
 from wgmap.internet import DEFAULT_ROUTES
-from wgmap.protocol.following import Assignment, Report
+from wgmap.protocol.following import Answer
 from wgmap.protocol.parts import Reassembly
 from wgmap.wg.interface import InterfaceState, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
+from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import (
     Effects,
     Interface,
@@ -27,6 +27,7 @@ from wgmap_agent.core.types import (
     Replies,
     StateChange,
 )
+from wgmap_agent.host.assignments import Assignments
 
 if TYPE_CHECKING:
     from support.sim.agents.host import Host
@@ -38,13 +39,14 @@ WAKE_KEEPALIVE_S = 25  # Any value works: switching keepalives on makes WireGuar
 class Loop:
     """One run of an agent. Its replies and effects take no time."""
 
-    def __init__(self, host: "Host") -> None:
+    def __init__(self, host: "Host", assignments: Assignments, problems: Problems) -> None:
         self._host = host
+        self._assignments = assignments
+        self._problems = problems
         self._world = host.world
         self._interfaces = {Interface.DATA: host.data, Interface.CONTROL: host.control}
         self._timer = Timer(host.world, self._on_timer)
         self._is_running = True
-        self._assigned: Assignment | None = None
         self._tls_links = TlsLinks(host)
         self._epoch = EPOCH + host.clock_offset_s
         identity = host.identity()
@@ -54,19 +56,23 @@ class Loop:
         base[Kind.WIREGUARD, Interface.CONTROL] = InterfaceEntry(
             host.control.key, host.control.port
         )
-        context = Context(host.settings, random.Random(host.world.rng.getrandbits(64)), self._epoch)
+        rng = random.Random(host.world.rng.getrandbits(64))
+        context = Context(host.settings, rng, self._epoch, problems)
         self._reassembly = Reassembly(context.counters)
         # The core changes its ``Saved`` in place, but only ``Effects.save`` reaches the disk.
-        self.agent = Agent(context, identity, host.data_secret, replace(host.saved), base)
-        self.agent.set_exit_versions(frozenset([4] if host.is_exit else []))
+        self._saved = replace(host.saved)
+        self.agent = Agent(context, identity, host.data_secret, self._saved, base)
+        self.agent.set_exit_versions(frozenset([4] if identity.is_exit else []))
 
     def start(self) -> None:
         host = self._host
         dumps = {interface: wireguard.dump() for interface, wireguard in self._interfaces.items()}
         key_since = self._epoch + host.data_secret_written_at
         self.call(self.agent.start, dict(host.kernel.state), dumps, host.addresses, key_since)
+        if self.agent.identity.group is not None:
+            host.set_group_address(has_address=host.has_group_address)
         if host.reports:
-            self.call(self.agent.report, Report(0, "1"))
+            self.call(self.agent.report, self._assignments.report)
 
     def stop(self) -> None:
         self._is_running = False
@@ -133,7 +139,7 @@ class Loop:
         for interface, key in effects.wake:
             _wake(self._interfaces[interface], key)
         for answer in effects.answers:
-            self._world.after(0.0, self._follow, answer.assignment)
+            self._world.after(0.0, self.call, self._on_answer, answer)
         if effects.save is not None:
             host.saved = effects.save
         for interface in effects.poll:
@@ -142,11 +148,19 @@ class Loop:
             else:
                 self._dump(self._world.now, interface)
 
-    def _follow(self, assigned: Assignment) -> None:
-        if assigned != self._assigned:
-            self._assigned = assigned
-            self.call(partial(self.agent.set_suspended, is_suspended=assigned.suspended))
-            self.call(self.agent.report, Report(0, "1", digest=assigned.digest()))
+    def _on_answer(self, now: float, answer: Answer) -> None:
+        outcome = self._assignments.on_answer(
+            now, answer, self.agent, local=(), may_be_exit=self._saved.is_exit
+        )
+        if outcome and outcome.identity:
+            self._host.prefixes = self._assignments.config.agent.prefixes
+        if outcome and outcome.needs_reload:
+            self._world.after(0.0, self._reload)
+
+    def _reload(self) -> None:
+        if self._is_running:
+            self._host.saved = replace(self._saved)
+            self._host.reload(self._assignments, self._problems)
 
     def _dump(self, requested_at: float, interface: Interface) -> None:
         state = self._interfaces[interface].dump()

@@ -155,7 +155,7 @@ async def test_a_file_that_is_no_socket_is_not_touched(waiting: Service, tmp_pat
     path = tmp_path / "mine"
     path.write_text("mine")
     section = waiting.config.agent.model_copy(update={"socket": path})
-    waiting.config = waiting.config.model_copy(update={"agent": section})
+    waiting._assignments.config = waiting.config.model_copy(update={"agent": section})
     with pytest.raises(ConfigError, match="not a socket"):
         await ControlSocket(waiting).start()
     assert path.read_text() == "mine"
@@ -167,7 +167,7 @@ async def test_a_file_that_is_no_socket_is_not_touched(waiting: Service, tmp_pat
 async def test_a_socket_has_a_path_of_any_length(waiting: Service, tmp_path: Path) -> None:
     path = tmp_path / ("long" * 30) / "agent.sock"
     section = waiting.config.agent.model_copy(update={"socket": path})
-    waiting.config = waiting.config.model_copy(update={"agent": section})
+    waiting._assignments.config = waiting.config.model_copy(update={"agent": section})
     answering = ControlSocket(waiting)
     await answering.start()
     assert not (await ask(waiting, "status"))["registered"]
