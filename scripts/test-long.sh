@@ -11,7 +11,8 @@ usage: make test-long SUITE=NAME [ARGS=...]
   first-contact  tunnel setup under every fault and delay (10 min)
   rotations      key rotations under flows; ARGS is their number in each of 8 cases (500)
   burst          simultaneous first contacts of one agent; ARGS is their number (1024)
-  simulation     the handshake model, and random scenarios for agents; ARGS is their number (1000)
+  simulation     the random scenario, seed after seed; ARGS='--minutes 10 --seed 1'
+  handshakes     the handshake model, and first contacts; ARGS is their number (1000)
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
   kernel         the kernel's WireGuard, in a virtual machine (20 min)
   alerts         the fault of each alert, with Prometheus and Alertmanager
@@ -69,6 +70,9 @@ burst)
     WGMAP_BURST=${1:-1024} pytest_verbosely tests/e2e/agent/test_contact_burst.py
     ;;
 simulation)
+    PYTHONPATH=tests .venv/bin/python -m support.sim.scenario "$@"
+    ;;
+handshakes)
     WGMAP_SIM_EXAMPLES=${1:-1000} .venv/bin/pytest --timeout=0 tests/sim/agent/test_random.py
     WGMAP_LONG=1 .venv/bin/pytest --timeout=0 tests/sim/agent/test_agreement_model.py
     ;;

@@ -1,7 +1,7 @@
 """No agent resets alone: the agreement is safe and makes progress in every interleaving.
 
 ``support.sim.handshake.checker`` states the two properties and the assumptions. The largest
-searches run only in ``make test-long SUITE=simulation``.
+searches run only in ``make test-long SUITE=handshakes``.
 """
 
 import os

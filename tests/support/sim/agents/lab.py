@@ -112,6 +112,7 @@ class Lab:
         nat: str | None = None,
         subnets: Iterable[str] = (),
         settings: Settings | None = None,
+        instance: int = 0,
     ) -> Host:
         """Create and enrol a host. Its agent is not started yet.
 
@@ -121,6 +122,7 @@ class Lab:
             nat: Puts it into a network of its own instead (see ``Network.add_site``).
             subnets: Its overlay prefixes besides its address.
             settings: Those of its agent, if they differ from the lab's.
+            instance: Its tenant, which must exist.
         """
         if nat is not None:
             addresses = (self.network.add_site(number, nat), *addresses)
@@ -132,12 +134,13 @@ class Lab:
             control_address=_control_address(number),
             servers=tuple(server.info for server in self.servers),
             settings=settings or self.settings,
+            instance=instance,
             check=self._check,
         )
         host.prefixes += tuple(map(ip_network, subnets))
         self.hosts.append(host)
-        if self.state.peer(host.name) is None:  # Otherwise the host is a clone.
-            self.enrol(number, *map(str, host.prefixes))
+        if self.state.peer(host.name, instance) is None:  # Otherwise the host is a clone.
+            self.enrol(number, *map(str, host.prefixes), instance=instance)
         for server in self.servers:
             server.admit(host)
         return host
@@ -148,16 +151,19 @@ class Lab:
         host.start()
         return host
 
-    def enrol(self, number: int, *prefixes: str) -> IPv6Address:
+    def enrol(self, number: int, *prefixes: str, instance: int = 0) -> IPv6Address:
         """Enrol a peer without a host, and return its control address."""
-        peer = state_machine.new(f"a{number}", number, *prefixes)
+        peer = state_machine.new(f"a{number}", number, *prefixes, instance=instance)
         spec = structs.replace(peer.spec, allowed_endpoints=ANYWHERE)
         self._require(commands.Enrol((structs.replace(peer, spec=spec),), ORIGIN))
         return _control_address(number)
 
     def set_peer(self, host: Host, **settings: Any) -> None:
         """Change some fields of a host's ``PeerSpec``."""
-        self._require(state_machine.set_peer(self.driver.machine, host.name, **settings))
+        machine = self.driver.machine
+        self._require(
+            state_machine.set_peer(machine, host.name, instance=host.instance, **settings)
+        )
 
     def make_exit(self, host: Host) -> None:
         """Make a host an exit, and wait until it has followed. It then answers for the Internet."""
@@ -290,7 +296,7 @@ class Lab:
 
     def registered_addresses(self, host: Host) -> list[str]:
         """Return the underlay addresses in the mapping of a host."""
-        mapping = self.state.mappings[0, prefix_to_bytes(host.prefixes[0])]
+        mapping = self.state.mappings[host.instance, prefix_to_bytes(host.prefixes[0])]
         return [str(ip_address(locator.address)) for locator in mapping.locators]
 
     def _peer_number(self, host: Host) -> int:

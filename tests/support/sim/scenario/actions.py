@@ -1,0 +1,252 @@
+"""All that can happen in the random scenario. An action returns a description of itself.
+
+To add a feature or a fault, write its action, list it in ACTIONS, and end the fault in ``heal``.
+"""
+
+from collections.abc import Callable
+from ipaddress import ip_address
+from typing import TypeAlias
+
+from support.builders.policies import policy_commands, rule
+from support.builders.state_machine import ORIGIN
+from support.sim.agents.cluster import Responder
+from support.sim.agents.host import Host
+from support.sim.agents.network import Fault
+from support.sim.scenario.site import PRINTER, TAGS, TENANT, Rule, Site
+from wgmap_cluster.state.commands import SetPolicy, SetSuspended, SuspendInstance
+
+Action: TypeAlias = Callable[[Site, Host], object]
+PORTS = "tcp/22", "tcp/5432", "udp/53"
+LOST_KINDS = (
+    "data.init",
+    "data.response",
+    "data.data",
+    "early",
+    "ctl.init",
+    "ctl.data.request",
+    "ctl.data.reply",
+    "ctl.data.register",
+    "ctl.data.notify",
+    "ctl.data.push",
+    "ctl.data.ack",
+)
+
+# Traffic
+
+
+def ping(site: Site, host: Host) -> object:
+    peer = site.rng.choice(site.neighbours(host))
+    interval_s, count = site.rng.choice(((0.0, 1), (0.0, 130), (0.5, 20)))
+    host.app.ping_every(interval_s, peer.eid, count)
+    return f"{host} to {peer}, {count} times"
+
+
+def ping_the_lan(site: Site, _: Host) -> object:
+    client = site.rng.choice(site.clients)
+    client.app.ping_every(0.5, PRINTER, 10)
+    return client
+
+
+# Hosts
+
+
+def move(site: Site, host: Host) -> object:
+    """Give a host a new public address, or restart its NAT with or without a new address."""
+    nat = site.lab.network.gateways.get(host.address)
+    if nat is None:
+        host.move(f"192.0.2.{next(site.numbers) + 1}")
+    elif nat.kind == "firewall" or nat.upstream:
+        nat.restart()
+    else:
+        nat.restart(ip_address(f"198.51.100.{next(site.numbers)}"))
+    return host
+
+
+def reboot(site: Site, host: Host) -> object:
+    host.reboot(new_key=site.rng.choice((None, next(site.numbers))))
+    host.set_group_address(has_address=host is site.master)
+    return host
+
+
+def rotate_key(site: Site, host: Host) -> object:
+    host.rotate(next(site.numbers))
+    return host
+
+
+def restart_agent(_: Site, host: Host) -> object:
+    host.start()
+    return host
+
+
+def stop_agent(_: Site, host: Host) -> object:
+    host.stop()
+    return host
+
+
+def slow_agent_down(site: Site, host: Host) -> object:
+    host.message_cost_s = site.rng.choice((0.001, 0.02))
+    host.dump_wait_s = site.rng.choice((0.0, 0.3))
+    return host
+
+
+def flush_kernel(_: Site, host: Host) -> object:
+    host.flush_kernel()
+    return host
+
+
+def forget_peer(site: Site, host: Host) -> object:
+    peer = site.rng.choice(site.neighbours(host))
+    if host.is_running:
+        host.call(host.agent.forget, peer.eid)
+    return f"{host} forgets {peer}"
+
+
+def fail_over(site: Site, _: Host) -> object:
+    """Move the group's address to the other member."""
+    site.master.set_group_address(has_address=False)
+    site.master = next(member for member in site.members if member is not site.master)
+    site.master.set_group_address(has_address=True)
+    return site.master
+
+
+# The network and the servers
+
+
+def lose_messages(site: Site, _: Host) -> object:
+    fault = Fault(site.rng.choice(LOST_KINDS), count=site.rng.choice((1, 3, 20)))
+    site.lab.network.faults.append(fault)
+    return f"{fault.count} of {fault.kind}"
+
+
+def set_loss(site: Site, _: Host) -> object:
+    network = site.lab.network
+    network.loss = site.rng.choice((0.0, 0.05, 0.3))
+    network.jitter_s = site.rng.choice((0.0, 0.005, 0.03))
+    return f"{network.loss:.0%}, with {network.jitter_s} s of jitter"
+
+
+def kill_server(site: Site, _: Host) -> object:
+    server = site.rng.choice(site.lab.servers)
+    server.die()
+    return server
+
+
+def cut_server_off(site: Site, _: Host) -> object:
+    server = site.rng.choice(site.lab.servers)
+    server.cut_off()
+    return server
+
+
+def restart_server(site: Site, _: Host) -> object:
+    server = site.rng.choice(site.lab.servers)
+    _bring_back(site, server)
+    return server
+
+
+def _bring_back(site: Site, server: Responder) -> None:
+    server.revive()
+    server.is_cut_off = False
+    server.restart()
+    if not site.has_quorum:
+        server.set_lease(0.0)
+
+
+def toggle_quorum(site: Site, _: Host) -> object:
+    site.has_quorum = not site.has_quorum
+    if site.has_quorum:
+        site.lab.regain_quorum()
+        return "regained"
+    site.lab.lose_quorum()
+    return "lost"
+
+
+# Commands, which need a quorum
+
+
+def change_policy(site: Site, host: Host) -> object:
+    """Put up to four random rules in force in a host's instance, or remove its policy."""
+    rng = site.rng
+    if host.instance in site.policies and rng.random() < 0.3:
+        del site.policies[host.instance]
+        site.commit(SetPolicy(host.instance, b"", "", ORIGIN))
+        return f"none in instance {host.instance}"
+    count = rng.choice((0, 2, 3, 4, 4))
+    rules = [Rule(rng.choice(TAGS), rng.choice(TAGS), rng.choice(PORTS)) for _ in range(count)]
+    site.policies[host.instance] = rules
+    text = "".join(rule(f"r{number}", *each) for number, each in enumerate(rules))
+    for command in policy_commands(text, host.instance):
+        site.commit(command)
+    return f"{rules} in instance {host.instance}"
+
+
+def change_tag(site: Site, host: Host) -> object:
+    site.tag(host)
+    return f"{host} is {site.tags[host]}"
+
+
+def toggle_suspension(site: Site, host: Host) -> object:
+    is_suspended = host not in site.suspended_hosts
+    if is_suspended:
+        site.suspended_hosts.append(host)
+    else:
+        site.suspended_hosts.remove(host)
+    site.commit(SetSuspended(host.name, host.instance, is_suspended, ORIGIN))
+    return f"{host}: {is_suspended}"
+
+
+def toggle_tenant(site: Site, _: Host) -> object:
+    site.suspended_instances ^= {TENANT}
+    is_suspended = TENANT in site.suspended_instances
+    site.commit(SuspendInstance(TENANT, is_suspended, ORIGIN))
+    return f"suspended: {is_suspended}"
+
+
+def expire(site: Site, host: Host) -> object:
+    """Withdraw a host's mappings, as the leader does if it has not renewed them for hours."""
+    if site.is_served(host) and site.lab.records_of(host):
+        site.lab.expire(host)
+        site.expired.append(host)
+    return host
+
+
+def revoke(site: Site, _: Host) -> object:
+    """Revoke the last client, whose agent then goes on as a thief's would."""
+    host = site.clients[-1]
+    if host not in site.revoked:
+        site.revoked.append(host)
+        site.lab.revoke(host.number)
+    return host
+
+
+# An action that is listed several times is chosen that much more often.
+ACTIONS: tuple[Action, ...] = (
+    *(ping, ping, ping, ping, ping, ping_the_lan),
+    *(move, move, reboot, rotate_key, restart_agent, stop_agent, slow_agent_down),
+    *(flush_kernel, forget_peer, fail_over),
+    *(lose_messages, set_loss, kill_server, cut_server_off, restart_server, toggle_quorum),
+)
+COMMANDS: tuple[Action, ...] = (
+    *(change_policy, change_policy, change_policy, change_policy, change_policy, change_tag),
+    *(toggle_suspension, toggle_suspension, toggle_tenant, expire, revoke),
+)
+
+
+def heal(site: Site) -> None:
+    """End all faults. The operator's changes stay."""
+    lab = site.lab
+    lab.network.loss = 0.0
+    lab.network.jitter_s = 0.0
+    lab.network.faults.clear()
+    site.has_quorum = True
+    lab.regain_quorum()
+    for server in lab.servers:
+        if server.is_cut_off:
+            _bring_back(site, server)
+    lab.revive_servers()
+    for host in lab.hosts:
+        host.message_cost_s = 0.0
+        host.dump_wait_s = 0.0
+        # An agent would notice an expiry only at its next renewal, minutes later.
+        if not host.is_running or host in site.expired:
+            host.start()
+    site.expired.clear()

@@ -1,0 +1,100 @@
+"""The promises by which the random scenario is judged, besides the lab's own ``Invariants``.
+
+The numbers are those of the invariants in docs/architecture.md.
+"""
+
+from ipaddress import ip_network
+
+from support.sim.agents.host import Host
+from support.sim.scenario.site import GROUP, PRINTER, Site
+
+PINGS = 8  # to each peer, one a second
+QUIET_S = 120.0  # A tunnel that does not come up holds its packets for 90 s.
+ANSWERED = 2  # The last pings must all be answered; earlier ones may have to repair the tunnel.
+
+
+def check_tenants_apart(site: Site) -> None:
+    """10: no host has a peer of another instance, or has received a packet from one."""
+    for host in site.lab.hosts:
+        for stranger in site.lab.hosts:
+            if stranger.instance != host.instance:
+                assert stranger.data_key not in host.data.peers, f"{host} knows {stranger}"
+                leaked = stranger.app.pings.keys() & host.app.received
+                assert not leaked, f"{host} has packets of {stranger}"
+
+
+def check_mappings(site: Site) -> None:
+    """2 and 12: the log has each host's last key and address, and the right holder."""
+    lab = site.lab
+    for host in filter(site.is_served, lab.hosts):
+        keys = {locator.key for record in lab.records_of(host) for locator in record.locators}
+        assert host.data_key in keys, f"the log lacks the key of {host}"
+        # An idle host may notice only after minutes that its NAT has another address.
+        if host.address not in lab.network.gateways:
+            assert lab.registered_addresses(host) == [str(host.address)], f"{host} has moved"
+    if site.is_served(site.master):
+        holder = lab.state.holder(lab.state.peers[GROUP])
+        assert holder is not None, "the group has no holder"
+        assert holder.name == site.master.name, f"{holder.name} holds the group without its address"
+
+
+def check_tunnels(site: Site) -> None:
+    """9 and 11: an open tunnel has no right that has ended, even if it has had no traffic since."""
+    for host in filter(site.is_served, site.lab.hosts):
+        for peer in site.neighbours(host):
+            if host.tunnel_state(peer) in {"up", "silent"}:
+                assert site.may_meet(host, peer), f"{host} keeps its tunnel to {peer}"
+                _check_grants(site, peer, host)
+
+
+def check_traffic(site: Site) -> None:
+    """Every allowed pair talks with exactly its rights (11), and no other pair does (9)."""
+    pings = {
+        (host, peer): host.app.ping_every(1.0, peer.eid, PINGS)
+        for host in site.lab.hosts
+        for peer in site.neighbours(host)
+    }
+    # The group has no tag, so only a site without a policy may use its LAN.
+    has_lan = 0 not in site.policies and site.is_served(site.master)
+    printing = {
+        client: client.app.ping_every(1.0, PRINTER, PINGS)
+        for client in site.clients
+        if has_lan and site.is_served(client)
+    }
+    site.lab.run(PINGS)
+    for (host, peer), numbers in pings.items():
+        if site.may_meet(host, peer):
+            _check_answered(host, peer, numbers)
+            _check_grants(site, host, peer)
+        elif site.is_served(peer) or site.is_served(host):
+            assert not set(numbers) & set(peer.app.received), f"{host} still reaches {peer}"
+    for client, numbers in printing.items():
+        _check_answered(client, site.master, numbers)
+
+
+def check_quiet(site: Site) -> None:
+    """6: once the traffic has ended, no packet waits, and only a NAT gets keepalives."""
+    site.lab.run(QUIET_S)
+    gateways = site.lab.network.gateways
+    for host in site.lab.hosts:
+        assert not host.counter("now.queued_packets"), f"{host} still holds packets"
+        for peer in site.neighbours(host):
+            tunnel = host.data.peers.get(peer.data_key)
+            if tunnel and host.address not in gateways and peer.address not in gateways:
+                assert not tunnel.keepalive_s, f"{host} sends keepalives to {peer}"
+
+
+def _check_answered(host: Host, peer: Host, numbers: list[int]) -> None:
+    last = set(numbers[-ANSWERED:])
+    assert last <= set(peer.app.received), f"{host} does not reach {peer}"
+    assert last <= host.app.answered.keys(), f"{host} gets no answer from {peer}"
+
+
+def _check_grants(site: Site, source: Host, destination: Host) -> None:
+    access = destination.agent.access
+    ports = None
+    if access.is_enforced:
+        grants = access.grants.get(ip_network(source.eid), "").split()
+        ports = {grant for grant in grants if not grant.endswith(",reply")}
+    wanted = site.ports(source, destination)
+    assert ports == wanted, f"{source} may open {ports} at {destination}, and not {wanted}"
