@@ -6,6 +6,7 @@ import logging
 import sys
 import time
 import traceback
+from unittest.mock import patch
 
 from support.sim.scenario.play import play
 
@@ -16,6 +17,8 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10.0, help="0 plays a single seed")
     options = parser.parse_args()
     logging.disable()
+    # As in tests, work is free: a tenant's budget would otherwise follow this machine's speed.
+    patch("wgmap_cluster.rate_limit.thread_time", float).start()
     end = time.monotonic() + 60 * options.minutes
     played = 0
     failed = []
