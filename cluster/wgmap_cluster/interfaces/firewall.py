@@ -27,7 +27,7 @@ from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftsets import Family
 from wgmap.net.nftables.syntax import base_chain
-from wgmap.net.nftables.text_rules import Rules
+from wgmap.net.nftables.text_rules import WholeTable
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.setup import TunnelSpec, interface_index
@@ -160,8 +160,8 @@ class Firewall:
             reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             self._keeper = stack.enter_context(closing(Keeper((CONTROL_TABLE, PORTS_TABLE))))
             self.close = stack.pop_all().close
-        self._control_table = Rules(CONTROL_TABLE, reader, _CONTROL_MODULES, Family.NETDEV)
-        self._ports_table = Rules(PORTS_TABLE, reader, _PORTS_MODULES)
+        self._control_table = WholeTable(CONTROL_TABLE, reader, _CONTROL_MODULES, Family.NETDEV)
+        self._ports_table = WholeTable(PORTS_TABLE, reader, _PORTS_MODULES)
         self._lock = asyncio.Lock()
 
     async def apply(self) -> None:

@@ -116,6 +116,7 @@ def test_a_flush_lets_no_neighbour_pose_as_a_peer(addresses: Addresses) -> None:
 
         with host.entered(), closing(Table("tun", "data")) as table:
             ports = DATA_PORT, CONTROL_PORT
+            host.run("nft", f"add table inet {table.name}_owned")  # as from a saved ruleset
             table.write_rules(chains.source_chains(NAMES, OVERLAY, LOCAL, OWN, ports))
             host.run("nft", "flush ruleset")
             assert first_source() == addresses.local

@@ -286,6 +286,8 @@ async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
                 "flush ruleset",
                 "flush chain netdev wgmap_control relay",
                 "add table netdev wgmap_control { flags dormant; }",
+                "add chain netdev wgmap_control in { policy accept; }",
+                "add chain netdev wgmap_control foreign",
                 saved,  # An operator's saved rules must load, although they double ours.
             ):
                 subprocess.run(["nft", "-f", "-"], input=change, text=True, check=True)  # noqa: ASYNC221

@@ -11,13 +11,12 @@ from collections.abc import Collection, Iterable, Iterator
 
 from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, iter_attributes, nested
 from wgmap.net.nftables.nftmaps import MAX_ELEMENTS
-from wgmap.net.nftables.nftrules import Fields, ListedRule, encode, new_rule
+from wgmap.net.nftables.nftrules import CHAIN_FIELDS, Fields, ListedRule, encode, new_rule
 from wgmap.net.nftables.nftsets import GET_ELEMENTS, NEW_ELEMENTS, NEW_SET, Message, dump, get
 
 _NEW_CHAIN = 3  # types of messages
 _GET_CHAIN = 4
 _GET_SET = 10
-_CHAIN_FIELDS = 3, 4, 5, 7  # name, hook, policy, type
 _SET_FIELDS = 2, 3, 4, 5, 13  # name, flags, key type, key length, notes for nft
 _SET_ID = 10
 _ELEMENTS = 3
@@ -55,7 +54,7 @@ def _names(rule: ListedRule, kind: str, *path: int) -> Iterator[str]:
 
 def _copy_chain(connection: Netlink, table: str, name: str) -> Message:
     found = get(connection, _GET_CHAIN, table, encode({3: name}))
-    return Message(_NEW_CHAIN, encode({key: found[key] for key in _CHAIN_FIELDS if key in found}))
+    return Message(_NEW_CHAIN, encode({key: found[key] for key in CHAIN_FIELDS if key in found}))
 
 
 def _copy_set(connection: Netlink, table: str, name: str, number: int) -> Iterator[Message]:

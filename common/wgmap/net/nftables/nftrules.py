@@ -40,6 +40,7 @@ _ICMPX_ADMIN_PROHIBITED = b"\3"
 _LABEL_BYTES = 16
 _FIB_INTERFACE_NAME = 2  # NFT_FIB_RESULT_OIFNAME
 _FIB_BY_DESTINATION = 2  # NFTA_FIB_F_DADDR
+CHAIN_FIELDS = 3, 4, 5, 7  # attributes of a chain: name, hook, policy, type
 _RULE_CHAIN = 2  # attributes of a rule
 _RULE_EXPRESSIONS = 4
 _RULE_USERDATA = 7
@@ -51,6 +52,7 @@ class _Type(IntEnum):
     GET_TABLE = 1
     DELETE_TABLE = 2
     NEW_CHAIN = 3
+    GET_CHAIN = 4
     NEW_RULE = 6
     GET_RULE = 7
     DELETE_RULE = 8
@@ -419,6 +421,17 @@ def list_rules(
         chain = attributes[_RULE_CHAIN]
         comment = attributes.get(_RULE_USERDATA, b"")[2:]  # after its type and length
         yield ListedRule(_text(chain), attributes.get(_RULE_EXPRESSIONS, b""), _text(comment))
+
+
+def list_chains(connection: Netlink, table: str, family: Family) -> Iterator[list[bytes | None]]:
+    """Yield the CHAIN_FIELDS of each chain of a table. Raises NetworkError.
+
+    The kernel sends the chains of all tables of the family.
+    """
+    for reply in dump(connection, _Type.GET_CHAIN, table, family=family):
+        attributes = netlink.parse_attributes(reply)
+        if _text(attributes[1]) == table:  # NFTA_CHAIN_TABLE
+            yield [attributes.get(key) for key in CHAIN_FIELDS]
 
 
 def read_counter(connection: Netlink, table: str) -> int:

@@ -87,13 +87,16 @@ class Rules:
 
     def _replace_rules(self, text: str) -> None:
         table = self._table
-        definition = f"{table} {{\n{text}\n}}\n"
         try:
-            self._run_nft(f"{table}\nflush {table}\n{definition}")
+            self._run_nft(f"{table}\nflush {table}\n{table} {{\n{text}\n}}\n")
         except NetworkError:
             # A chain or set of ours may exist with another definition. The agent forwards the
             # packets of established tunnels until it has restored the elements.
-            self._run_nft(f"{table}\ndelete {table}\n{definition}")
+            self._recreate(text)
+
+    def _recreate(self, text: str) -> None:
+        table = self._table
+        self._run_nft(f"{table}\ndelete {table}\n{table} {{\n{text}\n}}\n")
 
     def _copy_twinned(self, rules: list[nftrules.ListedRule]) -> list[Message] | None:
         """Return the twin's content, or None if the table is gone again and awaits its repair."""
@@ -113,7 +116,10 @@ class Rules:
         except NetworkError as error:
             if error.errno == errno.EINVAL:  # Linux before 5.13 has no owned tables.
                 return
-            raise
+            if error.errno != errno.EOPNOTSUPP:
+                raise
+            # A saved ruleset has brought back a table of that name without an owner.
+            nftsets.commit(self._reader, {name: nftrules.delete_table()})
         self._reader.set_send_buffer(SEND_BUFFER_BYTES)
         messages = nftrules.delete_table(is_owned=True) + ([new_table, *content] if content else [])
         nftsets.commit(self._reader, {name: messages})
@@ -143,3 +149,21 @@ class Rules:
             reason, _, _ = result.stderr.partition("\n")
             modules = f"which needs the kernel modules {self._modules}"
             raise NetworkError(f"nft, {modules}: {reason}", errno.EINVAL)
+
+
+class WholeTable(Rules):
+    """A table whose elements need not last: it is compared with its chains, and written anew."""
+
+    _written_chains: list[list[bytes | None]] | None = None
+
+    def read_rules(self) -> str | None:
+        """Like ``Rules.read_rules``; a further chain, or another policy, is a difference too."""
+        text = super().read_rules()
+        return text if text is None or self._list_chains() == self._written_chains else OTHER_RULES
+
+    def _replace_rules(self, text: str) -> None:
+        self._recreate(text)
+        self._written_chains = self._list_chains()
+
+    def _list_chains(self) -> list[list[bytes | None]]:
+        return list(nftrules.list_chains(self._reader, self.name, self._family))
