@@ -42,9 +42,7 @@ async def guard(config: AgentConfig) -> bool:
         rules = await kernel.network.rules()
         underlay = await desired.read_underlay(config, kernel.network, (), rules)
         chains = exit_guard.chains(config, underlay.networks)
-        rules_table = kernel.firewall.exit_guard
-        rules_table.twinned = ()  # A twin would end with this command, and an agent may own one.
-        await asyncio.to_thread(rules_table.write_rules, chains)
+        await asyncio.to_thread(kernel.firewall.exit_guard.write_rules, chains)
     return True
 
 

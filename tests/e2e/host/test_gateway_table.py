@@ -130,6 +130,7 @@ def test_a_flush_lets_no_device_into_other_networks(is_exit: bool) -> None:
         own_prefixes = (*SETTINGS.own_prefixes, ip_network("10.66.200.8/29"))
         settings = SETTINGS._replace(interface=link, is_exit=is_exit, own_prefixes=own_prefixes)
         with gateway.entered(), closing(Table(settings.table)) as table:
+            gateway.run("nft", f"add table inet {settings.table}_owned")  # as from a saved ruleset
             table.rules.write_rules(table.render(SETTINGS, ()))  # The twin must follow a change.
             table.rules.write_rules(table.render(settings, ()))
             assert reached() == set()

@@ -96,34 +96,6 @@ def test_a_neighbour_cannot_pose_as_a_peer(link: Link, addresses: Addresses, por
         assert {receiver.recvfrom(1)[1][0] for _ in expected} == expected
 
 
-@pytest.mark.parametrize("addresses", [IPV4, IPV6], ids=["ipv4", "ipv6"])
-def test_a_flush_lets_no_neighbour_pose_as_a_peer(addresses: Addresses) -> None:
-    """Nothing repairs the table here, so only its owned twin can drop the forged packet."""
-    with netbed("wf") as bed:
-        host, neighbour = bed.namespace("h"), bed.namespace("n")
-        length = 24 if addresses is IPV4 else 64
-        ends = [f"{addresses.host}/{length}"], [f"{addresses.neighbour}/{length}"]
-        port, _ = bed.veth(host, neighbour, *ends)
-        host.run("sysctl", "-w", *(f"net.ipv4.conf.{x}.rp_filter=0" for x in ("all", port)))
-        neighbour.run("ping", "-c1", "-W60", addresses.host)  # Packets now keep their order.
-
-        def first_source() -> str:
-            with bound(host, addresses.family, addresses.host) as receiver:
-                for source in (addresses.peer, addresses.local):
-                    with bound(neighbour, addresses.family, source) as sender:
-                        sender.sendto(b"?", receiver.getsockname())
-                return str(receiver.recvfrom(1)[1][0])
-
-        with host.entered(), closing(Table("tun", "data")) as table:
-            ports = DATA_PORT, CONTROL_PORT
-            host.run("nft", f"add table inet {table.name}_owned")  # as from a saved ruleset
-            table.write_rules(chains.source_chains(NAMES, OVERLAY, LOCAL, OWN, ports))
-            host.run("nft", "flush ruleset")
-            assert first_source() == addresses.local
-            table.write_rules(None)
-            assert first_source() == addresses.peer, "the twin goes with its table"
-
-
 def assert_next_message_is_honest(link: Link, addresses: Addresses, port: DataPort) -> None:
     with bound(link.neighbour, addresses.family, addresses.neighbour, 7) as sender:
         sender.sendto(EARLY, (addresses.host, DATA_PORT))

@@ -20,10 +20,6 @@ HOST_SETS = frozenset(
 )
 NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
 MASQUERADE_MODULES = "nft_ct, nft_chain_nat and nft_masq"
-# The base chains that confine peers, neighbours or programs. They also have an owned twin.
-CONFINING_CHAINS = "sources", "destinations", "control"
-EXIT_CHAINS = ("forwarded",)
-EXIT_GUARD_CHAINS = "leaks", "arrivals"
 
 
 def table_name(tun: str) -> str:
@@ -50,16 +46,10 @@ class Table(Rules):
             self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             access = AccessFilter(f"{table_name(tun)}_access", data)
             self.access = stack.enter_context(closing(access))
-            super().__init__(
-                table_name(tun), reader, "nf_tables and nft_limit", twinned=CONFINING_CHAINS
-            )
+            super().__init__(table_name(tun), reader, "nf_tables and nft_limit")
             self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
-            self.masquerade = Rules(
-                f"{self.name}_nat", reader, MASQUERADE_MODULES, twinned=EXIT_CHAINS
-            )
-            self.exit_guard = Rules(
-                f"{self.name}_exit", reader, "nft_ct", twinned=EXIT_GUARD_CHAINS
-            )
+            self.masquerade = Rules(f"{self.name}_nat", reader, MASQUERADE_MODULES)
+            self.exit_guard = Rules(f"{self.name}_exit", reader, "nft_ct")
             tables = self, self.name_service, self.masquerade, self.exit_guard
             self.rules_by_table = {rules.name: rules for rules in tables}
             keeper = Keeper((*self.rules_by_table, access.name), (self._writer.port, access.port))

@@ -42,7 +42,7 @@ class Rules:
         self._reader = reader
         self._modules = modules
         self._family = family
-        self.twinned = twinned
+        self._twinned = twinned
         self._has_twin = False
         self._table = f"table {family.name.lower()} {name}"  # in nft's syntax
         # The last ``write_rules``: the kernel's encoding of the rules, and our text.
@@ -100,7 +100,7 @@ class Rules:
 
     def _copy_twinned(self, rules: list[nftrules.ListedRule]) -> list[Message] | None:
         """Return the twin's content, or None if the table is gone again and awaits its repair."""
-        chains = sorted({rule.chain for rule in rules}.intersection(self.twinned))
+        chains = sorted({rule.chain for rule in rules}.intersection(self._twinned))
         with suppress_errno(errno.ENOENT):
             return copy_chains(self._reader, self.name, rules, chains) if rules else None
         return None
