@@ -90,10 +90,15 @@ async def test_connections_are_limited_and_udp_goes_on(
         writer.close()
 
 
+@pytest.fixture
+def low_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns_listener, "MAX_QUERIES_PER_S", 5)
+
+
+@pytest.mark.usefixtures("low_limit")
 async def test_udp_and_tcp_share_a_rate_limit(
     queries: list[Message], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dns_listener, "MAX_QUERIES_PER_S", 5)
     for second in (1, 2):
         monkeypatch.setattr(dns_listener, "now", lambda second=second: second)
         with socket.socket(type=socket.SOCK_DGRAM) as client:
