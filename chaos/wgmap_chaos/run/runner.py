@@ -153,6 +153,7 @@ class _Run:
                 gateways.observed(self._lab, self._record),
             ):
                 async with self._probing(), self._load(), self._tenant.attacking(self._servers):
+                    await self._hostile.wait_until_under_way()
                     await asyncio.sleep(self._scenario.run.warm_s)
                     await self._injector().run(self._scenario.run.minutes * 60)
                     healed_at = now()

@@ -37,7 +37,7 @@ SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_pre
 SUBNETS6: Sequence[IPNetwork] = list(ip_network("fd66::bad:0:0/106").subnets(new_prefix=112))
 FIRST_LIFE_S = 4.0  # one revocation falls into the warm-up, where no fault excuses a delay
 LIFE_S = (5.0, 30.0)
-CONNECT_ROUNDS = 10  # for the last peer, so that faults cannot leave a run without any session
+CONNECT_ROUNDS = 30  # for the first peer; agents behind NATs may never have a session with it
 CONNECT_TRIES = 4
 CONNECT_INTERVAL_S = 0.55  # a tunnel initiates at most twice a second
 DUMP_INTERVAL_S = 1.0
@@ -117,6 +117,7 @@ class HostilePeers:
         self._key_owners: dict[bytes, str] = {}
         self._subnet_owners: dict[IPNetwork, str] = {}
         self._connected: set[str] = set()  # the peers that an agent has had a session with
+        self._is_under_way = asyncio.Event()
         self._stopped = asyncio.Event()
 
     def set_servers(self, servers: Sequence[ServerEndpoint]) -> None:
@@ -125,6 +126,10 @@ class HostilePeers:
         if self._client is not None:
             self._client.set_servers(servers)
 
+    async def wait_until_under_way(self) -> None:
+        """Wait until the first peer has had a session, which faults could prevent for all peers."""
+        await self._is_under_way.wait()
+
     def stop(self) -> None:
         """Revoke the current peer, and enrol no other; call it once all faults are healed."""
         self._stopped.set()
@@ -132,6 +137,7 @@ class HostilePeers:
     async def run(self, rate: float) -> None:
         """Run until stopped; ``rate``: datagrams per second, 0 for no hostile peers."""
         if not rate:
+            self._is_under_way.set()
             return
         async with asyncio.TaskGroup() as tasks:
             peers_task = tasks.create_task(self._run_peers(rate))
@@ -193,20 +199,29 @@ class HostilePeers:
             "control_key": str(client.identity.key.public),
         }
         await self._change(rng, Op.ENROL, name, "/v1/peers", enrolment)
+        if not self._is_under_way.is_set():
+            await self._get_first_session(client, rate, rng)
+            self._is_under_way.set()
         end = now() + life_s
         while now() < end and not self._stopped.is_set():
             await client.send(attacker.attack() if client.accepted else attacker.introduce(), rate)
-        for attempt in range(CONNECT_ROUNDS):
-            # Without the peer's consent, an agent takes longer than a round to install a new key.
-            await client.send(attacker.introduce(keeps_key=attempt > 0), rate)
-            await self._connect(client, rng)
-            await self._dump_all()
-            if self._connected or not self._stopped.is_set():
-                break
+        await client.send(attacker.introduce(), rate)
+        await self._connect(client, rng)
         await client.send(attacker.hide(), rate)
         await self._change(rng, Op.REVOKE, name, f"/v1/peers/{name}/revoke", {})
         await client.send(attacker.introduce(), rate)  # a revoked peer does not stop by itself
         self._record(HostilePeer(name=name, sent=client.sent, accepted=len(client.accepted)))
+
+    async def _get_first_session(self, client: HostileClient, rate: float, rng: Random) -> None:
+        """Behave well until an agent has a session with the peer.
+
+        Attacks can rule that out: they use up the peer's nonces and shares, and change its key.
+        """
+        for _ in range(CONNECT_ROUNDS):
+            await client.send(client.attacker.introduce(keeps_key=True), rate)
+            await self._connect(client, rng)
+            if self._connected:
+                return
 
     async def _connect(self, client: HostileClient, rng: Random) -> None:
         """Establish a session with each agent: one that has none keeps asking the servers."""
@@ -218,6 +233,7 @@ class HostilePeers:
                 # The device drops this packet for its source address, but it confirms the session.
                 data.broadcast(b"")
                 await asyncio.sleep(CONNECT_INTERVAL_S)
+        await self._dump_all()
 
     async def _change(
         self, rng: Random, op: Op, name: str, path: str, body: dict[str, object]
