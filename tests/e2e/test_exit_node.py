@@ -30,6 +30,7 @@ from support.connections import Outcome, attempt, drain, listening, never_limit_
 from support.flows import transfer
 from support.lab import COMMAND_S, Lab, execute, program, running_lab
 from support.netns import Namespace, Netbed, netbed, paused
+from support.owned_twins import empty_twin_chain
 from support.signals import kill
 from support.waiting import wait_until
 from wgmap_agent.config import load
@@ -218,9 +219,12 @@ def idle_agent(host: Namespace) -> int | None:
 @contextmanager
 def without_chain(host: Namespace, chain: str, table_suffix: str = "") -> Iterator[None]:
     """Pause a host's agent, and empty one of its chains. The agent then repairs that."""
-    name = f"chain inet {main_table(host)}{table_suffix} {chain}"
-    with paused(wait_until(lambda: idle_agent(host), "the agent has written its rules")):
+    table = main_table(host) + table_suffix
+    name = f"chain inet {table} {chain}"
+    pid = wait_until(lambda: idle_agent(host), "the agent has written its rules")
+    with paused(pid):
         host.run("nft", f"flush {name}")
+        empty_twin_chain(host, pid, table, chain)
         yield
     wait_until(lambda: "drop" in host.run("nft", f"list {name}"), f"{name} is back")
 

@@ -9,7 +9,8 @@ from wgmap.addresses import IPNetwork
 
 def up_prefixes(namespace: Namespace) -> set[IPNetwork]:
     """Return the prefixes in the agent's up sets, as the program nft lists them."""
-    listing = json.loads(namespace.run("nft", "-j", "list", "ruleset"))["nftables"]
+    # For a whole ruleset with an owned table, Debian 12's nft prints invalid JSON.
+    listing = json.loads(namespace.run("nft", "-j", "list", "sets"))["nftables"]
     sets = [item["set"] for item in listing if "set" in item]
     return {
         ipaddress.ip_network(f"{address}/{nft_set['name'].partition('_')[2]}")

@@ -30,7 +30,7 @@ from wgmap.net.nftables.syntax import (
     meters,
     over_rate,
 )
-from wgmap.net.nftables.text_rules import Rules
+from wgmap.net.nftables.text_rules import Rules, twinned
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway.settings import Settings
@@ -335,7 +335,7 @@ class Table:
             keeper = Keeper([name], (self._reader.port, self._writer.port))
             self.keeper = stack.enter_context(closing(keeper))
             self.close = stack.pop_all().close
-        self.rules = Rules(name, self._reader, MODULES, twinned=CONFINING_CHAINS)
+        self.rules = Rules(name, self._reader, MODULES)
         self._prefix_sets = set(_HOST_SETS)  # Each needs a rule. They are never removed.
 
     def render(self, settings: Settings, local_networks: Collection[IPNetwork]) -> str:
@@ -348,6 +348,7 @@ class Table:
             + forward_chains(settings, local_networks)
             + input_chains(settings)
             + outer_chains(settings)
+            + twinned(*CONFINING_CHAINS)
         )
 
     def expect(self, prefixes: Iterable[IPNetwork]) -> bool:

@@ -23,6 +23,7 @@ from wgmap.internet import DEFAULT_ROUTES, subtract
 from wgmap.lisp.messages import MAX_TTL_MINUTES
 from wgmap.net.errors import suppress_errno
 from wgmap.net.iproute import Network
+from wgmap.net.nftables.text_rules import twinned
 from wgmap.net.routes import MIN_MTU, SCOPE_UNIVERSE, Address, Link, Rule
 from wgmap.net.udp import source_towards
 from wgmap.wg.keys import PublicKey
@@ -284,11 +285,20 @@ async def base_state(
         + chains.fragment_chain(config.control.interface)
         + chains.tunnel_chain(kernel.names, *ports)
         + chains.message_chains(kernel.names, config.data.port, config.tun.mtu)
+        + _twin(agent)
     )
     if name_chains:
         state[Kind.FIREWALL, kernel.firewall.name_service.name] = name_chains
     state |= _nat_and_exit_state(config, agent, underlay, host_rules, kernel.firewall)
     return underlay, state
+
+
+def _twin(agent: Identity) -> str:
+    """Ask for an owned twin on a host that forwards, whose table keeps peers out of other networks.
+
+    Other hosts do without, because an owned table breaks tools that save or list the ruleset.
+    """
+    return twinned(*chains.CONFINING_CHAINS) if agent.networks or agent.is_exit else ""
 
 
 def _pool_chain(config: AgentConfig, agent: Identity) -> str:
@@ -312,5 +322,6 @@ def _nat_and_exit_state(
     if agent.exit_node:
         rules = routing.exit_rules(config, host_rules, underlay.networks)
         state |= {(Kind.RULE, rule): True for rule in rules}
-        state[Kind.FIREWALL, tables.exit_guard.name] = exit_guard.chains(config, underlay.networks)
+        guard = exit_guard.chains(config, underlay.networks)
+        state[Kind.FIREWALL, tables.exit_guard.name] = guard + twinned(*exit_guard.CONFINING_CHAINS)
     return state

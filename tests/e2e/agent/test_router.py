@@ -8,6 +8,7 @@ import pytest
 
 from support.flows import PORT, exchange
 from support.lanes import drill, slow
+from support.netns import paused
 from support.processes.agents import OVERLAY, AgentHost, Sections
 from support.processes.fleet import Fleet, fleet
 from support.waiting import TIMEOUT_S, eventually
@@ -114,8 +115,7 @@ async def test_a_peer_reaches_no_other_network_behind_a_router(tmp_path: Path) -
         await exchange(sender.namespace, router.lan, public, 5)
         await eventually(lambda: [peer["state"] for peer in router.status()["peers"]] == ["up"])
         await eventually(lambda: [peer["state"] for peer in sender.status()["peers"]] == ["up"])
-        for agent in bed.agents:  # Their tunnel and their rules stay.
-            await asyncio.to_thread(agent.terminate)
+        await asyncio.to_thread(sender.terminate)  # Its tunnel stays.
         key = sender.namespace.run("wg", "show", sender.data, "peers").strip()
         sender.namespace.run("wg", "set", sender.data, "peer", key, "allowed-ips", "0.0.0.0/0")
         sender.namespace.run("nft", "flush", "ruleset")
@@ -134,5 +134,12 @@ async def test_a_peer_reaches_no_other_network_behind_a_router(tmp_path: Path) -
             listener.settimeout(TIMEOUT_S)
             listener.bind(("", PORT))
             assert await first_to_arrive() == public
+            assert router.process is not None
+            with paused(router.process.pid):
+                router.namespace.run("nft", "flush", "ruleset")
+                assert await first_to_arrive() == public, "no flush removes the owned twin"
+            await eventually(lambda: "chain overlay" in router.namespace.run("nft", "list chains"))
+            await asyncio.to_thread(router.terminate)
+            assert await first_to_arrive() == public, "the rules outlast the agent"
             router.namespace.run("nft", "flush", "ruleset")
             assert await first_to_arrive() == private, "only the router's rules were in the way"

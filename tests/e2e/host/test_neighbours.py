@@ -16,6 +16,7 @@ from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.net import rawport
 from wgmap.net.nftables.syntax import base_chain
+from wgmap.net.nftables.text_rules import twinned
 from wgmap_agent.core.types import Interface
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.firewall import chains
@@ -94,6 +95,34 @@ def test_a_neighbour_cannot_pose_as_a_peer(link: Link, addresses: Addresses, por
             with bound(link.neighbour, addresses.family, source) as sender:
                 sender.sendto(bytes(2000), (addresses.host, port))
         assert {receiver.recvfrom(1)[1][0] for _ in expected} == expected
+
+
+@pytest.mark.parametrize("addresses", [IPV4, IPV6], ids=["ipv4", "ipv6"])
+def test_a_flush_lets_no_neighbour_pose_as_a_peer(addresses: Addresses) -> None:
+    """Nothing repairs the table here, so only its owned twin can drop the forged packet."""
+    with netbed("wf") as bed:
+        host, neighbour = bed.namespace("h"), bed.namespace("n")
+        length = 24 if addresses is IPV4 else 64
+        ends = [f"{addresses.host}/{length}"], [f"{addresses.neighbour}/{length}"]
+        port, _ = bed.veth(host, neighbour, *ends)
+        host.run("sysctl", "-w", *(f"net.ipv4.conf.{x}.rp_filter=0" for x in ("all", port)))
+        neighbour.run("ping", "-c1", "-W60", addresses.host)  # Packets now keep their order.
+
+        def first_source() -> str:
+            with bound(host, addresses.family, addresses.host) as receiver:
+                for source in (addresses.peer, addresses.local):
+                    with bound(neighbour, addresses.family, source) as sender:
+                        sender.sendto(b"?", receiver.getsockname())
+                return str(receiver.recvfrom(1)[1][0])
+
+        with host.entered(), closing(Table("tun", "data")) as table:
+            ports = DATA_PORT, CONTROL_PORT
+            rules = chains.source_chains(NAMES, OVERLAY, LOCAL, OWN, ports)
+            table.write_rules(rules + twinned(*chains.CONFINING_CHAINS))
+            host.run("nft", "flush ruleset")
+            assert first_source() == addresses.local
+            table.write_rules(None)
+            assert first_source() == addresses.peer, "the twin goes with its table"
 
 
 def assert_next_message_is_honest(link: Link, addresses: Addresses, port: DataPort) -> None:

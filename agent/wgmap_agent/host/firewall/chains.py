@@ -45,6 +45,7 @@ LINK_SCOPE = tuple(
     )
 )
 _DHCP_CLIENT = ipaddress.ip_network("0.0.0.0/32")
+CONFINING_CHAINS = "sources", "destinations", "pools", "control"
 
 
 def overlay_chains(

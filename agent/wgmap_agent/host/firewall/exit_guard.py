@@ -14,6 +14,7 @@ from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
 
 DHCP_CLIENT_PORT = 68  # A lease is renewed at its server, which may be beyond the link.
 DHCP_SERVER_PORT = 67
+CONFINING_CHAINS = "leaks", "arrivals"
 
 
 def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:

@@ -13,6 +13,7 @@ from wgmap.net.nftables.syntax import (
     chain,
     interfaces,
 )
+from wgmap.net.nftables.text_rules import twinned
 from wgmap_agent.core.types import Identity
 
 # Masquerading keeps a client's source port if it can. With the port of a tunnel or a service of the
@@ -64,4 +65,5 @@ def _exit_chains(data: str, identity: Identity) -> str:
             f'oifname "{data}" goto inbound',
             *address_rules("saddr", identity.overlay, "goto outbound"),
         )
+        + twinned("forwarded")
     )

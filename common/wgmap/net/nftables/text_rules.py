@@ -6,7 +6,6 @@ It ends with our socket, and then the table itself goes on alone (see ``twin_tab
 
 import errno
 import subprocess
-from collections.abc import Collection
 from functools import partial
 
 from wgmap.net.errors import NetworkError, suppress_errno
@@ -19,30 +18,31 @@ from wgmap.net.nftables.twin_tables import SEND_BUFFER_BYTES, owned_name
 OTHER_RULES = "# not written by this process"
 NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
 MAX_WRITE_ATTEMPTS = 3  # The last one counts, because some hosts change other tables all the time.
+_TWINNED = "# twinned:"  # a comment to nft
+
+
+def twinned(*chains: str) -> str:
+    """Return the line by which the text of an inet table asks for a twin of these base chains.
+
+    Packets pass both copies, so these chains and their sets must have no state.
+    """
+    return f"{_TWINNED} {' '.join(chains)}\n"
 
 
 class Rules:
     """The rules of a table. The program nft writes them. Methods raise NetworkError."""
 
     def __init__(
-        self,
-        name: str,
-        reader: Netlink,
-        modules: str,
-        family: Family = Family.INET,
-        *,
-        twinned: Collection[str] = (),
+        self, name: str, reader: Netlink, modules: str, family: Family = Family.INET
     ) -> None:
         """``modules`` names the kernel modules that the rules need, for errors.
 
-        The base chains ``twinned`` of an inet table get a twin, which ``reader`` owns. Packets pass
-        both, so these chains and their sets must have no state.
+        ``reader`` becomes the owner of the table's twin, if it has one.
         """
         self.name = name
         self._reader = reader
         self._modules = modules
         self._family = family
-        self._twinned = twinned
         self._has_twin = False
         self._table = f"table {family.name.lower()} {name}"  # in nft's syntax
         # The last ``write_rules``: the kernel's encoding of the rules, and our text.
@@ -73,7 +73,7 @@ class Rules:
             generation = self._read_generation()
             self._replace_rules(text)
             rules = self._list_rules()
-            twin = self._copy_twinned(rules)
+            twin = self._copy_twinned(text, rules)
             if self._read_generation() == generation + 1:
                 break
         if twin is not None:
@@ -98,9 +98,10 @@ class Rules:
         table = self._table
         self._run_nft(f"{table}\ndelete {table}\n{table} {{\n{text}\n}}\n")
 
-    def _copy_twinned(self, rules: list[nftrules.ListedRule]) -> list[Message] | None:
+    def _copy_twinned(self, text: str, rules: list[nftrules.ListedRule]) -> list[Message] | None:
         """Return the twin's content, or None if the table is gone again and awaits its repair."""
-        chains = sorted({rule.chain for rule in rules}.intersection(self._twinned))
+        names, _, _ = text.partition(_TWINNED)[2].partition("\n")
+        chains = sorted({rule.chain for rule in rules}.intersection(names.split()))
         with suppress_errno(errno.ENOENT):
             return copy_chains(self._reader, self.name, rules, chains) if rules else None
         return None
