@@ -465,8 +465,10 @@ class Agent:
     def _is_save_due(self, now: float) -> bool:
         """Return whether to write the saved state. Only changes of the known peers may wait."""
         saved = self._saved
+        if saved == self._on_disk:
+            return False
         is_urgent = saved != replace(self._on_disk, peers=saved.peers)
-        return is_urgent or (saved != self._on_disk and now >= self._saved_at + SAVE_INTERVAL_S)
+        return is_urgent or now >= self._saved_at + SAVE_INTERVAL_S
 
     # Coordination of the components
 
