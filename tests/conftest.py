@@ -1,6 +1,7 @@
 """Settings for all tests: containment, scheduling, priorities and failure reports."""
 
 import fcntl
+import gc
 import logging
 import os
 import signal
@@ -16,7 +17,10 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 
 from support import contained, diagnostics
+from wgmap.daemon import collector
 from wgmap_cluster import rate_limit
+
+OBJECTS_PER_COLLECTION = 20_000  # Simulations make many objects; the interpreter's default is 700.
 
 # A busy machine must not fail a test.
 settings.register_profile("wgmap", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -33,6 +37,14 @@ def pytest_configure(config: pytest.Config) -> None:
     if not _is_worker(config):
         with suppress(PermissionError):  # An earlier run as root owns the file.
             FAILURES.unlink(missing_ok=True)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the modules and the thousands of tests out of all garbage collections."""
+    gc.set_threshold(OBJECTS_PER_COLLECTION)
+    with collector.importing():
+        return (yield)
 
 
 @pytest.fixture(autouse=True)

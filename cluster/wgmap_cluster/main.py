@@ -54,7 +54,10 @@ def program() -> None:
 @click.option("--verbose", is_flag=True, help="Log debug messages.")
 def run_server(config: Path, verbose: bool) -> None:
     """Run the server in the foreground."""
-    from wgmap_cluster.supervisor import supervisor  # noqa: PLC0415  # slow to import
+    from wgmap.daemon import collector  # noqa: PLC0415  # slow to import
+
+    with collector.importing():
+        from wgmap_cluster.supervisor import supervisor  # noqa: PLC0415
 
     supervisor.run(config, verbose=verbose)
 

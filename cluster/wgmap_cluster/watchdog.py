@@ -8,18 +8,21 @@ This module is also the launcher of those children::
 
     python -m wgmap_cluster.watchdog SUPERVISOR_PID MODULE ARGUMENTS...
 
-It asks the kernel to kill the process when the supervisor dies, and then runs the module. So no
-orphan keeps answering agents or holding the Raft log.
+It asks the kernel to kill the process when the supervisor dies, and then calls the module's
+``main``. So no orphan keeps answering agents or holding the Raft log.
 """
 
 import asyncio
 import contextlib
 import ctypes
+import importlib
 import os
-import runpy
 import signal
 import sys
+from types import ModuleType
 from typing import NoReturn
+
+from wgmap.daemon import collector
 
 PIPE_VARIABLE = "WGMAP_LIFE_FD"  # the environment variable with the pipe's file descriptor
 HEARTBEAT_INTERVAL_S = 1.0
@@ -47,8 +50,16 @@ async def heartbeat() -> NoReturn:
         await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
 
+def _import_program(name: str) -> ModuleType:
+    """Import the module that ``python -m NAME`` would run."""
+    with collector.importing():
+        module = importlib.import_module(name)
+        is_package = hasattr(module, "__path__")
+        return importlib.import_module(f"{name}.__main__") if is_package else module
+
+
 if __name__ == "__main__":
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != int(sys.argv.pop(1)):
         sys.exit("the supervisor died while this process was starting")
-    runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+    sys.exit(_import_program(sys.argv.pop(1)).main())

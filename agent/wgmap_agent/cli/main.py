@@ -69,8 +69,10 @@ def run_agent(config: Path, verbose: bool, max_log_bytes: int, invitation: Path 
     """Run the agent in the foreground."""
     import asyncio  # noqa: PLC0415
 
-    from wgmap.daemon import log  # noqa: PLC0415
-    from wgmap_agent.daemon import process  # noqa: PLC0415
+    from wgmap.daemon import collector, log  # noqa: PLC0415
+
+    with collector.importing():
+        from wgmap_agent.daemon import process  # noqa: PLC0415
 
     log.setup("wgmap-agent", verbose=verbose, max_bytes=max_log_bytes)
     if invitation is not None:

@@ -9,6 +9,8 @@ import asyncio
 import ctypes
 import gc
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import count
 from typing import NoReturn
 
@@ -20,6 +22,20 @@ POLL_INTERVAL_S = 0.05  # between two checks of the number of new objects
 FULL_GROWTH = 1.25
 M_MMAP_THRESHOLD = -3  # of mallopt(3)
 LARGE_BYTES = 1 << 20  # larger blocks are returned to the system when they are freed
+
+
+@contextmanager
+def importing() -> Iterator[None]:
+    """Collect nothing while a daemon imports its code, and freeze the result.
+
+    Modules never become garbage, and examining them again and again takes a quarter of a start.
+    """
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 async def collect(

@@ -6,7 +6,8 @@ import time
 from wgmap.errors import ExitCode
 from wgmap_cluster import watchdog
 
-if __name__ == "__main__":
+
+def main() -> None:
     watchdog.notify(watchdog.READY)
     time.sleep(0.2)  # The supervisor must read the message before the exit.
     sys.exit(ExitCode.USAGE)

@@ -14,7 +14,7 @@ async def _beat(seconds: float) -> None:
             await watchdog.heartbeat()
 
 
-if __name__ == "__main__":
+def main() -> None:
     asyncio.run(_beat(float(sys.argv[1])))
     while True:
         time.sleep(3600)
