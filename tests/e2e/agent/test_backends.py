@@ -1,11 +1,11 @@
 """Agents with each WireGuard backend. They prefer the kernel's if it exists."""
 
 import asyncio
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from support.builders.policies import rule
 from support.connections import Outcome, attempt, never_limit_icmp
 from support.flows import exchange
 from support.processes.fleet import fleet
@@ -36,11 +36,7 @@ async def test_first_contact_in_both_families(backend: Backend, tmp_path: Path) 
 @pytest.mark.slow
 async def test_grants_are_enforced_in_both_families(backend: Backend, tmp_path: Path) -> None:
     await skip_unless_chosen(backend)
-    async with fleet(tmp_path, 0) as bed:
-        for peer in bed.server.peers.values():
-            peer.records = tuple(
-                replace(record, grants="udp/53 udp/53,reply") for record in peer.records
-            )
+    async with fleet(tmp_path, 0, policy=rule("dns", "*", "*", "udp/53")) as bed:
         ends = bed.a1.namespace.name, bed.a2.namespace.name
         never_limit_icmp(ends[1])
         for _ in ("as early packets", "in the tunnel"):

@@ -54,25 +54,32 @@ def receiver_in(agent: AgentHost, address: ipaddress.IPv6Address, port: int) -> 
         return udp.open_socket(address, port)
 
 
+async def silence_server(bed: Fleet) -> None:
+    """End the server's own notifications, which the agent counts like those of a test."""
+    bed.server.silent = True
+    bed.server.send_lisp(bed.a1.control_address, b"\0")  # It arrives after all that are under way.
+    await eventually(lambda: bed.a1.counter("datagram_malformed"))
+
+
 async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0, count=1) as bed:
         a1 = bed.a1
         server = bed.server
-        [peer] = server.peers.values()
+        await silence_server(bed)
         before = a1.status()["counters"]
         evil = bed.net.bed.namespace("e")
         near, far = bed.net.bed.veth(
             evil, a1.namespace, ["2001:db8:e::2/64"], ["2001:db8:e::1/64"], label="e"
         )
         evil.ip("addr", "add", f"{server.address}/128", "dev", "lo", "nodad")
-        evil.ip("route", "add", f"{peer.address}/128", "via", "2001:db8:e::1", "dev", near)
+        evil.ip("route", "add", f"{a1.control_address}/128", "via", "2001:db8:e::1", "dev", near)
         with evil.entered():
             sender = udp.open_socket(server.address, LISP_PORT)
         # Another socket on the same address shows that the datagram does reach the host.
-        witness = receiver_in(a1, peer.address, LISP_PORT + 1)
+        witness = receiver_in(a1, a1.control_address, LISP_PORT + 1)
         with sender, witness:
             for port in (LISP_PORT, LISP_PORT + 1):
-                sender.sendto(forged_push("10.66.9.9/32"), (str(peer.address), port))
+                sender.sendto(forged_push("10.66.9.9/32"), (str(a1.control_address), port))
             loop = asyncio.get_running_loop()
             async with asyncio.timeout(TIMEOUT_S):
                 assert await loop.sock_recv(witness, 2000) == forged_push("10.66.9.9/32")
@@ -86,11 +93,9 @@ async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) 
 async def test_a_real_notification_is_accepted(tmp_path: Path) -> None:
     """The control for the previous test: the same message is accepted from a server."""
     async with fleet(tmp_path, 0, count=1) as bed:
-        [peer] = bed.server.peers.values()
-        push = codec.decode(forged_push("10.66.9.9/32"))
-        assert isinstance(push, MapNotify)
+        await silence_server(bed)
         before = bed.a1.status()["counters"].get("notification_received", 0)
-        bed.server.push(peer, push.records, push.nonce)
+        bed.server.send_lisp(bed.a1.control_address, forged_push("10.66.9.9/32"))
         await eventually(
             lambda: bed.a1.status()["counters"].get("notification_received", 0) > before
         )

@@ -1,4 +1,4 @@
-"""First contacts between real agents lose no packet. The map server is a fake.
+"""First contacts between real agents lose no packet.
 
 Their latency is asserted in tests/sim/agent/test_first_contact.py.
 """

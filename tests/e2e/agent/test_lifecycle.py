@@ -125,7 +125,7 @@ async def test_a_change_of_address_is_registered_and_the_flow_continues(tmp_path
     async with fleet(tmp_path, 10) as bed:
         await contact(bed)
         a1 = bed.a1
-        peer = next(p for p in bed.server.peers.values() if p.prefixes == a1.prefixes)
+        peer = a1.control_address
         assert bed.server.locators(peer) == set(a1.underlay)
         async with flow(a1.namespace, bed.a2.namespace, bed.a2.eids[0], late_s=0) as moved:
             a1.namespace.ip("addr", "del", f"{a1.underlay[0]}/24", "dev", a1.port)

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from support.fakes.map_server import MapServer
 from support.flows import transfer
 from support.lanes import drill, slow
 from support.netns import Namespace
 from support.processes.agents import AgentHost, World, make_agent, make_server, world
+from support.processes.map_server import MapServer
 from support.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.netns
@@ -62,7 +62,7 @@ async def serving(server: MapServer, *agents: AgentHost):  # type: ignore[no-unt
         await asyncio.gather(*(asyncio.to_thread(agent.start) for agent in agents))
         yield
     finally:
-        await server.close()
+        server.close()
 
 
 async def ping(source: Namespace, target: str, size: int) -> str:

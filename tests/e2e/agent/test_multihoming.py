@@ -68,7 +68,7 @@ async def homes(directory: Path, delay_ms: float, sections: Sections) -> AsyncIt
             await asyncio.gather(*(asyncio.to_thread(agent.start) for agent in (a1, a2)))
             yield Homes(net, a1, a2)
         finally:
-            await server.close()
+            server.close()
 
 
 @pytest.mark.parametrize(

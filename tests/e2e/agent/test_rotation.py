@@ -107,13 +107,12 @@ async def test_a_key_that_changed_unannounced_is_found_by_silence(tmp_path: Path
         a2 = bed.a2
         await contact(bed)
         before = data_peer(a1)
-        peer = next(p for p in bed.server.peers.values() if p.prefixes == a2.prefixes)
-        peer.subscribers.clear()
+        bed.server.lose_subscriptions()
         await asyncio.to_thread(a2.kill)
         await asyncio.to_thread(a2.ask, "down", "--config", str(a2.config))
         (a2.directory / "state" / DATA_KEY).unlink()
         await asyncio.to_thread(a2.start)
-        peer.subscribers.clear()
+        bed.server.lose_subscriptions()
         async with flow(a1.namespace, a2.namespace, a2.eids[0], late_s=0) as traffic:
             await keeps_flowing(traffic)
         # Early packets flow before the tunnel has the new key.

@@ -9,8 +9,9 @@ import pytest
 from support.flows import PORT, exchange
 from support.lanes import drill, slow
 from support.netns import paused
-from support.processes.agents import OVERLAY, AgentHost, Sections
+from support.processes.agents import AgentHost, Sections
 from support.processes.fleet import Fleet, fleet
+from support.processes.map_server import OVERLAY
 from support.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.netns

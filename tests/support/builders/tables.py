@@ -159,6 +159,14 @@ def give(service: Service, datagram: bytes, source: Source, now: float) -> list[
     return list(service.serve(datagram, source, now)) if is_admitted else []
 
 
+def lose_subscriptions(service: Service) -> None:
+    """Drop all subscriptions as a full table does: unlike a restart, that tells no agent."""
+    subscriptions = service._notifier._subscriptions
+    for subject in subscriptions.subjects():
+        for agent in list(subscriptions.agents_of(subject)):
+            subscriptions.discard(subject, agent)
+
+
 class Network:
     """A responder service with rows and a lease, in virtual time."""
 

@@ -23,11 +23,12 @@ from typing import Any, TypeAlias
 import psutil
 import tomli_w
 
+from support.builders.state_machine import CONTROL
 from support.diagnostics import agent_state
-from support.fakes.map_server import CONTROL_PREFIX, MapServer
 from support.netns import Namespace, Netbed, netbed
+from support.processes.map_server import OVERLAY, MapServer
 from support.waiting import TIMEOUT_S, wait_until
-from wgmap.addresses import Endpoint, IPNetwork
+from wgmap.addresses import Endpoint, IPNetwork, control_address
 from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.control_client import request
@@ -36,7 +37,6 @@ from wgmap_chaos.lab.netem import RelayControl
 from wgmap_chaos.lab.removal import alive
 
 PROGRAM = Path(sys.executable).with_name("wgmap-agent")
-OVERLAY = ("10.66.0.0/16", "10.77.0.0/16", "fd66::/64", "fd88::/16")
 Sections: TypeAlias = Mapping[str, Mapping[str, Any]]  # of a configuration file
 
 
@@ -66,6 +66,11 @@ class AgentHost:
         """Return the agent's status or exit code in one line; raises WgmapError."""
         code = self.process.poll() if self.process else None
         return agent_state(self.socket) if code is None else f"ended with exit code {code}"
+
+    @property
+    def control_address(self) -> ipaddress.IPv6Address:
+        """The agent's address in its control tunnels."""
+        return control_address(CONTROL, self.control_key)
 
     @property
     def eids(self) -> tuple[str, str]:
@@ -115,7 +120,7 @@ class AgentHost:
             },
             "tun": {"interface": self.tun},
             "data": {"interface": self.data},
-            "control": {"interface": self.control, "prefix": str(CONTROL_PREFIX)},
+            "control": {"interface": self.control, "prefix": str(CONTROL)},
         }
         for name, changes in (sections or {}).items():
             document.setdefault(name, {}).update(changes)
@@ -285,7 +290,7 @@ def make_agent(
     tun, control, data = (bed.name(f"{kind}{number}") for kind in "tcd")
     host = AgentHost(number, namespace, lan, own, port, tun, control, data, control_key, bed)
     for server in servers:
-        server.enrol(control_key, host.prefixes)
+        server.enrol(host.name, control_key, host.prefixes)
     host.write_config(servers, sections)
     bed.hosts.append(host)
     return host

@@ -1,4 +1,4 @@
-"""Real agents that are registered at one fake map server."""
+"""Real agents that are registered at one map server in the test's event loop."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from support.fakes.map_server import MapServer
 from support.processes.agents import (
     AgentHost,
     Sections,
@@ -16,6 +15,7 @@ from support.processes.agents import (
     make_server,
     world,
 )
+from support.processes.map_server import MapServer
 from support.waiting import eventually
 from wgmap_chaos.lab.netem import RelayControl
 from wgmap_chaos.workloads.flow import FlowRecord
@@ -48,22 +48,26 @@ async def fleet(
     count: int = 2,
     rp_filter: int = 0,
     sections: Sections | None = None,
+    *,
+    policy: str | None = None,
 ) -> AsyncIterator[Fleet]:
     """Start a server and ``count`` agents, with a one-way delay of ``delay_ms`` between hosts.
 
-    ``sections`` are merged into each agent's configuration.
+    ``sections`` are merged into each agent's configuration. ``policy`` is the text of a policy.
     """
     with world("rn") as net:
         server = make_server(net, 1)
         numbers = range(1, count + 1)
         agents = [make_agent(net, n, directory, [server], rp_filter, sections) for n in numbers]
+        if policy is not None:
+            server.set_policy(policy)
         relay = connect(net, directory, delay_ms)
         server.start()
         try:
             await asyncio.gather(*(asyncio.to_thread(agent.start) for agent in agents))
             yield Fleet(net, server, agents, relay)
         finally:
-            await server.close()
+            server.close()
 
 
 async def keeps_flowing(flow: FlowRecord, count: int = 50) -> None:

@@ -8,7 +8,6 @@ agent is the honest peer that the victim talks to. Only the network and the devi
 import ipaddress
 import random
 from collections import Counter, deque
-from collections.abc import Iterable
 from itertools import islice
 
 from support.builders.endpoints import first_endpoint
@@ -50,11 +49,10 @@ from wgmap_agent.core.types import (
 )
 from wgmap_chaos.checkers.hostile import MAX_PREFIXES
 from wgmap_chaos.workloads.attacks import DATA_PORT, Attacker, Datagram, Knowledge
-from wgmap_cluster.responder.actions import Action, Requeue, Send
+from wgmap_cluster.responder.actions import Send
 from wgmap_cluster.responder.cookies import PERIOD_S
 from wgmap_cluster.state.commands import Expire, Invite, Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.stream.messages import Barrier, BarrierDone
 
 EPOCH = 1_700_000_000.0
 VICTIM, HONEST, HOSTILE, OBSERVER, INVITED = range(1, 6)  # numbers of control keys
@@ -117,20 +115,6 @@ class MapServer(Registering):
             Invite("i", "{host}", 0, PeerSpec(), keys, 3600.0, INVITATION_USES, False, ORIGIN)
         )
         super().__init__(driver)
-
-    def do(self, actions: Iterable[Action]) -> list[Send]:
-        sent: list[Send] = []
-        for action in actions:
-            if isinstance(action, Barrier):
-                sent += self.do(
-                    self.service.on_replica_message(BarrierDone(action.number, ok=True), self.now)
-                )
-            elif isinstance(action, Requeue):
-                data, source, until = action
-                sent += self.do(self.service.serve(data, source, self.now, until))
-            else:
-                sent += super().do([action])
-        return sent
 
     def receive(self, number: int, data: bytes) -> list[Send]:
         return self.do(give(self.service, data, (str(control(number)), LISP_PORT), self.now))

@@ -5,6 +5,7 @@ import random
 import secrets
 from collections.abc import Iterable
 from dataclasses import replace
+from math import inf
 
 from support.builders.state_machine import CONTROL, Driver, address_of, key
 from support.builders.tables import give
@@ -15,13 +16,22 @@ from wgmap.protocol import nat_probe
 from wgmap.protocol.nat_probe import Proof
 from wgmap_chaos.workloads.lisp import as_authentication
 from wgmap_cluster.replica.publisher import RESPONDER_TABLES
-from wgmap_cluster.responder.actions import Action, Send
+from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.state.commands import Command, Refused
 from wgmap_cluster.state.rows import filter_rows
-from wgmap_cluster.stream.messages import Cloned, Frame, Lease, Propose, ProposeResult, Source
+from wgmap_cluster.stream.messages import (
+    Barrier,
+    BarrierDone,
+    Cloned,
+    Frame,
+    Lease,
+    Propose,
+    ProposeResult,
+    Source,
+)
 
 OUTER = ipaddress.ip_address("192.0.2.11")
 HOME = Endpoint(OUTER, 51820)
@@ -45,10 +55,10 @@ def with_proofs(datagram: bytes, *proofs: Proof) -> bytes:
 class Registering:
     """Applies proposals at once, or collects them in ``held`` if that is a list."""
 
-    def __init__(self, driver: Driver | None = None) -> None:
+    def __init__(self, driver: Driver | None = None, now: float = 1000.0) -> None:
         self.driver = driver or Driver()
         self.cookies = Cookies(secrets.token_bytes())
-        self.now = 1000.0
+        self.now = now
         self.service = Service(SETTINGS, random.Random(1), self.cookies)
         self.service.on_replica_attached(self.now)
         self.held: list[Propose] | None = None
@@ -56,7 +66,7 @@ class Registering:
         self.cloned: list[Cloned] = []
         self.index = 0
         self.copy()
-        self.lease(1e6)
+        self.lease(inf)
 
     def copy(self) -> None:
         """Feed a snapshot of all rows to the service."""
@@ -89,6 +99,12 @@ class Registering:
         self.driver.apply(command)
         self.follow()
 
+    def require(self, *commands: Command) -> list[Send]:
+        """Apply commands that must succeed, and return the messages that they cause."""
+        for command in commands:
+            self.driver.done(command)
+        return self.follow()
+
     def end(self, asked: Propose) -> list[Send]:
         """Commit a command."""
         result = self.driver.apply(asked.command)
@@ -103,6 +119,12 @@ class Registering:
         for action in actions:
             if isinstance(action, Send):
                 sent.append(action)
+            elif isinstance(action, Barrier):
+                done = BarrierDone(action.number, ok=True)
+                sent += self.do(self.service.on_replica_message(done, self.now))
+            elif isinstance(action, Requeue):
+                data, source, deadline = action
+                sent += self.do(list(self.service.serve(data, source, self.now, deadline)))
             elif isinstance(action, Cloned):
                 self.cloned.append(action)
             elif isinstance(action, Propose):
@@ -118,6 +140,11 @@ class Registering:
         salt = bytes(nat_probe.SALT_BYTES)
         nonce = nat_probe.peer_nonce(ipaddress.ip_address(source[0]).packed, salt)
         return Proof(endpoint, salt, self.cookies.issue(nonce, endpoint, self.now))
+
+    def on_datagram(self, datagram: bytes, source: Source) -> list[Send]:
+        """Serve a message or a part of one, and return the messages that it causes."""
+        message = self.service.reassemble(datagram, source)
+        return [] if message is None else self.do(give(self.service, message, source, self.now))
 
     def send(self, datagram: bytes, source: Source = A1) -> list[bytes]:
         """Send a registration, and return the answers to its sender."""

@@ -9,6 +9,7 @@ from ipaddress import IPv6Address
 from math import inf
 
 from support.builders.state_machine import Driver
+from support.builders.tables import lose_subscriptions
 from support.sim.agents.network import Network
 from support.sim.agents.server import ServerHost
 from support.sim.agents.world import Timer
@@ -94,11 +95,7 @@ class Responder(ServerHost):
         self.set_lease(0.0)
 
     def lose_subscriptions(self) -> None:
-        """Drop all subscriptions as a full table does: unlike a restart, that tells no agent."""
-        subscriptions = self.service._notifier._subscriptions
-        for subject in subscriptions.subjects():
-            for agent in list(subscriptions.agents_of(subject)):
-                subscriptions.discard(subject, agent)
+        lose_subscriptions(self.service)
 
     # Inputs
 
