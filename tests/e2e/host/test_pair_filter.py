@@ -15,8 +15,9 @@ from typing import NamedTuple, TypeVar
 
 import pytest
 
+from support.builders import gateway_server
+from support.builders.gateway_server import GROUP, GatewayServer
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
-from support.fakes.pair_server import PairServer
 from support.netns import Namespace, Netbed, netbed
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import prefix_to_bytes
@@ -44,6 +45,8 @@ ARRIVED = Outcome.ARRIVED
 PROHIBITED = Outcome.PROHIBITED
 OVERLAY = ip_network("10.66.0.0/16"), ip_network("fd66::/48")
 POOLS = ip_network("10.66.128.0/18"), ip_network("fd66:0:0:1::/64")
+PHONE_KEY = PublicKey(b"p" * 32)
+TABLET_KEY = PublicKey(b"t" * 32)
 PHONE_LAN = "10.66.130.0/24"
 EXIT_GRANTS = "tcp/443,to=198.51.100.0/25 tcp/443,to=2001:db8::/64"
 SILENCE_S = 0.5  # the window in which a forbidden packet must not arrive
@@ -57,6 +60,7 @@ T = TypeVar("T")
 class Node(NamedTuple):
     namespace: Namespace
     addresses: tuple[str, str]  # IPv4, IPv6
+    tag: str
 
     @property
     def name(self) -> str:
@@ -72,7 +76,10 @@ class CountingPairs(Pairs):
 
 
 class Agent(threading.Thread):
-    """The filter with its client, in an event loop inside the gateway's namespace."""
+    """The filter with its client, in an event loop inside the gateway's namespace.
+
+    The server answers in this thread too, so a test changes its state through ``call``.
+    """
 
     def __init__(self, site: "Site") -> None:
         super().__init__(daemon=True)
@@ -112,6 +119,11 @@ class Agent(threading.Thread):
                     await asyncio.sleep(TICK_S)  # instead of a timer at the deadline
                 maintenance.cancel()
 
+    def poll(self) -> None:
+        """Ask the server for its changes now."""
+        self._client.start(now())
+        self._flush()
+
     def _flush(self) -> None:
         self._site.server.serve(now(), self._client)
         self.filter.apply()
@@ -149,14 +161,25 @@ class Site:
     tablet: Node
     host: Node
     interface: str
-    server: PairServer
+    server: GatewayServer = None  # type: ignore[assignment]
     agent: Agent = None  # type: ignore[assignment]
 
     def devices(self) -> dict[PublicKey, tuple[str, ...]]:
         return {
-            PublicKey(b"p" * 32): (*self.phone.addresses, PHONE_LAN),
-            PublicKey(b"t" * 32): self.tablet.addresses,
+            PHONE_KEY: (*self.phone.addresses, PHONE_LAN),
+            TABLET_KEY: self.tablet.addresses,
         }
+
+    def replace_server(self) -> None:
+        """Make a map server that knows the nodes, and whose policy allows nothing."""
+        self.server = GatewayServer(*map(str, POOLS))
+        prefixes = self.devices()
+        self.server.enrol(
+            gateway_server.device(self.phone.tag, bytes(PHONE_KEY), *prefixes[PHONE_KEY]),
+            gateway_server.device(self.tablet.tag, bytes(TABLET_KEY), *prefixes[TABLET_KEY]),
+            gateway_server.host(self.host.tag, b"h" * 32, *self.host.addresses),
+        )
+        self.server.apply_policy()
 
     def start(self) -> None:
         self.agent = Agent(self)
@@ -165,12 +188,9 @@ class Site:
 
     def allow(self, client: Node, server: Node, services: str) -> None:
         """Change the rights of a pair, and wait until the filter has them."""
-        for pair in zip(client.addresses, server.addresses, strict=True):
-            self.server.services[pair] = services
-        self.server.change()
+        self.agent.call(lambda: self.server.allow(client.tag, server.tag, services))
+        self.agent.call(self.agent.poll)
         key = Pair(ip_address(client.addresses[0]).packed, ip_address(server.addresses[0]).packed)
-        polls = self.agent.polls
-        wait_until(lambda: self.agent.polls > polls + 1 or key not in self.grants(), "a poll")
         wait_until(lambda: self.grants().get(key, services) == services, "the new rights")
 
     def grants(self) -> dict[Pair, str]:
@@ -225,10 +245,10 @@ def connect(bed: Netbed, gateway: Node, devices: list[Node], host: Node) -> tupl
 @pytest.fixture(scope="module")
 def network() -> Iterator[Site]:
     with netbed("pf") as bed, ExitStack() as stack:
-        gateway = Node(bed.namespace("gw"), ("10.66.128.1", "fd66:0:0:1::1"))
-        phone = Node(bed.namespace("ph"), ("10.66.128.10", "fd66:0:0:1::a"))
-        tablet = Node(bed.namespace("ta"), ("10.66.128.11", "fd66:0:0:1::b"))
-        host = Node(bed.namespace("ho"), ("10.66.0.2", "fd66::2"))
+        gateway = Node(bed.namespace("gw"), ("10.66.128.1", "fd66:0:0:1::1"), GROUP)
+        phone = Node(bed.namespace("ph"), ("10.66.128.10", "fd66:0:0:1::a"), "phone")
+        tablet = Node(bed.namespace("ta"), ("10.66.128.11", "fd66:0:0:1::b"), "tablet")
+        host = Node(bed.namespace("ho"), ("10.66.0.2", "fd66::2"), "host")
         settings = (
             *("net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1"),
             *("net.ipv4.conf.all.send_redirects=0", "net.ipv4.conf.default.send_redirects=0"),
@@ -243,13 +263,13 @@ def network() -> Iterator[Site]:
             access = stack.enter_context(closing(AccessFilter("wgmap_test_access", data)))
         anybody = ip_network("0.0.0.0/0"), ip_network("::/0")
         access.write(dict.fromkeys(anybody, EVERYTHING), POOLS, POOLS)
-        yield Site(gateway, phone, tablet, host, interface, PairServer())
+        yield Site(gateway, phone, tablet, host, interface)
 
 
 @pytest.fixture
 def site(network: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setattr(pair_filter, "CHECK_INTERVAL_S", 0.2)
-    network.server = PairServer()
+    network.replace_server()
     network.nft("flush ruleset")
     network.forget_connections()
     network.start()
@@ -327,9 +347,6 @@ def test_only_the_services_of_a_pair_arrive(site: Site, source: str, destination
     client = getattr(site, source)
     server = getattr(site, destination)
     site.allow(client, server, "tcp/80 udp/80")
-    # The poll that reports this change would make the agent ask again about the pairs it knows.
-    polls = site.agent.call(lambda: site.agent.polls)
-    wait_until(lambda: site.agent.polls > polls, "the agent has heard of the change")
     for family in (0, 1):
         assert outcome(client, server, "tcp/81", family) is PROHIBITED
         assert outcome(client, server, "tcp/80", family) is ARRIVED
@@ -478,7 +495,7 @@ def test_a_former_holder_accepts_sequence_numbers_that_it_has_not_seen(site: Sit
 
 
 def test_known_pairs_outlast_the_agent_and_the_servers(site: Site) -> None:
-    site.server.default = "udp/80"
+    site.allow(site.tablet, site.host, "udp/80")
     site.allow(site.phone, site.host, "icmp tcp/22 udp/80")
     assert attempt(site.phone.name, site.host.name, "2001:db8::1", "tcp/443") is ARRIVED
     with (
@@ -516,7 +533,7 @@ def test_a_failure_is_reported_and_releases_no_packet(
     def refuse(*_: object) -> None:
         raise NetworkError("refused by the kernel", 12)
 
-    site.server.default = "udp/80"
+    site.allow(site.phone, site.host, "udp/80")
     address = site.host.addresses[0]
     with (
         listening(site.host.name, address, "udp/80") as server,
@@ -536,7 +553,7 @@ def test_a_failure_is_reported_and_releases_no_packet(
 
 def test_without_a_policy_there_is_no_filter_and_no_lookup(site: Site) -> None:
     assert outcome(site.phone, site.tablet, "tcp/22") is PROHIBITED
-    site.server.has_policy = False
+    site.agent.call(site.server.remove_policy)
     wait_until(lambda: "_pairs" not in site.nft("list tables"), "the filter is gone")
     site.server.queries.clear()
     assert outcome(site.phone, site.tablet, "tcp/22") is ARRIVED
@@ -544,7 +561,8 @@ def test_without_a_policy_there_is_no_filter_and_no_lookup(site: Site) -> None:
 
 
 def test_unused_pairs_expire(site: Site) -> None:
-    site.server.default = "udp/80"
+    site.allow(site.phone, site.host, "udp/80")
+    site.allow(site.tablet, site.host, "udp/80")
     for client in (site.phone, site.tablet):
         arrivals(client, site.host, 80)
     for _ in range(2):

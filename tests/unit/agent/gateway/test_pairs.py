@@ -1,11 +1,11 @@
-"""The gateway's table of pairs, with its real client and a fake server, in virtual time."""
+"""The gateway's table of pairs, with its real client and the real responder, in virtual time."""
 
 from collections import Counter
 from ipaddress import ip_address, ip_network
 
 import pytest
 
-from support.fakes.pair_server import PairServer
+from support.builders.gateway_server import GROUP, GatewayServer, device, host
 from wgmap.addresses import IPAddress
 from wgmap.protocol.devices import Hinted
 from wgmap_agent.core.schedule import Timers
@@ -13,6 +13,7 @@ from wgmap_agent.gateway import pairs as limits
 from wgmap_agent.gateway.client import POLL_INTERVAL_S, ChangeSet
 from wgmap_agent.gateway.pairs import NOBODY, OUTSIDE, Owner, Packet, Pair, Pairs
 
+POOL = "10.66.128.0/18"
 PHONE = "10.66.128.10"
 TABLET = "10.66.128.11"
 HOST = "10.66.0.2"
@@ -41,7 +42,13 @@ class Gateway:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.server = PairServer()
+        self.server = GatewayServer(POOL)
+        self.server.enrol(
+            device("phone", b"p" * 32, PHONE),
+            device("tablet", b"t" * 32, TABLET),
+            host("host", b"h" * 32, HOST, str(ROUTED)),
+        )
+        self.server.apply_policy()
         self.timers = Timers()
         self.client = self.server.client(self.timers, self)
         overlay = [ip_network("10.66.0.0/16")]
@@ -61,6 +68,15 @@ class Gateway:
         raise AssertionError(now, hinted)
 
     on_outdated_hint = on_hinted
+
+    def allow(self, source: str, destination: str, services: str) -> None:
+        """Change the rule for two selectors, and run until a poll has reported that."""
+        self.server.allow(source, destination, services)
+        self.run(POLL_INTERVAL_S)
+
+    def allow_everything(self) -> None:
+        self.allow("*", "*", "*")
+        self.allow("*", f"host {ROUTED}", "*")
 
     def send(self, source: str, destination: str, *, is_reply: bool = False) -> Packet:
         packet = Packet(ip_address(source), ip_address(destination), is_reply, True, b"")
@@ -97,7 +113,7 @@ def gateway() -> Gateway:
 
 
 def test_packets_wait_for_one_lookup_and_keep_their_order(gateway: Gateway) -> None:
-    gateway.server.services[PHONE, HOST] = "tcp/22"
+    gateway.allow("phone", "host", "tcp/22")
     packets = [gateway.send(PHONE, HOST), gateway.send(HOST, PHONE, is_reply=True)]
     assert gateway.pairs.take_output().packets == []
     gateway.run()
@@ -106,8 +122,10 @@ def test_packets_wait_for_one_lookup_and_keep_their_order(gateway: Gateway) -> N
     assert gateway.sent == packets
 
 
-def test_without_servers_known_pairs_stay_and_no_new_one_is_allowed(gateway: Gateway) -> None:
-    gateway.server.default = "*"
+def test_without_servers_known_pairs_stay_and_no_new_one_is_allowed(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gateway.allow_everything()
     gateway.learn(PHONE, HOST)
     gateway.server.is_up = False
     gateway.pairs.on_changes(gateway.now, None)
@@ -116,7 +134,9 @@ def test_without_servers_known_pairs_stay_and_no_new_one_is_allowed(gateway: Gat
     gateway.run(60)
     assert gateway.kernel == {pair(PHONE, HOST): "*"}
 
-    gateway.server.default = "tcp/22"
+    # The review from before the outage must bring the new rights, so no poll may start another.
+    monkeypatch.setattr(gateway, "on_changes", lambda *_: None)
+    gateway.server.allow("*", "*", "tcp/22")
     gateway.server.is_up = True
     gateway.run(1)
     assert gateway.kernel == {pair(PHONE, HOST): "tcp/22"}
@@ -125,12 +145,15 @@ def test_without_servers_known_pairs_stay_and_no_new_one_is_allowed(gateway: Gat
 
 def test_a_change_asks_about_its_allowed_pairs_and_forgets_the_denied(gateway: Gateway) -> None:
     allowed = [(PHONE, HOST), (HOST, PHONE), (TABLET, HOST)]
-    gateway.server.services = dict.fromkeys(allowed, "*")
+    gateway.allow("phone", "host", "*")
+    gateway.allow("host", "phone", "*")
+    gateway.allow("tablet", "host", "*")
+    gateway.allow("guest", "host", "icmp")
+    gateway.allow("host", "guest", "icmp")
     for source, destination in [*allowed, (PHONE, TABLET), (HOST, TABLET)]:
         gateway.learn(source, destination)
-    gateway.server.services = dict.fromkeys(allowed, "icmp")
     gateway.server.queries.clear()
-    gateway.server.change(PHONE)
+    gateway.server.set_peer("phone", tags=("guest",))
     gateway.run(2 * POLL_INTERVAL_S)
     assert sorted(gateway.server.queries) == [(HOST, PHONE), (PHONE, HOST)]
     assert gateway.kernel == {
@@ -141,15 +164,18 @@ def test_a_change_asks_about_its_allowed_pairs_and_forgets_the_denied(gateway: G
     }
 
 
-@pytest.mark.parametrize("prefix", [None, "10.66.128.0/18"])
+@pytest.mark.parametrize("changed", ["everything", "the pool"])
 def test_many_pairs_of_one_sender_do_not_delay_the_review_of_another(
-    gateway: Gateway, prefix: str | None
+    gateway: Gateway, changed: str
 ) -> None:
-    gateway.server.default = "*"
+    gateway.allow_everything()
     gateway.learn(PHONE, *map(numbered, range(100)))
     gateway.learn(TABLET, HOST)
     gateway.server.queries.clear()
-    gateway.server.change(prefix)
+    if changed == "everything":
+        gateway.server.allow("host", "tablet", "icmp")
+    else:
+        gateway.server.set_peer(GROUP, tags=())
     gateway.run(2 * POLL_INTERVAL_S)
     assert len(gateway.server.queries) == 101
     assert gateway.server.queries.index((TABLET, HOST)) < 2
@@ -160,7 +186,7 @@ def test_exit_grants_follow_the_device_without_a_lookup(gateway: Gateway) -> Non
     gateway.learn(HOST, INTERNET)
     assert gateway.kernel == {pair(PHONE): EXIT_GRANTS}
     assert len(gateway.sent) == 1
-    gateway.server.change()
+    gateway.server.allow("host", "tablet", "icmp")  # Any new policy starts a review of all pairs.
     gateway.pairs.set_device(b"phone", (ip_network(PHONE),), "icmp,to=::/0")
     gateway.run(1)
     assert gateway.kernel == {pair(PHONE): "icmp,to=::/0"}
@@ -169,7 +195,7 @@ def test_exit_grants_follow_the_device_without_a_lookup(gateway: Gateway) -> Non
 
 @pytest.mark.parametrize("event", ["removed", "renumbered", "succeeded"])
 def test_an_address_loses_its_pairs_with_its_device(gateway: Gateway, event: str) -> None:
-    gateway.server.default = "*"
+    gateway.allow_everything()
     gateway.learn(PHONE, HOST, INTERNET)
     gateway.learn(HOST, PHONE, TABLET)
     gateway.sent.clear()
@@ -193,7 +219,7 @@ def test_adopted_pairs_stay_until_their_answers(gateway: Gateway) -> None:
     gateway.pairs.set_device(b"laptop", (ip_network(laptop),), EXIT_GRANTS)
     gateway.run()
     assert gateway.kernel == grants
-    gateway.server.change()
+    gateway.server.allow("host", "tablet", "icmp")  # Any new policy starts a review of all pairs.
     gateway.run(1)
     assert gateway.kernel == grants | {pair(laptop, HOST): ""}
 
@@ -238,7 +264,7 @@ def test_a_full_queue_has_room_for_each_sender(
 
 
 def test_a_scan_evicts_only_its_own_denied_pairs(gateway: Gateway) -> None:
-    gateway.server.services[PHONE, HOST] = "*"
+    gateway.allow("phone", "host", "*")
     gateway.learn(TABLET, HOST)
     gateway.learn(PHONE, HOST, *map(numbered, range(2 * limits.MAX_DENIED_PAIRS)))
     assert len(gateway.kernel) == limits.MAX_DENIED_PAIRS + 2
@@ -250,7 +276,7 @@ def test_the_largest_sender_makes_room(
     gateway: Gateway, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(limits, limit, 20)
-    gateway.server.default = "*"
+    gateway.allow_everything()
     gateway.learn(TABLET, HOST)
     gateway.learn(PHONE, *map(numbered, range(100)))
     assert len(gateway.kernel) <= 21
