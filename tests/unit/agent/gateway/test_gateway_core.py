@@ -1,4 +1,4 @@
-"""Two members' cores, with map servers and WireGuard devices that are simulated."""
+"""Two members' cores, with the real responder and a model of WireGuard, in virtual time."""
 
 import random
 from collections import Counter
@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from wgmap.addresses import Endpoint, prefix_to_bytes
+from support.builders import gateway_server
+from support.builders.gateway_server import GROUP, GatewayServer
+from support.builders.state_machine import prefix
+from wgmap.addresses import Endpoint
 from wgmap.protocol import devices as protocol
 from wgmap.protocol import parts
 from wgmap.protocol.devices import (
-    ChangeQuery,
-    Changes,
     Device,
     DeviceAnswer,
     DeviceQuery,
     Hint,
-    Hinted,
 )
 from wgmap.wg.interface import PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
@@ -27,6 +27,7 @@ from wgmap_agent.gateway.client import ChangeSet
 from wgmap_agent.gateway.core import Gateway
 from wgmap_agent.gateway.initiation import InitiationReader
 from wgmap_chaos.workloads import noise
+from wgmap_cluster.state.commands import NewPeer
 
 SECRET = PrivateKey.generate()
 POOL = ip_network("10.66.128.0/17")
@@ -63,7 +64,8 @@ class Filter:
 class Member:
     """A core with its WireGuard, which answers only known keys and refuses old timestamps."""
 
-    def __init__(self, now: float, *, is_holder: bool) -> None:
+    def __init__(self, number: int, now: float, *, is_holder: bool) -> None:
+        self.number = number
         self.peers: dict[PublicKey, PeerState] = {}
         self.timestamps: dict[PublicKey, bytes] = {}
         self.present: set[object] = set()
@@ -120,31 +122,40 @@ class Member:
                 self.called.append(endpoint)
 
 
+def name_of(key: PublicKey) -> str:
+    return f"d{key[-8:].hex()}"
+
+
+def new_device(number: int, key: PublicKey) -> NewPeer:
+    """Return a device with the address of this number in the pool."""
+    return gateway_server.device(name_of(key), bytes(key), str(POOL[number]))
+
+
 class World:
-    """A holder, a standby, and two servers with one log."""
+    """A holder, a standby, and a map server that answers at both addresses of SERVERS."""
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.holder = Member(self.now, is_holder=True)
-        self.standby = Member(self.now, is_holder=False)
-        self.devices: dict[bytes, Device] = {}
-        self.log: list[tuple[bytes, ...]] = []  # the prefixes that each entry has changed
+        self.holder = Member(1, self.now, is_holder=True)
+        self.standby = Member(2, self.now, is_holder=False)
+        self.server = GatewayServer(str(POOL))
         self.dead: set[IPv6Address] = set()
-        self.has_policy = False
         self.loses_hints = False
         self.lookups: list[float] = []
         self._scan_at = 1.0
 
     def enrol(self, number: int, key: PrivateKey | None = None) -> PrivateKey:
         key = key or PrivateKey.generate()
-        prefixes = (prefix_to_bytes(ip_network(POOL[number])),)
-        old = self.devices.get(key.public)
-        self.devices[key.public] = Device(f"d{number}", prefixes, "")
-        self.log.append((*prefixes, *(old.prefixes if old else ())))
+        self.server.enrol(new_device(number, key.public))
         return key
 
     def revoke(self, key: PublicKey) -> None:
-        self.log.append(self.devices.pop(key).prefixes)
+        self.server.revoke(name_of(key))
+
+    def send_answer(self, source: IPv6Address, index: int, key: PublicKey, network: str) -> None:
+        """Send the holder an answer about a device that the test has made up."""
+        answer = DeviceAnswer(index, bytes(key), Device(name_of(key), (prefix(network),), ""))
+        self.holder.core.client.on_datagram(self.now, source, protocol.encode(answer))
 
     def initiate(self, key: PrivateKey) -> bytes:
         message = noise.Handshake(key, SECRET.public, at=self.now + 1).message
@@ -162,6 +173,7 @@ class World:
         former_holder = self.holder
         self.holder = self.standby
         self.standby = former_holder
+        self.server.set_holder(self.holder.number)
         self.standby.core.step_back()
         self.holder.core.take_over(self.now)
 
@@ -175,29 +187,21 @@ class World:
                     pass
                 for server, data in member.core.client.take_datagrams():
                     if server not in self.dead:
-                        self._serve(member, server, protocol.decode_to_server(data))
+                        self._deliver(member, server, data)
                 member.apply()
                 if is_scan_due:
                     member.core.on_dump(self.now, self.now, member.peers)
                     member.apply()
 
-    def _serve(self, member: Member, server: IPv6Address, message: protocol.ToServer) -> None:
-        index = len(self.log)
-        answer: protocol.ToGateway
-        match message:
-            case DeviceQuery(key):
-                self.lookups.append(self.now)
-                answer = DeviceAnswer(index, key, self.devices.get(key))
-            case ChangeQuery(nonce, _, position):
-                changed = tuple(prefix for entry in self.log[position:] for prefix in entry)
-                answer = Changes(nonce, b"cluster", index, self.has_policy, changed)
-            case Hint(key) if key in self.devices and not self.loses_hints:
-                answer = Hinted(index, message, self.devices[key])
-                member = self.standby
-            case _:
-                return
-        for datagram in parts.split(protocol.encode(answer)):
-            member.core.client.on_datagram(self.now, server, datagram)
+    def _deliver(self, sender: Member, server: IPv6Address, data: bytes) -> None:
+        message = protocol.decode_to_server(data)
+        if isinstance(message, Hint) and self.loses_hints:
+            return
+        if isinstance(message, DeviceQuery):
+            self.lookups.append(self.now)
+        for number, datagram in self.server.receive(self.now, sender.number, data):
+            recipient = self.holder if number == self.holder.number else self.standby
+            recipient.core.client.on_datagram(self.now, server, datagram)
 
 
 @pytest.fixture
@@ -210,10 +214,11 @@ def world() -> World:
 def adopt_many(world: World, count: int) -> list[PublicKey]:
     """Restart the holder with this many connected devices."""
     keys = [PublicKey(number.to_bytes(32)) for number in range(1, count + 1)]
+    devices = []
     for number, key in enumerate(keys, 2):
-        prefix = ip_network(POOL[number])
-        world.devices[key] = Device(f"d{number}", (prefix_to_bytes(prefix),), "")
-        world.holder.peers[key] = PeerState(key, HOME, (prefix,), 0, 1.0, 1, 1)
+        devices.append(new_device(number, key))
+        world.holder.peers[key] = PeerState(key, HOME, (ip_network(POOL[number]),), 0, 1.0, 1, 1)
+    world.server.enrol(*devices)
     world.holder.start(world.now, is_holder=True)
     return keys
 
@@ -300,7 +305,7 @@ def test_changes_take_effect_at_both_members_within_a_second(world: World) -> No
         world.connect(key)
     world.lookups.clear()
     world.revoke(revoked.public)
-    world.enrol(20, renumbered)
+    world.server.set_peer(name_of(renumbered.public), prefixes=(prefix(str(POOL[20])),))
     world.run(0.6)
     assert len(world.lookups) == 4
     for member in (world.holder, world.standby):
@@ -323,18 +328,17 @@ def test_a_new_key_takes_the_addresses_of_the_old_one(world: World) -> None:
 
 def test_an_answer_from_before_the_last_changes_is_ignored(world: World) -> None:
     key = world.enrol(10)
-    device = world.devices[key.public]
     world.revoke(key.public)
+    last_index = world.server.machine.index
     world.run(1)
     world.dead = set(SERVERS)
     world.initiate(key)
     for index, source, is_admitted in (
-        (len(world.log) - 1, SERVERS[0], False),
-        (len(world.log), IPv6Address("fd77::99"), False),
-        (len(world.log), SERVERS[0], True),
+        (last_index - 1, SERVERS[0], False),
+        (last_index, IPv6Address("fd77::99"), False),
+        (last_index, SERVERS[0], True),
     ):
-        answer = protocol.encode(DeviceAnswer(index, bytes(key.public), device))
-        world.holder.core.client.on_datagram(world.now, source, answer)
+        world.send_answer(source, index, key.public, str(POOL[10]))
         world.run(TICK_S)
         assert bool(world.holder.peers) == is_admitted
 
@@ -342,18 +346,19 @@ def test_an_answer_from_before_the_last_changes_is_ignored(world: World) -> None
 def test_an_answer_in_several_parts_admits_a_device() -> None:
     world = World()
     key = world.enrol(10)
-    grants = " ".join(f"tcp/{port},to=198.51.100.0/24" for port in range(1, 200, 2))
-    world.devices[key.public] = Device("d10", world.devices[key.public].prefixes, grants)
+    services = " ".join(f"tcp/{port}" for port in range(1, 200, 2))
+    world.server.set_peer(GROUP, is_exit=True)
+    world.server.allow("*", f"{GROUP} 0.0.0.0/0", services)
     world.connect(key)
     assert world.holder.peers
+    assert len(world.holder.filter.devices[key.public].exit_grants) > parts.PACKET_BYTES
 
 
 def test_nobody_is_admitted_before_the_first_changes() -> None:
     world = World()
     key = world.enrol(10)
     world.initiate(key)
-    answer = DeviceAnswer(1, bytes(key.public), world.devices[key.public])
-    world.holder.core.client.on_datagram(world.now, SERVERS[0], protocol.encode(answer))
+    world.send_answer(SERVERS[0], world.server.machine.index, key.public, str(POOL[10]))
     world.holder.apply()
     assert not world.holder.peers
     world.run(TICK_S)
@@ -362,7 +367,7 @@ def test_nobody_is_admitted_before_the_first_changes() -> None:
 
 def test_a_policy_without_its_filter_ends_all_sessions(world: World) -> None:
     key = world.enrol(10)
-    world.has_policy = True
+    world.server.apply_policy()
     world.connect(key)
     world.holder.filter.is_working = False
     world.run(0.6)
@@ -374,8 +379,9 @@ def test_a_policy_without_its_filter_ends_all_sessions(world: World) -> None:
 
 def test_prefixes_outside_the_pools_are_not_given_to_wireguard(world: World) -> None:
     key = world.enrol(10)
-    world.devices[key.public] = Device("d", (prefix_to_bytes(ip_network("0.0.0.0/0")),), "")
+    world.dead = set(SERVERS)
     world.initiate(key)
+    world.send_answer(SERVERS[0], world.server.machine.index, key.public, "0.0.0.0/0")
     world.run(0.1)
     assert not world.holder.peers
     assert world.holder.counters["refused_prefixes"] == 1
@@ -424,7 +430,7 @@ def test_a_member_that_starts_later_catches_up(world: World) -> None:
     """When members are rebooted one after the other, the next failover follows within seconds."""
     key = world.enrol(10)
     world.connect(key)
-    world.standby = Member(world.now, is_holder=False)
+    world.standby = Member(world.standby.number, world.now, is_holder=False)
     world.run(5)
     assert world.standby.peers[key.public].endpoint == HOME
     assert world.standby.timestamps == world.holder.timestamps
