@@ -1,7 +1,8 @@
-"""The components of the agent's core that talk to map servers, connected as in ``Agent``."""
+"""The components of the agent's core that talk to map servers, inside a real ``Agent``."""
 
 import ipaddress
 import random
+from collections import deque
 from ipaddress import IPv6Address
 from typing import NamedTuple, TypeAlias
 
@@ -20,25 +21,21 @@ from wgmap.lisp.messages import (
 )
 from wgmap.lisp.sync_token import UNKNOWN, SyncToken
 from wgmap.wg.interface import InterfaceState, PeerState
-from wgmap.wg.keys import PublicKey
+from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
-from wgmap_agent.core.control.discovery import Discovery, EndpointsDiscovered
-from wgmap_agent.core.control.known_peers import KnownPeers
-from wgmap_agent.core.control.lookups import LookupFinished, Lookups, ServerListReceived
-from wgmap_agent.core.control.map_requests import RequestEncoder
-from wgmap_agent.core.control.records import RecordReader
-from wgmap_agent.core.control.registration import Registration
-from wgmap_agent.core.control.servers import Server, Servers, ServersChanged, ServerSilent
-from wgmap_agent.core.control.subscriptions import MappingExpired, Subscriptions
-from wgmap_agent.core.control.traces import Traces
-from wgmap_agent.core.events import Reconnected
+from wgmap_agent.core.control.lookups import LookupFinished
+from wgmap_agent.core.control.servers import Server
+from wgmap_agent.core.control.subscriptions import MappingExpired
+from wgmap_agent.core.events import CoreEvent
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.types import Attachment, Identity, OutgoingProbe, Saved, ServerInfo
+from wgmap_agent.core.types import Identity, OutgoingProbe, Saved, ServerInfo
 
 Addresses: TypeAlias = tuple[IPAddress, ...]
 OWN_KEY = PublicKey(b"m" * 32)
 LOW_KEY = PublicKey(b"a" * 32)
 HIGH_KEY = PublicKey(b"z" * 32)
+_SECRET = PrivateKey.generate()  # Only messages to peers would need the one of OWN_KEY.
 UNDERLAY = (ipaddress.ip_address("192.0.2.11"),)
 EPOCH = 1_700_000_000.0
 # The two highest bits of a nonce encode its purpose: a contact, or a revalidation.
@@ -106,6 +103,39 @@ class Sent(NamedTuple):
     message: Message
 
 
+class _AgentWithoutTunnels(Agent):
+    """Makes no tunnel of a mapping, so that only the test subscribes to peers and looks them up."""
+
+    def _on_lookup_finished(self, *_: object) -> None:
+        pass
+
+    def _apply_update(self, *_: object, **__: object) -> None:
+        pass
+
+
+class _SwitchedOff:
+    """Takes the place of a component, and ignores its events."""
+
+    def on_servers_changed(self, *_: object) -> None:
+        pass
+
+    def on_probe_answered(self, *_: object) -> None:
+        pass
+
+
+class _RecordedEvents(deque[CoreEvent]):
+    """The queue of a core's events, which keeps those that ``Agent`` has dispatched."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.dispatched: list[CoreEvent] = []
+
+    def popleft(self) -> CoreEvent:
+        event = super().popleft()
+        self.dispatched.append(event)
+        return event
+
+
 class Control:
     """The components under test. The test plays the map servers and the clock."""
 
@@ -116,25 +146,26 @@ class Control:
         identity: Identity = IDENTITY,
         seed: int = 1,
     ) -> None:
-        saved = saved or Saved()
-        self.context = Context(settings or Settings(), random.Random(seed), EPOCH)
-        self.attachment = Attachment()
-        self.saved = saved
+        self._events = _RecordedEvents()
+        rng = random.Random(seed)
+        self.context = Context(settings or Settings(), rng, EPOCH, events=self._events)
         self.counters = self.context.counters
-        self.records = RecordReader(self.context, identity, saved, self.attachment)
-        self.servers = Servers(self.context, identity, saved, self.attachment, self.records)
-        encoder = RequestEncoder(identity)
-        self.known_peers = KnownPeers(self.context, saved)
-        self.lookups = Lookups(self.context, self.servers, encoder, self.records, self.known_peers)
-        self.subscriptions = Subscriptions(
-            self.context, self.servers, self.lookups, self.known_peers
-        )
-        self.traces = Traces(self.context, self.servers, encoder)
+        self.saved = saved or Saved()
+        self._agent = _AgentWithoutTunnels(self.context, identity, _SECRET, self.saved, {})
+        # These two also probe silent servers and resolve their names, which would hide it if the
+        # components under test failed to.
+        self._agent.tls_fallback = _SwitchedOff()  # type: ignore[assignment]
+        self._agent._search = _SwitchedOff()  # type: ignore[assignment]
+        self.attachment = self._agent.attachment
+        self.records = self._agent._records
+        self.servers = self._agent._servers
+        self.known_peers = self._agent._known_peers
+        self.lookups = self._agent._lookups
+        self.subscriptions = self._agent._subscriptions
+        self.traces = self._agent._traces
+        self.discovery = self._agent._discovery
+        self.registration = self._agent._registration
         self.expired: list[tuple[float, PublicKey]] = []  # from MappingExpired, with its time
-        self.discovery = Discovery(self.context, identity, self.attachment, self.servers)
-        self.registration = Registration(
-            self.context, identity, saved, self.attachment, self.servers, self.discovery
-        )
         self._finished: list[LookupFinished] = []
         self._server_names = {
             server.control_address: server.name for server in map(info, range(1, 9))
@@ -183,42 +214,19 @@ class Control:
     ) -> LookupFinished | None:
         """Deliver a message of the named server; return the lookup that it finishes, if any."""
         addresses = {server: address for address, server in self._server_names.items()}
-        received = self.servers.received(now, addresses[name], codec.encode(message))
-        self.dispatch(now)
-        match received:
-            case (server, MapReply() as reply):
-                if not self.traces.on_reply(now, server, reply):
-                    self.lookups.on_reply(now, server, reply)
-            case (server, MapNotify() as notify):
-                if not (
-                    self.registration.on_map_notify(now, notify)
-                    or self.subscriptions.on_notify(now, server, notify.records)
-                ):
-                    self.traces.on_notify(server, notify)
-            case _:
-                pass
+        self._agent.on_server_message(now, addresses[name], codec.encode(message))
         self.dispatch(now)
         return next(iter(self._take_finished()), None)
 
     def dispatch(self, now: float) -> None:
-        """Pass on the events of the components, as ``Agent`` does."""
-        while self.context.events:
-            event = self.context.events.popleft()
+        """Have the agent pass on the events of its components, and note those that tests read."""
+        self._agent._dispatch(now)
+        for event in self._events.dispatched:
             if isinstance(event, LookupFinished):
                 self._finished.append(event)
-            elif isinstance(event, ServerListReceived):
-                self.subscriptions.subscribe(now, event.server, event.mapping)
             elif isinstance(event, MappingExpired):
                 self.expired.append((now, event.key))
-            elif isinstance(event, ServersChanged):
-                self.subscriptions.on_servers_changed(now, event.lost)
-                self.discovery.on_servers_changed(now)
-            elif isinstance(event, ServerSilent):
-                self.discovery.on_server_silent(event.server)
-            elif isinstance(event, EndpointsDiscovered):
-                self.registration.on_endpoints_discovered(now)
-            elif isinstance(event, Reconnected):
-                self.registration.renew_soon(now)
+        self._events.dispatched.clear()
 
     def _take_finished(self) -> list[LookupFinished]:
         finished = self._finished
@@ -227,8 +235,8 @@ class Control:
 
     def on_timer(self, now: float) -> list[LookupFinished]:
         """Run the timers that are due; return the lookups that have finished."""
-        while self.context.timers.run_next(now):
-            self.dispatch(now)
+        self._agent.on_timer(now)
+        self.dispatch(now)
         return self._take_finished()
 
     def deadline(self) -> float:
