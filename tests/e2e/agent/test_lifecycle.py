@@ -100,9 +100,6 @@ async def test_down_removes_everything_and_nothing_else(tmp_path: Path, running:
         assert a1.port in a1.namespace.ip("-o", "link")
         assert "10.77.1.0/24" in a1.namespace.ip("route")
         await asyncio.to_thread(a1.start)  # its keys are still there
-        # a2 still has the former session, and may send its first replies into that.
-        async with flow(a1.namespace, bed.a2.namespace, bed.a2.eids[0], late_s=0) as first:
-            await eventually(lambda: first.returned and leads_to(a1, bed.a2), "a new session")
         await contact(bed)
 
 

@@ -10,7 +10,8 @@ state      meaning (each ends with the peer's first message, which leads to ACTI
 PROPOSED   We began the contact. The peer may not know it yet, or may have another key.
 ANNOUNCED  The peer began it.
 CONTESTED  The peer began it for want of a session, while we use one. The notification may
-           be old, so only a message of the peer itself makes us give that session up.
+           be old, so only a message of the peer itself makes us give that session up. An
+           answer to our probe says nothing about the session, and does not end this state.
 ACTIVE     The peer has used one of the seals. We send with the last one that it used.
 =========  ================================================================================
 """

@@ -32,6 +32,7 @@ PREFIXES_PER_UNIT = 4  # So many prefixes cost as much of a peer's share as one 
 PROBE_BYTES_PER_UNIT = 50  # the same for the MTU probes that we send to it
 _ID_BYTES = 8
 _IP_VERSIONS = frozenset((4, 6))
+_ANSWERS = MessageType.ACKNOWLEDGEMENT, MessageType.MTU_ANSWER
 _EVENTS = {Purpose.CONTACT: Event.CONTACT, Purpose.REVALIDATE: Event.DOUBT}
 
 
@@ -239,7 +240,8 @@ class PeerProtocol:
         if contact.state is ContactState.CONTESTED and header.type == MessageType.PACKET:
             self.contacts.select(contact)
             self._on_peer_event(now, tunnel, Event.PEER)
-        contact.state = ContactState.ACTIVE
+        if contact.state is not ContactState.CONTESTED or header.type not in _ANSWERS:
+            contact.state = ContactState.ACTIVE
         tunnel.on_message(now)
         is_valid = True
         if header.type == MessageType.PACKET:

@@ -297,6 +297,23 @@ def test_a_rebooted_host_sends_first(delay: float, reverse: bool) -> None:
     assert lab.is_up()
 
 
+@each_order
+def test_no_reply_enters_a_lost_session_if_a_probe_is_answered_first(reverse: bool) -> None:
+    """The notified peer probes through the NAT before the rebooted host has its Map-Reply."""
+    lab = Lab(delay=0.002, agents=0, servers=1)
+    hosts = lab.add_host(1, nat="keep"), lab.add_host(2)
+    lab.start()
+    alice, bob = reversed(hosts) if reverse else hosts
+    lab.network.set_delay(alice, lab.servers[0], 0.03)
+    alice.app.ping(bob.eid)
+    lab.run(1.5)
+    alice.reboot()
+    lab.run(1)
+    pings = alice.app.ping_every(0.01, bob.eid, 10)
+    lab.run(1)
+    assert alice.app.delivery(pings).lost == 0
+
+
 @each_delay
 @each_order
 def test_both_hosts_move_and_keep_their_session(delay: float, reverse: bool) -> None:
