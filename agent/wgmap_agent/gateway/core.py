@@ -143,6 +143,16 @@ class Gateway:
 
     # Roles
 
+    def set_role(self, now: float, *, is_holder: bool, has_regained: bool) -> None:
+        """Take over or step back, if the host's role demands that.
+
+        ``has_regained`` means the end of a split brain, in which another member took the sessions.
+        """
+        if is_holder and (has_regained or not self.is_holder):
+            self.take_over(now)
+        elif self.is_holder and not is_holder:
+            self.step_back()
+
     def take_over(self, now: float) -> None:
         """Become the holder, and start a new session with each known device."""
         self._change_role(is_holder=True)

@@ -325,9 +325,10 @@ class Pairs:
         for pair in self._pairs_in(prefixes):
             self._remove(pair)
 
-    def _pairs_in(self, prefixes: Iterable[IPNetwork]) -> set[Pair]:
+    def _pairs_in(self, prefixes: Iterable[IPNetwork]) -> list[Pair]:
+        """Return the pairs with an address in some prefixes, in an order that no hash decides."""
         found = (pairs for prefix in prefixes for _, pairs in self._by_address.inside(prefix))
-        return set(chain.from_iterable(found))
+        return sorted(set(chain.from_iterable(found)))
 
     def _sender(self, name: Hashable) -> _Sender:
         return self._senders.setdefault(name, _Sender(name))

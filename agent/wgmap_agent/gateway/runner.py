@@ -134,14 +134,10 @@ class Runner:
     def follow(self, settings: Settings, surroundings: Surroundings) -> None:
         """Change to settings that need no restart."""
         self._surroundings = surroundings
-        # In a split brain, the other member has taken the devices' sessions.
         has_regained = settings.regains > self.settings.regains
         self.settings = settings
         self._are_rules_outdated = True
-        if settings.is_holder and (has_regained or not self.core.is_holder):
-            self.core.take_over(now())
-        elif self.core.is_holder and not settings.is_holder:
-            self.core.step_back()
+        self.core.set_role(now(), is_holder=settings.is_holder, has_regained=has_regained)
         self._effects_due.set()
         self.flush()
 
@@ -179,13 +175,7 @@ class Runner:
         return None if peer is None else peer.key
 
     def _host_at(self, address: IPAddress) -> Owner:
-        """Return the address or LAN of this host that has an address, or else the peer."""
-        for prefix in self.settings.own_prefixes:
-            if address in prefix and prefix not in self.settings.pools:
-                return Owner(prefix, (prefix,))
-        if mapping := self._surroundings.mapping_at(address):
-            return Owner(mapping.peer_id or mapping.key, tuple(mapping.prefixes))
-        return NOBODY
+        return host_at(address, self.settings, self._surroundings.mapping_at)
 
     # Events
 
@@ -358,6 +348,18 @@ class Runner:
                 raise
             without_sources = (replace(route, source=None) for route in routes)
             await network.set_routes(settings.interface, without_sources)
+
+
+def host_at(
+    address: IPAddress, settings: Settings, mapping_at: Callable[[IPAddress], Mapping | None]
+) -> Owner:
+    """Return the address or LAN of this host that has an address, or else the peer."""
+    for prefix in settings.own_prefixes:
+        if address in prefix and prefix not in settings.pools:
+            return Owner(prefix, (prefix,))
+    if mapping := mapping_at(address):
+        return Owner(mapping.peer_id or mapping.key, tuple(mapping.prefixes))
+    return NOBODY
 
 
 def enlarge_buffers(pid: int) -> str | None:

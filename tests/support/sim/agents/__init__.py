@@ -6,6 +6,8 @@ Start with ``lab``, which puts the other modules together:
 - ``network``, ``nat``: the underlay, with delay, loss, path MTUs, blocked pairs and NATs
 - ``wireguard``, ``kernel``, ``application``: the parts of a host
 - ``host``, ``loop``: an agent's machine, and the only code that constructs an ``Agent``
+- ``member``, ``gateway``: a host that serves devices, and the code that runs its real ``Gateway``
+- ``device``: a machine with stock WireGuard
 - ``server``: a map server's machine, with its relay and its answers to NAT probes
 - ``cluster``: the real responder on that machine, and the real state machine behind it
 """

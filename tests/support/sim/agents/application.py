@@ -27,6 +27,12 @@ def ip_packet(source: IPAddress, destination: IPAddress, body: bytes) -> bytes:
     return header + source.packed + destination.packed + body
 
 
+def is_answer(packet: bytes) -> bool:
+    """Return whether a packet answers a ping, as connection tracking would know."""
+    version = packet[0] >> 4
+    return packet.startswith(PONG, IP_HEADER_BYTES[version])
+
+
 class Delivery(NamedTuple):
     """The numbers of lost, duplicated and reordered packets in a sequence."""
 

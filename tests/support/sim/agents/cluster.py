@@ -12,11 +12,13 @@ from support.builders.state_machine import Driver
 from support.builders.tables import lose_subscriptions
 from support.sim.agents.network import Network
 from support.sim.agents.server import ServerHost
+from support.sim.agents.wireguard import Payload
 from support.sim.agents.world import Timer
 from wgmap.addresses import IPAddress
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.lisp.sync_token import CLONED, OF_REGISTRATION, SYNC_TOKEN_BYTES, SyncToken
+from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.outbox import XTR_ID_BIT
@@ -29,6 +31,7 @@ from wgmap_cluster.stream.messages import (
     Lease,
     Propose,
     ProposeResult,
+    Source,
     ToFollower,
 )
 
@@ -100,7 +103,12 @@ class Responder(ServerHost):
     # Inputs
 
     def on_lisp(self, agent: IPv6Address, message: bytes) -> None:
-        sender = str(agent), LISP_PORT
+        self._serve(message, (str(agent), LISP_PORT))
+
+    def on_gateway_message(self, member: IPv6Address, message: bytes, /) -> None:
+        self._serve(message, (str(member), GATEWAY_PORT))
+
+    def _serve(self, message: bytes, sender: Source) -> None:
         if self.service.admit(message, sender, self.world.now):
             self._execute(self.service.serve(message, sender, self.world.now))
 
@@ -129,8 +137,7 @@ class Responder(ServerHost):
         now = self.world.now
         for action in list(actions):
             if isinstance(action, Send):
-                agent = IPv6Address(action.destination[0])
-                self.send_lisp(agent, _label(action.datagram), action.datagram)
+                self._send(action)
             elif isinstance(action, Requeue):
                 self._execute(self.service.serve(action.data, action.source, now, action.deadline))
             elif isinstance(action, Barrier):
@@ -139,6 +146,15 @@ class Responder(ServerHost):
                 replication_s = 2 * self.network.delay_s if len(self._log.responders) > 1 else 0.0
                 self.world.after(replication_s + COMMIT_S, self._commit, self.service, action)
         self._timer.set(self.service.next_tick(now))
+
+    def _send(self, send: Send) -> None:
+        agent = IPv6Address(send.destination[0])
+        if send.destination[1] != GATEWAY_PORT:
+            self.send_lisp(agent, _label(send.datagram), send.datagram)
+            return
+        for datagram in self.service.split(send):
+            payload = Payload(self.info.control_address, agent, datagram, "gateway", GATEWAY_PORT)
+            self.wireguard.send(payload)
 
     def _commit(self, proposer: Service, proposal: Propose) -> None:
         is_applied = self._has_quorum and isinstance(self._log.apply(proposal.command), Done)

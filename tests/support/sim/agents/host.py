@@ -35,6 +35,7 @@ from wgmap_agent.core.types import (
     Status,
 )
 from wgmap_agent.host.assignments import Assignments
+from wgmap_agent.host.membership import Role
 
 DATA_PORT = 51820
 CONTROL_PORT = 51822
@@ -191,6 +192,9 @@ class Host(Machine):
         assert self._loop is not None
         self._loop.call(method, *arguments)
 
+    def on_role(self, role: Role) -> None:
+        """Take the agent's first or changed role. Only a ``Member`` acts on it."""
+
     def check_invariants(self) -> None:
         if self.is_running:
             self._check(self)
@@ -214,12 +218,14 @@ class Host(Machine):
 
     def start(self) -> None:
         """Start the agent, or restart it if it runs. The kernel and the interfaces stay."""
+        self.stop()
         problems = Problems()
         self.reload(Assignments(self.files(), problems), problems)
 
     def reload(self, assignments: Assignments, problems: Problems) -> None:
         """Replace the agent's core. The arguments are the state that its process keeps."""
-        self.stop()
+        if self._loop is not None:
+            self._loop.stop()
         self._loop = Loop(self, assignments, problems)
         self._loop.start()
 
@@ -370,6 +376,10 @@ class Host(Machine):
             if not is_busy:
                 self._schedule_read()
 
+    def deliver(self, packet: bytes) -> None:
+        """Take a peer's packet from the data interface or from the agent."""
+        self.app.receive(packet)
+
     def _schedule_read(self) -> None:
         if self.message_cost_s:
             self.world.at(self.world.now + self.message_cost_s, self._read_peer_message)
@@ -386,7 +396,7 @@ class Host(Machine):
 
     def _on_tunnel_packet(self, payload: Payload) -> None:
         assert isinstance(payload.content, bytes)
-        self.app.receive(payload.content)
+        self.deliver(payload.content)
 
     def _on_control_packet(self, payload: Payload) -> None:
         if isinstance(payload.content, Datagram):

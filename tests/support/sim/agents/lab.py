@@ -11,16 +11,18 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from math import inf
-from typing import Any
+from typing import Any, TypeAlias
 
 from msgspec import structs
 
-from support.builders import state_machine
+from support.builders import groups, state_machine
 from support.builders.state_machine import ORIGIN
 from support.lanes import slow
 from support.sim.agents.cluster import Log, Responder
+from support.sim.agents.device import GATEWAY_EID, GATEWAY_ENDPOINT, GATEWAY_SECRET, POOL, Device
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.invariants import Invariants
+from support.sim.agents.member import Member
 from support.sim.agents.network import Fault, Network
 from support.sim.agents.server import server_info
 from support.sim.agents.world import World
@@ -32,6 +34,7 @@ from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import ServerInfo
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Done, Refused
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.registration import expires_at
 from wgmap_cluster.state.rows import Registration, Server
 from wgmap_cluster.stream.key_rotation import due_rotation
@@ -42,6 +45,9 @@ ROUNDING_S = 1e-6  # the tolerance for times that should be exact
 START_S = 3.0
 MAX_SMALL_LAB = 80  # Hosts up to this number share 192.0.2.0/24 with the servers.
 ANYWHERE = state_machine.prefix("0.0.0.0/0"), state_machine.prefix("::/0")
+GATEWAY_GROUP = "access"
+
+Node: TypeAlias = Host | Device
 
 
 class Lab:
@@ -113,6 +119,7 @@ class Lab:
         subnets: Iterable[str] = (),
         settings: Settings | None = None,
         instance: int = 0,
+        kind: type[Host] = Host,
     ) -> Host:
         """Create and enrol a host. Its agent is not started yet.
 
@@ -123,11 +130,12 @@ class Lab:
             subnets: Its overlay prefixes besides its address.
             settings: Those of its agent, if they differ from the lab's.
             instance: Its tenant, which must exist.
+            kind: Its class.
         """
         if nat is not None:
             addresses = (self.network.add_site(number, nat), *addresses)
         first_address = IPv4Address("192.0.2.10" if number <= MAX_SMALL_LAB else "198.18.0.0")
-        host = Host(
+        host = kind(
             self.network,
             number,
             tuple(map(ip_address, addresses)) or (first_address + number,),
@@ -158,8 +166,8 @@ class Lab:
         self._require(commands.Enrol((structs.replace(peer, spec=spec),), ORIGIN))
         return _control_address(number)
 
-    def set_peer(self, host: Host, **settings: Any) -> None:
-        """Change some fields of a host's ``PeerSpec``."""
+    def set_peer(self, host: Node, **settings: Any) -> None:
+        """Change some fields of the ``PeerSpec`` of a host or device."""
         machine = self.driver.machine
         self._require(
             state_machine.set_peer(machine, host.name, instance=host.instance, **settings)
@@ -186,6 +194,35 @@ class Lab:
     def _require(self, command: commands.Command) -> None:
         result = self.apply(command)
         assert isinstance(result, Done), result
+
+    # Gateways and devices
+
+    def add_gateway_group(self, *lans: str) -> None:
+        """Enrol the group that has ``POOL``, and the key and endpoint that devices know."""
+        address, port = GATEWAY_ENDPOINT
+        settings = GroupSpec(address.packed, bytes(GATEWAY_SECRET.public), port)
+        prefixes = str(POOL), f"{GATEWAY_EID}/32", *lans
+        self._require(groups.add(groups.group(GATEWAY_GROUP, *prefixes, settings=settings)))
+
+    def add_member(self, number: int) -> Member:
+        """Create and enrol a member of the gateway's group. Its agent is not started yet."""
+        member = self.add_host(number, kind=Member)
+        assert isinstance(member, Member)
+        self.set_peer(member, group=self._gateway_group_number())
+        return member
+
+    def add_device(self, number: int, eid: IPAddress, nat: str = "keep") -> Device:
+        """Create and enrol a device, whose number no host may have. Its tunnel is still off."""
+        device = Device(self.network, number, eid, nat)
+        prefixes = (prefix_to_bytes(ip_network(eid)),)
+        spec = PeerSpec(prefixes, group=self._gateway_group_number(), device_key=bytes(device.key))
+        self._require(groups.add(commands.NewPeer(device.name, device.instance, spec)))
+        return device
+
+    def _gateway_group_number(self) -> int:
+        group = self.state.peer(GATEWAY_GROUP)
+        assert group is not None, "add_gateway_group comes first"
+        return group.number
 
     # Map servers
 
@@ -262,11 +299,11 @@ class Lab:
         """Run until a condition is true, and fail if that takes longer than the limit."""
         assert self.world.run(limit_s, condition), self.trace()
 
-    def time_ping(self, sender: Host, receiver: Host, limit_s: float = 30.0) -> float:
+    def time_ping(self, sender: Node, receiver: Node, limit_s: float = 30.0) -> float:
         """Send one ping, run until it is answered, and return its round-trip time."""
         return self.time_answer(sender, [sender.app.ping(receiver.eid)], limit_s)
 
-    def time_answer(self, sender: Host, pings: Sequence[int], limit_s: float = 30.0) -> float:
+    def time_answer(self, sender: Node, pings: Sequence[int], limit_s: float = 30.0) -> float:
         """Run until any of these pings is answered; return the time from the first ping to then."""
         app = sender.app
         numbers = set(pings)
@@ -274,7 +311,7 @@ class Lab:
         answered_at = min(app.answered[number] for number in app.answered.keys() & numbers)
         return answered_at - app.pings[pings[0]]
 
-    def time_outage(self, sender: Host, receiver: Host, seconds: float = 10.0) -> float:
+    def time_outage(self, sender: Node, receiver: Node, seconds: float = 10.0) -> float:
         """Ping every 50 ms for some time from now on; return the time until the first answer."""
         pings = sender.app.ping_every(0.05, receiver.eid, int(seconds / 0.05))
         return self.time_answer(sender, pings, seconds)

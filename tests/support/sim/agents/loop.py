@@ -28,6 +28,7 @@ from wgmap_agent.core.types import (
     StateChange,
 )
 from wgmap_agent.host.assignments import Assignments
+from wgmap_agent.host.membership import Role
 
 if TYPE_CHECKING:
     from support.sim.agents.host import Host
@@ -42,6 +43,8 @@ class Loop:
     def __init__(self, host: "Host", assignments: Assignments, problems: Problems) -> None:
         self._host = host
         self._assignments = assignments
+        self._config = assignments.config
+        self._role: Role | None = None
         self._problems = problems
         self._world = host.world
         self._interfaces = {Interface.DATA: host.data, Interface.CONTROL: host.control}
@@ -108,8 +111,17 @@ class Loop:
         self._send(replies)
         effects = self.agent.take_effects(self._world.now)
         self._apply(effects)
+        self._tell_role()
         self._timer.set(self.agent.deadline())
         return bool(replies.lost or effects.changes or effects.elements)
+
+    def _tell_role(self) -> None:
+        identity = self.agent.identity
+        regains = self.agent.attachment.regains
+        role = Role(self._config, identity.group, self._saved.is_holder, identity.is_exit, regains)
+        if role != self._role:
+            self._role = role
+            self._host.on_role(role)
 
     def _send(self, replies: Replies) -> None:
         host = self._host
@@ -120,7 +132,7 @@ class Loop:
         for address, endpoint, probe in replies.probes:
             host.send_from_data_port(endpoint, probe, address)
         for packet in replies.deliver:
-            self._world.after(0.0, host.app.receive, packet)
+            self._world.after(0.0, host.deliver, packet)
         for address, datagram in replies.datagrams:
             host.send_lisp(address, datagram)
         host.app.errors += len(replies.errors)

@@ -27,7 +27,8 @@ class Datagram(NamedTuple):
     - ``data.init``, ``data.response``, ``data.data``: WireGuard between agents
     - ``ctl.init``, ``ctl.response``, ``ctl.data``: WireGuard between an agent and a map server.
       The last continues with ``.request``, ``.reply``, ``.register``, ``.notify`` (the answer to
-      a registration), ``.push`` (any other notification), ``.ack`` or ``.relay``.
+      a registration), ``.push`` (any other notification), ``.ack``, ``.relay`` or ``.gateway``.
+    - ``device.init``, ``device.response``, ``device.data``: between a device and its gateway
     - ``early.packet``, ``early.ack`` and others that start with ``early``: between agents
     - ``opener``: one byte that opens the sender's NAT
     - ``search.query``, ``search.answer``: searches for the cluster

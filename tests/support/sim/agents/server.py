@@ -15,6 +15,7 @@ from wgmap.addresses import HostPort, IPAddress, host_prefix, relay_address
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify, Record
 from wgmap.protocol import parts, search
+from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg.interface import PeerConfig
 from wgmap_agent.core.types import ServerInfo
 
@@ -95,6 +96,10 @@ class ServerHost(Machine):
     def on_lisp(self, agent: IPv6Address, message: bytes) -> None:
         """Handle a LISP message from a control address."""
 
+    def on_gateway_message(self, member: IPv6Address, _message: bytes, /) -> None:
+        """Handle a message from the gateway at a control address."""
+        self.world.log(self.name, "ignores the gateway at", member)
+
     def receive(self, datagram: Datagram) -> None:
         if datagram.destination.port != CONTROL_PORT or self.is_dead:
             return
@@ -116,7 +121,9 @@ class ServerHost(Machine):
     def _on_packet(self, payload: Payload) -> None:
         if isinstance(payload.content, bytes):
             assert isinstance(payload.source, IPv6Address)
-            if message := self._reassemble(payload.source, payload.content):
+            if payload.host_port == GATEWAY_PORT:
+                self.on_gateway_message(payload.source, payload.content)
+            elif message := self._reassemble(payload.source, payload.content):
                 self.on_lisp(payload.source, message)
         elif payload.content.size <= TUNNEL_MTU:  # It drops fragments.
             self.relayed += 1

@@ -31,6 +31,7 @@ from support.sim.agents.kernel import TUNNEL_MTU
 from support.sim.agents.network import Datagram, Machine
 from support.sim.agents.world import Timer
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
+from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol.parts import PACKET_BYTES
 from wgmap.wg.interface import InterfaceState, PeerConfig, PeerState
 from wgmap.wg.keys import PublicKey
@@ -59,6 +60,7 @@ class Payload(NamedTuple):
     destination: IPAddress
     content: bytes | Datagram  # a datagram is on its way through a relay
     label: str = ""  # the last part of ``Datagram.kind``
+    host_port: int = LISP_PORT  # In a control tunnel, it tells the agent's core from its gateway.
 
 
 class Message(NamedTuple):

@@ -1,0 +1,118 @@
+"""Stock devices behind NATs, with real gateways, agents and responders."""
+
+from itertools import permutations
+
+import pytest
+
+from support.builders.policies import policy_commands, rule
+from support.sim.agents.device import POOL
+from support.sim.agents.lab import Lab, Node
+from support.sim.agents.member import Member
+from support.sim.agents.network import ALWAYS, Fault
+from wgmap_cluster.state.commands import Command, Done
+
+CHANGE_S = 1.0  # A command or a failover has taken effect after this time.
+HINT_S = 2.5  # from a handshake until the standby's WireGuard has the device's endpoint
+WEB = rule("web", "phone", "server", "tcp/80")
+OTHER_RULES = (
+    rule("mail", "phone", "server", "tcp/25")
+    + rule("admin", "server", "phone", "tcp/22")
+    + rule("print", "phone", "printer", "tcp/631")
+)
+
+
+class Site(Lab):
+    """Two members, a server, and two connected devices. The first member holds the group."""
+
+    def __init__(self, delay: float = 0.02, policy: str = "") -> None:
+        super().__init__(delay=delay, agents=0)
+        self.add_gateway_group()
+        self.first = self.add_member(1)
+        self.second = self.add_member(2)
+        self.server = self.add_host(3)
+        self.phone = self.add_device(4, POOL[4], nat="symmetric")
+        self.printer = self.add_device(5, POOL[5])
+        self.set_peer(self.server, tags=("server",))
+        self.set_peer(self.phone, tags=("phone",))
+        self.set_peer(self.printer, tags=("printer",))
+        if policy:
+            self.change(*policy_commands(policy))
+        self.first.set_group_address(has_address=True)
+        self.start()
+        self.phone.up()
+        self.printer.up()
+        self.run(HINT_S)
+
+    def change(self, *commands: Command) -> None:
+        """Apply an operator's commands, and give them the time to take effect."""
+        for command in commands:
+            assert isinstance(self.apply(command), Done)
+        self.run(CHANGE_S)
+
+    def move_address(self, holder: Member) -> None:
+        """Leave the group's address to one member, and give that the time to take over."""
+        for member in (self.first, self.second):
+            member.set_group_address(has_address=member is holder)
+        self.run(CHANGE_S)
+
+    def reaches(self, client: Node, server: Node) -> bool:
+        """Return whether a single ping arrives. If it does, its answer must arrive too."""
+        ping = client.app.ping(server.eid)
+        self.run(0.5)
+        has_arrived = ping in server.app.received
+        assert has_arrived == (ping in client.app.answered), self.trace()
+        return has_arrived
+
+    def drop_initiations_of_phone(self) -> None:
+        """Leave the phone no way to a new session but a member's call."""
+        self.network.faults.append(Fault("device.init", source=self.phone.name, count=ALWAYS))
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_without_a_policy_every_first_packet_arrives(delay: float) -> None:
+    site = Site(delay)
+    nodes: list[Node] = [site.phone, site.printer, *site.hosts]
+    for client, server in permutations(nodes, 2):
+        assert site.reaches(client, server), (client.name, server.name)
+    assert len(site.phone.initiations) == 1
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_under_a_policy_each_pair_has_exactly_its_rights(delay: float) -> None:
+    site = Site(delay, WEB + OTHER_RULES)
+    rights: dict[tuple[Node, Node], set[str]] = {
+        (site.phone, site.server): {"tcp/25", "tcp/80"},
+        (site.server, site.phone): {"tcp/22"},
+        (site.phone, site.printer): {"tcp/631"},
+    }
+    nodes: list[Node] = [site.phone, site.printer, site.server]
+    for client, server in permutations(nodes, 2):
+        wanted = rights.get((client, server), set())
+        assert site.reaches(client, server) == bool(wanted), (client.name, server.name)
+        assert site.first.services(client.eid, server.eid) == wanted
+
+
+# Failovers
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+@pytest.mark.parametrize("policy", ["", OTHER_RULES], ids=["open", "policy"])
+def test_each_new_holder_calls_an_idle_device(delay: float, policy: str) -> None:
+    site = Site(delay, policy)
+    site.drop_initiations_of_phone()
+    for holder in (site.second, site.first):
+        site.move_address(holder)
+        assert site.reaches(site.server, site.phone)
+        assert site.reaches(site.server, site.printer) == (not policy)
+        assert holder.gateway.count_connected() == 2
+
+
+def test_a_device_that_has_roamed_is_called_at_its_new_endpoint() -> None:
+    site = Site()
+    site.drop_initiations_of_phone()
+    site.phone.roam(9, "cgnat")
+    assert site.reaches(site.phone, site.server)
+    site.run(HINT_S)
+    site.first.power_off()
+    site.move_address(site.second)
+    assert site.reaches(site.server, site.phone)

@@ -1,0 +1,208 @@
+"""A host that can be a gateway: the kernel's part of that, which outlives the agent.
+
+The model's packets have no ports. So its filter passes all packets of a pair that has any right,
+and tests compare the rights themselves, in ``Member.pairs``.
+"""
+
+from collections.abc import Callable
+from ipaddress import IPv6Address
+from typing import Any
+
+from support.sim.agents.application import is_answer
+from support.sim.agents.device import (
+    GATEWAY_EID,
+    GATEWAY_ENDPOINT,
+    GATEWAY_SECRET,
+    POOL,
+    read_initiation,
+)
+from support.sim.agents.gateway import Runner
+from support.sim.agents.host import Host
+from support.sim.agents.network import Datagram, Machine
+from support.sim.agents.wireguard import Payload, WireGuardInterface
+from wgmap.addresses import Endpoint, IPAddress
+from wgmap.protocol.devices import GATEWAY_PORT
+from wgmap.protocol.grants import NOTHING
+from wgmap_agent.config import Files
+from wgmap_agent.core.packet import read_addresses
+from wgmap_agent.core.prefixes import is_within
+from wgmap_agent.gateway.core import Gateway
+from wgmap_agent.gateway.pairs import Packet, Pair
+from wgmap_agent.gateway.settings import Settings, make_settings
+from wgmap_agent.host.membership import Role
+
+
+class Member(Host):
+    """A host with the key of the lab's gateway. Its application also answers for the group's LAN.
+
+    Attributes:
+        devices: The WireGuard interface for devices.
+        pairs: The rights of each pair in the filter; None if there is no filter.
+    """
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        """The arguments are those of ``Host``."""
+        super().__init__(*arguments, **options)
+        self._port = _Port(self, self._on_device_datagram)
+        self.devices = WireGuardInterface(
+            self._port,
+            "device",
+            GATEWAY_SECRET.public,
+            GATEWAY_ENDPOINT.port,
+            self._on_device_payload,
+        )
+        self.pairs: dict[Pair, str] | None = None
+        self._applied: Settings | None = None  # the source of the kernel's routes and rules
+        self._runner: Runner | None = None
+
+    @property
+    def gateway(self) -> Gateway:
+        """The core of the running gateway."""
+        assert self._runner is not None, f"the gateway of {self.name} is stopped"
+        return self._runner.core
+
+    @property
+    def serves_devices(self) -> bool:
+        """Whether the kernel has the routes and rules of a holder."""
+        return self._applied is not None and self._applied.is_holder
+
+    def services(self, client: IPAddress, server: IPAddress) -> set[str] | None:
+        """Return the services that the filter allows to a pair; None if there is no filter."""
+        if self.pairs is None:
+            return None
+        return set(self.pairs.get(Pair(client.packed, server.packed), NOTHING).split())
+
+    def files(self) -> Files:
+        files = super().files()
+        return files._replace(own={**files.own, "gateway": {"key_file": "/gateway.key"}})
+
+    # The life cycle
+
+    def on_role(self, role: Role) -> None:
+        """Start, change or remove the gateway, as ``GatewayService`` does."""
+        settings = make_settings(role)
+        self._applied = settings
+        if settings is None:
+            self._remove_gateway()
+        elif self._runner is None or self._runner.settings.needs_restart(settings):
+            self._stop_gateway()
+            self._runner = Runner(self, settings)
+            self._runner.start()
+        else:
+            self._runner.follow(settings)
+
+    def stop(self) -> None:
+        super().stop()
+        self._stop_gateway()
+
+    def power_off(self) -> None:
+        super().power_off()
+        self._remove_gateway()
+
+    def set_group_address(self, *, has_address: bool) -> None:
+        """Add or remove the floating address. Its datagrams go to the member that added it last."""
+        if has_address:
+            self.network.attach(GATEWAY_ENDPOINT.address, self._port)
+        super().set_group_address(has_address=has_address)
+
+    def _stop_gateway(self) -> None:
+        if self._runner is not None:
+            self._runner.stop()
+            self._runner = None
+
+    def _remove_gateway(self) -> None:
+        self._stop_gateway()
+        self.devices.remove_all_peers()
+        self.pairs = None
+        self._applied = None
+
+    # Datagrams
+
+    def show_initiation(self, data: bytes, source: Endpoint) -> None:
+        """Pass the initiation of a device to WireGuard."""
+        message = read_initiation(data)
+        self.devices.receive(Datagram("device.init", source, GATEWAY_ENDPOINT, message, len(data)))
+
+    def _on_device_datagram(self, datagram: Datagram) -> None:
+        if not isinstance(datagram.content, bytes):
+            self.devices.receive(datagram)
+            return
+        self.show_initiation(datagram.content, datagram.source)
+        if self._runner is not None:
+            self._runner.on_initiation(datagram)
+
+    def _on_control_packet(self, payload: Payload) -> None:
+        if payload.host_port != GATEWAY_PORT:
+            super()._on_control_packet(payload)
+        elif self._runner is not None:
+            assert isinstance(payload.source, IPv6Address)
+            assert isinstance(payload.content, bytes)
+            self._runner.on_control_datagram(payload.source, payload.content)
+
+    # Packets
+
+    def route(self, packet: bytes) -> None:
+        if not (self.serves_devices and _is_for_device(packet)):
+            super().route(packet)
+        elif self._apply_filter(packet, is_from_device=False):
+            self.devices.send(Payload(*read_addresses(packet), packet))
+
+    def deliver(self, packet: bytes) -> None:
+        if not _is_for_device(packet):
+            super().deliver(packet)
+        elif self.serves_devices:
+            self.route(packet)
+
+    def on_device_packet(self, packet: bytes) -> None:
+        """Filter and forward a packet that arrives on the interface for devices."""
+        if self._applied is None or not self._apply_filter(packet, is_from_device=True):
+            return
+        _, destination = read_addresses(packet)
+        if is_within(destination, self._applied.own_prefixes):
+            self.deliver(packet)
+        else:
+            self.route(packet)
+
+    def _on_device_payload(self, payload: Payload) -> None:
+        assert isinstance(payload.content, bytes)
+        self.on_device_packet(payload.content)
+
+    def _apply_filter(self, packet: bytes, *, is_from_device: bool) -> bool:
+        """Return whether a packet passes. The agent gets a copy if its pair is unknown."""
+        if self.pairs is None:
+            return True
+        source, destination = read_addresses(packet)
+        is_reply = is_answer(packet)
+        client = destination if is_reply else source
+        server = source if is_reply else destination
+        grants = self.pairs.get(Pair(client.packed, server.packed))
+        if grants is None and self._runner is not None:
+            self._runner.on_packet(Packet(source, destination, is_reply, is_from_device, packet))
+        return bool(grants)
+
+
+class _Port(Machine):
+    """A member's port at the floating address. The gateway's table closes it on a standby."""
+
+    def __init__(self, member: Member, on_datagram: Callable[[Datagram], None]) -> None:
+        super().__init__(member.network, member.name, ())
+        self.addresses = (GATEWAY_ENDPOINT.address,)  # ``set_group_address`` attaches it.
+        self._member = member
+        self._on_datagram = on_datagram
+
+    @property
+    def _is_open(self) -> bool:
+        return self._member.is_connected and self._member.serves_devices
+
+    def send_udp(self, *arguments: Any, **options: Any) -> None:
+        if self._is_open:
+            super().send_udp(*arguments, **options)
+
+    def receive(self, datagram: Datagram) -> None:
+        if self._is_open and self._member.has_group_address:
+            self._on_datagram(datagram)
+
+
+def _is_for_device(packet: bytes) -> bool:
+    _, destination = read_addresses(packet)
+    return destination in POOL and destination != GATEWAY_EID
