@@ -11,7 +11,8 @@ from support.sim.agents.network import Fault
 from support.sim.scenario.play import play
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, *slow(4, 5, 6)])
+# The quick seeds must catch the mutants of this file. A new action changes what each seed plays.
+@pytest.mark.parametrize("seed", [1, 2, 11, *slow(3, 4, 5)])
 def test_once_the_faults_end_exactly_the_allowed_pairs_talk(seed: int) -> None:
     play(seed)
 

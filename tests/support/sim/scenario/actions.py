@@ -10,10 +10,12 @@ from typing import TypeAlias
 from support.builders.policies import policy_commands, rule
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.cluster import Responder
+from support.sim.agents.device import GATEWAY_EID
 from support.sim.agents.host import Host
+from support.sim.agents.lab import Node
 from support.sim.agents.network import Fault
-from support.sim.scenario.site import PRINTER, TAGS, TENANT, Rule, Site
-from wgmap_cluster.state.commands import SetPolicy, SetSuspended, SuspendInstance
+from support.sim.scenario.site import DEVICE_NATS, PRINTER, TAGS, TENANT, Rule, Site
+from wgmap_cluster.state.commands import Revoke, SetPolicy, SetSuspended, SuspendInstance
 
 Action: TypeAlias = Callable[[Site, Host], object]
 PORTS = "tcp/22", "tcp/5432", "udp/53"
@@ -29,6 +31,10 @@ LOST_KINDS = (
     "ctl.data.notify",
     "ctl.data.push",
     "ctl.data.ack",
+    "ctl.data.gateway",
+    "device.init",
+    "device.response",
+    "device.data",
 )
 
 # Traffic
@@ -45,6 +51,12 @@ def ping_the_lan(site: Site, _: Host) -> object:
     client = site.rng.choice(site.clients)
     client.app.ping_every(0.5, PRINTER, 10)
     return client
+
+
+def ping_through_gateway(site: Site, _: Host) -> object:
+    client, server = site.rng.choice(site.device_pairs())
+    client.app.ping_every(0.5, server.eid, 10)
+    return f"{client} to {server}"
 
 
 # Hosts
@@ -101,12 +113,38 @@ def forget_peer(site: Site, host: Host) -> object:
     return f"{host} forgets {peer}"
 
 
+# Gateways and devices
+
+
 def fail_over(site: Site, _: Host) -> object:
     """Move the group's address to the other member."""
     site.master.set_group_address(has_address=False)
-    site.master = next(member for member in site.members if member is not site.master)
+    site.master = site.standby
     site.master.set_group_address(has_address=True)
     return site.master
+
+
+def split_brain(site: Site, _: Host) -> object:
+    """Give the group's address to the other member too."""
+    site.standby.set_group_address(has_address=True)
+    return site.standby
+
+
+def restart_gateway(site: Site, _: Host) -> object:
+    action = site.rng.choice((restart_agent, stop_agent, reboot))
+    return f"{action.__name__} {action(site, site.master)}"
+
+
+def roam(site: Site, _: Host) -> object:
+    device = site.rng.choice(site.devices)
+    device.roam(next(site.numbers), site.rng.choice(DEVICE_NATS))
+    return device
+
+
+def reconnect(site: Site, _: Host) -> object:
+    device = site.rng.choice(site.devices)
+    device.up()
+    return device
 
 
 # The network and the servers
@@ -179,19 +217,25 @@ def change_policy(site: Site, host: Host) -> object:
     return f"{rules} in instance {host.instance}"
 
 
-def change_tag(site: Site, host: Host) -> object:
-    site.tag(host)
-    return f"{host} is {site.tags[host]}"
+def change_tag(site: Site, node: Node) -> object:
+    site.tag(node)
+    return f"{node} is {site.tags[node]}"
 
 
-def toggle_suspension(site: Site, host: Host) -> object:
-    is_suspended = host not in site.suspended_hosts
-    if is_suspended:
-        site.suspended_hosts.append(host)
-    else:
-        site.suspended_hosts.remove(host)
-    site.commit(SetSuspended(host.name, host.instance, is_suspended, ORIGIN))
-    return f"{host}: {is_suspended}"
+def suspend(site: Site, node: Node) -> object:
+    if node not in site.suspended_nodes:
+        site.suspended_nodes.append(node)
+        site.commit(SetSuspended(node.name, node.instance, True, ORIGIN))
+    return node
+
+
+def resume_all(site: Site, _: Host) -> object:
+    """End all suspensions of hosts and devices. A random node would seldom be a suspended one."""
+    nodes = [node for node in site.suspended_nodes if node not in site.revoked]
+    site.suspended_nodes.clear()
+    for node in nodes:
+        site.commit(SetSuspended(node.name, node.instance, False, ORIGIN))
+    return [node.name for node in nodes]
 
 
 def toggle_tenant(site: Site, _: Host) -> object:
@@ -218,16 +262,41 @@ def revoke(site: Site, _: Host) -> object:
     return host
 
 
+def change_device_tag(site: Site, _: Host) -> object:
+    return change_tag(site, site.rng.choice(site.enrolled_devices))
+
+
+def suspend_device(site: Site, _: Host) -> object:
+    return suspend(site, site.rng.choice(site.enrolled_devices))
+
+
+def enrol_device(site: Site, _: Host) -> object:
+    device = site.add_device()
+    return f"{device} at {device.eid} is {site.tags[device]}"
+
+
+def revoke_device(site: Site, host: Host) -> object:
+    """Revoke a device. The last one gets a successor at once, and any other one sometimes."""
+    device = site.rng.choice(site.enrolled_devices)
+    site.revoked.append(device)
+    site.commit(Revoke(device.name, ORIGIN))
+    if site.enrolled_devices and site.rng.random() < 0.5:
+        return device
+    return f"{device}, and {enrol_device(site, host)}"
+
+
 # An action that is listed several times is chosen that much more often.
 ACTIONS: tuple[Action, ...] = (
-    *(ping, ping, ping, ping, ping, ping_the_lan),
+    *(ping, ping, ping, ping, ping, ping_the_lan, ping_through_gateway),
     *(move, move, reboot, rotate_key, restart_agent, stop_agent, slow_agent_down),
-    *(flush_kernel, forget_peer, fail_over),
+    *(flush_kernel, forget_peer),
+    *(fail_over, fail_over, split_brain, restart_gateway, roam, reconnect),
     *(lose_messages, set_loss, kill_server, cut_server_off, restart_server, toggle_quorum),
 )
 COMMANDS: tuple[Action, ...] = (
     *(change_policy, change_policy, change_policy, change_policy, change_policy, change_tag),
-    *(toggle_suspension, toggle_suspension, toggle_tenant, expire, revoke),
+    *(suspend, suspend, resume_all, resume_all, toggle_tenant, expire, revoke),
+    *(change_device_tag, change_device_tag, suspend_device, enrol_device, revoke_device),
 )
 
 
@@ -243,6 +312,8 @@ def heal(site: Site) -> None:
         if server.is_cut_off:
             _bring_back(site, server)
     lab.revive_servers()
+    site.standby.set_group_address(has_address=False)
+    site.master.set_group_address(has_address=True)
     for host in lab.hosts:
         host.message_cost_s = 0.0
         host.dump_wait_s = 0.0
@@ -250,3 +321,6 @@ def heal(site: Site) -> None:
         if not host.is_running or host in site.expired:
             host.start()
     site.expired.clear()
+    # With keepalives alone, a device that its gateway has forgotten returns only after minutes.
+    for device in site.devices:
+        device.app.ping_every(15.0, GATEWAY_EID, 3)

@@ -3,10 +3,15 @@
 The numbers are those of the invariants in docs/architecture.md.
 """
 
+from collections.abc import Sequence
 from ipaddress import ip_network
 
+from support.sim.agents.device import POOL
 from support.sim.agents.host import Host
+from support.sim.agents.lab import Node
+from support.sim.agents.member import Member
 from support.sim.scenario.site import GROUP, PRINTER, Site
+from wgmap.addresses import IPNetwork
 
 PINGS = 8  # to each peer, one a second
 QUIET_S = 120.0  # A tunnel that does not come up holds its packets for 90 s.
@@ -47,6 +52,21 @@ def check_tunnels(site: Site) -> None:
                 _check_grants(site, peer, host)
 
 
+def check_gateways(site: Site) -> None:
+    """9 and 11: both members have exactly the served devices, and no right that has ended."""
+    for member in site.members:
+        for device in site.devices:
+            is_known = device.key in member.devices.peers
+            if not (site.is_served(member) and site.is_served(device)):
+                assert not is_known, f"{member} keeps {device}"
+            elif site.is_served(site.master):
+                assert is_known, f"{member} lacks {device}"
+        for client, server in site.device_pairs():
+            is_served = site.is_served(client) and site.is_served(server)
+            if is_served and member.services(client.eid, server.eid):
+                _check_services(site, member, client, server)
+
+
 def check_traffic(site: Site) -> None:
     """Every allowed pair talks with exactly its rights (11), and no other pair does (9)."""
     pings = {
@@ -72,6 +92,21 @@ def check_traffic(site: Site) -> None:
         _check_answered(client, site.master, numbers)
 
 
+def check_device_traffic(site: Site) -> None:
+    """The same for devices. The hosts have just talked, so no ping has to repair a tunnel."""
+    pings = {
+        (client, server): client.app.ping_every(1.0, server.eid, ANSWERED)
+        for client, server in site.device_pairs()
+    }
+    site.lab.run(ANSWERED)
+    for (client, server), numbers in pings.items():
+        if site.may_pass_gateway(client, server):
+            _check_answered(client, server, numbers)
+            _check_services(site, site.master, client, server)
+        else:
+            assert not set(numbers) & set(server.app.received), f"{client} still reaches {server}"
+
+
 def check_quiet(site: Site) -> None:
     """6: once the traffic has ended, no packet waits, and only a NAT gets keepalives."""
     site.lab.run(QUIET_S)
@@ -84,17 +119,32 @@ def check_quiet(site: Site) -> None:
                 assert not tunnel.keepalive_s, f"{host} sends keepalives to {peer}"
 
 
-def _check_answered(host: Host, peer: Host, numbers: list[int]) -> None:
+def _check_answered(host: Node, peer: Node, numbers: list[int]) -> None:
     last = set(numbers[-ANSWERED:])
     assert last <= set(peer.app.received), f"{host} does not reach {peer}"
     assert last <= host.app.answered.keys(), f"{host} gets no answer from {peer}"
 
 
 def _check_grants(site: Site, source: Host, destination: Host) -> None:
-    access = destination.agent.access
-    ports = None
-    if access.is_enforced:
-        grants = access.grants.get(ip_network(source.eid), "").split()
-        ports = {grant for grant in grants if not grant.endswith(",reply")}
-    wanted = site.ports(source, destination)
-    assert ports == wanted, f"{source} may open {ports} at {destination}, and not {wanted}"
+    """Compare a host's filter with the policy, for a peer and for the pool that the peer holds."""
+    has_policy = source.instance in site.policies
+    assert destination.agent.access.is_enforced == has_policy, f"{destination} errs about a policy"
+    if has_policy:
+        _check_prefix(site, ip_network(source.eid), [source], destination)
+        if source is site.master:
+            _check_prefix(site, POOL, site.pool_of(source), destination)
+
+
+def _check_prefix(site: Site, prefix: IPNetwork, sources: Sequence[Node], host: Host) -> None:
+    grants = host.agent.access.grants.get(prefix, "").split()
+    ports = {grant for grant in grants if not grant.endswith(",reply")}
+    wanted = site.ports(sources, [host])
+    wanted |= {f"{port},to={POOL}" for port in site.ports(sources, site.pool_of(host))}
+    assert ports == wanted, f"{prefix} may open {ports} at {host}, and not {wanted}"
+
+
+def _check_services(site: Site, member: Member, client: Node, server: Node) -> None:
+    """Compare a gateway's filter with the policy, for one pair."""
+    ports = member.services(client.eid, server.eid)
+    wanted = site.ports([client], [server]) if 0 in site.policies else None
+    assert ports == wanted, f"{member} lets {client} open {ports} at {server}, and not {wanted}"

@@ -41,5 +41,7 @@ def _play_round(site: Site, story: list[str]) -> None:
     lab.run(HEALING_S)
     checks.check_mappings(site)
     checks.check_tunnels(site)
+    checks.check_gateways(site)
     checks.check_traffic(site)
+    checks.check_device_traffic(site)
     checks.check_tenants_apart(site)
