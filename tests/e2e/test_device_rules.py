@@ -1,7 +1,7 @@
 """Access rules for stock devices, with the whole system.
 
 a1 and a2 are the members of an exit group, and a3 is a host. tests/e2e/host/test_pair_filter.py has
-the attacks and the failures of the filter.
+the attacks and the failures of the filter, and tests/sim/test_gateways.py the decisions.
 """
 
 import select
@@ -93,7 +93,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         site.apply(WEB + OTHER_RULES)
         wait_until(lambda: site.has_filter("a1") and site.has_filter("a2"), "the filters")
         wait_until(lambda: site.status()["connected"] == 2, "both devices are connected")
-        wait_until(lambda: outcome(phone, server, "tcp/80") is ARRIVED, "the policy is in force")
+        lab.settle()
+        assert outcome(phone, server, "tcp/80") is ARRIVED
         yield site
 
 
@@ -216,27 +217,15 @@ def test_a_change_of_rules_cuts_only_what_it_forbids(site: Site) -> None:
         assert_flows(*cut)
         site.apply(changed)
         try:
+            # A gateway polls for changes, and ``settle`` does not wait for that.
             wait_until(lambda: outcome(*ends, "udp/80") is PROHIBITED, "the new rules")
-            wait_until(lambda: outcome(site.printer, site.server, "tcp/80") is ARRIVED, "the same")
+            site.lab.settle()
+            assert outcome(site.printer, site.server, "tcp/80") is ARRIVED
             assert_cut(cut)
             assert_flows(*kept)
         finally:
             site.apply(WEB + OTHER_RULES)
     wait_until(lambda: outcome(*ends, "tcp/80") is ARRIVED, "the old rules")
-
-
-def test_a_change_of_tags_cuts_a_connection_between_devices(site: Site) -> None:
-    ends = site.phone, site.printer
-    with connection(*ends, 631) as cut, connection(site.phone, site.server, 80) as kept:
-        assert_flows(*cut)
-        site.tag(site.printer, "retired")
-        try:
-            wait_until(lambda: outcome(*ends, "udp/631") is PROHIBITED, "the new tag")
-            assert_cut(cut)
-            assert_flows(*kept)
-        finally:
-            site.tag(site.printer, "printer")
-    wait_until(lambda: outcome(*ends, "udp/631") is ARRIVED, "the old tag")
 
 
 def test_connections_outlast_the_agent_and_a_failover(site: Site) -> None:

@@ -2,6 +2,7 @@
 
 a1 and a2 are the members of an exit group with a LAN, and a3 is a host. Each test leaves a1 as the
 holder. Controls stop a member's agent, so that it cannot repair the chains that they empty.
+tests/sim/test_gateways.py has the gateway's decisions.
 """
 
 import asyncio
@@ -24,7 +25,6 @@ from support.signals import kill
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import Endpoint
 from wgmap.net.rawport import build_packet
-from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import table
 from wgmap_agent.host.firewall.table import table_name
@@ -45,6 +45,7 @@ from wgmap_cluster.state import commands
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600 * TIME_SCALE)]
 OPTIONS = "--servers=1", "--agents=3", "--group=access=a1,a2", "--devices=2", "--lan", "--exit"
 SILENCE_S = 0.3  # the window in which a forbidden packet must not arrive
+TAI_OFFSET_S = 10  # WireGuard adds this to the wall time in its timestamps.
 PROBE_PORT = 9
 PROBES = f"udp dport {PROBE_PORT}"
 INITIATIONS = "meta l4proto udp @th,64,32 0x01000000"
@@ -129,7 +130,9 @@ def send(
 
 
 def initiation(lab: Lab, device: StockDevice) -> bytes:
-    return noise.Handshake(device.private_key, PublicKey.parse(lab.group.key), wall_time()).message
+    """Return an initiation that is newer than all that the device has sent."""
+    timestamp = wall_time() + TAI_OFFSET_S
+    return noise.Handshake(device.private_key, PublicKey.parse(lab.group.key), timestamp).message
 
 
 @contextmanager
@@ -467,23 +470,9 @@ def test_the_new_holder_calls_an_idle_device_and_refuses_replays(site: Lab, dela
             wait_for_reply(site.netns("a3"), device.addresses[0])
             assert initiations.exchange(site.group, recorded, SILENCE_S) is None
             assert endpoints(site, name)[device.key] == home
-
-
-def test_without_hints_the_device_is_lost_and_a_replay_is_answered(site: Lab) -> None:
-    """This is the control of the test above."""
-    device = site.devices[0]
-    forget(site, device)
-    hints = f"udp dport {GATEWAY_PORT} udp length > 200"
-    with counting(site.netns("a2"), "input", hints, "drop") as dropped:
-        with initiations.recording(site.group) as recording:
-            device.up()
-            recorded = next(recording)
-        wait_until(dropped, "a hint")
-        device.down()
-        move(site, "a2")
-        assert device.key not in endpoints(site, "a2")
-        assert wait_until(lambda: initiations.exchange(site.group, recorded))
-    move(site, "a1")
+    # The control: an initiation that is no replay gets an answer on the same way.
+    device.down()
+    assert initiations.exchange(site.group, initiation(site, device), TIMEOUT_S)
     device.up()
 
 
@@ -572,16 +561,6 @@ def test_a_revoked_device_is_cut_off_for_good(site: Lab) -> None:
     reconnect(device)
     wait_until(lambda: gateway(site, "a1")["counters"].get("initiations_unknown", 0) > unknown)
     assert device.ping(RESOLVERS[0], SILENCE_S) is None
-
-
-def test_the_devices_of_a_suspended_instance_are_cut_off(site: Lab, phone: StockDevice) -> None:
-    target = site.agent("a1").eids[0]  # The way there needs no tunnel between hosts.
-    wait_for_reply(phone.netns, target)
-    site.wgmap("instance", "suspend", "0")
-    wait_until(lambda: not (endpoints(site, "a1") or endpoints(site, "a2")), "no device is left")
-    assert first_reply_ms(phone.netns, str(target), SILENCE_S) is None
-    site.wgmap("instance", "resume", "0")
-    wait_for_reply(phone.netns, site.agent("a3").eids[0])
 
 
 def test_status_names_what_stops_a_gateway_and_leaving_removes_it(site: Lab) -> None:

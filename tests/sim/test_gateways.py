@@ -5,11 +5,13 @@ from itertools import permutations
 import pytest
 
 from support.builders.policies import policy_commands, rule
-from support.sim.agents.device import POOL
+from support.builders.state_machine import ORIGIN
+from support.sim.agents.device import GATEWAY_ENDPOINT, POOL
 from support.sim.agents.lab import Lab, Node
 from support.sim.agents.member import Member
 from support.sim.agents.network import ALWAYS, Fault
-from wgmap_cluster.state.commands import Command, Done
+from wgmap_agent.gateway.core import MIN_HINT_INTERVAL_S
+from wgmap_cluster.state.commands import Command, Done, Revoke, SuspendInstance
 
 CHANGE_S = 1.0  # A command or a failover has taken effect after this time.
 HINT_S = 2.5  # from a handshake until the standby's WireGuard has the device's endpoint
@@ -62,6 +64,14 @@ class Site(Lab):
         has_arrived = ping in server.app.received
         assert has_arrived == (ping in client.app.answered), self.trace()
         return has_arrived
+
+    def answers_replay(self) -> bool:
+        """Return whether the phone's last initiation gets a response if the server repeats it."""
+        recorded = self.phone.initiations[-1]
+        captured = self.network.capture()
+        self.server.send_udp("device.init", 9, GATEWAY_ENDPOINT, recorded, len(recorded))
+        self.run(0.5)
+        return any(each.datagram.kind == "device.response" for each in captured)
 
     def drop_initiations_of_phone(self) -> None:
         """Leave the phone no way to a new session but a member's call."""
@@ -116,3 +126,85 @@ def test_a_device_that_has_roamed_is_called_at_its_new_endpoint() -> None:
     site.first.power_off()
     site.move_address(site.second)
     assert site.reaches(site.server, site.phone)
+
+
+def test_the_new_holder_refuses_a_replay() -> None:
+    site = Site()
+    for holder in (site.second, site.first):
+        site.move_address(holder)
+        assert not site.answers_replay()
+
+
+def test_without_hints_the_device_is_lost_and_a_replay_is_answered() -> None:
+    """This is the control of the test above."""
+    site = Site()
+    site.second.reboot()
+    site.network.faults.append(Fault("ctl.data.gateway", source=site.first.name, count=ALWAYS))
+    site.run(2 * MIN_HINT_INTERVAL_S)
+    site.move_address(site.second)
+    assert not site.reaches(site.server, site.phone)
+    assert site.answers_replay()
+
+
+def test_a_split_brain_heals() -> None:
+    """The second member takes the sessions, and the first one keeps the address."""
+    site = Site()
+    site.drop_initiations_of_phone()
+    site.second.set_group_address(has_address=True)
+    site.run(5)
+    assert site.second.gateway.count_connected() == 2
+    site.move_address(site.first)
+    assert site.time_outage(site.phone, site.server) < 5
+
+
+# The operator's changes
+
+
+def test_a_revoked_device_is_cut_off_for_good() -> None:
+    site = Site()
+    assert site.reaches(site.phone, site.server)
+    site.change(Revoke(site.phone.name, ORIGIN))
+    assert not site.reaches(site.phone, site.server)
+    for holder in (site.first, site.second):
+        site.move_address(holder)
+        site.phone.up()
+        assert not site.reaches(site.phone, site.server)
+        assert site.reaches(site.printer, site.server)
+        assert list(holder.devices.peers) == [site.printer.key]
+
+
+def test_the_devices_of_a_suspended_instance_are_cut_off() -> None:
+    site = Site()
+    assert site.reaches(site.phone, site.first)  # The way there needs no tunnel between hosts.
+    site.change(SuspendInstance(0, True, ORIGIN))
+    assert not site.first.devices.peers
+    assert not site.second.devices.peers
+    assert not site.reaches(site.phone, site.first)
+    site.change(SuspendInstance(0, False, ORIGIN))
+    # WireGuard starts a handshake 15 s after a packet that got no answer.
+    assert site.time_outage(site.phone, site.server, 20) < 15
+
+
+def test_a_change_of_rules_cuts_only_what_it_forbids() -> None:
+    site = Site(policy=WEB + OTHER_RULES)
+    assert site.reaches(site.phone, site.server)
+    assert not site.reaches(site.printer, site.server)
+    site.change(*policy_commands(OTHER_RULES + rule("web", "printer", "server", "tcp/80")))
+    assert site.first.services(site.phone.eid, site.server.eid) == {"tcp/25"}
+    assert site.reaches(site.printer, site.server)
+    site.change(*policy_commands(WEB + OTHER_RULES))
+    assert site.first.services(site.phone.eid, site.server.eid) == {"tcp/25", "tcp/80"}
+    assert not site.reaches(site.printer, site.server)
+
+
+def test_a_change_of_tags_cuts_a_connection_between_devices() -> None:
+    site = Site(policy=OTHER_RULES)
+    kept = site.phone.app.ping_every(0.1, site.server.eid, 30)
+    assert site.reaches(site.phone, site.printer)
+    site.set_peer(site.printer, tags=("retired",))
+    site.run(CHANGE_S)
+    assert not site.reaches(site.phone, site.printer)
+    site.set_peer(site.printer, tags=("printer",))
+    site.run(CHANGE_S)
+    assert site.reaches(site.phone, site.printer)
+    assert site.phone.app.delivery(kept).is_exactly_once
