@@ -404,7 +404,6 @@ class Agent:
             "now.peers_subscriptions_0": self._subscriptions.count_peers(0),
             "now.peers_subscriptions_1": self._subscriptions.count_peers(1),
         }
-        has_handshake = any(tunnel.phase is Phase.PENDING for tunnel in tunnels)
         exit_problems = self._exit.problems(now) if self._exit else []
         return Status(
             self._registration.is_registered(now),
@@ -415,8 +414,17 @@ class Agent:
             {"tunnel_setup": self._tunnels.own.setups.snapshot()},
             group=self._holding.status(now) if self._holding else None,
             exit_node=self.exit_status(now),
-            settled=not (self._lookups or has_handshake or self._are_effects_due),
+            settled=self._is_settled(now),
         )
+
+    def _is_settled(self, now: float) -> bool:
+        """Return whether no registration, report, lookup, handshake or effect is pending."""
+        is_registering = self._discovery.is_discovering or not self.is_registered(now)
+        # A suspended host cannot register, and may be deleted before its report is recorded.
+        if (is_registering or self._reports.is_pending) and not self._saved.is_suspended:
+            return False
+        has_handshake = any(tunnel.phase is Phase.PENDING for tunnel in self._tunnels.all())
+        return not (self._lookups or has_handshake or self._are_effects_due)
 
     # Outputs
 

@@ -409,4 +409,4 @@ class Status:
     group: GroupStatus | None = None
     gateway: GatewayStatus | None = None
     exit_node: ExitStatus | None = None
-    settled: bool = False  # No lookup, no handshake and no change of the host is pending.
+    settled: bool = False  # No registration, lookup, handshake or change of the host is pending.

@@ -221,8 +221,8 @@ class Loop:
 
     @property
     def is_applying(self) -> bool:
-        """Whether effects that were taken from the core have not all reached the kernel yet."""
-        return self.apply_lock.locked() or self._upkeep.has_work()
+        """Whether a reload, or effects that were taken from the core, have yet to take place."""
+        return self._end.done() or self.apply_lock.locked() or self._upkeep.has_work()
 
     def end(self, reason: End) -> None:
         """End the loop. Only the first reason counts."""

@@ -23,6 +23,7 @@ from typing import Any, Protocol, Self
 
 from wgmap.addresses import IPAddress
 from wgmap.errors import UnavailableError, WgmapError
+from wgmap_agent.config import place
 from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab import commands, environment, inventory, observation, shell, topology
 from wgmap_chaos.lab.devices import StockDevice
@@ -364,33 +365,59 @@ class Lab:
     def settle(self) -> None:
         """Wait until all that was committed or begun before this call has had its effect.
 
-        Every replica, responder and admin process has then reached the log index of the call, and
-        no agent has a lookup, a handshake or a change of its host pending. All daemons must run and
-        have a quorum. A notification that the underlay still delays is not seen.
+        All processes of the servers have then applied the log, and agents have acknowledged every
+        notification about it. No agent, not even on a host that has joined, has a registration, a
+        lookup, a handshake or a change of its host pending. All daemons must run and reach each
+        other.
+
+        This does not wait for what a timer begins: a search for a better path, a second
+        subscription, a gateway's poll, or the expiry of a cached denial.
         """
         deadline = Deadline(SETTLE_TIMEOUT_S)
-        for name in self.server_names:
-            self._settle_server(name, deadline)
+        sockets = self._agent_sockets()
+        indexes: list[int] = []
 
-        def busy_agents() -> list[str]:
-            statuses = {agent.name: self.agent_status(agent) for agent in self.file.agents}
-            return [name for name, status in statuses.items() if not (status and status["settled"])]
+        def has_log_rested() -> bool:
+            # An agent that follows a change writes to the log in turn, which concerns other agents.
+            indexes.append(min(self._settle_server(name, deadline) for name in self.server_names))
+            for socket in sockets:
+                _settle_agent(socket, deadline)
+            return indexes[-1] in indexes[:-1]
 
-        deadline.wait(lambda: not busy_agents(), lambda: f"the agents {busy_agents()} settle")
+        deadline.wait(has_log_rested, lambda: f"the log rests; its indexes: {indexes}", poll_s=0)
 
-    def _settle_server(self, name: str, deadline: Deadline) -> None:
+    def _agent_sockets(self) -> list[Path]:
+        """Return the sockets of the lab's agents, and of those that run on its bare hosts."""
+        sockets = [agent.socket for agent in self.file.agents]
+        for host in self.file.hosts:
+            config = host.state_dir / "agent.toml"
+            if observation.agent_pid(host.netns, config):
+                sockets.append(place(config).socket)
+        return sockets
+
+    def _settle_server(self, name: str, deadline: Deadline) -> int:
+        """Wait until a server has delivered all that is committed now; return that log index."""
+
         def caught_up() -> Any:
             # An authoritative answer follows a read barrier of the replica and the admin process.
             mapping = self._get(name, "/v1/resolve", eid=str(topology.OVERLAY[0][0]))
             return mapping and mapping["authoritative"] and self._get(name, "/v1/digest")
 
-        index = deadline.wait(caught_up, lambda: f"{name} catches up")["applied_index"]
+        index: int = deadline.wait(caught_up, lambda: f"{name} catches up")["applied_index"]
 
-        def is_served() -> bool:
-            responders = (self._get(name, "/v1/counters") or {}).get("responders", ())
-            return bool(responders) and all(each.get("index", 0) >= index for each in responders)
+        def reports() -> Any:
+            return (self._get(name, "/v1/counters") or {}).get("responders") or [{}]
 
-        deadline.wait(is_served, lambda: f"the responder of {name} reaches the index {index}")
+        def has_delivered(report: dict[str, int]) -> bool:
+            if report.get("index", 0) < index:
+                return False
+            return not (report["instances_notifying"] or report["notifications_pending"])
+
+        deadline.wait(
+            lambda: all(map(has_delivered, reports())),
+            lambda: f"the responder of {name} delivers the index {index}: {reports()}",
+        )
+        return index
 
     async def wait_for_leader(self) -> str:
         """Wait until a majority of the servers name the same leader, and return its name."""
@@ -461,6 +488,13 @@ class Lab:
             return not names & {link.get("ifname") for link in json.loads(links)}
 
         await until(are_deleted, f"{', '.join(sorted(names))} deleted")
+
+
+def _settle_agent(socket: Path, deadline: Deadline) -> None:
+    def status() -> Any:
+        return observation.agent_status(socket) or {}
+
+    deadline.wait(lambda: status().get("settled"), lambda: f"{socket} settles: {status()}")
 
 
 class RunningAgent(Protocol):

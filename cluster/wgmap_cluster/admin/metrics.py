@@ -104,6 +104,7 @@ RESPONDER = (
         is_gauge=True,
     ),
     MetricSpec("index", "Last index of the log that the tables hold in full.", is_gauge=True),
+    MetricSpec("instances_notifying", "Instances with notifications not yet sent.", is_gauge=True),
     MetricSpec("notifications_pending", "Notifications not yet acknowledged.", is_gauge=True),
     MetricSpec(
         "reachable_agents", "Agents that sent something in about the last minute.", is_gauge=True

@@ -135,6 +135,11 @@ class Agenda:
             self.broadcasts.append(Broadcast())
         return self.broadcasts[-1]
 
+    def has_work(self, now: float) -> bool:
+        """Return whether a change has yet to reach the outboxes of all agents that it concerns."""
+        queues = self.pending_changes, self.publications, self.urgent, self.broadcasts
+        return any(queues) or self.reviews.next_due(now) < inf
+
 
 _Step: TypeAlias = Callable[[Agenda, float], list[Action]]
 
@@ -637,6 +642,7 @@ class Notifier:
     def gauges(self, now: float) -> dict[str, int]:
         """Return the sizes of the notifier's tables, for the metrics."""
         return {
+            "instances_notifying": sum(agenda.has_work(now) for agenda in self._agendas.values()),
             "notifications_pending": len(self.outboxes),
             "subscriptions": len(self._subscriptions),
             "subscriptions.evicted": self._subscriptions.evicted,

@@ -26,6 +26,11 @@ class Reports:
         self._attempts = 0
         self._last_sender: Server | None = None  # It is alive, so it gets the next attempt.
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether no server has confirmed yet that the log has the current report."""
+        return self._timers.is_set(self._send)
+
     def set(self, now: float, report: Report) -> None:
         """Send this report from now on. Its nonce is replaced."""
         self._report = replace(report, nonce=self._context.rng.getrandbits(_NONCE_BITS))
@@ -38,7 +43,7 @@ class Reports:
 
     def on_server_available(self, now: float) -> None:
         """End the backoff of a report that is not recorded yet."""
-        if self._attempts > 1 and self._timers.is_set(self._send):
+        if self._attempts > 1 and self.is_pending:
             self.repeat(now)
 
     def on_message(self, now: float, server: Server, message: Answer | Notice) -> None:

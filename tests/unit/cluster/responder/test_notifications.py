@@ -330,6 +330,16 @@ def test_a_lookup_in_vain_is_of_one_instance_and_displaces_no_other_agents() -> 
     assert prefixes(push) == {"10.66.4.1/32"}
 
 
+def test_a_postponed_change_shows_in_the_gauges_until_it_is_sent() -> None:
+    network = settled()
+    gauges = network.service._notifier.gauges
+    for version in range(2, 102):
+        network.change(mapped("a2", "10.66.2.1/32", version=version))
+    assert gauges(network.now)["instances_notifying"] == 1
+    network.tick(1.0)
+    assert gauges(network.now)["instances_notifying"] == 0
+
+
 def test_many_changes_of_one_subject_are_put_together() -> None:
     network = settled()
     pushes = []
