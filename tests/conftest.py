@@ -112,11 +112,22 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
     return Scheduling(config, log)
 
 
+def _modules_using(fixture: str, items: list[pytest.Item]) -> set[Path]:
+    return {item.path for item in items if fixture in getattr(item, "fixturenames", ())}
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the long real-time groups first; skip namespace tests if we lack the privilege."""
     # The modules that use the shared lab run one after another, so that it can end after them.
-    sharing = {item.path for item in items if "shared_lab" in getattr(item, "fixturenames", ())}
-    items.sort(key=lambda item: (not _real_time_group(item.nodeid), item.path not in sharing))
+    sharing = _modules_using("shared_lab", items)
+    damaging = _modules_using("disposable_lab", items)
+    items.sort(
+        key=lambda item: (
+            not _real_time_group(item.nodeid),
+            item.path not in sharing,
+            item.path in damaging,
+        )
+    )
     if contained.is_allowed():
         return
     skip = pytest.mark.skip(reason="needs root for network namespaces")

@@ -17,7 +17,7 @@ import pytest
 from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
 from support.fragments import no_room_for_fragments
-from support.lab import COMMAND_S, Lab, program, running_lab
+from support.lab import COMMAND_S, Lab, program, settling_lab
 from support.lanes import slow
 from support.netns import Namespace, netbed
 from support.signals import kill
@@ -59,15 +59,13 @@ class Site:
         self.policy("apply", text, "--yes")
 
     def enforce_policy(self) -> None:
-        """Apply POLICY, and wait until all hosts filter, and web and db have a tunnel."""
+        """Apply POLICY, and give web and db a direct tunnel."""
         self.apply(POLICY)
-        wait_until(lambda: all(map(self.tables, self.lab.file.agents)), "the filters")
-        self.connect()
-
-    def connect(self) -> None:
-        """Wait until web and db have a tunnel."""
+        assert all(map(self.tables, self.lab.file.agents)), "all hosts filter"
+        # A denial under the policy of an earlier test may still be in web's cache.
         wait_until(lambda: self.lab.ping(self.web, self.db, wait_s=1), "web reaches db")
         asyncio.run(wait_for_path(self.web, self.db, "direct"))
+        self.lab.settle()
 
     def kill_agent(self, agent: AgentEntry) -> None:
         kill(self.lab.agent(agent.name).pids["agent"])
@@ -77,26 +75,19 @@ class Site:
         return [name for name in names if "_access" in name]
 
 
-@contextmanager
-def tagged_site(directory: Path, *options: str) -> Iterator[Site]:
-    with running_lab(directory, *NATS, *options) as lab:
+@pytest.fixture(scope="module")
+def tagged_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with settling_lab(tmp_path_factory.mktemp("access"), "--servers=1", "--hosts=1", *NATS) as lab:
         for agent in lab.file.agents:
             lab.wgmap("peer", "set", agent.name, "--tag", TAGS[agent.name])
             never_limit_icmp(agent.netns)
         yield Site(lab, *lab.file.agents)
 
 
-@pytest.fixture(scope="module")
-def running_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    options = "--servers=1", "--hosts=1", "--patient"
-    with tagged_site(tmp_path_factory.mktemp("access"), *options) as site:
-        yield site
-
-
 @pytest.fixture
-def site(running_site: Site) -> Site:
-    running_site.enforce_policy()
-    return running_site
+def site(tagged_site: Site) -> Site:
+    tagged_site.enforce_policy()
+    return tagged_site
 
 
 def outcome(source: AgentEntry, target: AgentEntry, service: str, family: int = 0) -> Outcome:
@@ -204,13 +195,13 @@ def test_fragments_are_judged_as_their_datagram(site: Site, family: int) -> None
 def test_a_right_ends_at_a_host_whose_store_of_fragments_is_full(site: Site) -> None:
     """So many grants make each message about web longer than a packet."""
     ports = (f"tcp/{port}" for port in range(10_000, 10_240, 2))
-    wait_until(lambda: outcome(site.web, site.db, "tcp/5432") is ARRIVED, "the port is open")
+    assert outcome(site.web, site.db, "tcp/5432") is ARRIVED, "the port is open"
     with no_room_for_fragments(site.lab, site.db.netns):
         site.apply(rule("database", "web", "db", "icmp", *ports))
-        wait_until(lambda: outcome(site.web, site.db, "tcp/10238") is ARRIVED, "db has the grants")
-        wait_until(lambda: outcome(site.web, site.db, "tcp/5432") is PROHIBITED, "the right ends")
+        assert outcome(site.web, site.db, "tcp/10238") is ARRIVED, "db has the grants"
+        assert outcome(site.web, site.db, "tcp/5432") is PROHIBITED, "the right ends"
     site.apply(POLICY)
-    wait_until(lambda: outcome(site.web, site.db, "tcp/5432") is ARRIVED, "the port is open again")
+    assert outcome(site.web, site.db, "tcp/5432") is ARRIVED, "the port is open again"
 
 
 @pytest.mark.slow
@@ -242,26 +233,10 @@ def test_a_change_cuts_the_open_connections_that_diff_names(
         assert "tcp/5432" in loss["loses"]
 
         site.apply(policy)
-        wait_until(lambda: tcp.directions() == 0, "the connection is cut")
+        assert tcp.directions() == 0, "the connection is cut"
         expected = 2 if keeps else 0
         wait_until(lambda: udp.directions() == expected, "the other one is as the policy says")
         assert tcp.directions() == 0, "the first silence was no stall of a busy machine"
-
-
-@pytest.mark.slow
-def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(tmp_path: Path) -> None:
-    with tagged_site(tmp_path, "--servers=3") as site:
-        site.enforce_policy()
-        dead = site.lab.preferred_server(site.db)
-        other = next(server for server in site.lab.file.servers if server.name != dead.name)
-        with conversation(site.web, site.db, "udp/5432") as udp:
-            kill(*site.lab.pids(dead.name))
-            site.lab.wgmap("peer", "set", site.web.name, "--tag", "guest", server=other)
-            wait_until(lambda: udp.directions() == 0, "the connection is cut")
-        site.lab.start_servers()
-        site.lab.wait_until_healthy()
-        site.lab.wgmap("peer", "set", site.web.name, "--tag", "web")
-        site.connect()
 
 
 @pytest.mark.slow
@@ -299,10 +274,10 @@ def test_a_restart_without_servers_keeps_the_last_grants(site: Site) -> None:
     lab = site.lab
     saved = site.db.state_dir / STATE
     site.apply(rule("database", "web", "db", *PORTS, "udp/22"))
-    wait_until(lambda: forbidden_arrivals(site), "the port is open")
+    assert forbidden_arrivals(site), "the port is open"
     wait_until(lambda: "udp/22" in saved.read_text(), "the grant is saved")
     site.apply(POLICY)
-    wait_until(lambda: not forbidden_arrivals(site), "the port is closed")
+    assert not forbidden_arrivals(site), "the port is closed"
     # The periodic save must not satisfy this wait.
     wait_until(lambda: "udp/22" not in saved.read_text(), "its end is saved", SAVE_INTERVAL_S / 2)
     kill(*lab.pids("ms1"))
@@ -350,8 +325,9 @@ def test_containers_and_networks_behind_a_router(site: Site) -> None:
         chain = f"chain ports {{ type nat hook prerouting priority dstnat; {ports}; }}"
         router.run("nft", f"table ip containers {{ {chain}; }}")
 
+        lab.settle()
         office = web, behind.name, f"{lan}.2"
-        wait_until(lambda: attempt(*office, "tcp/22") is ARRIVED, "the network is routed")
+        assert attempt(*office, "tcp/22") is ARRIVED, "the network is routed"
         assert attempt(*office, "tcp/8080") is PROHIBITED
         assert attempt(web, behind.name, f"{lan}.200", "tcp/22") is PROHIBITED
         assert attempt(web, host.netns, own, "tcp/22") is PROHIBITED
@@ -366,5 +342,6 @@ def test_containers_and_networks_behind_a_router(site: Site) -> None:
 @pytest.mark.slow
 def test_without_a_policy_there_is_no_filter(site: Site) -> None:
     site.lab.wgmap("policy", "remove", "--yes")
-    wait_until(lambda: not site.tables(site.db), "the filter is gone")
+    assert not site.tables(site.db), "the filter is gone"
+    # An earlier denial may still be in the guest's cache.
     wait_until(lambda: outcome(site.guest, site.db, "tcp/22") is ARRIVED, "all reach all")

@@ -14,9 +14,11 @@ from support.lab import Lab, execute, program
 from support.processes.probe import Probe
 from support.processes.reconfigure import reconfigured
 from support.waiting import wait_until
+from wgmap_agent.cli.main import main
 from wgmap_agent.host.metrics import COUNTERS, RESPONSE_S
 from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.workloads.nat_paths import tunnel
 
 pytestmark = pytest.mark.netns
 
@@ -74,13 +76,8 @@ def contact(lab: Lab, source: AgentEntry, target: AgentEntry) -> None:
     """Make a first contact, until the tunnel is established."""
     lab.forget(source, target)
     assert lab.ping(source, target) is not None
-    wait_until(
-        lambda: any(
-            peer["state"] == "up" and f"{target.eids[0]}/32" in peer["eids"]
-            for peer in lab.agent_status(source)["peers"]
-        ),
-        "the tunnel is up",
-    )
+    lab.settle()
+    assert tunnel(source, target)
 
 
 def peer_names(lab: Lab, agent: AgentEntry) -> set[str | None]:
@@ -120,9 +117,8 @@ def test_status_and_resolve_are_as_promised(lab: Lab) -> None:
     assert not json.loads(output)["found"]
 
 
-@pytest.mark.parametrize(
-    ("arguments", "expected"),
-    [
+def test_exit_codes(lab: Lab, capsys: pytest.CaptureFixture[str]) -> None:
+    cases = [
         (("resolve", "10.66.200.200"), 1),
         (("resolve", "192.0.2.1"), 2),  # outside the overlay
         (("resolve", "nonsense"), 2),
@@ -133,15 +129,18 @@ def test_status_and_resolve_are_as_promised(lab: Lab) -> None:
         (("forget", "nonsense"), 2),
         (("down",), 2),
         (("down", "--config", "/nonexistent/agent.toml"), 2),
-        (("run", "--config", "/nonexistent/agent.toml"), 2),
         (("nonsense",), 2),
         (("--socket", "/nonexistent/agent.sock", "status"), 1),
         (("status", "--socket", "/nonexistent/agent.sock"), 1),
-    ],
-)
-def test_exit_codes(lab: Lab, arguments: tuple[str, ...], expected: int) -> None:
-    code, _, complaints = ask(lab.file.agents[0], *arguments)
-    assert code == expected, complaints
+    ]
+    for arguments, expected in cases:
+        code = main(["--socket", str(lab.file.agents[0].socket), *arguments])
+        complaints = capsys.readouterr().err
+        assert code == expected, (arguments, complaints)
+        assert "Traceback" not in complaints
+    # The daemon gets a process of its own, because it takes over the signals.
+    code, _, complaints = ask(lab.file.agents[0], "run", "--config", "/nonexistent/agent.toml")
+    assert code == 2, complaints
     assert "Traceback" not in complaints
 
 

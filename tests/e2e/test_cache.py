@@ -9,7 +9,7 @@ import pytest
 
 from support.lab import Lab, execute, program, running_lab
 from support.lanes import drill
-from support.signals import kill, kill_remaining, terminate
+from support.signals import kill, kill_remaining
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap_agent.host.store import STATE
 from wgmap_chaos.lab.inventory import AgentEntry
@@ -21,8 +21,7 @@ CONTACT_S = 9.0  # This is below the agent's lookup timeout.
 
 @pytest.fixture(scope="module")
 def own_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """A lab whose peers can be revoked."""
-    options = "--servers=1", "--agents=3", "--patient"
+    options = "--servers=1", "--agents=2", "--patient"
     with running_lab(tmp_path_factory.mktemp("cache"), *options) as lab:
         yield lab
 
@@ -80,7 +79,7 @@ def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
 @pytest.mark.parametrize(("delay_ms", "both"), [(20, True), *drill((0, False), (20, False))])
 def test_first_contact_without_any_server(own_lab: Lab, delay_ms: int, both: bool) -> None:
     lab = own_lab
-    source, other = lab.file.agents[:2]
+    source, other = lab.file.agents
     with lab.underlay(delay_ms=delay_ms):
         for eid in other.eids:
             assert lab.ping(source, other, eid) is not None
@@ -96,32 +95,3 @@ def test_first_contact_without_any_server(own_lab: Lab, delay_ms: int, both: boo
             assert lab.ping(other, source) is not None
         lab.start_servers()
         lab.start_agents()
-
-
-def knows(lab: Lab, agent: AgentEntry, other: AgentEntry) -> bool:
-    """Return whether an agent has a tunnel to another."""
-    eids = {eid for peer in lab.agent_status(agent)["peers"] for eid in peer["eids"]}
-    return bool(eids & {f"{other.eids[0]}/32", f"{other.eids[1]}/128"})
-
-
-def test_a_peer_revoked_while_away_is_cut_as_soon_as_a_server_is_back(own_lab: Lab) -> None:
-    lab = own_lab
-    source, _, third = lab.file.agents
-    assert lab.ping(source, third) is not None
-    lab.settle()
-    # An agent always saves its known peers when it stops.
-    terminate(lab.agent(source.name).pids["agent"])
-    assert has_saved(source, third)
-    power_off(lab, source)
-    lab.wgmap("peer", "revoke", third.name)
-    kill_servers(lab)
-    with powered_on(lab, source):
-        # No server can report the revocation.
-        assert lab.ping(source, third, wait_s=CONTACT_S) is not None
-        lab.start_servers()
-        wait_until(lambda: not knows(lab, source, third), "it is cut")
-        assert lab.ping(source, third, wait_s=1.0) is None
-    kill_servers(lab)
-    with powered_on(lab, source):  # The revoked peer is gone from the cache too.
-        assert lab.ping(source, third, wait_s=3.0) is None
-        assert not knows(lab, source, third)

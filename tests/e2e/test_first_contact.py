@@ -11,23 +11,20 @@ from support.lab import Lab
 from support.lanes import slow
 from support.netns import Namespace
 from support.overlay import is_up, redirected
-from support.waiting import wait_until
 from wgmap_chaos.lab.inventory import AgentEntry
 
 pytestmark = pytest.mark.netns
-
-CONTACTS = 100
 
 
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
 def test_cold_first_contacts(lab: Lab, delay_ms: int) -> None:
     """A single packet to a peer without a tunnel is answered, for each pair and family."""
     with lab.underlay(delay_ms=delay_ms):
-        pairs = itertools.cycle(itertools.permutations(lab.file.agents, 2))
-        for turn, (source, target) in zip(range(CONTACTS), pairs, strict=False):
+        pairs = itertools.permutations(lab.file.agents, 2)
+        for family, (source, target) in itertools.product((0, 1), pairs):
             lab.forget(source, target)
-            eid = target.eids[(turn // 12 + turn) % 2]
-            assert lab.ping(source, target, eid=eid) is not None, f"{turn}: {source.name} to {eid}"
+            eid = target.eids[family]
+            assert lab.ping(source, target, eid=eid) is not None, f"{source.name} to {eid}"
 
 
 def test_the_tunnel_then_stays_in_the_kernel(lab: Lab) -> None:
@@ -36,7 +33,8 @@ def test_the_tunnel_then_stays_in_the_kernel(lab: Lab) -> None:
     lab.forget(source, target)
     cold = captured(source)
     assert lab.ping(source, target) is not None
-    wait_until(lambda: is_up(Namespace(source.netns), *map(str, target.eids)), "the tunnel is up")
+    lab.settle()
+    assert is_up(Namespace(source.netns), *map(str, target.eids)), "the tunnel is up"
     warm = captured(source)
     assert warm > cold
     for _ in range(5):

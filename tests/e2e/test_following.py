@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from support.fragments import no_room_for_fragments
-from support.lab import COMMAND_S, program, running_lab
+from support.lab import COMMAND_S, program, settling_lab
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_agent.cli.join import LOG
@@ -27,7 +27,7 @@ from wgmap_chaos.lab.ping import first_reply_ms, ping
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
-OPTIONS = "--servers=1", "--agents=1", "--hosts=1", "--patient"
+OPTIONS = "--servers=1", "--agents=1", "--hosts=1"
 WAIT_S = 60.0
 OFFERED = "10.66.50.0/24"
 FOREIGN = "10.66.51.0/24"
@@ -46,7 +46,7 @@ def test_a_router_gets_64_prefixes_while_no_store_takes_a_fragment(tmp_path: Pat
     """The answer to its join, its assignment, its registration and its mapping are all long."""
     addresses = [f"fd66::200:{number}" for number in range(MAX_PREFIXES + 1)]
     prefixes = [f"--prefix={address}" for address in addresses]
-    with running_lab(tmp_path, *OPTIONS) as lab:
+    with settling_lab(tmp_path, *OPTIONS) as lab:
         host = lab.file.hosts[0]
         other = lab.file.agents[0]
         join = program("wgmap-agent"), "join", "--state-dir", str(host.state_dir)
@@ -55,11 +55,11 @@ def test_a_router_gets_64_prefixes_while_no_store_takes_a_fragment(tmp_path: Pat
             inside = "ip", "netns", "exec", host.netns, *join
             subprocess.run(inside, input=invitation, text=True, timeout=COMMAND_S, check=True)
             lab.wgmap("peer", "set", "router", *prefixes[1:])
-            wait_until(lambda: first_reply_ms(other.netns, addresses[-1], 1.0), "a reply", WAIT_S)
+            assert first_reply_ms(other.netns, addresses[-1], WAIT_S) is not None
 
 
 def test_a_host_follows_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  # one life of a host
-    with running_lab(tmp_path, *OPTIONS) as lab, ExitStack() as stack:
+    with settling_lab(tmp_path, *OPTIONS) as lab, ExitStack() as stack:
         host = lab.file.hosts[0]
         other = lab.file.agents[0]
         config = host.state_dir / "agent.toml"
@@ -71,22 +71,20 @@ def test_a_host_follows_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  #
             subprocess.run(inside, input=invitation, text=True, timeout=COMMAND_S, check=True)
 
         def shown(**expected: object) -> Any:
-            """Wait until ``wgmap peer show`` has these values, and return all of them."""
-
-            def matching() -> Any:
-                view = json.loads(lab.wgmap("peer", "show", "cpe", "--json"))
-                return view if expected.items() <= view.items() else None
-
-            return wait_until(matching, lambda: lab.wgmap("peer", "show", "cpe"), WAIT_S)
+            """Check that ``wgmap peer show`` has these values, and return all of them."""
+            view = json.loads(lab.wgmap("peer", "show", "cpe", "--json", settle=False))
+            assert expected.items() <= view.items()
+            return view
 
         def problems() -> list[str]:
             return [problem["what"] for problem in (agent_status(socket) or {}).get("problems", ())]
 
         def reach(address: str) -> None:
-            wait_until(lambda: first_reply_ms(other.netns, address, 1.0), address, WAIT_S)
+            assert first_reply_ms(other.netns, address, WAIT_S) is not None
 
         join(lab.wgmap("invite", "cpe", "--prefix", "10.66.200.1", "--prefix", "10.66.200.5"))
         stack.callback(lambda: sys.stderr.write((host.state_dir / LOG).read_text()))
+        lab.settle()
         assert shown(applied=True, offered_routes=[OFFERED])["version"]
         reach("10.66.200.5")
 
@@ -109,25 +107,25 @@ def test_a_host_follows_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  #
                 is_done.set()
 
         lab.wgmap("peer", "set", "cpe", "--route", OFFERED, "--route", FOREIGN)
-        wait_until(
-            lambda: any(FOREIGN in what for what in problems()), lambda: str(problems()), WAIT_S
-        )
-        wait_until(lambda: shown()["refusal"], "the refusal", WAIT_S)
-        wait_until(lambda: len(shown(applied=False)["mappings"]) == 3, "the offered route", WAIT_S)
+        assert any(FOREIGN in what for what in problems())
+        assert shown()["refusal"]
+        assert len(shown(applied=False)["mappings"]) == 3, "the offered route is registered"
         reach("10.66.200.2")
 
         with suppress(UnavailableError):  # A stopping agent does not answer.
             control_client.request(socket, {"op": "stop"})
-        lab.wgmap("peer", "set", "cpe", "--prefix", "10.66.200.3")
+        lab.wgmap("peer", "set", "cpe", "--prefix", "10.66.200.3", settle=False)
         shown(applied=False, refusal=None)
         run = program("wgmap-agent"), "run", "--config", str(config)
         with subprocess.Popen(("ip", "netns", "exec", host.netns, *run)) as agent:
             try:
+                wait_until(lambda: agent_status(socket), "the agent answers")
+                lab.settle()
                 shown(applied=True)
                 reach("10.66.200.3")
 
                 lab.wgmap("peer", "suspend", "cpe")
-                wait_until(lambda: SUSPENDED in problems(), lambda: str(problems()), WAIT_S)
+                assert SUSPENDED in problems()
                 lab.wgmap("peer", "resume", "cpe")
                 reach("10.66.200.3")
 

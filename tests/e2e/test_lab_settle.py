@@ -8,6 +8,7 @@ import pytest
 from support.lab import Lab, running_lab
 from support.netns import Namespace, paused
 from support.overlay import is_up
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, MAP_NOTIFY, Loss, losing, match_lisp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 STALL_S = 2.5  # Responders report every second, so a barrier that ignores a stall ends sooner.
@@ -44,3 +45,17 @@ def test_the_barrier_waits_for_a_process_that_stalls(lab: Lab, role: str) -> Non
             assert not wait([settling], STALL_S).done
         settling.result()
     assert lab.status()["term"] == term, "a patient leader outlasts the stall"
+
+
+def test_the_barrier_waits_for_a_notification_that_is_lost(lab: Lab) -> None:
+    source, target = lab.file.agents
+    assert lab.ping(source, target) is not None
+    lab.settle()
+    loss = Loss(source.netns, source.control_interface, match_lisp(MAP_NOTIFY), ALL_PACKETS)
+    with ThreadPoolExecutor() as pool:
+        with losing(loss):
+            lab.wgmap("peer", "set", target.name, "--name", "renamed")
+            settling = pool.submit(lab.settle)
+            assert not wait([settling], STALL_S).done
+        settling.result()
+    assert [peer["name"] for peer in lab.agent_status(source)["peers"]] == ["renamed"]

@@ -10,7 +10,7 @@ import pytest
 from pyroute2 import Conntrack
 
 from support.lab import Lab, running_lab
-from support.lanes import drill, slow
+from support.lanes import drill
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint, relay_prefix
 from wgmap.wg.keys import PublicKey
@@ -29,16 +29,15 @@ NONE, KEEP, CHANGE, SYMMETRIC, CARRIER, FIREWALL, VISITED, NEIGHBOUR = range(8)
 DATA_PORT = 51820
 CONTROL_PORT = 51822
 MEGABYTE = 1 << 20
-PAIRS = [
-    (KEEP, CHANGE, "direct"),
-    (SYMMETRIC, KEEP, "relay"),
-    *slow(
-        (NONE, KEEP, "direct"),
-        (NONE, SYMMETRIC, "direct"),
-        (CARRIER, FIREWALL, "direct"),
-        (SYMMETRIC, NEIGHBOUR, "direct"),
-    ),
-]
+DIRECT_PAIRS = [(NONE, KEEP), (NONE, SYMMETRIC), (CARRIER, FIREWALL), (SYMMETRIC, NEIGHBOUR)]
+
+
+@pytest.fixture(scope="module")
+def small_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    """One server, and the fewest NATs that give both a direct and a relayed pair."""
+    options = "--servers=1", "--agents=3", "--nat=a1=keep", "--nat=a2=change", "--nat=a3=symmetric"
+    with running_lab(tmp_path_factory.mktemp("nats"), "--patient", *options) as lab:
+        yield lab
 
 
 @pytest.fixture(scope="module")
@@ -78,13 +77,10 @@ def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
     return int(lab.agent_status(agent)["counters"].get(name, 0))
 
 
-@pytest.mark.parametrize("delay_ms", [20, *drill(0)])
-@pytest.mark.parametrize(("caller", "other", "expected"), PAIRS)
-async def test_every_pair_talks_from_the_first_packet_on(
-    lab: Lab, caller: int, other: int, expected: str, delay_ms: int
+async def assert_first_packets_arrive(
+    lab: Lab, source: AgentEntry, target: AgentEntry, expected: str, delay_ms: int
 ) -> None:
-    source = lab.file.agents[caller]
-    target = lab.file.agents[other]
+    """Make a first contact from each end, and wait for the expected path."""
     with lab.underlay(delay_ms=delay_ms):
         for first, second in ((source, target), (target, source)):
             lab.forget(first, second)
@@ -92,11 +88,33 @@ async def test_every_pair_talks_from_the_first_packet_on(
             await wait_for_path(first, second, expected)
 
 
-async def test_what_a_relay_carries_is_no_larger_than_it_can_be(lab: Lab) -> None:
-    source = lab.file.agents[SYMMETRIC]
-    target = lab.file.agents[KEEP]
+@pytest.mark.parametrize("delay_ms", [20, *drill(0)])
+@pytest.mark.parametrize(
+    ("caller", "other", "path"), [("a1", "a2", "direct"), ("a3", "a1", "relay")]
+)
+async def test_both_kinds_of_path_work_from_the_first_packet_on(
+    small_lab: Lab, caller: str, other: str, path: str, delay_ms: int
+) -> None:
+    ends = small_lab.agent(caller), small_lab.agent(other)
+    await assert_first_packets_arrive(small_lab, *ends, path, delay_ms)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay_ms", [20, *drill(0)])
+@pytest.mark.parametrize(("caller", "other"), DIRECT_PAIRS)
+async def test_every_pair_talks_from_the_first_packet_on(
+    lab: Lab, caller: int, other: int, delay_ms: int
+) -> None:
+    ends = lab.file.agents[caller], lab.file.agents[other]
+    await assert_first_packets_arrive(lab, *ends, "direct", delay_ms)
+
+
+async def test_what_a_relay_carries_is_no_larger_than_it_can_be(small_lab: Lab) -> None:
+    lab = small_lab
+    target, _, source = lab.file.agents
     assert lost(lab, source, target) == 0
     await wait_for_path(source, target, "relay")
+    lab.settle()
     assert lost(lab, source, target, "-s", str(1280 - 28), "-M", "do") == 0
     refused = lab.run(
         source.netns, "ping", "-c1", "-s1260", "-Mdo", str(target.eids[0]), check=False

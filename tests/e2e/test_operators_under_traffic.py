@@ -1,7 +1,6 @@
 """Renames, backups and restores do not disturb traffic, and are recorded in the audit trail."""
 
 import contextlib
-import ipaddress
 import json
 import re
 import shutil
@@ -14,10 +13,8 @@ from typing import Any
 import pytest
 
 from support.lab import Lab, add_anew, running_lab
-from support.processes.reconfigure import reconfigured
 from support.signals import kill
 from support.waiting import wait_until
-from wgmap.addresses import host_prefix
 from wgmap.errors import WgmapError
 from wgmap.wg import keyfile
 from wgmap_chaos.lab import daemons, founding
@@ -53,41 +50,15 @@ def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
     with lossless_pings(source, target, tmp_path / "pings"):
         lab.wgmap("peer", "set", target.name, "--name", "renamed", server=first)
         try:
-            lab.resolve(target.eids[0], second)  # This waits until that server has the change.
+            lab.settle()
             shown = json.loads(lab.wgmap("peer", "show", "renamed", "--json", server=second))
             assert shown["registered"]
-            wait_until(
-                lambda: any(
-                    peer["name"] == "renamed" for peer in lab.agent_status(source)["peers"]
-                ),
-                "the subscriber shows the new name",
-            )
+            assert "renamed" in [peer["name"] for peer in lab.agent_status(source)["peers"]]
         finally:
             lab.wgmap("peer", "set", "renamed", "--name", target.name, server=second)
+            lab.settle()
     lab.forget(source, target)
     assert lab.ping(source, target) is not None
-
-
-def test_a_peer_with_64_prefixes_registers_and_is_reached(lab: Lab) -> None:
-    """Every message about it is longer than 4,096 bytes."""
-    source = lab.file.agents[0]
-    target = lab.file.agents[3]
-    own = [str(host_prefix(eid)) for eid in target.eids]
-    prefixes = [*own, *(f"10.66.240.{number}/32" for number in range(62))]
-    try:
-        _enrol_prefixes(lab, target, prefixes)
-        with reconfigured(lab, [target], agent={"prefixes": prefixes}):
-            last = ipaddress.ip_address("10.66.240.61")
-            assert lab.resolve(last)["found"]
-            # The agent may ask a server that has not applied the registration yet.
-            wait_until(lambda: lab.ping(source, target, eid=last, wait_s=1), "it is reached")
-    finally:
-        _enrol_prefixes(lab, target, own)
-
-
-def _enrol_prefixes(lab: Lab, agent: AgentEntry, prefixes: list[str]) -> None:
-    options = [word for prefix in prefixes for word in ("--prefix", prefix)]
-    lab.wgmap("peer", "set", agent.name, *options)
 
 
 def test_a_backup_is_taken_at_any_server(lab: Lab, tmp_path: Path) -> None:

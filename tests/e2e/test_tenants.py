@@ -9,29 +9,36 @@ import json
 import subprocess
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass, replace
+from io import StringIO
+from threading import Lock
 from typing import Any
 
 import pytest
 
 from support.builders import tls
-from support.lab import COMMAND_S, Lab, execute, program, running_lab
-from support.waiting import wait_until
+from support.lab import COMMAND_S, Lab, program, settling_lab
+from support.netns import Namespace
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.config import to_toml
 from wgmap.errors import ExitCode
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.inventory import ServerEntry
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.topology import Agent
+from wgmap_cluster.cli.main import main
 
 pytestmark = pytest.mark.netns
+OPTIONS = "--servers=2", "--agents=0", "--hosts=6"
 API_PORT = 8443
 OVERLAY = "10.1.0.0/16"
 # In every tenant the office joins first and the shop second, so they get these addresses.
 OFFICE = "10.1.0.1"
 SHOP = "10.1.0.2"
 MOVED_SHOP = "10.1.7.7"
-PING_WAIT_S = 1.0
+SILENCE_S = 1.0  # the window in which no reply may arrive
+TERMINAL = Lock()  # Threads share the environment and the standard streams.
 
 
 @dataclass(frozen=True)
@@ -43,17 +50,34 @@ class Tenant:
     servers: Sequence[ServerEntry]
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run ``wgmap --json`` over TLS, without checking its exit code."""
+        """Run ``wgmap --json`` over TLS, without checking its exit code.
+
+        It runs in this process, because its start costs far more than its work.
+        """
         urls = [f"--server=https://{server.underlay}:{API_PORT}" for server in self.servers]
-        argv = [program("wgmap"), *urls, f"--ca={self.lab.directory}/tls.crt", "--json", *arguments]
-        portal = self.lab.plan.bare[-1]
-        return execute(*shell.inside(portal.netns, argv), env={"WGMAP_TOKEN": self.token})
+        argv = [*urls, f"--ca={self.lab.directory}/tls.crt", "--json", *arguments]
+        portal = Namespace(self.lab.plan.bare[-1].netns)
+        with (
+            TERMINAL,
+            portal.entered(),
+            pytest.MonkeyPatch.context() as patch,
+            redirect_stdout(StringIO()) as stdout,
+            redirect_stderr(StringIO()) as stderr,
+        ):
+            patch.setenv("WGMAP_TOKEN", self.token)
+            code = main(argv)
+        return subprocess.CompletedProcess(argv, code, stdout.getvalue(), stderr.getvalue())
 
     def wgmap(self, *arguments: str) -> Any:
         """Return the result of a command."""
         done = self.run(*arguments)
         assert done.returncode == ExitCode.OK, done.stderr
         return json.loads(done.stdout)
+
+    def change(self, *arguments: str) -> None:
+        """Run a command, and wait for its effect."""
+        self.wgmap(*arguments)
+        self.lab.settle()
 
     def names(self, *filters: str) -> list[str]:
         """Return the names of the peers that the token sees."""
@@ -71,8 +95,8 @@ class Tenant:
 
 @pytest.fixture
 def isp(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """Three servers with the API over TLS, five hosts that have not joined, and the portal."""
-    with running_lab(tmp_path_factory.mktemp("isp"), "--agents=0", "--hosts=6", "--patient") as lab:
+    """Two servers with the API over TLS, five hosts that have not joined, and the portal."""
+    with settling_lab(tmp_path_factory.mktemp("isp"), *OPTIONS) as lab:
         servers = lab.file.servers
         files = tls.make(lab.directory, *(str(server.underlay) for server in servers))
 
@@ -98,18 +122,14 @@ def add_tenant(lab: Lab, name: str) -> Tenant:
     return Tenant(lab, token.strip(), lab.file.servers)
 
 
-def reaches(host: Agent, address: str) -> bool:
-    return first_reply_ms(host.netns, address, PING_WAIT_S) is not None
+def reaches(host: Agent, address: str, wait_s: float = TIMEOUT_S) -> bool:
+    return first_reply_ms(host.netns, address, wait_s) is not None
 
 
-def wait_for_traffic(host: Agent, address: str) -> None:
-    wait_until(lambda: reaches(host, address), f"{host.name} reaches {address}")
-
-
-def wait_for_cut(lab: Lab, host: Agent, address: str) -> None:
-    """Wait until a host has dropped its only tunnel, and check that it gets no new one."""
-    wait_until(lambda: not show(lab, host, "peers"), f"{host.name} has no tunnel")
-    assert not reaches(host, address)
+def assert_cut(lab: Lab, host: Agent, address: str) -> None:
+    """Check that a host has dropped its only tunnel, and gets no new one."""
+    assert not show(lab, host, "peers")
+    assert not reaches(host, address, SILENCE_S)
 
 
 def show(lab: Lab, host: Agent, field: str) -> list[str]:
@@ -128,62 +148,65 @@ def test_three_tenants_take_a_customer_through_its_life(isp: Lab) -> None:
         assert list(addresses) == [OFFICE] * 3
         addresses = pool.map(Tenant.connect, (acme, blue), (shop, blue_shop), ["shop"] * 2)
         assert list(addresses) == [SHOP] * 2
+    isp.settle()
 
     # Traffic stays within a tenant, and so does a token's view.
     for source, target in ((office, shop), (blue_office, blue_shop)):
-        wait_for_traffic(source, SHOP)
-        peers = wait_until(lambda: show(isp, source, "peers"), "there is a tunnel")  # noqa: B023
-        assert peers == show(isp, target, "public-key")
-    assert not reaches(cyan_office, SHOP)
+        assert reaches(source, SHOP)
+        isp.settle()
+        assert show(isp, source, "peers") == show(isp, target, "public-key")
+    assert not reaches(cyan_office, SHOP, SILENCE_S)
     wait_until(lambda: acme.names("--online") == ["office", "shop"], "both hosts are online")
     assert cyan.names() == ["office"]
     for command in (("list",), ("delete", "shop")):
         assert "no instance acme" in cyan.run("peer", *command, "--instance=acme").stderr
 
     # The customer gets another address, and nobody touches its host.
-    acme.wgmap("peer", "set", "shop", f"--prefix={MOVED_SHOP}")
-    wait_until(lambda: acme.wgmap("peer", "show", "shop")["applied"], "the host has followed")
-    wait_for_traffic(office, MOVED_SHOP)
-    wait_until(lambda: not reaches(office, SHOP), "the former address is gone")
+    acme.change("peer", "set", "shop", f"--prefix={MOVED_SHOP}")
+    assert acme.wgmap("peer", "show", "shop")["applied"], "the host has followed"
+    assert reaches(office, MOVED_SHOP)
+    assert not reaches(office, SHOP, SILENCE_S), "the former address is gone"
 
     # It does not pay its bill, and then it does.
-    acme.wgmap("peer", "suspend", "shop")
-    wait_for_cut(isp, office, MOVED_SHOP)
-    assert not reaches(shop, OFFICE)
+    acme.change("peer", "suspend", "shop")
+    assert_cut(isp, office, MOVED_SHOP)
+    assert not reaches(shop, OFFICE, SILENCE_S)
     assert (acme.names("--state=suspended"), blue.names("--state=suspended")) == (["shop"], [])
-    acme.wgmap("peer", "resume", "shop")
-    wait_for_traffic(office, MOVED_SHOP)
+    acme.change("peer", "resume", "shop")
+    assert reaches(office, MOVED_SHOP)
 
     # It cancels, and the next customer gets its name and its router.
-    acme.wgmap("peer", "delete", "shop")
-    wait_for_cut(isp, office, MOVED_SHOP)
+    acme.change("peer", "delete", "shop")
+    assert_cut(isp, office, MOVED_SHOP)
     assert acme.names() == ["office"]
-    wait_for_traffic(office, acme.connect(shop, "shop", "--new"))
+    address = acme.connect(shop, "shop", "--new")
+    isp.settle()
+    assert reaches(office, address)
     actions = [row["action"] for row in acme.wgmap("audit") if row["subject"] == "shop"]
     assert actions == ["enrol", "set", "suspend", "resume", "delete", "enrol"]
 
     # The other tenant's shop has noticed nothing.
-    wait_for_traffic(blue_office, SHOP)
+    assert reaches(blue_office, SHOP)
     assert [row["action"] for row in blue.wgmap("audit") if row["subject"] == "shop"] == ["enrol"]
 
     isp.wgmap("token", "revoke", "acme")
-    isp.settle()
     for server in isp.file.servers:
         check_tokens_at(server, revoked=acme, valid=blue)
     suspend_and_delete(isp, "blue", blue_office, blue_shop)
-    wait_for_traffic(shop, OFFICE)
+    assert reaches(shop, OFFICE)
 
 
 def suspend_and_delete(isp: Lab, tenant: str, office: Agent, shop: Agent) -> None:
     """A whole tenant does not pay its bill, pays it, and leaves."""
     isp.wgmap("instance", "suspend", tenant)
-    wait_for_cut(isp, office, SHOP)
+    assert_cut(isp, office, SHOP)
     isp.wgmap("instance", "resume", tenant)
-    wait_for_traffic(office, SHOP)
-    wait_until(lambda: show(isp, shop, "peers"), "there is a tunnel")
+    assert reaches(office, SHOP)
+    isp.settle()
+    assert show(isp, shop, "peers"), "there is a tunnel"
     isp.wgmap("instance", "delete", tenant, "--with-peers", "--yes")
     for host in (office, shop):
-        wait_until(lambda: not show(isp, host, "peers"), "its tunnel is gone")  # noqa: B023
+        assert not show(isp, host, "peers"), "its tunnel is gone"
 
 
 def check_tokens_at(server: ServerEntry, *, revoked: Tenant, valid: Tenant) -> None:

@@ -102,6 +102,20 @@ def test_a_change_is_in_force_half_a_minute_after_a_fault(delay: float, fault: s
     lab.wait_until(lambda: grants(db, web) == "tcp/5432", IN_FORCE_S)
 
 
+@pytest.mark.parametrize("dead_server", range(3))
+def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(
+    delay: float, dead_server: int
+) -> None:
+    lab, web, db = connected(delay)
+    lab.servers[dead_server].die()
+    lab.set_peer(web, tags=("guest",))
+    lab.wait_until(lambda: not (web.data.peers or db.data.peers), IN_FORCE_S)
+    lab.revive_servers()
+    lab.set_peer(web, tags=("web",))
+    lab.run(IN_FORCE_S)
+    assert lab.time_ping(web, db) < 0.5, lab.trace()
+
+
 @pytest.mark.parametrize(("policy", "most"), [("", ""), (NARROW, "tcp/5432")])
 def test_a_stale_server_gives_no_right(delay: float, policy: str, most: str) -> None:
     """The sender asks only a server that is cut off, and still has the wide policy."""

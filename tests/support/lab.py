@@ -5,7 +5,7 @@
         assert lab.ping(source, target) is not None
 
 The fixture ``lab`` is in ``support.shared_lab``. A test that needs a lab of its own uses
-``running_lab``.
+``settling_lab``, or ``running_lab`` if it is about failover or time.
 """
 
 import os
@@ -115,6 +115,37 @@ def running_lab(directory: Path, *options: str) -> Iterator[Lab]:
         ended = chaos(directory, "down")
     assert ended.returncode == 0, ended.stderr
     assert leftovers(directory) == []
+
+
+class SettlingLab(Lab):
+    """A lab in which an operator's command returns when its effect is there."""
+
+    def wgmap(
+        self,
+        *arguments: str,
+        server: ServerEntry | None = None,
+        check: bool = True,
+        settle: bool = True,
+    ) -> str:
+        """Run ``wgmap``, and then ``Lab.settle`` unless one of the lab's daemons is dead.
+
+        During any other fault that holds the effect up, the caller declines with ``settle``.
+        """
+        output = super().wgmap(*arguments, server=server, check=check)
+        if settle and self._do_all_daemons_run():
+            self.settle()
+        return output
+
+    def _do_all_daemons_run(self) -> bool:
+        agents = (observation.agent_pid(agent.netns, agent.config) for agent in self.file.agents)
+        return all(agents) and all(map(self.pids, self.server_names))
+
+
+@contextmanager
+def settling_lab(directory: Path, *options: str) -> Iterator[SettlingLab]:
+    """Like ``running_lab``, for a patient lab that waits for the effect of each command."""
+    with running_lab(directory, "--patient", *options):
+        yield SettlingLab(directory)
 
 
 def _provoked_stalls(lab: Lab) -> AbstractContextManager[None]:

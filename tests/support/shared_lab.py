@@ -114,6 +114,15 @@ def lab(request: pytest.FixtureRequest, shared_lab: SharedLab) -> Iterator[Lab]:
         shared_lab.close()  # Even when idle it takes a quarter of a processor.
 
 
+@pytest.fixture
+def disposable_lab(shared_lab: SharedLab) -> Iterator[Lab]:
+    """The shared lab for a test that damages it for good. Such tests run after its other users."""
+    if "WGMAP_LAB" in os.environ:
+        pytest.skip("would damage the lab of WGMAP_LAB")
+    yield shared_lab.acquire()
+    shared_lab.close()
+
+
 def _last_user(session: pytest.Session) -> pytest.Item:
     users = [item for item in session.items if "shared_lab" in getattr(item, "fixturenames", ())]
     return users[-1]

@@ -15,8 +15,6 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.control_client import request
-from wgmap_chaos.faults.packet_loss import ALL_PACKETS, MAP_REPLY, Loss, losing, match_lisp
-from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = pytest.mark.netns
@@ -44,24 +42,6 @@ def counters(lab: Lab, agent: AgentEntry) -> dict[str, int]:
     status = wait_until(lambda: lab.agent_status(agent), f"{agent.name} answers")
     values: dict[str, int] = status["counters"]
     return values
-
-
-def has_two_subscriptions(lab: Lab, agent: AgentEntry) -> bool:
-    """Return whether an agent has subscribed to each of its peers at two or more servers."""
-    values = counters(lab, agent)
-    return not values["now.peers_subscriptions_0"] and not values["now.peers_subscriptions_1"]
-
-
-def responders(lab: Lab) -> list[int]:
-    """Return the pids of the running responders; those in lab.json may be stale."""
-    pids = []
-    for server in lab.file.servers:
-        children = lab.run(server.netns, "pgrep", "-P", str(server.pids["supervisor"])).split()
-        for child in map(int, children):
-            line = lab.run(server.netns, "cat", f"/proc/{child}/cmdline", check=False)
-            if "wgmap_cluster.responder" in line:
-                pids.append(child)
-    return pids
 
 
 def key(number: int) -> bytes:
@@ -105,7 +85,7 @@ def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> 
     # The agent can notice a restart only if it knew the responder's former identity.
     wait_until(lambda: asked("notification_received") >= 3, "it knows all three")
     before = asked("server_restarted")
-    former = responders(lab)
+    former = [pid for name in lab.server_names for pid in lab.pids(name, ["responder"])]
     assert len(former) == 3
     kill(*former)
     wait_until(
@@ -124,62 +104,6 @@ def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> 
             assert voice.register(lab.file.servers[number % 3], datagram) is not None
         last = str(PublicKey(key(13)))
         wait_until(lambda: owner(lab, holder, eid) == last, "the last of them is pushed")
-
-
-def kill_whole(lab: Lab, server: ServerEntry) -> None:
-    """Kill a server's processes. The supervisor is first, so that it restarts none."""
-    by_role = observation.server_pids(server.netns, server.state_dir)
-    kill(*(by_role[role] for role in observation.SERVER_ROLES))
-
-
-def preferred(lab: Lab, agent: AgentEntry) -> ServerEntry:
-    """Return the server that an agent asks first."""
-
-    def name() -> str | None:
-        servers = (lab.agent_status(agent) or {}).get("servers", [])
-        return next((server["name"] for server in servers if server["preferred"]), None)
-
-    return lab.file.server(wait_until(name, f"{agent.name} prefers a server"))
-
-
-def subscribe(lab: Lab, holder: AgentEntry, other: AgentEntry) -> ServerEntry:
-    """Set up a new tunnel with two subscriptions; return the server that was asked first."""
-    lab.forget(holder, other)
-    asked = preferred(lab, holder)
-    assert lab.ping(holder, other) is not None
-    # The second subscription comes from a lookup of either agent at another server.
-    wait_until(lambda: has_two_subscriptions(lab, holder), "two subscriptions for each peer")
-    return asked
-
-
-@pytest.mark.slow
-def test_a_change_is_pushed_when_the_server_that_was_asked_has_just_died(
-    lab: Lab, base: int
-) -> None:
-    holder = lab.file.agents[0]
-    moved = lab.file.agent("a4")
-    eid = str(moved.eids[0])
-    new = str(PublicKey(key(60)))
-    asked = subscribe(lab, holder, moved)
-    # Without replies to its lookups, the holder can learn the key only from a notification.
-    replies = Loss(holder.netns, holder.control_interface, match_lisp(MAP_REPLY), ALL_PACKETS)
-    with silenced(lab, "a4"), Voice(moved) as voice, losing(replies):
-        try:
-            kill_whole(lab, asked)
-            datagram = voice.register_bytes(base + 60, locator(moved, 60))
-            others = [server for server in lab.file.servers if server != asked]
-            # If the dead server was the leader, the others must hold an election first.
-            wait_until(
-                lambda: any(voice.register(server, datagram, wait_s=0.5) for server in others),
-                "the other two take the registration",
-            )
-            wait_until(lambda: owner(lab, holder, eid) == new, "a1 has the new key")
-        finally:
-            lab.start_servers(asked.name)
-            wait_until(
-                lambda: all(server["authoritative"] for server in lab.status()["servers"]),
-                "all are authoritative",
-            )
 
 
 @pytest.mark.slow

@@ -43,11 +43,7 @@ def twice(tmp_path: Path) -> Iterator[Lab]:
         for host, name, twin in (("a3", "b1", a1), ("a4", "b2", a2)):
             enrol_again(lab, lab.file.agent(host), name, twin)
         lab.start_agents("a3", "a4")
-        for host in ("a3", "a4"):
-            wait_until(
-                lambda: (lab.agent_status(lab.file.agent(host)) or {}).get("registered"),  # noqa: B023
-                f"{host} is registered in the other instance",
-            )
+        lab.settle()
         yield lab
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from support.lab import Lab
 from support.lisp_client import Voice, ports, silenced
-from support.signals import kill
+from support.signals import kill_remaining
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_chaos.lab import observation
@@ -26,12 +26,8 @@ KILL_EVERY = 250 if LONG else 50
 
 def kill_the_leader(lab: Lab) -> None:
     """Kill the leader's replica, which its supervisor restarts."""
-    leader = lab.file.server(wait_until(lambda: leader_of(lab), "there is a leader"))
-    children = lab.run(leader.netns, "pgrep", "-P", str(leader.pids["supervisor"])).split()
-    for pid in map(int, children):
-        line = lab.run(leader.netns, "cat", f"/proc/{pid}/cmdline", check=False)
-        if "wgmap_cluster.replica" in line:
-            kill(pid)
+    leader = wait_until(lambda: leader_of(lab), "there is a leader")
+    kill_remaining(lab.pids(leader, ["replica"]))
 
 
 def leader_of(lab: Lab) -> str | None:

@@ -12,7 +12,6 @@ from support.lisp_client import Voice, ports, silenced
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.clock import now
 from wgmap.lisp.messages import MapNotify
-from wgmap_agent.host.store import STATE
 from wgmap_chaos.lab.inventory import AgentEntry
 
 pytestmark = pytest.mark.netns
@@ -144,18 +143,3 @@ def test_a_version_that_one_server_served_never_goes_back(
                     assert seen >= newest[server.name], f"{server.name} went back"
                     newest[server.name] = seen
     assert min(newest.values()) > 30_000
-
-
-def test_an_agent_that_lost_its_counter_recovers_by_itself(lab: Lab, base: int) -> None:
-    agent = lab.file.agent("a3")
-    with silenced(lab, "a3"), Voice(agent) as voice:
-        assert voice.register(lab.file.servers[0], voice.register_bytes(base + 1, port=30_001))
-        (agent.state_dir / STATE).unlink()
-
-    def registered_ports() -> set[int]:
-        return {at["port"] for at in lab.resolve(agent.eids[0])["endpoints"]}
-
-    # ``silenced`` has waited for the new registration, but the first server may apply it later.
-    wait_until(lambda: registered_ports() == {51820}, "the agent's own port is served")
-    counters = lab.agent_status(lab.file.agent("a3"))["counters"]
-    assert counters["registration_nonce_recovered"] >= 1

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from support.lab import Lab, execute, program, running_lab
+from support.lab import Lab, execute, program
 from support.lisp_client import Voice
 from support.netns import WIREGUARD_SOCKETS
 from support.signals import kill
@@ -20,13 +20,6 @@ from wgmap_chaos.workloads.nat_paths import tunnel
 pytestmark = pytest.mark.netns
 
 
-@pytest.fixture(scope="module")
-def own_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """A separate lab, because each test revokes a peer for good."""
-    with running_lab(tmp_path_factory.mktemp("revocation")) as lab:
-        yield lab
-
-
 def peers(lab: Lab, netns: str, interface: str) -> str:
     return lab.run(netns, "wg", "show", interface, "peers")
 
@@ -37,13 +30,14 @@ def data_key(lab: Lab, agent: AgentEntry) -> str:
 
 def connect(lab: Lab, source: AgentEntry, target: AgentEntry) -> None:
     """Set up a tunnel. The reply to a ping can arrive before the device has the peer."""
+    lab.forget(source, target)
     assert lab.ping(source, target) is not None
     wait_until(lambda: tunnel(source, target), f"the tunnel of {source.name} is up")
 
 
 def kill_server(lab: Lab, server: ServerEntry) -> None:
     """Kill a server's processes. The supervisor is first, so that it restarts none."""
-    kill(*(server.pids[role] for role in ("supervisor", "replica", "responder")))
+    kill(*lab.pids(server.name))
     wait_until(lambda: lab.status()["leader"] not in (None, server.name), "another one leads")
 
 
@@ -65,8 +59,11 @@ def is_revoked(lab: Lab, name: str) -> bool:
 
 
 @pytest.mark.slow
-def test_a_revoked_peer_is_cut_off_with_a_server_dead_and_an_agent_away(own_lab: Lab) -> None:
-    lab = own_lab
+def test_a_revoked_peer_is_cut_off_with_a_server_dead_and_an_agent_away(
+    disposable_lab: Lab,
+) -> None:
+    lab = disposable_lab
+    lab.wait_until_healthy()
     holders = lab.file.agents[:2]
     gone = lab.file.agent("a3")
     away = lab.file.agent("a4")
@@ -127,15 +124,17 @@ def cut_off(lab: Lab, server: ServerEntry) -> Iterator[None]:
         lab.run(server.netns, "nft", f"delete table inet {table}")
 
 
-def test_a_server_that_is_cut_off_is_named_and_is_not_authoritative(own_lab: Lab) -> None:
+def test_a_server_that_is_cut_off_is_named_and_is_not_authoritative(disposable_lab: Lab) -> None:
     """It answers with A=0 during the partition, and applies the revocation afterwards."""
-    lab = own_lab
+    lab = disposable_lab
+    lab.wait_until_healthy()
     asker = lab.file.agent("a1")
     holder = lab.file.agent("a2")
     gone = lab.file.agent("a4")
     cut = next(server for server in lab.file.servers if server.name != lab.status()["leader"])
     via = next(server for server in lab.file.servers if server != cut)
     connect(lab, holder, gone)
+    lab.forget(asker, gone)
     key = PublicKey.parse(data_key(lab, gone))
     control = lab.run(gone.netns, "wg", "show", gone.control_interface, "public-key").strip()
     with cut_off(lab, cut):

@@ -101,6 +101,10 @@ def test_a_peer_that_was_removed_meanwhile_goes_when_a_server_is_back(revoke: bo
     lab.wait_until(lambda: bob.data_key not in alice.data.peers, 15)
     lab.run(SAVED_S)
     assert bob.data_key not in {peer.key for peer in alice.saved.peers}
+    reboot_without_servers(lab, alice)
+    ping = alice.app.ping(bob.eid)
+    lab.run(20)
+    assert ping not in bob.app.received
 
 
 def test_a_peer_that_moved_meanwhile_is_confirmed_when_a_server_is_back() -> None:
