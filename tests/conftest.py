@@ -125,6 +125,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         key=lambda item: (
             not _real_time_group(item.nodeid),
             item.path not in sharing,
+            not item.get_closest_marker("one_server"),
             item.path in damaging,
         )
     )

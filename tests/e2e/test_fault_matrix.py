@@ -22,7 +22,7 @@ from wgmap_chaos.lab.lab import forget
 from wgmap_chaos.lab.waiting import Deadline
 from wgmap_chaos.workloads.first_packet import FirstReply, probe
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.one_server]
 
 LONG = bool(os.environ.get("WGMAP_LONG"))
 DELAYS_MS = (0, 2, 20, 80) if LONG else (20, *slow(0))

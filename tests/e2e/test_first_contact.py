@@ -13,7 +13,7 @@ from support.netns import Namespace
 from support.overlay import is_up, redirected
 from wgmap_chaos.lab.inventory import AgentEntry
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.one_server]
 
 
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])

@@ -8,7 +8,7 @@ from support.lab import Lab
 from wgmap_chaos.lab.waiting import until, until_true
 from wgmap_chaos.workloads.flow import Flow, OneWayFlow
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.one_server]
 
 PACKETS = 20
 

@@ -8,7 +8,7 @@ from support.shared_lab import problems, reset_faults
 from support.waiting import wait_until
 from wgmap_chaos.lab import commands
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.one_server]
 
 DROP_EVERYTHING = "table inet test { chain input { type filter hook input priority 0; drop; }; }"
 

@@ -19,8 +19,8 @@ from typing import TypeVar
 
 import psutil
 
+from support import stalls
 from support.diagnostics import agent_state, observed
-from support.stalls import stalling
 from support.waiting import TIME_SCALE
 from wgmap_chaos.lab import founding, observation, removal, topology
 from wgmap_chaos.lab.inventory import AgentEntry, HostEntry, ServerEntry
@@ -156,8 +156,7 @@ def _provoked_stalls(lab: Lab) -> AbstractContextManager[None]:
         hosts = (observation.agent_pid(agent.netns, agent.config) for agent in lab.file.agents)
         return [*servers, *filter(None, hosts)]
 
-    seed = os.environ.get("WGMAP_STALLS")
-    return stalling(daemons, int(seed)) if seed else nullcontext()
+    return stalls.on_request(daemons)
 
 
 @contextmanager

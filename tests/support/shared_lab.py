@@ -1,5 +1,7 @@
 """The lab that most end-to-end tests share: servers ms1 to ms3 and agents a1 to a4.
 
+Modules with the marker ``one_server`` share a patient lab that has only ms1.
+
 After each test, faults are reset and the lab's health is checked. If the lab stays unhealthy, that
 test fails and the next one gets a new lab. A test must itself restart the daemons that it kills,
 and restore the addresses and peers that it changes.
@@ -13,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from support import stalls
 from support.lab import Lab, running_lab
 from support.waiting import wait_until
 from wgmap.errors import WgmapError
@@ -22,6 +25,8 @@ from wgmap_chaos.lab.netem import RelayControl, RelayError
 from wgmap_chaos.lab.underlay import RELAY_NAME
 
 OWN_TABLES = " wgmap"  # The names of the product's nftables tables begin like this.
+ONE_SERVER = "--servers=1", "--patient"
+THREE_SERVERS = ("--patient",) if stalls.SEED else ()
 
 
 class SharedLab:
@@ -31,13 +36,17 @@ class SharedLab:
         self._folders = folders
         self._stack = stack
         self._lab: Lab | None = None
+        self._options: tuple[str, ...] = ()
 
-    def acquire(self) -> Lab:
+    def acquire(self, options: tuple[str, ...] = THREE_SERVERS) -> Lab:
         """Return the lab. ``WGMAP_LAB=DIR`` names a lab that runs already, and keeps running."""
         if "WGMAP_LAB" in os.environ:
             return Lab(Path(os.environ["WGMAP_LAB"]))
-        if self._lab is None:
-            self._lab = self._stack.enter_context(running_lab(self._folders.mktemp("lab")))
+        if self._lab is None or options != self._options:
+            self.close()
+            directory = self._folders.mktemp("lab")
+            self._lab = self._stack.enter_context(running_lab(directory, *options))
+            self._options = options
         return self._lab
 
     def release(self, lab: Lab) -> None:
@@ -107,7 +116,8 @@ def shared_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedLab]:
 @pytest.fixture
 def lab(request: pytest.FixtureRequest, shared_lab: SharedLab) -> Iterator[Lab]:
     """The shared lab, which is checked after the test."""
-    running = shared_lab.acquire()
+    has_one_server = request.node.get_closest_marker("one_server")
+    running = shared_lab.acquire(ONE_SERVER if has_one_server else THREE_SERVERS)
     yield running
     shared_lab.release(running)
     if request.node is _last_user(request.session):

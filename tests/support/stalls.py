@@ -1,20 +1,27 @@
 """Provoke stalls, as a busy machine has them: one process after another stands still for a moment.
 
-With ``WGMAP_STALLS=SEED``, ``running_lab`` does this to the daemons of every patient lab.
+With ``WGMAP_STALLS=SEED``, this happens to the daemons of patient labs, shared labs and fleets.
 """
 
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
 
 from wgmap_chaos.faults import processes
 
+SEED = os.environ.get("WGMAP_STALLS")
 MAX_STALL_S = 1.0  # The pause between two stalls has the same limit.
 # A test holds this while it pauses a process itself, or the end of a stall would resume that.
 TURN = threading.RLock()
+
+
+def on_request(victims: Callable[[], Sequence[int]]) -> AbstractContextManager[None]:
+    """Return ``stalling`` if WGMAP_STALLS has a seed, and otherwise a block without stalls."""
+    return stalling(victims, int(SEED)) if SEED else nullcontext()
 
 
 @contextmanager

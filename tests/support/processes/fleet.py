@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from support import stalls
 from support.processes.agents import (
     AgentHost,
     Sections,
@@ -65,9 +66,15 @@ async def fleet(
         server.start()
         try:
             await asyncio.gather(*(asyncio.to_thread(agent.start) for agent in agents))
-            yield Fleet(net, server, agents, relay)
+            with stalls.on_request(lambda: _running_pids(agents)):
+                yield Fleet(net, server, agents, relay)
         finally:
             server.close()
+
+
+def _running_pids(agents: list[AgentHost]) -> list[int]:
+    processes = (agent.process for agent in agents)
+    return [process.pid for process in processes if process and process.returncode is None]
 
 
 async def keeps_flowing(flow: FlowRecord, count: int = 50) -> None:
