@@ -5,6 +5,7 @@ each reload with ``nft flush ruleset``, and some reload several times in a row.
 """
 
 import asyncio
+import errno
 from collections.abc import Awaitable, Callable, Collection
 from typing import NoReturn
 
@@ -37,14 +38,19 @@ class Keeper:
     def is_repair_due(self) -> bool:
         """Read all events, and return whether another program may have changed the tables."""
         is_due = False
-        try:
-            while True:
+        while True:
+            try:
                 datagram = self.events.recv(netlink.RECEIVE_BYTES)
                 is_due = is_due or any(map(self._is_foreign, netlink.parse_frames(datagram)))
-        except BlockingIOError:
-            return is_due
-        except (OSError, netlink.FormatError):  # Events were lost (ENOBUFS) or truncated.
-            return True
+            except BlockingIOError:
+                return is_due
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:
+                    raise
+                # Events were lost. The kernel drops further ones silently until the queue is empty.
+                is_due = True
+            except netlink.FormatError:  # An event was truncated.
+                is_due = True
 
     def _is_foreign(self, event: netlink.Frame) -> bool:
         return event.port not in self._own_ports and any(name in event.body for name in self._names)
