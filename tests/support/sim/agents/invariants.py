@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from math import inf
 
 from support.sim.agents.host import Host
+from wgmap.addresses import host_prefix
 from wgmap_agent.core.types import Status
 
 
@@ -35,7 +36,11 @@ class Invariants:
         sessions = set[int]()
         while host.data.removed_peers:
             peer = host.data.removed_peers.pop()
-            has_tunnel = any(host.peer(prefix[0]) for prefix in peer.allowed_ips)
+            # Only a host's own address counts: a group's prefixes may have gone to another tunnel.
+            eids = (
+                other.eid for other in self._hosts if host_prefix(other.eid) in peer.allowed_ips
+            )
+            has_tunnel = any(map(host.peer, eids))
             if has_tunnel and not has_given_up:
                 sessions |= peer.sessions
         return sessions
