@@ -25,6 +25,7 @@ from support.signals import kill
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import Endpoint
 from wgmap.net.rawport import build_packet
+from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import table
 from wgmap_agent.host.firewall.table import table_name
@@ -549,6 +550,23 @@ def test_the_address_may_be_on_lo_and_of_either_family(site: Lab, address: str) 
         site.wgmap("group", "set", "access", f"--address={FLOATING}")
         member.ip("address", "delete", address, "dev", "lo")
     device.up()
+
+
+def test_a_gateway_that_cannot_start_keeps_no_device(site: Lab, phone: StockDevice) -> None:
+    """It would neither hear of a revocation nor repair its tables."""
+    member = site.agent("a1")
+    kill(member.pids["agent"])
+    with open_socket(member.netns, "::", "udp") as squatter:
+        squatter.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        squatter.bind(("::", GATEWAY_PORT))
+        assert phone.key in endpoints(site, "a1")
+        site.start_agents("a1")
+        wait_until(lambda: not endpoints(site, "a1"), "the devices are removed")
+        assert "devices cannot connect" in problems(site, "a1")
+    wait_until(lambda: gateway(site, "a1").get("is_active"), "the gateway runs again")
+    for device in site.devices[:2]:
+        reconnect(device)
+    wait_for_reply(phone.netns, site.agent("a3").eids[0])
 
 
 def test_a_revoked_device_is_cut_off_for_good(site: Lab) -> None:

@@ -25,6 +25,7 @@ from wgmap_agent.gateway.table import Table
 from wgmap_agent.host.membership import Role
 
 RETRY_S = 1.0
+MAX_FAILED_STARTS = 5  # in a row; then the devices of a former run are disconnected
 MAX_SILENCE_S = 10.0  # of the map servers, before it is a problem
 NO_DEVICES = "devices cannot connect"
 KEY_FIX = "put the group's private key into a file with mode 0600, and name it in gateway.key_file"
@@ -49,6 +50,7 @@ class GatewayService:
         self._has_followed = False
         self._runner: Runner | None = None
         self._started_at = 0.0
+        self._failed_starts = 0
         self._counters = Counter[str]()
 
     def follow(self, role: Role, surroundings: Surroundings) -> None:
@@ -101,6 +103,7 @@ class GatewayService:
                 await self._serve(self._settings)
             except* (WgmapError, OSError) as errors:
                 self._report(first_error(errors))
+                self._failed_starts += 1
                 await asyncio.sleep(RETRY_S)  # The cause may go away.
 
     async def _serve(self, settings: Settings | None) -> None:
@@ -116,12 +119,16 @@ class GatewayService:
             # Nobody would remove the devices that are revoked from now on.
             await remove(self._config)
             raise
+        if self._failed_starts >= MAX_FAILED_STARTS and process.exists(settings.interface):
+            # Without a runner nobody hears of a revocation, or repairs the tables after a flush.
+            await _disconnect(await (await probe.choose()).open(settings.interface))
         async with AsyncExitStack() as stack:
             runner = Runner(settings, secret, self._surroundings, self._counters, self._problems)
             await runner.open(stack)
             if self._restart_due.is_set() or self._settings is None:
                 return
             log.info("gateway started", group=settings.group)
+            self._failed_starts = 0
             self._problems.remove(self)
             await self._supervise(runner, self._settings)
 
@@ -180,7 +187,7 @@ async def remove(config: AgentConfig) -> None:
 
 
 async def _disconnect(device: WireGuardInterface) -> None:
-    """Remove the peers of an interface that we cannot remove."""
+    """Remove all peers of an interface, and close it."""
     try:
         peers = tuple(PeerConfig(key, remove=True) for key in (await device.read()).peers)
         await device.configure(InterfaceConfig(peers=peers))
