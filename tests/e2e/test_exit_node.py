@@ -305,6 +305,19 @@ def test_the_internet_and_the_exit_open_nothing_at_the_client(site: Site) -> Non
     assert {*inside} == {f"{ROUTER[0]}/32", f"{ROUTER[1]}/128", OFFICE}
 
 
+def test_flows_that_begin_during_a_flush_are_masqueraded(site: Site) -> None:
+    """The kernel decides that at a flow's first packet, so no repair could make up for it."""
+    source_seen(site.client, site.internet, WEB[0])
+    site.lab.settle()
+    with paused(wait_until(lambda: idle_agent(site.router), "the agent has written its rules")):
+        site.router.run("nft", "flush ruleset")
+        for address, outer in zip(WEB, ROUTER_UPLINK, strict=True):
+            assert source_seen(site.client, site.internet, address) == outer
+        assert source_seen(site.client, site.office, PRINTER) == "10.66.50.1"
+    wait_until(lambda: "_nat\n" in site.router.run("nft", "list tables"), "the table is back")
+    site.lab.settle()
+
+
 def test_a_lan_without_a_route_back_is_masqueraded(site: Site) -> None:
     assert source_seen(site.client, site.office, PRINTER) == "10.66.50.1"
 

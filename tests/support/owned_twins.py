@@ -26,18 +26,24 @@ def empty_twin_chain(host: Namespace, pid: int, table: str, chain: str) -> None:
     if f"chain {chain} {{" not in host.run("nft", f"list table inet {twin}", check=False):
         return
     with host.entered(), closing(Netlink(NETLINK_NETFILTER)) as reader:
-        port = int.from_bytes(nftsets.get(reader, GET_TABLE, twin)[TABLE_OWNER])
-        with _borrow_socket(pid, port) as owner:
+        with _borrow_socket(pid, owner_of(host, pid, twin)) as owner:
             # We read no reply, or we could take one for which the agent waits. It skips ours.
             sender = Mock(ask=lambda *messages: owner.send(b"".join(messages)))
             nftsets.commit(sender, {twin: [nftrules.flush_chain(chain)]})
         assert all(rule.chain != chain for rule in nftrules.list_rules(reader, twin))
 
 
-def _borrow_socket(pid: int, port: int) -> socket.socket:
-    """Return a copy of the netfilter socket that a process has at a netlink port."""
+def owner_of(host: Namespace, pid: int, table: str) -> str:
+    """Return the inode of the socket that owns a table. ``pid`` is any process of the host."""
+    with host.entered(), closing(Netlink(NETLINK_NETFILTER)) as reader:
+        port = int.from_bytes(nftsets.get(reader, GET_TABLE, table)[TABLE_OWNER])
     rows = map(str.split, Path(f"/proc/{pid}/net/netlink").read_text().splitlines())
     [inode] = (row[-1] for row in rows if row[1:3] == [str(NETLINK_NETFILTER), str(port)])
+    return inode
+
+
+def _borrow_socket(pid: int, inode: str) -> socket.socket:
+    """Return a copy of a process's socket."""
     links = Path(f"/proc/{pid}/fd").iterdir()
     [descriptor] = (link for link in links if str(link.readlink()) == f"socket:[{inode}]")
     pidfd = os.pidfd_open(pid)

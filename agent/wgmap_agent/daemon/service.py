@@ -29,6 +29,7 @@ from wgmap_agent.gateway.runner import Surroundings
 from wgmap_agent.gateway.service import GatewayService
 from wgmap_agent.host import exit_choice, membership
 from wgmap_agent.host.assignments import Assignments
+from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
@@ -67,6 +68,7 @@ class Service:
         self._is_holder = False
         self.exit_chooser = exit_choice.ExitChooser(self.store, self.running)
         self._tun: Tun | None = None  # stays open across reloads
+        self._nftables: Table | None = None  # stays open until the agent stops
         self._started_at = now()
         self._is_stopped = False
         self._latest_loop: Loop | None = None  # even if it is still starting or has ended
@@ -101,6 +103,8 @@ class Service:
                 log.warning("restarting the agent's interfaces")
                 await asyncio.sleep(max(0.0, next_restart_at - now()))
                 next_restart_at = now() + RETRY_S
+        if self._nftables is not None:
+            self._nftables.close()
         log.info("stopped; tunnels stay up")
 
     def stop(self) -> None:
@@ -239,11 +243,13 @@ class Service:
             raise UnavailableError(f"the clock is behind the previous run, which was at {when}")
         if self._tun is None or self._tun.closed:
             self._tun = Tun(self.config.tun.interface)
+        if self._nftables is None:
+            self._nftables = Table(self.config.tun.interface, self.config.data.interface)
         loop = Loop(self.config, self.store, self._tun, self._on_answer, self._on_role)
         self._latest_loop = loop
         if self._is_stopped:  # The signal came while the guard was written.
             loop.end(End.STOPPED)
-        await loop.open(stack)
+        await loop.open(stack, self._nftables)
         return loop
 
 

@@ -294,11 +294,12 @@ async def base_state(
 
 
 def _twin(agent: Identity) -> str:
-    """Ask for an owned twin on a host that forwards, whose table keeps peers out of other networks.
+    """Ask for an owned twin on a router, a gateway, an exit and its client.
 
     Other hosts do without, because an owned table breaks tools that save or list the ruleset.
     """
-    return twinned(*chains.CONFINING_CHAINS) if agent.networks or agent.is_exit else ""
+    has_role = agent.networks or agent.is_exit or agent.exit_node
+    return twinned(*chains.CONFINING_CHAINS) if has_role else ""
 
 
 def _pool_chain(config: AgentConfig, agent: Identity) -> str:

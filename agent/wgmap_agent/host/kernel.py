@@ -197,13 +197,19 @@ class Kernel:
 
 
 @asynccontextmanager
-async def open_kernel(names: Mapping[Interface, str], table: int) -> AsyncIterator[Kernel]:
-    """Open the sockets of a ``Kernel`` for the duration of the block. Raises NetworkError."""
+async def open_kernel(
+    names: Mapping[Interface, str], table: int, nftables: Table | None = None
+) -> AsyncIterator[Kernel]:
+    """Open the sockets of a ``Kernel`` for the duration of the block. Raises NetworkError.
+
+    If the caller brings ``nftables``, those stay open.
+    """
     async with AsyncExitStack() as stack:
         network = await stack.enter_async_context(Network())
         changes = stack.enter_context(ChangeListener(include_rules=True, include_filters=True))
-        tables = Table(names[Interface.TUN], names[Interface.DATA])
-        nftables = stack.enter_context(closing(tables))
+        if nftables is None:
+            tables = Table(names[Interface.TUN], names[Interface.DATA])
+            nftables = stack.enter_context(closing(tables))
         yield Kernel(names, table, network, changes, nftables)
 
 

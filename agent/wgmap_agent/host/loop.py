@@ -51,6 +51,7 @@ from wgmap_agent.host import desired, membership
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.firewall.enforcement import Enforcement
+from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.inbox import Inbox, receive_from_server
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel
 from wgmap_agent.host.names import underlay_dns
@@ -107,10 +108,11 @@ class Loop:
         self._resolver = Resolver(self._on_resolved, self._look_up)
         self._tls_links = TlsLinks(config, self._on_link_opened, self._on_link_failed)
 
-    async def open(self, stack: AsyncExitStack) -> None:
+    async def open(self, stack: AsyncExitStack, nftables: Table) -> None:
         """Open interfaces and sockets, which ``stack`` closes, and start the core.
 
-        Raises WgmapError or OSError.
+        ``nftables`` outlives the loop, because owned tables end with its sockets. Raises WgmapError
+        or OSError.
         """
         config = self._config
         store = self._store
@@ -119,7 +121,7 @@ class Loop:
         data_key = store.data_key()
         self._wireguard = WireGuard((control_key, data_key))
         await self._wireguard.open(stack, await probe.choose(), interface_names)
-        kernel = open_kernel(interface_names, config.underlay.table)
+        kernel = open_kernel(interface_names, config.underlay.table, nftables)
         self._kernel = await stack.enter_async_context(kernel)
         self._open_sockets(stack)
         # The sets are read first, because the base state has a rule for each of them.

@@ -9,9 +9,12 @@ import pytest
 
 from support.flows import exchange, flow
 from support.lanes import drill, slow
+from support.owned_twins import owner_of
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
 from support.waiting import eventually
+from wgmap.net.nftables.twin_tables import owned_name
+from wgmap_agent.host.firewall.table import table_name
 
 pytestmark = pytest.mark.netns
 
@@ -31,6 +34,12 @@ def reloads(agent: AgentHost) -> int:
     return agent.log().count("reloading")
 
 
+def twin_owner(agent: AgentHost) -> str:
+    """Return the socket that owns the twin of an agent's main table."""
+    assert agent.process is not None
+    return owner_of(agent.namespace, agent.process.pid, owned_name(table_name(agent.tun)))
+
+
 async def contact(bed: Fleet, family: int) -> None:
     answers = await exchange(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[family], 5)
     assert answers.lost == []
@@ -43,6 +52,7 @@ async def test_a_reload_drops_nothing(tmp_path: Path, delay_ms: int, family: int
         await contact(bed, family)
         assert bed.a1.process is not None
         pid = bed.a1.process.pid
+        owner = twin_owner(bed.a1)
         edit(bed.a1, "[agent]", "[agent]\nidle_timeout_s = 1234.0")
         async with flow(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[family]) as going:
             hang_up(bed.a1)
@@ -54,6 +64,7 @@ async def test_a_reload_drops_nothing(tmp_path: Path, delay_ms: int, family: int
         assert going.lost == []
         assert answers.lost == []
         assert bed.a1.process.pid == pid
+        assert twin_owner(bed.a1) == owner, "the owned table would have ended with its socket"
         assert bed.a1.process.poll() is None
 
 

@@ -44,6 +44,8 @@ def chains(data: str, identity: Identity, networks: Collection[IPNetwork]) -> st
             *address_rules("saddr", identity.overlay, "goto from_overlay"),
             kind="nat",
         )
+        # A flow that began without NAT would keep its overlay source after the repair.
+        + twinned("forwarded", "translation")
     )
 
 
@@ -65,5 +67,4 @@ def _exit_chains(data: str, identity: Identity) -> str:
             f'oifname "{data}" goto inbound',
             *address_rules("saddr", identity.overlay, "goto outbound"),
         )
-        + twinned("forwarded")
     )

@@ -52,7 +52,7 @@ class Rules:
         """Return the text of the last ``write_rules``, OTHER_RULES if they differ, or None."""
         current = self._list_rules()
         if not current:
-            return None
+            return OTHER_RULES if self._has_twin else None  # Only a write removes the twin.
         written, text = self._written
         with suppress_errno(errno.ENOENT):  # The table was deleted meanwhile.
             is_dormant = nftrules.is_dormant(self._reader, self.name, self._family)

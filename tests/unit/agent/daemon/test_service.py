@@ -215,7 +215,7 @@ class NoTun(FileIO):
 class NoInterfaces(Loop):
     """An agent that has no interfaces, and changes nothing."""
 
-    async def open(self, stack: AsyncExitStack) -> None:
+    async def open(self, stack: AsyncExitStack, _: object = None) -> None:
         own = PrivateKey.generate()
         self._saved = Saved()
         self._data_ports = {}
@@ -237,6 +237,7 @@ class NoInterfaces(Loop):
 @pytest.fixture
 def alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "Tun", NoTun)
+    monkeypatch.setattr(service, "Table", MagicMock())
     monkeypatch.setattr(service, "Loop", NoInterfaces)
 
 
@@ -248,7 +249,7 @@ async def test_an_agent_that_starts_takes_a_new_configuration_and_ends(
     signals = [waiting.reload, waiting.stop]
 
     class Slow(NoInterfaces):
-        async def open(self, stack: AsyncExitStack) -> None:
+        async def open(self, stack: AsyncExitStack, _: object = None) -> None:
             await super().open(stack)
             signals.pop(0)()
 
