@@ -58,7 +58,7 @@ def assignment(peer: Peer, state: State) -> Assignment:
         domain=instance.domain if instance else "",
         moved_from=peer.moved_from,
         has_policy=peer.instance in state.policies,
-        is_exit=peer.spec.is_exit or (group is not None and group.spec.is_exit),
+        is_exit=state.is_exit(peer),
         group=None if group is None else _membership(group),
     )
 

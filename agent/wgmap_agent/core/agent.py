@@ -676,8 +676,7 @@ class Agent:
             )
             if tunnel is None:
                 continue
-            if held is not None and held.grants != tunnel.mapping.grants:
-                self._save_grants(held, tunnel.mapping.grants)
+            self._follow_rights(now, tunnel, held)
             if former_key != tunnel.mapping.key:
                 self._subscriptions.unsubscribe(former_key)  # The peer has rotated its key.
             is_up = tunnel.phase is Phase.UP
@@ -689,9 +688,21 @@ class Agent:
             elif self._flows.assign(tunnel):
                 self._tunnels.on(Event.PACKET, now, tunnel)
 
-    def _save_grants(self, held: Mapping, grants: abc.Mapping[IPNetwork, str] | None) -> None:
-        """Change a known peer's grants at once, or a reboot could bring the old ones back."""
-        self._known_peers.set_grants(held, grants)
+    def _follow_rights(self, now: float, tunnel: Tunnel, held: Mapping | None) -> None:
+        """Apply the grants and the role of a tunnel's new mapping. ``held`` is the former one."""
+        new = tunnel.mapping
+        if held is not None and (held.grants, held.is_exit) != (new.grants, new.is_exit):
+            self._save_rights(held, new)
+        address = self.identity.exit_node.address if self.identity.exit_node else None
+        if address and not new.is_exit and self._tunnels.by_address(address) is tunnel:
+            # These packets were queued before the role was known, and would travel early.
+            for destination in (address, tunnel):
+                packets = self._flows.take_leaving(destination, self.identity.overlay)
+                self._reject(now, packets, Refusal.UNREACHABLE)
+
+    def _save_rights(self, held: Mapping, new: Mapping) -> None:
+        """Change a known peer's rights at once, or a reboot could bring the old ones back."""
+        self._known_peers.set_rights(held, new)
         self._saved_at = -NEVER
 
     def _close_ended(self, now: float, update: MappingUpdate, *, overrides: bool) -> None:
@@ -730,7 +741,7 @@ class Agent:
             self._subscriptions.unsubscribe(tunnel.mapping.key)
             self._peers.contacts.close(tunnel)
             if tunnel.mapping.grants:
-                self._save_grants(tunnel.mapping, {})
+                self._save_rights(tunnel.mapping, replace(tunnel.mapping, grants={}))
             self._reject(now, self._flows.give_up(tunnel), Refusal.UNREACHABLE)
             return
         if Action.LOOK_UP in actions:

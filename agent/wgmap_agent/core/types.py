@@ -152,6 +152,7 @@ class Mapping:
     # What each prefix may open here (``wgmap.protocol.grants``). A missing prefix has no rights.
     # None means that there is no policy.
     grants: abc.Mapping[NetworkField, str] | None = None
+    is_exit: bool = False  # An operator allows the peer to forward to the Internet.
 
 
 @dataclass(slots=True)

@@ -53,7 +53,7 @@ def judged_spec(state: State, peer: Peer) -> PeerSpec:
         peer.spec,
         prefixes=tuple(prefix for prefix in announced if prefix not in pools),
         tags=(*peer.spec.tags, *inherited),
-        is_exit=peer.spec.is_exit or group.spec.is_exit,
+        is_exit=state.is_exit(peer),
     )
 
 

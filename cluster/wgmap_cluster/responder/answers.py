@@ -25,6 +25,7 @@ from wgmap.lisp.records import (
     AFI_LCAF,
     AUTHORITATIVE,
     DEFAULT_PORT,
+    EXIT,
     NOT_EARLY,
     PARTIAL,
     REACHABLE,
@@ -111,7 +112,7 @@ class Answers:
         self._server_cache.clear()
 
     def invalidate(self, peer: int) -> None:
-        """Drop a peer's cached records, after a change of its name, mappings or their holes."""
+        """Drop a peer's cached records, after a change of its name, role, mappings or holes."""
         self._cache.discard(peer)
 
     def peer_records(self, peer: int, verdict: Verdict = UNRESTRICTED) -> PeerRecords:
@@ -201,7 +202,10 @@ class Answers:
         if position >= FULL_RECORDS:
             mapping = replace(mapping, locators=mapping.locators[:1])
         name = "" if position else peer.name
-        return encode_mapping(mapping, peer_id=peer.id, peer_name=name, grants=grants)
+        is_exit = self._tables.is_exit(peer)
+        return encode_mapping(
+            mapping, peer_id=peer.id, peer_name=name, grants=grants, is_exit=is_exit
+        )
 
     def encode_withdrawal(self, last: Mapping) -> bytes:
         """Encode the record for a peer that has no mapping left: its last mapping, with TTL 0."""
@@ -301,6 +305,7 @@ def encode_mapping(
     peer_id: int = 0,
     peer_name: str = "",
     grants: str | None = None,
+    is_exit: bool = False,
 ) -> bytes:
     """Encode a mapping as an authoritative record.
 
@@ -313,7 +318,7 @@ def encode_mapping(
     if mapping.instance:
         eid = mapping.instance.to_bytes(4) + eid
         eid = _pack_lcaf_header(TYPE_INSTANCE_ID, len(eid)) + eid
-    flags = 0 if early else NOT_EARLY
+    flags = NOT_EARLY * (not early) | EXIT * is_exit
     locator_count = len(locators) + bool(peer_id)  # The peer ID travels as a last locator.
     record = _pack_record_header(
         mapping.ttl_minutes, locator_count, prefix[0], AUTHORITATIVE, flags, mapping.version

@@ -102,8 +102,10 @@ def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects
     effects.reassigned_peers |= dict.fromkeys(tables.groups.members(number))
     if new is None or not new.is_active or (old and old.instance != new.instance):
         effects.removed_peers[number] = None
-    elif _is_renamed(old, new):
+    elif old and _name_and_role(tables, old) != _name_and_role(tables, new):
         effects.changed[number] = None
+    if old and _gives_exit(old) != _gives_exit(new):
+        effects.changed |= dict.fromkeys(tables.groups.members(number))
     if old and new and new.instance in tables.policies and old.spec != new.spec:
         effects.reviewed_peers.add(number)
         if old.spec.prefixes != new.spec.prefixes:  # Its own addresses may be others now.
@@ -132,8 +134,13 @@ def _affected_groups(tables: Tables, old: object, new: object) -> Iterator[Peer]
                 yield tables.peers[peer.spec.group]
 
 
-def _is_renamed(old: Peer | None, new: Peer | None) -> bool:
-    return old is not None and new is not None and old.name != new.name
+def _name_and_role(tables: Tables, peer: Peer | None) -> tuple[str, bool] | None:
+    """Return the parts of a peer's records that come from its settings."""
+    return peer and (peer.name, tables.is_exit(peer))
+
+
+def _gives_exit(group: Peer | None) -> bool:
+    return group is not None and not group.revoked and group.spec.is_exit
 
 
 def _enrolled_prefixes(peer: Peer | None) -> set[Place]:
@@ -153,8 +160,8 @@ def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
         before = old.peer_mappings.get(subject, {})
         after = new.peer_mappings.get(subject, {})
         may_have_other_holes = not all(is_host(prefix) for _, prefix in after)
-        is_renamed = _is_renamed(old.peers.get(subject), new.peers.get(subject))
-        if before != after or may_have_other_holes or is_renamed:
+        settings = {_name_and_role(tables, tables.peers.get(subject)) for tables in (old, new)}
+        if before != after or may_have_other_holes or len(settings - {None}) > 1:
             effects.changed[subject] = None
         effects.withdrawn += [mapping for place, mapping in before.items() if place not in after]
     if old.index:  # In the first snapshot, all revocations are history rather than news.

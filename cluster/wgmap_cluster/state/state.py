@@ -358,6 +358,11 @@ class State:
             return None
         return group if group.instance == peer.instance else None
 
+    def is_exit(self, peer: Peer) -> bool:
+        """Return whether an operator has made a host, or its group, an exit."""
+        group = self.group_of(peer)
+        return peer.spec.is_exit or (group is not None and group.spec.is_exit)
+
     def held_group(self, peer: Peer) -> Peer | None:
         """Return the group whose prefixes a peer holds, if any."""
         group = self.group_of(peer)

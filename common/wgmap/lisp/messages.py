@@ -93,6 +93,7 @@ class Record:
     # Only for a map server with a DNS name, which no locator can carry: all of its endpoints.
     server_endpoints: tuple[HostPort, ...] = ()
     grants: str | None = None  # see ``wgmap.protocol.grants``; None: there is no policy
+    is_exit: bool = False  # An operator allows its peer to forward to the Internet.
 
 
 @dataclass(frozen=True, slots=True)

@@ -531,7 +531,7 @@ def _encode_checked_extension(record: Record) -> bytes:
 
 # +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 # |                          Record TTL                           |  minutes; RFC 9301, 5.4
-# | Locator Count | EID mask-len  | ACT |A|     Reserved      |P|E|  P and E: ours
+# | Locator Count | EID mask-len  | ACT |A|    Reserved     |X|P|E|  X, P and E: ours
 # | Rsvd  |  Map-Version Number   |            EID-AFI            |  RFC 9302, section 5
 # |                          EID-Prefix                           |
 # |                       Locators, then the extension            |
@@ -541,6 +541,7 @@ VERSION_MASK = 0xFFF
 AUTHORITATIVE = 0x10  # A, in the byte of ACT
 NOT_EARLY = 0x01  # E, in the next byte
 PARTIAL = 0x02  # P
+EXIT = 0x04  # X
 _ACTIONS = {int(action): action for action in Action}
 
 
@@ -572,6 +573,7 @@ def read_record(reader: Reader) -> Record:
         peer_name=peer_name,
         server_endpoints=server_endpoints,
         grants=grants,
+        is_exit=bool(reserved & EXIT),
     )
 
 
@@ -579,7 +581,7 @@ def encode_record(record: Record) -> bytes:
     """Encode one mapping record, to be appended to a header. Raises ValueError."""
     action_byte = wire.bits(record.action, 3, "action") << ACTION_SHIFT
     action_byte |= AUTHORITATIVE * record.authoritative
-    flags = NOT_EARLY * (not record.early) | PARTIAL * record.partial
+    flags = NOT_EARLY * (not record.early) | PARTIAL * record.partial | EXIT * record.is_exit
     locators = tuple(map(encode_locator, record.locators))
     if record.peer_id or record.peer_name or record.server_endpoints or record.grants is not None:
         locators += (_encode_checked_extension(record),)

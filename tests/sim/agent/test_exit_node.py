@@ -1,6 +1,6 @@
 """The core of a host that uses an exit node: which peer gets the Internet, and what status says."""
 
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 
 import pytest
 
@@ -8,6 +8,7 @@ from support.sim.agents.application import PING, ip_packet
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.lab import DELAYS, Lab, start_lab
 from wgmap.addresses import IPAddress, host_prefix
+from wgmap.protocol import following
 from wgmap_agent.core.data.exit_node import CHECK_S, MAX_RETRY_S
 from wgmap_agent.core.types import ExitChoice, ExitState
 
@@ -75,6 +76,78 @@ def test_status_follows_an_exit_that_is_none_becomes_one_and_dies() -> None:
     exit_node.power_off()
     client.app.ping_every(0.5, WEB, 100)
     lab.wait_until(lambda: state_of(client) is ExitState.UNREACHABLE, 12)
+
+
+def start_with_impostor(delay: float) -> tuple[Lab, Host, Host]:
+    """Return a client, and an exit that goes on as one whatever the servers tell it."""
+    lab = start_lab(delay=delay)
+    client, impostor = lab.hosts
+    lab.make_exit(impostor)
+    lab.run(1)
+    deliver = impostor.agent.on_server_message
+
+    def ignore_assignments(now: float, source: IPv6Address, data: bytes) -> None:
+        if not data.startswith(following.MESSAGE):
+            deliver(now, source, data)
+
+    impostor.agent.on_server_message = ignore_assignments  # type: ignore[method-assign]
+    return lab, client, impostor
+
+
+def assert_has_no_internet(lab: Lab, client: Host, impostor: Host) -> None:
+    pings = client.app.ping_every(0.1, WEB, 50)
+    lab.run(10)
+    assert impostor.agent.identity.is_exit, "it still says that it is an exit"
+    assert set(pings).isdisjoint(impostor.app.received)
+    assert state_of(client) is ExitState.NO_EXIT
+    assert is_answered(lab, client, impostor.eid), "it stays an ordinary peer"
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_not_even_a_first_packet_goes_to_a_peer_that_only_claims_to_be_an_exit(
+    delay: float,
+) -> None:
+    lab, client, impostor = start_with_impostor(delay)
+    lab.set_peer(impostor, is_exit=False)
+    use_exit(client, impostor.eid)
+    assert_has_no_internet(lab, client, impostor)
+
+
+def test_a_peer_that_only_claims_to_be_an_exit_sends_nothing_from_the_internet() -> None:
+    lab, client, impostor = start_with_impostor(0.02)
+    lab.set_peer(impostor, is_exit=False)
+    use_exit(client, impostor.eid)
+    impostor.route(ip_packet(WEB, client.eid, PING + bytes(4)))
+    lab.run(5)
+    assert not client.app.received
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_an_exit_loses_its_clients_without_its_consent(delay: float) -> None:
+    lab, client, impostor = start_with_impostor(delay)
+    use_exit(client, impostor.eid)
+    assert is_answered(lab, client, WEB)
+    lab.run(40)  # The client has saved its known peers.
+    lab.set_peer(impostor, is_exit=False)
+    lab.run(0.5)
+    assert_has_no_internet(lab, client, impostor)
+    client.reboot()
+    assert_has_no_internet(lab, client, impostor)
+
+
+def test_a_server_that_is_cut_off_makes_nobody_an_exit_again() -> None:
+    lab, client, impostor = start_with_impostor(0.02)
+    use_exit(client, impostor.eid)
+    assert is_answered(lab, client, WEB)
+    stale, *others = lab.servers
+    stale.cut_off()
+    lab.set_peer(impostor, is_exit=False)
+    lab.wait_until(lambda: state_of(client) is ExitState.NO_EXIT, 10)
+    for server in others:
+        server.die()
+    impostor.call(impostor.agent.forget, client.eid)
+    assert is_answered(lab, impostor, client.eid)
+    assert_has_no_internet(lab, client, impostor)
 
 
 def test_a_name_without_an_address_has_no_internet() -> None:

@@ -90,6 +90,7 @@ records = st.builds(
     peer_id=peer_ids,
     peer_name=peer_names,
     partial=flags,
+    is_exit=flags,
 )
 usual_records = st.builds(  # as map servers write them
     Record,

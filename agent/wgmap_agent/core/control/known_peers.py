@@ -7,7 +7,6 @@ restarted agent which peers it had. An entry is never authoritative, and expires
 An entry has grants only while its peer has a tunnel, because only then do we hear of their change.
 """
 
-from collections import abc
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -72,10 +71,10 @@ class KnownPeers:
         )
         self._saved.peers = (entry, *self._saved.peers)[: self._settings.max_known_peers]
 
-    def set_grants(self, held: Mapping, grants: abc.Mapping[IPNetwork, str] | None) -> None:
-        """Replace the grants of a mapping's peer, whose entry may have a former key."""
+    def set_rights(self, held: Mapping, new: Mapping) -> None:
+        """Replace grants and role of a mapping's peer, whose entry may have a former key."""
         self._saved.peers = tuple(
-            replace(peer, grants=grants)
+            replace(peer, grants=new.grants, is_exit=new.is_exit)
             if peer.key == held.key or (held.peer_id and peer.peer_id == held.peer_id)
             else peer
             for peer in self._saved.peers

@@ -136,6 +136,7 @@ class RecordReader:
             is_partial=first.partial,
             name=first.peer_name,
             grants=None if first.grants is None else _grants(accepted),
+            is_exit=first.is_exit,
         )
 
     def _has_nat(self, locators: list[Locator]) -> bool:

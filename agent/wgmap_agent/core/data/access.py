@@ -69,7 +69,9 @@ class AccessList:
         return changed
 
     def trusted(self, mapping: Mapping, held: Mapping | None) -> Mapping:
-        """Return a mapping with the grants that may be believed. ``held`` is its tunnel's."""
+        """Return a mapping with the rights that may be believed. ``held`` is its tunnel's."""
+        if mapping.confirmed is None and held is not None:  # Only the quorum changes a role.
+            mapping = replace(mapping, is_exit=held.is_exit)
         if mapping.confirmed is not None or (mapping.grants is None and not self.is_enforced):
             return mapping
         if held is None:

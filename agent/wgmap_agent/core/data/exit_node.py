@@ -1,8 +1,8 @@
 """This host's use of an exit node: where its packets for the Internet go, and whether that works.
 
 The exit is the peer that has one overlay address, so it changes with a group's holder. ``Tunnels``
-gives that peer the prefixes of the Internet. An exit's acknowledgements name the IP versions that
-it forwards, and any other peer's name none.
+gives that peer the prefixes of the Internet, if the servers' records say that it is an exit. Its
+own word can only narrow that: its acknowledgements name the IP versions that it forwards.
 """
 
 from collections.abc import Callable
@@ -30,6 +30,11 @@ PROBLEMS = {
         "it needs an operator's --exit, and its own agent.offer_exit and IP forwarding",
     ),
 }
+
+
+def _versions(tunnel: Tunnel) -> frozenset[int] | None:
+    """Return the IP versions for which a peer is an exit, or None if it has not said so yet."""
+    return tunnel.exit_versions if tunnel.mapping.is_exit else frozenset()
 
 
 class ExitNode:
@@ -68,7 +73,7 @@ class ExitNode:
         """Ask the exit if that is due. After the first call, a timer repeats this."""
         self._context.timers.call_at(now + CHECK_S, self.check)
         tunnel = self._tunnel()
-        if tunnel is not None and tunnel.exit_versions and self._is_reachable(now, tunnel):
+        if tunnel is not None and _versions(tunnel) and self._is_reachable(now, tunnel):
             self._failing_since = NEVER
             wait_s = RECHECK_S
         else:
@@ -82,7 +87,7 @@ class ExitNode:
         """Describe the exit for ``wgmap-agent status``."""
         name, address = self._choice
         tunnel = self._tunnel()
-        versions = tunnel.exit_versions if tunnel else None
+        versions = _versions(tunnel) if tunnel else None
         return ExitStatus(
             name=name,
             address=None if address is None else str(address),
@@ -108,6 +113,9 @@ class ExitNode:
         is_overdue = now - self._failing_since > self._context.settings.quiet_s
         if tunnel is None or not self._is_reachable(now, tunnel):
             return ExitState.UNREACHABLE if is_overdue else ExitState.CONNECTING
+        if not tunnel.mapping.is_exit:  # A tunnel from a former run may lack the servers' word.
+            is_certain = is_overdue or tunnel.mapping.confirmed is not None
+            return ExitState.NO_EXIT if is_certain else ExitState.CONNECTING
         if tunnel.exit_versions is None:  # A firewall may drop the agents' messages.
             return ExitState.UP if is_overdue else ExitState.CONNECTING
         return ExitState.UP if tunnel.exit_versions else ExitState.NO_EXIT

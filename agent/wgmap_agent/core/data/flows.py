@@ -8,13 +8,15 @@ early packets, and a peer that has them switched off.
 import itertools
 from dataclasses import dataclass, field
 
-from wgmap.addresses import Endpoint, IPAddress
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.contacts import Contact, Contacts, ContactState
 from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType
 from wgmap_agent.core.data.tunnel import Phase, Tunnel
 from wgmap_agent.core.data.tunnels import Tunnels
+from wgmap_agent.core.packet import read_addresses
+from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.schedule import NEVER
 from wgmap_agent.core.types import Saved
 
@@ -124,6 +126,18 @@ class Flows:
         """Remove and return the packets for a destination that cannot be reached."""
         flow = self._flows.pop(destination, Flow())
         return [packet.data for packet in flow.packets.values()]
+
+    def take_leaving(
+        self, destination: Tunnel | IPAddress, overlay: tuple[IPNetwork, ...]
+    ) -> list[bytes]:
+        """Remove and return the packets of a flow that are for addresses outside the overlay."""
+        packets = self._flows.get(destination, Flow()).packets
+        leaving = [
+            number
+            for number, packet in packets.items()
+            if not is_within(read_addresses(packet.data)[1], overlay)
+        ]
+        return [packets.pop(number).data for number in leaving]
 
     def assign(self, tunnel: Tunnel) -> bool:
         """Give a tunnel the packets that waited for its mapping; return whether there are any."""

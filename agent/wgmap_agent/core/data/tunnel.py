@@ -160,8 +160,9 @@ class Tunnel:
         return bool(self._attachment.outside or is_restricted or self.mapping.has_nat)
 
     def may_be_exit_for(self, version: int) -> bool:
-        """Return False if the peer has said that it forwards no such packets to the Internet."""
-        return self.exit_versions is None or version in self.exit_versions
+        """Return whether the servers call the peer an exit, unless it declines an IP version."""
+        is_declined = self.exit_versions is not None and version not in self.exit_versions
+        return self.mapping.is_exit and not is_declined
 
     def take_actions(self) -> set[Phase | Action]:
         """Return and clear the phases that were entered and the actions that are due."""

@@ -142,7 +142,8 @@ class Tunnels:
 
     def _find_exit(self) -> Tunnel | None:
         choice = self._identity.exit_node
-        return self.by_address(choice.address) if choice and choice.address else None
+        tunnel = self.by_address(choice.address) if choice and choice.address else None
+        return tunnel if tunnel and tunnel.mapping.is_exit else None
 
     def internet_of(self, tunnel: Tunnel) -> list[IPNetwork]:
         """Return the prefixes that a tunnel has because it leads to the exit node."""
@@ -281,6 +282,7 @@ class Tunnels:
         those in the former run's packet filter, which is more recent than the disk, if it has one.
         """
         mappings = {mapping.key: mapping for mapping in known_peers if now < mapping.expires}
+        internet = set(self._identity.internet if self._identity.exit_node else ())
         for peer in wireguard.peers.values():
             owned = [each for each in peer.allowed_ips if is_covered(each, self._identity.overlay)]
             if owned and peer.endpoint:
@@ -289,8 +291,16 @@ class Tunnels:
                 prefixes = dict.fromkeys(owned, 0)  # Any server's version is newer.
                 peer_id = saved.peer_id if saved else 0
                 name = saved.name if saved else ""
+                has_internet = not internet.isdisjoint(peer.allowed_ips)
                 mapping = Mapping(
-                    peer.key, (peer.endpoint,), prefixes, expires, None, peer_id=peer_id, name=name
+                    peer.key,
+                    (peer.endpoint,),
+                    prefixes,
+                    expires,
+                    None,
+                    peer_id=peer_id,
+                    name=name,
+                    is_exit=has_internet or (saved is not None and saved.is_exit),
                 )
                 if grants is not None:
                     kept = {prefix: grants[prefix] for prefix in prefixes if prefix in grants}
@@ -322,13 +332,13 @@ class Tunnels:
 
         A peer can choose the server that notifies us, even a server that is cut off from the quorum
         and has missed a revocation or the loss of a prefix. Such a notification gives no prefix to
-        a known peer, and a new peer gets a tunnel only until it is refuted.
+        a known peer. A new peer gets no role, and a tunnel only until it is refuted.
         """
         if mapping.confirmed is not None:
             return mapping
         tunnel = self.find(mapping)
         if tunnel is None:
-            return None if mapping.peer_id in self._refuted else mapping
+            return None if mapping.peer_id in self._refuted else replace(mapping, is_exit=False)
         owned = tunnel.mapping.prefixes
         prefixes = {
             prefix: version for prefix, version in mapping.prefixes.items() if prefix in owned

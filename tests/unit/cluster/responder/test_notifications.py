@@ -38,7 +38,8 @@ from wgmap_cluster.responder.outbox import (
     MAX_IN_FLIGHT,
     MAX_REVOCATION_RECORDS,
 )
-from wgmap_cluster.state.rows import Instance, Mapping, Row, tombstone
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
+from wgmap_cluster.state.rows import Instance, Mapping, Peer, Row, tombstone
 from wgmap_cluster.stream.messages import Barrier, ResponderNote
 
 THREE = (
@@ -108,6 +109,27 @@ def test_the_first_record_has_the_name_and_a_rename_reaches_subscribers(by_snaps
         actions = network.change(renamed)
     [(address, push)] = notifies(actions)
     assert (address, push.records[0].peer_name) == (control("a2"), "web1")
+
+
+@pytest.mark.parametrize("by_snapshot", [False, True])
+def test_the_role_of_a_group_reaches_the_subscribers_of_its_members(by_snapshot: bool) -> None:
+    def group(*, is_exit: bool) -> Peer:
+        spec = PeerSpec((), is_exit=is_exit, as_group=GroupSpec(b""))
+        return structs.replace(enrolled("a9"), spec=spec)
+
+    host = enrolled("a1")
+    number = group(is_exit=True).number
+    rows = structs.replace(host, spec=structs.replace(host.spec, group=number)), *THREE[1:]
+    network = Network(group(is_exit=True), *rows)
+    actions = network.ask("a2", "10.66.1.1/32")
+    network.acknowledge(actions)
+    assert replies(actions)[0].records[0].is_exit
+    if by_snapshot:
+        actions = network.copy(2, CLUSTER, group(is_exit=False), *rows)
+    else:
+        actions = network.change(group(is_exit=False))
+    [push] = told(actions, "a2")
+    assert not push.records[0].is_exit
 
 
 def test_a_push_is_repeated_with_growing_pauses_until_it_is_given_up() -> None:
