@@ -289,6 +289,28 @@ def test_an_exit_forwards_only_to_the_internet(site: Site) -> None:
         site.client.ip("rule", "del", *metadata_rule)
 
 
+@pytest.mark.parametrize("address", WEB)
+def test_an_exit_forwards_no_protocol_without_ports(site: Site, address: str) -> None:
+    """The client would get all packets of that protocol from that address, also the exit's own."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+
+    def open_raw(host: Namespace) -> socket.socket:
+        with host.entered():
+            return socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ESP)
+
+    with open_raw(site.client) as sender, open_raw(site.internet) as receiver:
+
+        def arrives() -> bool:
+            sender.sendto(bytes(32), (address, 0))
+            source_seen(site.client, site.internet, address)
+            return bool(drain(receiver))
+
+        assert not arrives()
+        site.lab.settle()  # The router's agent is about to be paused.
+        with without_chain(site.router, "untranslated", "_nat"):
+            assert arrives()
+
+
 def test_the_internet_and_the_exit_open_nothing_at_the_client(site: Site) -> None:
     target = site.client, str(site.agent.eids[0])
     site.internet.ip("route", "replace", target[1], "via", ROUTER_UPLINK[0], "src", WEB[0])

@@ -239,6 +239,8 @@ def input_chains(settings: Settings) -> str:
     port = settings.port
     tunnels = interfaces(settings.interface, settings.data_interface, settings.control_interface)
     agent_ports = ", ".join(map(str, settings.agent_ports))
+    # Queries that have passed the limits of ``name_chains`` still have the port 53.
+    unlimited_queries = f"meta l4proto {{ tcp, udp }} th dport {settings.names_port} drop"
     return (
         _handshake_chains()
         + chain(
@@ -251,6 +253,7 @@ def input_chains(settings: Settings) -> str:
         + chain(
             "for_host",
             f"udp dport {{ {agent_ports} }} drop",
+            *([unlimited_queries] if settings.names_port else []),
             *address_rules("daddr", settings.own_prefixes, "accept"),
             "ct status dnat accept",
             "drop",

@@ -61,7 +61,8 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
     """Return the rules of a control interface in nft's syntax.
 
     Fragments are neither stored nor relayed: long messages travel in ``wgmap.protocol.parts``.
-    A host reaches the server only from its control address, to which all its limits apply.
+    A host reaches the server only from its control address, to which all its limits apply. It
+    reaches only the server's control address, although Linux would accept any of the others.
     """
     relay = relay_range(spec.key.public)
     main = relay_prefix(spec.key.public)  # of instance 0
@@ -112,6 +113,7 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
         exthdr frag exists drop
         ip6 daddr {relay} goto relay
         ip6 saddr {relay} drop
+        ip6 daddr != {spec.address} drop
         meta mark set ip6 saddr map @throttled jump throttle
         meta l4proto ipv6-icmp accept
         udp dport {{ {DNS_PORT}, {LISP_PORT} }} accept

@@ -208,8 +208,11 @@ def test_queries_beyond_a_limit_go_to_the_members_resolver(
             packet = build_packet(Endpoint(source, 40000), resolver, b"query")
             raw.sendto(packet, (str(resolver.address), 0))
             [receiver], _, _ = select.select([agent, member], [], [], TIMEOUT_S)
-            receiver.recv(64)
+            assert receiver.recv(64) == b"query"
             return receiver is agent
 
+        # No limit would apply to a packet for the agent's own port.
+        shortcut = build_packet(Endpoint(newcomer, 40000), resolver._replace(port=342), b"direct")
+        raw.sendto(shortcut, (str(resolver.address), 0))
         assert sum(map(reaches_agent, packets * senders)) == taken
         assert reaches_agent(newcomer) == has_room

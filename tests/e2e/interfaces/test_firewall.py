@@ -28,6 +28,7 @@ from wgmap.addresses import (
     relay_range,
 )
 from wgmap.net.iproute import Network
+from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT, ControlSection
@@ -293,6 +294,26 @@ async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
                 subprocess.run(["nft", "-f", "-"], input=change, text=True, check=True)  # noqa: ASYNC221
                 await eventually(lambda: site.server.run("nft", "-s", "list", "ruleset") == wanted)
             keeping.cancel()
+    firewall.close()
+
+
+async def test_a_tunnel_reaches_no_other_address_of_the_server(site: Site) -> None:
+    private = IPv6Address("fd99::53")
+    agent = await site.agent("a", "192.0.2")
+    tunnel = site.bed.name("ta")
+    site.server.ip("addr", "add", str(private), "dev", "lo", "nodad")
+    key = str(site.spec.key.public)
+    agent.namespace.run("wg", "set", tunnel, "peer", key, "allowed-ips", "::/0")
+    agent.namespace.ip("route", "add", str(private), "dev", tunnel)
+    with (
+        agent.udp(agent.control) as sender,
+        udp(site.server, private, DNS_PORT) as foreign,
+        udp(site.server, site.spec.address, DNS_PORT) as own,
+    ):
+        assert passes(sender, foreign), "only the rules are in the way"
+        firewall = await site.firewall()
+        assert not passes(sender, foreign, wait_s=SILENCE_S)
+        assert passes(sender, own)
     firewall.close()
 
 

@@ -56,8 +56,13 @@ def _exit_chains(data: str, identity: Identity) -> str:
         chain("as_exit", with_ports, "masquerade")
         + chain("to_internet", *address_rules("daddr", identity.internet, "goto as_exit"))
         + chain("replies", "ct direction reply accept", "drop")
-        # NAT skips a packet that belongs to no connection, which would leave with its own source.
-        + chain("untranslated", "ct state invalid,untracked drop")
+        + chain(
+            "untranslated",
+            # NAT skips a packet without a connection, which would leave with its own source.
+            "ct state invalid,untracked drop",
+            # Without ports, NAT cannot tell a client's replies from the exit's own GRE or ESP.
+            "meta l4proto != { tcp, udp, icmp, ipv6-icmp } drop",
+        )
         + chain("outbound", *address_rules("daddr", identity.internet, "goto untranslated"))
         + chain("inbound", *address_rules("saddr", identity.internet, "goto replies"))
         + base_chain(
