@@ -136,7 +136,7 @@ def _affected_groups(tables: Tables, old: object, new: object) -> Iterator[Peer]
 
 def _name_and_role(tables: Tables, peer: Peer | None) -> tuple[str, bool] | None:
     """Return the parts of a peer's records that come from its settings."""
-    return peer and (peer.name, tables.is_exit(peer))
+    return None if peer is None else (peer.name, tables.is_exit(peer))
 
 
 def _gives_exit(group: Peer | None) -> bool:
