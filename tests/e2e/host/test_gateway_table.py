@@ -95,7 +95,9 @@ def test_a_flood_from_many_addresses_leaves_the_reserve_of_known_endpoints() -> 
 @pytest.mark.parametrize("is_exit", [False, True])
 def test_a_flush_lets_no_device_into_other_networks(is_exit: bool) -> None:
     """Nothing repairs the table here. Allowed packets come last, so none is still on its way."""
-    own_address, lan_address, private = "172.31.0.1", "10.66.200.9", "172.31.0.2"
+    own_address = "172.31.0.1"
+    lan_address = "10.66.200.9"
+    private = "172.31.0.2"
     with netbed("fl") as bed, ExitStack() as stack:
         gateway, device, lan = map(bed.namespace, ("gw", "dev", "lan"))
         link, _ = bed.veth(gateway, device, [f"{POOL[1]}/18"], [f"{POOL[2]}/18"])
