@@ -21,7 +21,7 @@ format: setup ## Format the code, apply lint fixes and regenerate the reference 
 	.venv/bin/ruff check --fix .
 	.venv/bin/ruff format .
 	.venv/bin/python scripts/reference.py
-test: $(if $(T),setup,check) ## Run the checks and the quick tests (10 min); T=PATH runs all tests of a file
+test: $(if $(T),setup,check) ## Run the checks and the quick tests (6 min); T=PATH runs all tests of a file
 	.venv/bin/pytest $(or $(T),$(PARALLEL) -m "not slow and not drill" --junitxml=build/quick.xml)
 test-all: test docs ## Run everything that CI runs (35 min)
 	@scripts/setup.sh browser resolved rollout
