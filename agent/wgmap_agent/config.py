@@ -6,6 +6,7 @@ values override those of the identity, which the agent keeps equal to the server
 
 import ipaddress
 import re
+import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, Self
@@ -25,6 +26,7 @@ from wgmap.config import (
     NetworkField,
     Section,
     check,
+    parse,
     read,
 )
 from wgmap.errors import ConfigError
@@ -160,8 +162,8 @@ class NamesSection(DocumentedSection):
     containers: PatternField = (
         "(docker|podman|cni-podman|cni|lxcbr|lxdbr|incusbr|virbr)[0-9]+|br-[0-9a-f]{12}"
     )
-    """Regular expression for the interfaces of containers and virtual machines. They get answers at
-    this host's overlay address; empty: none."""
+    """Regular expression for the interfaces of containers and virtual machines. They may reach
+    this host's overlay addresses, and get answers there; empty: none."""
     resolved: bool = True
     """Keep systemd-resolved, if it runs, asking the agent for these names."""
 
@@ -196,6 +198,9 @@ class LocatorEntry(DocumentedSection):
 class UnderlaySection(DocumentedSection):
     """``[underlay]``: the network that carries the tunnels."""
 
+    local_networks: tuple[NetworkField, ...] = Field(default=(), max_length=64)
+    """Networks that this host reaches without a tunnel, although they lie in the overlay. It cannot
+    reach peers with these addresses, and takes them as sources on any interface."""
     locator: tuple[LocatorEntry, ...] = Field(default=(), max_length=64)
     """Without entries, the first address of each family has priority 1, and the others 2."""
     failback_interval_s: float = Field(default=60.0, ge=1, le=3600)
@@ -343,6 +348,12 @@ class Files(NamedTuple):
 def load(path: Path) -> AgentConfig:
     """Load the configuration file on top of the host's identity, if any. Raises ConfigError."""
     return Files.read(path).combine()
+
+
+def with_identity(path: Path, identity: str) -> AgentConfig:
+    """Like ``load``, with the text of an identity that is not saved yet."""
+    parse(identity.encode(), Identity, "the map server's answer")
+    return Files(path, _read_operator_file(path), tomllib.loads(identity)).combine()
 
 
 def _without_unoffered(config: AgentConfig) -> AgentConfig:

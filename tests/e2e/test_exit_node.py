@@ -284,7 +284,7 @@ def test_an_exit_forwards_only_to_the_internet(site: Site) -> None:
         metadata_rule = "to", PRIVATE[1], "lookup", "4342", "priority", "1"
         site.client.ip("rule", "add", *metadata_rule)
         assert not any(arrivals(site, site.client, *target) for target in targets)
-        with without_chain(site.router, "tunnelled"):
+        with without_chain(site.router, "from_tunnels"):
             assert all(arrivals(site, site.client, *target) for target in targets)
         site.client.ip("rule", "del", *metadata_rule)
 
@@ -348,7 +348,7 @@ def test_a_lan_enters_the_overlay_only_from_its_offered_network(site: Site) -> N
     """The client would refuse the other source too, so the router's counter is the evidence."""
     foreign = "192.168.77.2"
     target = str(site.agent.eids[0])
-    site.router.run("sysctl", "-qw", "net.ipv4.conf.all.rp_filter=2")
+    site.router.ip("route", "add", foreign, "via", PRINTER)
     site.office.ip("address", "add", foreign, "dev", "lo")
     site.office.ip("route", "add", target, "via", "10.66.50.1")
     try:

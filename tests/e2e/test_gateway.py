@@ -293,7 +293,7 @@ def test_nobody_else_has_the_address_of_a_device(site: Lab, phone: StockDevice) 
         send(internet, PRINTER, source=stolen)
 
     with counting(str(site.group.lan_netns), "input", PROBES) as arrived:
-        assert_stopped_by(site, ["pool_sources"], forge, arrived)
+        assert_stopped_by(site, ["agent/arrivals"], forge, arrived)
     with counting(site.netns("a1"), "postrouting", PROBES) as arrived:
         address = phone.addresses[0]
         assert_stopped_by(site, ["to_devices"], lambda: send(internet, address), arrived)

@@ -27,18 +27,17 @@ from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.records import DEFAULT_PORT
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
-from wgmap.net.iproute import Network
 from wgmap.net.resolver import Resolved, resolve
 from wgmap.net.routes import MIN_MTU
 from wgmap.net.udp import FAMILIES
 from wgmap.protocol import nat_probe
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.protocol.nat_probe import Reflection
-from wgmap_agent.cli import formatting
+from wgmap_agent.cli import formatting, local_networks
 from wgmap_agent.config import AgentConfig, load
 from wgmap_agent.core.control.servers import BLOCKED, SHUT_OUT
 from wgmap_agent.core.types import ServerInfo
-from wgmap_agent.host import control_client, desired
+from wgmap_agent.host import control_client
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.names.dns import LISTEN
 from wgmap_agent.host.store import learned_servers, wall_time
@@ -76,7 +75,7 @@ def check(path: Path) -> list[Finding]:
     learned = learned_servers(config.agent.state_dir) if is_connected else ()
     servers = learned or tuple(server.info() for server in config.server)
     findings += _check_servers(config, servers, is_connected=is_connected)
-    findings += asyncio.run(_check_local_networks(config))
+    findings += _check_local_networks(config)
     if is_connected:
         findings += [
             *_check_mtu(servers),
@@ -303,12 +302,6 @@ def _check_access_rules(config: AgentConfig) -> Iterator[Finding]:
             yield passed("access rules", f"they are enforced; {hint}")
 
 
-async def _check_local_networks(config: AgentConfig) -> list[Finding]:
-    """Warn of local networks inside the overlay. That is intended if a peer is their router."""
-    async with Network() as network:
-        underlay = await desired.read_underlay(config, network, (), await network.rules())
-    advice = "peers with addresses in this local network cannot be reached: renumber either"
-    return [
-        warned("routes", f"packets to {prefix} leave by {interface}, not by ours", advice)
-        for prefix, interface in desired.local_networks(config, underlay).items()
-    ]
+def _check_local_networks(config: AgentConfig) -> list[Finding]:
+    """Warn of networks that overlap with the overlay."""
+    return [warned("routes", note.what, note.fix) for note in local_networks.read_notes(config)]

@@ -23,6 +23,8 @@ def format_keys(public_keys: Json) -> str:
 def format_status(status: Json) -> str:
     """Format the status for one screen. Peers with problems come first, then the busiest."""
     paragraphs = [_format_health(status)]
+    if notes := status.get("notes"):
+        paragraphs.append(_format_notes(notes))
     if group := status.get("group"):
         paragraphs.append(_format_group(group))
     if gateway := status.get("gateway"):
@@ -60,6 +62,15 @@ def _format_health(status: Json) -> str:
     tunnels = ", ".join(f"{counts[state]} {state}" for state in STATE_ORDER if counts[state])
     registered = "registered over TLS, as UDP is blocked" if uses_tls(status) else "registered"
     return format_health("healthy", f"{registered}; tunnels: {tunnels or 'none'}", (), host)
+
+
+def _format_notes(notes: list[Json]) -> str:
+    """Format one note for each remedy."""
+    examples = {note["fix"]: note["what"] for note in notes}
+    lines = [f"{bold('note')}: {what}: {fix}" for fix, what in examples.items()]
+    if len(notes) > len(lines):
+        lines.append(f"and {len(notes) - len(lines)} more: --all lists all notes")
+    return "\n".join(lines)
 
 
 def uses_tls(status: Json) -> bool:
@@ -176,6 +187,8 @@ def format_full_status(status: Json) -> str:
             f"  since: {_format_age(problem['since_s'])}",
             f"  fix: {problem['fix']}",
         ]
+    for note in status.get("notes", ()):
+        lines += ["", f"note: {note['what']}", f"  fix: {note['fix']}"]
     for server in status["servers"]:
         lines += ["", f"server: {server['name']}", f"  control: {server['control']}"]
         if server["preferred"]:

@@ -30,6 +30,7 @@ from wgmap.protocol.following import MAX_ROUTES
 from wgmap.protocol.joining import MAX_HOST, Answer, Invitation, Request, Status
 from wgmap.wg import keyfile
 from wgmap_agent import config, paths
+from wgmap_agent.cli import local_networks
 from wgmap_agent.config import IDENTITY, Identity, Place
 from wgmap_agent.daemon import process
 from wgmap_agent.host import control_client, forwarding, store
@@ -90,6 +91,16 @@ def offer_routes(path: Path, routes: Iterable[str], *, is_managed: bool) -> None
         set_option(path, "managed_routes", is_managed)
 
 
+def keep_local(path: Path, prefixes: Iterable[str]) -> None:
+    """Write ``underlay.local_networks``, if any are given. Raises ConfigError."""
+    try:
+        networks = [str(parse_network(prefix)) for prefix in prefixes]
+    except ValueError as error:
+        raise ConfigError(f"--local-network: {error}") from error
+    if networks:
+        set_option(path, "local_networks", networks, section="underlay")
+
+
 def set_flags(path: Path, **flags: bool) -> None:
     """Write those keys of ``[agent]`` that are true. Raises ConfigError."""
     for key, is_set in flags.items():
@@ -133,19 +144,25 @@ def set_option(path: Path, key: str, value: int | str | list[str], section: str 
 
 
 def join(
-    invitation: Invitation, path: Path, *, new: bool, progress: Progress, restart: bool = False
+    invitation: Invitation,
+    path: Path,
+    *,
+    new: bool,
+    progress: Progress,
+    restart: bool = False,
+    force: bool = False,
 ) -> Iterator[str]:
     """Enrol this host and start its agent, yielding a message for the user after each step.
 
     ``path`` is the agent's configuration file, which need not exist. With ``new``, the host joins
     under a new key and discards its old identity. With ``restart``, an agent that runs is restarted
-    even if its identity stays. Raises WgmapError.
+    even if its identity stays. With ``force``, open connections may be cut. Raises WgmapError.
     """
     _check_is_for_host(invitation)
     place = config.place(path)  # the state directory, the socket and the control interface
     if new and (fixed := config.fixed_identity(path)):
-        settings = list_in_words(fixed)
-        raise ConfigError(f"{path} sets this host's identity; for --new, remove {settings} from it")
+        keys = list_in_words(fixed)
+        raise ConfigError(f"{path} sets this host's identity; for --new, remove {keys} from it")
     identity_path = place.state_dir / IDENTITY
     old_identity = identity_path.read_text() if identity_path.exists() and not new else ""
     progress.say("waiting for the map servers")
@@ -157,11 +174,14 @@ def join(
             raise
         answer = Answer(Status.JOINED, old_identity)
     _check_is_accepted(answer)
+    if answer.text != old_identity and not force:
+        local_networks.check_connections(config.with_identity(path, answer.text))
     if new:
         _discard_identity(path, place)
         (place.state_dir / NEW_KEY).replace(place.state_dir / store.CONTROL_KEY)
     _save_identity(place.state_dir, answer.text)
-    agent = config.load(path).agent
+    settings = config.load(path)
+    agent = settings.agent
     addresses = list_in_words(
         prefix if prefix.num_addresses > 1 else prefix.network_address for prefix in agent.prefixes
     )
@@ -172,6 +192,8 @@ def join(
     for prefix in parse(answer.text.encode(), Identity, "the answer").agent.prefixes:
         if prefix not in agent.prefixes and not agent.accepts(prefix):
             yield f"It does not forward to {prefix}, unless you join again with --route {prefix}."
+    for note in local_networks.read_notes(settings):
+        yield f"Note that {note.what}: {note.fix}."
     progress.say("waiting until the agent is registered")
     yield _start_agent(path, place)
     families = {prefix.version for prefix in agent.prefixes}

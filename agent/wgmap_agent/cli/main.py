@@ -119,6 +119,15 @@ def run_agent(config: Path, verbose: bool, max_log_bytes: int, invitation: Path 
     is_flag=True,
     help="Offer to be an exit node, for an operator to approve. It is saved as agent.offer_exit.",
 )
+@click.option(
+    "--local-network",
+    "local_networks",
+    multiple=True,
+    metavar="PREFIX",
+    help="Keep reaching this network without a tunnel, although it lies in the overlay. Repeatable."
+    " It is saved as underlay.local_networks.",
+)
+@click.option("--force", is_flag=True, help="Join even if the overlay cuts an open connection.")
 @config_option
 @click.option(
     "--state-dir",
@@ -134,6 +143,8 @@ def join_cluster(  # noqa: PLR0913  # one argument for each option
     managed_routes: bool,
     masquerade: bool,
     offer_exit: bool,
+    local_networks: tuple[str, ...],
+    force: bool,
     config: Path,
     state_dir: Path | None,
 ) -> None:
@@ -149,11 +160,15 @@ def join_cluster(  # noqa: PLR0913  # one argument for each option
     if control_port is not None:
         join.set_control_port(config, control_port)
     join.offer_routes(config, routes, is_managed=managed_routes)
+    join.keep_local(config, local_networks)
     join.set_flags(config, masquerade=masquerade, offer_exit=offer_exit)
     is_router = bool(routes) or managed_routes or offer_exit
-    restart = is_router or masquerade
+    restart = is_router or masquerade or bool(local_networks)
     with Progress("wgmap-agent") as progress:
-        for message in join.join(invitation, config, new=new, progress=progress, restart=restart):
+        steps = join.join(
+            invitation, config, new=new, progress=progress, restart=restart, force=force
+        )
+        for message in steps:
             if not wants_json():
                 progress.stop()  # The message needs the line for itself.
                 echo(message)

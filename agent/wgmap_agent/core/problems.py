@@ -18,6 +18,14 @@ class Problem:
     peer: str | None = None  # its name or address, if the problem concerns only this peer
 
 
+@dataclass(frozen=True, slots=True)
+class Note:
+    """A remark in ``wgmap-agent status``. It may be intended, or a stranger's doing."""
+
+    what: str
+    fix: str
+
+
 class _Entry(NamedTuple):
     started_at: float
     expires_at: float

@@ -28,7 +28,7 @@ from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.protocol.following import Answer
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.problems import Problem
+from wgmap_agent.core.problems import Note, Problem
 
 CONTROL_PREFIX = IPv6Network("fd77:676d:6170::/64")
 PeerId: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 64)]  # assigned by the map servers
@@ -399,7 +399,7 @@ class GatewayStatus:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The status of an agent. The host part adds ``gateway``."""
+    """The status of an agent. The host part adds ``notes`` and ``gateway``."""
 
     registered: bool
     servers: tuple[ServerStatus, ...]
@@ -407,6 +407,7 @@ class Status:
     counters: dict[str, int]
     problems: tuple[Problem, ...] = ()
     histograms: dict[str, Buckets] = field(default_factory=dict)
+    notes: tuple[Note, ...] = ()
     group: GroupStatus | None = None
     gateway: GatewayStatus | None = None
     exit_node: ExitStatus | None = None

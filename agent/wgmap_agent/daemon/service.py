@@ -171,8 +171,7 @@ class Service:
         if self.loop is None:
             exit_node = self.exit_chooser.status_while_starting()
             return Status(False, (), (), {}, self.problems.all(now()), exit_node=exit_node)
-        status = self.loop.agent.status(now())
-        status.counters["packet_denied"] = self.loop.enforcement.count_denied()
+        status = self.loop.status()
         problems = (*status.problems, *self.gateway.silence())
         settled = status.settled and not self.loop.is_applying
         return replace(status, problems=problems, gateway=self.gateway.status(), settled=settled)

@@ -32,7 +32,6 @@ from wgmap.net.nftables.syntax import (
 )
 from wgmap.net.nftables.text_rules import Rules, twinned
 from wgmap.protocol.dns import DNS_PORT
-from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, TO_AGENT_MARK
 
@@ -69,35 +68,24 @@ _AFTER_MARKING = LAST_PRIORITY + 1
 def arrival_chains(settings: Settings) -> str:
     """Return the chains that check the addresses of packets before any NAT.
 
-    The agent's table admits a router's own prefixes as sources on any interface, so a neighbour on
-    the underlay could pose as a device. Linux would also take its queries to the devices' resolver.
+    The agent's table lets routed networks and containers reach this host's overlay addresses, but
+    the resolver there is only for devices.
     """
     tunnels = interfaces(settings.interface, settings.data_interface, "lo")
-    lans = [
-        prefix
-        for prefix in settings.own_prefixes
-        if prefix.num_addresses > 1 and prefix not in settings.pools
-        if is_covered(prefix, settings.pools)
-    ]
     beyond_overlay = address_rules("daddr", NON_PUBLIC, "drop") if settings.is_exit else ["drop"]
     queries = (
         f"{FAMILIES[pool.version]} daddr {pool[1]} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
         for pool in settings.pools
     )
-    return (
-        chain("pool_sources", *address_rules("saddr", lans, "accept"), "drop")
-        + chain(
-            "destinations", *address_rules("daddr", settings.overlay, "accept"), *beyond_overlay
-        )
-        + base_chain(
-            "arrivals",
-            "prerouting",
-            "raw",
-            f'iifname "{settings.interface}" goto destinations',
-            f"iifname {tunnels} accept",
-            *(f"{query} drop" for query in queries),
-            *address_rules("saddr", settings.pools, "goto pool_sources"),
-        )
+    return chain(
+        "destinations", *address_rules("daddr", settings.overlay, "accept"), *beyond_overlay
+    ) + base_chain(
+        "arrivals",
+        "prerouting",
+        "raw",
+        f'iifname "{settings.interface}" goto destinations',
+        f"iifname {tunnels} accept",
+        *(f"{query} drop" for query in queries),
     )
 
 

@@ -5,7 +5,10 @@ rules that the host needs whatever tunnels are up.
 """
 
 import errno
+import os
+import socket
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -21,6 +24,7 @@ from wgmap.addresses import (
 )
 from wgmap.internet import DEFAULT_ROUTES, subtract
 from wgmap.lisp.messages import MAX_TTL_MINUTES
+from wgmap.net import link_routes
 from wgmap.net.errors import suppress_errno
 from wgmap.net.iproute import Network
 from wgmap.net.nftables.text_rules import twinned
@@ -41,8 +45,8 @@ from wgmap_agent.core.types import (
     Saved,
     State,
 )
-from wgmap_agent.host import membership, routing
-from wgmap_agent.host.firewall import chains, exit_guard, masquerade
+from wgmap_agent.host import membership, overlaps, routing
+from wgmap_agent.host.firewall import border, chains, exit_guard, masquerade
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.kernel import Kernel
 from wgmap_agent.host.names import dns_listener
@@ -115,6 +119,12 @@ class Underlay(NamedTuple):
     has_floating_address: bool = False  # that of its group
     all_addresses: tuple[IPAddress, ...] = ()  # of these links, usable or not
 
+    @property
+    def own_networks(self) -> list[IPNetwork]:
+        """The ``networks`` in which the host has an address. DHCP can add routes to any others."""
+        addresses = self.all_addresses
+        return [network for network in self.networks if any(ip in network for ip in addresses)]
+
 
 def choose_underlay(
     links: dict[int, Link],
@@ -184,6 +194,7 @@ async def read_underlay(
     addresses = await network.addresses()
     # The tunnels of a map server on this host reach no peer, and must not lower the MTU.
     tunnels = {*names(config).values(), *routing.server_interfaces(host_rules)}
+    tunnels.add(config.gateway.interface)
     links = {}
     # A dump of all links would take 0.5 ms for each container of the host.
     for index in {address.index for address in addresses if address.scope == SCOPE_UNIVERSE}:
@@ -195,21 +206,17 @@ async def read_underlay(
     control_prefix = config.control.prefix
     addresses = [address for address in addresses if address.interface.ip not in control_prefix]
     sources = {source_towards(endpoint, config.underlay.fwmark) for endpoint in endpoints}
-    if group is None:
-        return choose_underlay(links, addresses, config.agent.prefixes, sources)
     # The group's prefixes count whoever holds them, so that a failover changes no endpoint.
-    own_prefixes = config.agent.prefixes + group.prefixes
-    return choose_underlay(links, addresses, own_prefixes, sources, group.address)
-
-
-def local_networks(config: AgentConfig, underlay: Underlay) -> dict[IPNetwork, str]:
-    """Return the directly connected networks that take a part of the overlay from its peers."""
-    return {
-        network: interface
-        for network, interface in underlay.networks.items()
-        if is_covered(network, config.agent.overlay)
-        and not is_covered(network, config.agent.prefixes)
-    }
+    own_prefixes = config.agent.prefixes + (group.prefixes if group else ())
+    floating = group.address if group else None
+    underlay = choose_underlay(links, addresses, own_prefixes, sources, floating)
+    # With DHCPv6, and on an unnumbered link, only a route tells of the network.
+    for prefix, index in link_routes.read().items():
+        if not is_covered(prefix, (*chains.LINK_SCOPE, control_prefix)):
+            with suppress(OSError):  # The link was removed meanwhile.
+                if (name := socket.if_indextoname(index)) not in tunnels:
+                    underlay.networks.setdefault(prefix, name)
+    return underlay
 
 
 def exit_destinations(agent: Identity, underlay: Underlay) -> tuple[IPNetwork, ...]:
@@ -230,7 +237,8 @@ async def base_state(
     endpoints = expand((host for server in servers for host in server.endpoints), saved.resolved)
     host_rules = await kernel.network.rules()
     underlay = await read_underlay(config, kernel.network, endpoints, host_rules, agent.group)
-    name_chains = dns_listener.chains(config, set(underlay.networks.values()))
+    bridges = dns_listener.container_bridges(config, underlay.networks.values())
+    name_chains = dns_listener.chains(config, bridges)
     if group := agent.group:
         is_holder = underlay.has_floating_address if group.address else saved.is_holder
         config = membership.holding_config(config, group.prefixes if is_holder else ())
@@ -263,24 +271,16 @@ async def base_state(
     state[Kind.REDIRECT, Interface.DATA] = True
     state[Kind.REDIRECT, Interface.TUN] = True
 
-    local = local_networks(config, underlay)
-    rules = routing.policy_rules(config, host_rules, local, relay_prefixes)
+    host_border = _border(config, agent, underlay)
+    rules = routing.policy_rules(
+        config, host_rules, host_border, underlay.addresses, relay_prefixes
+    )
     state |= {(Kind.RULE, rule): True for rule in rules}
-    exceptions = (*local, *prefixes)
-    destinations = (*prefixes, *exit_destinations(agent, underlay))
     ports = config.data.port, config.control.port
+    speaks_for = (*agent.served, *prefixes)
     state[Kind.FIREWALL, kernel.firewall.name] = (
-        chains.overlay_chains(
-            config.data.interface,
-            kernel.firewall.prefix_sets,
-            agent.overlay,
-            exceptions=exceptions,
-            fwmark=agent.fwmark,
-            sources=(*agent.served, *prefixes),
-        )
-        + chains.source_chains(kernel.names, agent.overlay, exceptions, hosts, ports)
-        + chains.destination_chains(config.data.interface, destinations)
-        + _pool_chain(config, agent)
+        chains.overlay_chains(config.data.interface, kernel.firewall.prefix_sets, speaks_for)
+        + border.chains(host_border)
         + chains.control_chain(config.control.interface)
         + chains.fragment_chain(config.control.interface)
         + chains.tunnel_chain(kernel.names, *ports)
@@ -299,13 +299,36 @@ def _twin(agent: Identity) -> str:
     Other hosts do without, because an owned table breaks tools that save or list the ruleset.
     """
     has_role = agent.networks or agent.is_exit or agent.exit_node
-    return twinned(*chains.CONFINING_CHAINS) if has_role else ""
+    return twinned(*border.BASE_CHAINS, "control") if has_role else ""
 
 
-def _pool_chain(config: AgentConfig, agent: Identity) -> str:
-    inner_lans = [lan for lan in agent.lans if is_covered(lan, agent.pools)]
-    tunnels = config.data.interface, config.gateway.interface
-    return chains.pool_chain(tunnels, agent.pools, inner_lans, agent.fwmark)
+def _border(config: AgentConfig, agent: Identity, underlay: Underlay) -> border.Border:
+    """Describe the host for its packet filter. ``config`` has the prefixes that it holds now."""
+    prefixes = config.agent.prefixes
+    lans = [lan for lan in agent.lans if lan in prefixes]
+    # A pool and a network may lie inside each other, and the narrower one has the addresses.
+    inner_lans = [lan for lan in lans if is_covered(lan, agent.pools)]
+    inner = [config.control.interface]
+    ports = {config.data.port, config.control.port}
+    if agent.group and agent.pools:
+        inner.append(config.gateway.interface)
+        ports.add(agent.group.port)
+    return border.Border(
+        data=config.data.interface,
+        inner=inner,
+        containers=dns_listener.container_bridges(config, underlay.networks.values()),
+        overlay=agent.overlay,
+        routed=DEFAULT_ROUTES if agent.exit_node else agent.overlay,
+        served=(*prefixes, *exit_destinations(agent, underlay)),
+        addresses=[prefix for prefix in agent.with_group if prefix.num_addresses == 1],
+        networks=(*subtract(lans, agent.pools), *inner_lans),
+        offered=overlaps.offered(config, agent.lans, underlay.networks),
+        local=config.underlay.local_networks,
+        hidden=overlaps.hidden(config, agent.lans, underlay.networks),
+        ports=ports,
+        fwmark=agent.fwmark,
+        user=os.geteuid(),
+    )
 
 
 def _nat_and_exit_state(
@@ -321,8 +344,8 @@ def _nat_and_exit_state(
     if nat_chains := masquerade.chains(config.data.interface, agent, masqueraded):
         state[Kind.FIREWALL, tables.masquerade.name] = nat_chains
     if agent.exit_node:
-        rules = routing.exit_rules(config, host_rules, underlay.networks)
+        rules = routing.exit_rules(config, host_rules, underlay.own_networks)
         state |= {(Kind.RULE, rule): True for rule in rules}
-        guard = exit_guard.chains(config, underlay.networks)
+        guard = exit_guard.chains(config, underlay.own_networks)
         state[Kind.FIREWALL, tables.exit_guard.name] = guard + twinned(*exit_guard.CONFINING_CHAINS)
     return state

@@ -41,7 +41,7 @@ async def guard(config: AgentConfig) -> bool:
     async with open_kernel(desired.names(config), config.underlay.table) as kernel:
         rules = await kernel.network.rules()
         underlay = await desired.read_underlay(config, kernel.network, (), rules)
-        chains = exit_guard.chains(config, underlay.networks)
+        chains = exit_guard.chains(config, underlay.own_networks)
         await asyncio.to_thread(kernel.firewall.exit_guard.write_rules, chains)
     return True
 

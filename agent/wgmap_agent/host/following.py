@@ -19,9 +19,11 @@ from typing import Any, NamedTuple
 from wgmap import __version__
 from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
 from wgmap.errors import ConfigError
+from wgmap.internet import subtract
 from wgmap.protocol.following import MAX_REFUSAL, Answer, Assignment, Report
 from wgmap_agent.config import AgentConfig, Files
 from wgmap_agent.core.prefixes import is_covered, is_inside
+from wgmap_agent.host import overlaps
 
 # A server with a lease lags by the staleness limit at most, which is under this. After this time a
 # lower index therefore means that the whole log was set back.
@@ -78,13 +80,14 @@ def decide(
     allowed = _allowed_prefixes(files, config, prefixes, local, refusals)
     if files.identity is not None and allowed:
         try:
-            _check_overlay(files, config, overlay, allowed, local)
             new = files._replace(identity=_identity(files.identity, assigned, allowed, overlay))
-            config = new.combine()
+            new_config = new.combine()
+            _check_overlay(files, config, overlay, allowed, local)
         except ConfigError as error:
             refusals.append(f"it keeps its former settings: {error}")
         else:
             files = new
+            config = new_config
     if assigned.is_exit and not config.agent.offer_exit:
         refusals.append("it does not offer to be an exit (agent.offer_exit)")
     overrides: list[str] = []
@@ -126,17 +129,16 @@ def _check_overlay(
     prefixes: tuple[IPNetwork, ...],
     local: Collection[IPNetwork],
 ) -> None:
-    """Raise ConfigError if an overlay would route a part of a local network into the tunnels.
-
-    A local network that lies wholly inside the overlay stays local (``routing``).
-    """
+    """Raise ConfigError if the new parts of an overlay would hide a local network."""
     if files.sets("agent", "overlay"):
         return
-    for prefix in overlay:
-        wider = [network for network in local if network != prefix]
-        network = invaded_network(config, prefix, wider)
-        if network and not is_covered(prefix, prefixes):
-            raise ConfigError(f"the overlay {prefix} is a part of the local network {network}")
+    kept = (*config.underlay.local_networks, *prefixes, *overlaps.offered(config, (), local))
+    new_parts = subtract(overlay, (*config.agent.overlay, *kept))
+    for network in local:
+        # The tunnels reach a map server wherever its address lies.
+        if network.num_addresses > 1 and (parts := overlaps.shared(network, new_parts)):
+            advice = f"name it in {overlaps.SETTING} to keep it, or set agent.overlay"
+            raise ConfigError(f"the overlay would hide the local network {parts[0]}; {advice}")
 
 
 def invaded_network(

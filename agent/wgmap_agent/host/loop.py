@@ -16,6 +16,7 @@ import random
 import secrets
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager
+from dataclasses import replace
 from enum import Enum
 from functools import partial
 from ipaddress import IPv6Address
@@ -45,6 +46,7 @@ from wgmap_agent.core.types import (
     InterfaceEntry,
     Replies,
     StateChange,
+    Status,
     TlsLink,
 )
 from wgmap_agent.host import desired, membership
@@ -260,6 +262,14 @@ class Loop:
         self.agent.rotate_key(now(), secret)
         self.flush()
 
+    def status(self) -> Status:
+        """Return the core's status, with what the kernel has dropped and the overlay hides."""
+        status = self.agent.status(now())
+        count, drops = self._kernel.firewall.read_drops()
+        status.counters["packet_denied"] = self.enforcement.count_denied()
+        status.counters["packet_stray"] = count
+        return replace(status, notes=(*self._upkeep.describe_overlaps(), *drops))
+
     def underlay_networks(self) -> list[IPNetwork]:
         """Return the directly connected networks, and the addresses of the map servers."""
         servers = self.agent.ordered_servers(now())
@@ -432,8 +442,6 @@ class Loop:
                     state = await self._wireguard.interfaces[interface].read()
                     self.agent.on_interface_dump(now(), started_at, interface, state)
                     self.flush()
-                    if interface is Interface.DATA:
-                        self._upkeep.report_hidden_peers(state)
 
     def _pass_answers(self, answers: list[Answer]) -> None:
         for answer in answers:

@@ -2,8 +2,8 @@
 
 The rules take four consecutive priorities (docs/adr/0017-own-routing-table.md):
 
-    first      relay addresses: our table; local networks inside the overlay: the main table
-    first + 1  the tunnels' own packets, and packets to this host's prefixes: go to first + 3
+    first      relay addresses: our table; a router's networks: the main table, but no default
+    first + 1  the tunnels' own packets, and those to other local prefixes: go to first + 3
     first + 2  everything else: our table, which has routes only for the overlay
     first + 3  nothing; the host's own rules follow
 
@@ -14,15 +14,14 @@ main table, and the link's own addresses and DHCP skip ours.
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 
-from wgmap.addresses import IPNetwork
+from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.internet import subtract
 from wgmap.net.iproute import Network
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, PROTOCOL, Action, Rule
-from wgmap.wg.interface import PeerState
 from wgmap_agent.config import AgentConfig
-from wgmap_agent.core.prefixes import is_covered, is_inside, is_within
+from wgmap_agent.core.prefixes import is_within
+from wgmap_agent.host.firewall.border import DHCP_CLIENT_PORT, Border
 from wgmap_agent.host.firewall.chains import LINK_SCOPE
-from wgmap_agent.host.firewall.exit_guard import DHCP_CLIENT_PORT
 
 FIRST_PRIORITY = 4343  # unless other programs have rules before ours; a map server uses 4342
 PRIORITIES = 4
@@ -54,29 +53,37 @@ def server_interfaces(host_rules: Iterable[Rule]) -> set[str]:
 def policy_rules(
     config: AgentConfig,
     host_rules: Collection[Rule],
-    local_networks: Collection[IPNetwork],
+    border: Border,
+    addresses: Collection[IPAddress],
     relays: Collection[IPNetwork],
 ) -> Iterator[Rule]:
-    """Yield our rules. ``local_networks`` are directly connected, and inside the overlay."""
+    """Yield our rules. ``addresses`` are those of the host's uplinks.
+
+    A default route does not lead to a router's network, or its packets would leave in the clear
+    while that link is down. The exception is a network in which the uplink itself lies.
+    """
     table = config.underlay.table
+    behind = [lan for lan in border.networks if not any(each in lan for each in addresses)]
+    skipped = (*subtract(config.agent.prefixes, behind), *border.local)
     for family in (4, 6):
         first = first_priority(rule for rule in host_rules if rule.family == family)
         rule = partial(Rule, family=family)
         for relay in _of_family(relays, family):  # The control interface carries relayed tunnels.
             yield rule(priority=first, destination=relay, table=table)
-        for network in _of_family(local_networks, family):
-            # Wider routes are ignored, so the rule has no effect once the network is gone.
-            wider = network.prefixlen - 1
-            yield rule(
-                priority=first, destination=network, table=MAIN_TABLE, suppress_prefixlen=wider
-            )
+        for network in _of_family((*behind, *border.offered), family):
+            yield rule(priority=first, destination=network, table=MAIN_TABLE, suppress_prefixlen=0)
         skip = partial(rule, priority=first + 1, action=Action.GOTO, goto=first + 3)
         yield skip(fwmark=config.underlay.fwmark)
         # A strict reverse path filter looks up the way back for a tunnel's packet without a mark.
         for port in (config.control.port, config.data.port):
             yield skip(input_interface="lo", udp_source_port=port)
-        for prefix in _of_family(config.agent.prefixes, family):
+        for prefix in _of_family(skipped, family):
             yield skip(destination=prefix)
+        # The same filter would keep the host from answering ARP on a link that the overlay hides.
+        for network in _of_family(border.hidden, family):
+            for address in addresses:
+                if address in network and not is_within(address, border.addresses):
+                    yield skip(source=host_prefix(address), destination=network)
         yield rule(priority=first + 2, table=table)
         yield rule(priority=first + 3, action=Action.NOP)
 
@@ -105,25 +112,11 @@ def _of_family(prefixes: Iterable[IPNetwork], family: int) -> list[IPNetwork]:
     return [prefix for prefix in prefixes if prefix.version == family]
 
 
-def hidden_peers(
-    peers: Iterable[PeerState], local_networks: Collection[IPNetwork]
-) -> Iterator[tuple[IPNetwork, IPNetwork]]:
-    """Yield each prefix of a peer that lies in a local network, with that network.
-
-    A peer that routes the whole network is taken to be its router, and so to be on it.
-    """
-    for peer in peers:
-        for network in local_networks:
-            if not is_covered(network, peer.allowed_ips):
-                inside = (prefix for prefix in peer.allowed_ips if is_inside(prefix, network))
-                yield from ((prefix, network) for prefix in inside)
-
-
 async def find_diversion(
-    config: AgentConfig, network: Network, local_networks: Collection[IPNetwork]
+    config: AgentConfig, network: Network, own_prefixes: Collection[IPNetwork]
 ) -> tuple[IPNetwork, str] | None:
     """Return a prefix of the overlay that another program routes elsewhere, and that interface."""
-    exceptions = (*local_networks, *config.agent.prefixes)
+    exceptions = (*own_prefixes, *config.agent.routes, *config.underlay.local_networks)
     for prefix in config.agent.overlay:
         sample = prefix.network_address
         if not is_within(sample, exceptions):

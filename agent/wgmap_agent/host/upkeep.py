@@ -8,20 +8,18 @@ Start reading at ``Upkeep.run``. The path of packets is in ``loop``.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, suppress
 from typing import NoReturn, Protocol
 
-from wgmap.addresses import IPNetwork
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.net.errors import NetworkError
-from wgmap.wg.interface import InterfaceState
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
-from wgmap_agent.core.problems import Problems
+from wgmap_agent.core.problems import Note, Problems
 from wgmap_agent.core.types import SET_KINDS, Entry, Kind, Saved, State, StateChange
-from wgmap_agent.host import desired, forwarding, membership, routing
+from wgmap_agent.host import desired, forwarding, membership, overlaps, routing
 from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.kernel import KINDS, Changed, Kernel, order_changes
 
@@ -31,8 +29,7 @@ MIN_SCAN_INTERVAL_S = 1.0
 FULL_READ_INTERVAL_S = 60.0  # between two reads of the whole state, even without events
 FORWARDING_CHECK_S = 1.0  # between two reads of the sysctls, at a router or an exit
 ROUTE_BATCH = 8  # routes of tunnels that are changed before other slow work may run
-HIDDEN_PEER = "hidden peer"  # keys of problems
-DIVERTED = "diverted overlay"
+DIVERTED = "diverted overlay"  # the key of a problem
 
 log = Log("agent")
 
@@ -87,7 +84,6 @@ class Upkeep:
         self._on_role = on_role
         self.base = State()
         self.underlay = desired.Underlay((), {}, 0)
-        self._local_networks = dict[IPNetwork, str]()  # inside the overlay, with their interfaces
         self._servers = saved.servers, saved.resolved  # for which the base state is computed
         self._role: membership.Role | None = None  # as ``on_role`` last got it
         self._is_base_for_holder = False  # The base state has the prefixes of the host's group.
@@ -103,7 +99,6 @@ class Upkeep:
     async def open(self) -> None:
         """Compute the first base state, with which the core is made. Raises NetworkError."""
         self.underlay, self.base = await self._compute_base()
-        self._local_networks = desired.local_networks(self._config, self.underlay)
 
     async def run(self) -> NoReturn:
         """Scan when that is due, and apply the queued changes."""
@@ -225,7 +220,6 @@ class Upkeep:
     def _follow_underlay(self, underlay: desired.Underlay) -> None:
         has_moved = underlay.addresses != self.underlay.addresses
         self.underlay = underlay
-        self._local_networks = desired.local_networks(self._config, underlay)
         self.follow_floating_address()
         self._path.flush()
         if has_moved:
@@ -285,8 +279,8 @@ class Upkeep:
         problems = self._path.problems
         with suppress(NetworkError):  # A link may just have been removed.
             network = self._kernel.network
-            config = membership.holding_config(self._config, self._path.agent.attachment.held)
-            diversion = await routing.find_diversion(config, network, self._local_networks)
+            own = self._path.agent.identity.with_group
+            diversion = await routing.find_diversion(self._config, network, own)
             if diversion is None:
                 problems.remove(DIVERTED)
                 return
@@ -295,19 +289,9 @@ class Upkeep:
             fix = f"give that rule a priority above {routing.PRIORITIES}; `ip rule` lists it"
             problems.add(now(), DIVERTED, what, fix)
 
-    def report_hidden_peers(self, dump: InterfaceState) -> None:
-        """Report peers of the data interface whose packets go to a local network instead."""
-        problems = self._path.problems
-        peers = dump.peers.values() if self._local_networks else ()
-        hidden = next(routing.hidden_peers(peers, self._local_networks), None)
-        if hidden is None:
-            problems.remove(HIDDEN_PEER)
-            return
-        prefix, network = hidden
-        interface = self._local_networks[network]
-        what = f"the local network {network} on {interface} hides the peer at {prefix}"
-        fix = "renumber that network, or give the peer an address outside of it"
-        problems.add(now(), HIDDEN_PEER, what, fix)
+    def describe_overlaps(self) -> Iterator[Note]:
+        """Name what is hidden because the overlay and a local network have the same addresses."""
+        return overlaps.notes(self._config, self._path.agent.identity.lans, self.underlay.networks)
 
 
 def log_change(change: StateChange) -> None:

@@ -411,6 +411,8 @@ def _rule_fields(rule: Rule) -> dict[str, Any]:
         "iifname": rule.input_interface,
         "protocol": rule.protocol,
     }
+    if rule.source is not None:
+        fields["src"] = str(rule.source)
     if rule.destination is not None:
         fields["dst"] = str(rule.destination)
     if rule.fwmark is not None:
@@ -431,7 +433,8 @@ def _parse_rule(message: Any) -> Rule:
         suppress_prefixlen=None if suppress_prefixlen == _ALL_BITS else suppress_prefixlen,
         goto=message.get_attr("FRA_GOTO"),
         fwmark=message.get_attr("FRA_FWMARK"),
-        destination=_parse_destination(message, "FRA_DST") if message["dst_len"] else None,
+        source=_parse_prefix(message, "FRA_SRC", "src_len") if message["src_len"] else None,
+        destination=_parse_prefix(message, "FRA_DST", "dst_len") if message["dst_len"] else None,
         input_interface=message.get_attr("FRA_IIFNAME"),
         udp_source_port=int(ports.partition(":")[0]) if ports else None,
         is_vrf=bool(message.get_attr("FRA_L3MDEV")),
@@ -439,15 +442,15 @@ def _parse_rule(message: Any) -> Rule:
     )
 
 
-def _parse_destination(message: Any, attribute: str) -> IPNetwork:
+def _parse_prefix(message: Any, attribute: str, length: str) -> IPNetwork:
     default = "0.0.0.0" if message["family"] == socket.AF_INET else "::"
     address = message.get_attr(attribute) or default
     # The kernel accepts a rule whose prefix has host bits.
-    return ipaddress.ip_network((address, message["dst_len"]), strict=False)
+    return ipaddress.ip_network((address, message[length]), strict=False)
 
 
 def _parse_route(interface: str, message: Any) -> Route:
-    prefix = _parse_destination(message, "RTA_DST")
+    prefix = _parse_prefix(message, "RTA_DST", "dst_len")
     source = message.get_attr("RTA_PREFSRC")
     metric = message.get_attr("RTA_PRIORITY") or 0
     if prefix.version == 6 and metric == _IPV6_DEFAULT_METRIC:

@@ -17,6 +17,9 @@ NETLINK_NETFILTER = 12
 NETLINK_GENERIC = 16
 NFTABLES_GROUP = 1 << 6  # NFNLGRP_NFTABLES of linux/netfilter/nfnetlink.h, as a mask
 
+SOL_NETLINK = 270
+NETLINK_GET_STRICT_CHK = 12
+
 NLMSG_ERROR = 2
 NLMSG_DONE = 3
 
@@ -167,6 +170,10 @@ class Netlink:
     def set_send_buffer(self, size: int) -> None:
         """Make room for requests of up to ``size`` bytes."""
         set_send_buffer(self._socket, size)
+
+    def filter_dumps(self) -> None:
+        """Have the kernel list only the objects that match the request of a dump."""
+        self._socket.setsockopt(SOL_NETLINK, NETLINK_GET_STRICT_CHK, 1)
 
     def ask(self, *messages: bytes) -> list[bytes]:
         """Send a request, and return the bodies of the replies.

@@ -169,7 +169,7 @@ def test_what_may_be_intended_is_a_warning(lab: Lab) -> None:
     with other_link(lab, "ip address add 10.66.200.1/24 dev other0"):
         warnings = {finding.check: finding.detail for finding in found(lab, verdict="warn")}
     assert warnings == {
-        "routes": "packets to 10.66.200.0/24 leave by other0, not by ours",
+        "routes": "the overlay hides the machines in 10.66.200.0/24 on other0",
         "names": "a1.wgmap is not found: programs need addresses",
     }
 

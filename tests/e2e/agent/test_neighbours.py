@@ -14,6 +14,7 @@ from support.flows import flow, transfer
 from support.overlay import is_up
 from support.processes.fleet import fleet
 from support.waiting import eventually
+from wgmap_agent.cli.join import keep_local
 from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -27,6 +28,7 @@ class Neighbour(NamedTuple):
 
     script: str
     keeps: str = ""  # an address whose packets must still leave by other0
+    local: str = ""  # a network that the host's file keeps out of the overlay
     is_behind: bool = False  # the sender is in the LAN, and has IPv4 only
 
 
@@ -49,10 +51,12 @@ NEIGHBOURS = {
         keeps="100.100.1.2",
     ),
     "in the network that the peer routes": Neighbour(
-        f"{OTHER_LINK}; ip addr add 10.77.2.9/24 dev other0", keeps="10.77.2.2"
+        f"{OTHER_LINK}; ip addr add 10.77.2.9/24 dev other0",
+        keeps="10.77.2.2",
+        local="10.77.2.0/24",
     ),
-    "a LAN that hides a part of the overlay": Neighbour(
-        f"{OTHER_LINK}; ip addr add 10.66.3.9/24 dev other0", keeps="10.66.3.1"
+    "a LAN with the peer's address": Neighbour(
+        f"{OTHER_LINK}; ip addr add 10.66.2.9/24 dev other0"
     ),
     "DSL's MTU": Neighbour("ip link set $0 mtu 1492"),
     "a phone's MTU": Neighbour("ip link set $0 mtu 1360"),
@@ -72,6 +76,7 @@ async def test_tunnels_work_and_the_neighbour_keeps_its_own(tmp_path: Path, name
         a2 = bed.a2
         await asyncio.to_thread(a1.terminate)
         a1.namespace.run("sh", "-ec", neighbour.script, a1.port, a1.lan.name)
+        keep_local(a1.config, neighbour.local.split())
         await asyncio.to_thread(a1.start)
         source = a1.lan if neighbour.is_behind else a1.namespace
         targets = a2.eids[:1] if neighbour.is_behind else a2.eids

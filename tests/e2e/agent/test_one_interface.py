@@ -143,7 +143,6 @@ async def test_packets_for_the_overlay_leave_by_no_other_interface(tmp_path: Pat
         def is_routed() -> bool:
             return all(f"dev {agent.data} " in host.ip("route", "get", eid) for eid in targets)
 
-        assert "goto forgeries" in host.run("nft", "list", "ruleset"), "nor do they arrive by one"
         divert(agent)  # as wg-quick does
         assert leaks() == 0
         await eventually(is_routed, "our rules are in front again")
@@ -177,18 +176,3 @@ async def test_a_kernel_without_tproxy_costs_only_the_names(
         await eventually(lambda: is_up(bed.a1.namespace, *bed.a2.eids), "the tunnel is in use")
         await eventually(lambda: "nft_tproxy" in problems(bed.a1), "the module is named")
         assert len(bed.a1.status()["problems"]) == 1
-
-
-@pytest.mark.slow
-async def test_a_local_network_that_hides_a_peer_is_named(tmp_path: Path) -> None:
-    async with fleet(tmp_path, 0) as bed:
-        host = bed.a1.namespace
-        await contact(bed)
-        host.ip("link", "add", "lan0", "up", "type", "bridge")
-        host.ip("address", "add", "10.66.2.9/24", "dev", "lan0")
-        hidden = "the local network 10.66.2.0/24 on lan0 hides the peer at 10.66.2.1/32"
-        await eventually(lambda: problems(bed.a1) == hidden, "a problem")
-        await eventually(lambda: "dev lan0" in host.ip("route", "get", bed.a2.eids[0]), "a rule")
-        host.ip("link", "delete", "lan0")
-        await eventually(lambda: not problems(bed.a1), "no problem")
-        await contact(bed)

@@ -231,10 +231,8 @@ def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
     with namespace.entered(), closing(Table("tun+", "data")) as table:
         assert (table.read_rules(), table.read_elements()) == (None, {})
         assert table.update_elements([StateChange(*entry, None, True) for entry in expected])
-        for overlay in ([OVERLAY4], [OVERLAY4, PEER4, OVERLAY6]):
-            rules = chains.overlay_chains(
-                "data+", table.prefix_sets, overlay, [EID4], 7, sources=[EID4]
-            )
+        for sources in ([OVERLAY4], [OVERLAY4, PEER4, OVERLAY6]):
+            rules = chains.overlay_chains("data+", table.prefix_sets, sources)
             table.write_rules(rules)
             assert (table.read_rules(), table.read_elements()) == (rules, expected)
         assert up_prefixes(namespace) == prefixes
@@ -248,7 +246,7 @@ def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
         assert table.read_rules() == OTHER_RULES
         namespace.run("nft", "flush ruleset")
         namespace.run("nft", f"table inet {table.name} {{ set up4_32 {{ type mark; }}; }}")
-        rules = chains.overlay_chains("data", HOST_SETS, [OVERLAY4], [], 7, sources=[])
+        rules = chains.overlay_chains("data", HOST_SETS, [])
         table.write_rules(rules)
         assert table.read_rules() == rules
         table.write_rules(None)
@@ -259,7 +257,7 @@ def test_a_foreign_change_right_after_a_write_is_not_taken_for_our_own(
     bed: Netbed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     namespace = bed.namespace("nft")
-    rules = chains.overlay_chains("data", HOST_SETS, [OVERLAY4], [], 7, sources=[])
+    rules = chains.overlay_chains("data", HOST_SETS, [])
     with namespace.entered(), closing(Table("tun", "data")) as table:
         foreign_changes = [f"add rule inet {table.name} overlay ip daddr 192.0.2.99 accept"]
         run_nft = table._run_nft

@@ -19,7 +19,7 @@ from wgmap.net.nftables.syntax import base_chain
 from wgmap.net.nftables.text_rules import twinned
 from wgmap_agent.core.types import Interface
 from wgmap_agent.host.dataport import DataPort
-from wgmap_agent.host.firewall import chains
+from wgmap_agent.host.firewall import border, chains
 from wgmap_agent.host.firewall.table import Table
 
 pytestmark = pytest.mark.netns
@@ -32,6 +32,22 @@ NAMES = {interface: f"wgm-{interface}" for interface in Interface}
 OVERLAY = ip_network("10.66.0.0/16"), ip_network("fd66::/32")
 LOCAL = ip_network("10.66.9.0/24"), ip_network("fd66:0:9::/64")
 OWN = ip_network("10.66.1.1"), ip_network("fd66::1")
+BORDER = border.Border(
+    data=NAMES[Interface.DATA],
+    inner=[NAMES[Interface.CONTROL]],
+    containers=(),
+    overlay=OVERLAY,
+    routed=OVERLAY,
+    served=OWN,
+    addresses=OWN,
+    networks=(),
+    offered=(),
+    local=LOCAL,
+    hidden=(),
+    ports=(DATA_PORT, CONTROL_PORT),
+    fwmark=1,
+    user=0,
+)
 UDP_HEADER = struct.Struct("!HHHH")
 EARLY = b"\xe1" + bytes(39)
 
@@ -43,7 +59,7 @@ class Addresses(NamedTuple):
     host: str
     neighbour: str
     peer: str  # in the overlay
-    local: str  # in a directly connected part of the overlay
+    local: str  # in a part of the overlay that the host's file keeps local
 
 
 IPV4 = Addresses(socket.AF_INET, "192.0.2.1", "192.0.2.2", "10.66.2.1", "10.66.9.2")
@@ -67,10 +83,7 @@ def link() -> Iterator[Link]:
         )
         link.host.run("sysctl", "-w", *(f"net.ipv4.conf.{x}.rp_filter=0" for x in ("all", port)))
         with link.host.entered(), closing(Table("tun", "data")) as table:
-            table.write_rules(
-                chains.source_chains(NAMES, OVERLAY, LOCAL, OWN, (DATA_PORT, CONTROL_PORT))
-                + chains.message_chains(NAMES, DATA_PORT, MTU)
-            )
+            table.write_rules(border.chains(BORDER) + chains.message_chains(NAMES, DATA_PORT, MTU))
         yield link
 
 
@@ -116,9 +129,12 @@ def test_a_flush_lets_no_neighbour_pose_as_a_peer(addresses: Addresses) -> None:
                 return str(receiver.recvfrom(1)[1][0])
 
         with host.entered(), closing(Table("tun", "data")) as table:
-            ports = DATA_PORT, CONTROL_PORT
-            rules = chains.source_chains(NAMES, OVERLAY, LOCAL, OWN, ports)
-            table.write_rules(rules + twinned(*chains.CONFINING_CHAINS))
+            table.write_rules(border.chains(BORDER) + twinned(*border.BASE_CHAINS))
+            assert first_source() == addresses.local
+            count, [note] = table.read_drops()
+            assert count == 1, "the table comes before its twin, and keeps the record"
+            assert f"from {addresses.peer} to {addresses.host}" in note.what
+            assert f"arrive on {port}," in note.what
             host.run("nft", "flush ruleset")
             assert first_source() == addresses.local
             table.write_rules(None)

@@ -1,1 +1,1 @@
-"""The nftables tables of a host. Start with ``chains``, and for access rules ``enforcement``."""
+"""The nftables tables of a host. Start with ``border``, and for access rules ``enforcement``."""

@@ -1,10 +1,8 @@
 """The chains of the agent's nftables table, which stays in place while the agent is stopped.
 
-It decides which packets go to WireGuard and which to the agent, keeps the overlay's packets off
-other interfaces in both directions and the tunnels' packets out of the overlay, and limits the rate
-of messages from each sender. From the tunnels it admits only packets for this host's prefixes, and
-on the control interface it forwards nothing and takes no fragments. It accepts nothing that another
-table drops, and tracks no connections.
+They decide which packets go to WireGuard and which to the agent, keep the tunnels' packets out of
+the overlay, and limit the rate of messages from each sender. ``border`` says what may pass at all.
+The table accepts nothing that another table drops, and tracks no connections.
 
 Interfaces are matched by name, so a ruleset that was saved with this table loads without them.
 """
@@ -19,7 +17,6 @@ from wgmap.net.nftables.syntax import (
     address_rules,
     base_chain,
     chain,
-    interfaces,
     meters,
     over_rate,
 )
@@ -44,28 +41,16 @@ LINK_SCOPE = tuple(
         ("169.254.0.0/16", "224.0.0.0/4", "255.255.255.255/32", "fe80::/10", "ff00::/8"),
     )
 )
-_DHCP_CLIENT = ipaddress.ip_network("0.0.0.0/32")
-CONFINING_CHAINS = "sources", "destinations", "pools", "control"
 
 
 def overlay_chains(
-    data: str,
-    prefix_sets: Collection[PrefixSet],
-    overlay: Collection[IPNetwork],
-    exceptions: Collection[IPNetwork],
-    fwmark: int,
-    *,
-    sources: Collection[IPNetwork],
+    data: str, prefix_sets: Collection[PrefixSet], sources: Collection[IPNetwork]
 ) -> str:
     """Return the chains that steer the overlay's packets, with their sets.
 
     On the interface ``data``, packets from ``sources`` to established tunnels pass. All others are
     marked for the agent, which drops those from any other source. That check follows NAT, so
     containers pass with the host's address.
-
-    On other interfaces, packets to the ``overlay`` are dropped, unless they go to one of the
-    ``exceptions`` or have the tunnels' ``fwmark``. Routes cannot ensure that: they disappear with
-    their interface, and other programs put their rules in front of ours.
     """
     ordered = sorted(prefix_sets, key=lambda prefix_set: (-prefix_set.prefixlen, prefix_set))
     verdicts = {Kind.UP: "accept", Kind.BLOCKED: "drop"}
@@ -81,87 +66,14 @@ def overlay_chains(
             *address_rules("saddr", sources, "jump established"),
             f"meta mark set {TO_AGENT_MARK:#x}",
         )
-        + chain(
-            "leaks",
-            'oifname "lo" accept',
-            f"meta mark {fwmark:#x} accept",
-            *address_rules("daddr", (*exceptions, *LINK_SCOPE), "accept"),
-            "drop",
-        )
         + base_chain(
             "overlay",
             "postrouting",
             LAST_PRIORITY,
             f'oifname "{data}" goto outgoing',
             *lookups[Kind.BLOCKED],
-            *address_rules("daddr", overlay, "goto leaks"),
         )
     )
-
-
-def source_chains(
-    names: Mapping[Interface, str],
-    overlay: Collection[IPNetwork],
-    exceptions: Collection[IPNetwork],
-    own_addresses: Collection[IPNetwork],
-    ports: tuple[int, int],
-) -> str:
-    """Return the chains that drop packets from the ``overlay`` that came through no tunnel.
-
-    Programs trust an overlay address because WireGuard has checked it. But Linux accepts any source
-    on any interface: its reverse path filter is usually loose, and IPv6 has none. The tunnels' own
-    packets pass, and the ICMP that they need, since the underlay may use the overlay's addresses.
-    A packet from ``own_addresses`` never passes: forwarded, it would open a connection in our name.
-    """
-    data_port, control_port = ports
-    own_interfaces = interfaces("lo", names[Interface.DATA], names[Interface.CONTROL])
-    forgeries = chain(
-        "forgeries",
-        f"iifname {own_interfaces} accept",
-        *address_rules("saddr", own_addresses, "drop"),
-        f"udp dport {{ {data_port}, {control_port} }} accept",
-        "meta l4proto { icmp, ipv6-icmp } accept",
-        # Later fragments have no port, and are useless without the first one.
-        "ip frag-off & 0x1fff != 0 accept",
-        "frag frag-off != 0 accept",
-        *address_rules("saddr", (*exceptions, *LINK_SCOPE, _DHCP_CLIENT), "accept"),
-        "drop",
-    )
-    from_overlay = address_rules("saddr", overlay, "goto forgeries")
-    return forgeries + base_chain("sources", "prerouting", "raw", *from_overlay)
-
-
-def pool_chain(
-    tunnels: tuple[str, str], pools: Collection[IPNetwork], lans: Collection[IPNetwork], fwmark: int
-) -> str:
-    """Return the chain that lets packets to devices leave only by the interfaces ``tunnels``.
-
-    A holder's pools are its own prefixes, so without a running gateway their packets would follow
-    the default route. ``lans`` are the host's other networks inside of the pools.
-    """
-    if not pools:
-        return ""
-    return base_chain(
-        "pools",
-        "postrouting",
-        LAST_PRIORITY,
-        f"oifname {interfaces('lo', *tunnels)} accept",
-        f"meta mark {fwmark:#x} accept",
-        *address_rules("daddr", lans, "accept"),
-        *address_rules("daddr", pools, "drop"),
-    )
-
-
-def destination_chains(data: str, own_prefixes: Collection[IPNetwork]) -> str:
-    """Return the chains that drop packets from the tunnels unless they are for ``own_prefixes``.
-
-    WireGuard checks only the source. A router would forward a peer's packets to all its networks,
-    and any host would accept them for its other addresses. The check precedes NAT, so a published
-    port of a container and the answers to masqueraded packets pass.
-    """
-    tunnelled = chain("tunnelled", *address_rules("daddr", own_prefixes, "accept"), "drop")
-    from_tunnels = f'iifname "{data}" goto tunnelled'
-    return tunnelled + base_chain("destinations", "prerouting", "raw", from_tunnels)
 
 
 def control_chain(control: str) -> str:

@@ -10,10 +10,9 @@ from collections.abc import Collection
 from wgmap.addresses import IPNetwork
 from wgmap.net.nftables.syntax import address_rules, base_chain, chain, interfaces
 from wgmap_agent.config import AgentConfig
+from wgmap_agent.host.firewall.border import NEIGHBOUR_DISCOVERY, TO_DHCP_SERVER
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
 
-DHCP_CLIENT_PORT = 68  # A lease is renewed at its server, which may be beyond the link.
-DHCP_SERVER_PORT = 67
 CONFINING_CHAINS = "leaks", "arrivals"
 
 
@@ -25,25 +24,26 @@ def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
     overlay = config.agent.overlay
     prefixes = config.agent.prefixes
     own_addresses = [prefix for prefix in prefixes if prefix.num_addresses == 1]
+    local = (*connected, *config.underlay.local_networks)
     return (
         base_chain(
             "leaks",
             "postrouting",
             LAST_PRIORITY,
             f"oifname {own_interfaces} accept",
-            *address_rules("daddr", (*connected, *prefixes, *LINK_SCOPE), "accept"),
+            *address_rules("daddr", (*local, *prefixes, *LINK_SCOPE), "accept"),
             # With one forged packet, a neighbour could make our next connection look like a reply.
             *address_rules("saddr", own_addresses, "drop"),
             f"meta mark {mark} accept",
             "ct direction reply accept",
-            f"udp sport {DHCP_CLIENT_PORT} udp dport {DHCP_SERVER_PORT} accept",
-            "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
+            f"{TO_DHCP_SERVER} accept",  # The server of a lease may be beyond the link.
+            f"{NEIGHBOUR_DISCOVERY} accept",
             "drop",
         )
         + chain(
             "from_tunnels",
             *address_rules("saddr", overlay, "accept"),
-            *address_rules("saddr", connected, "drop"),
+            *address_rules("saddr", local, "drop"),
             "ct direction reply accept",
             "drop",
         )

@@ -1,7 +1,7 @@
 """The nftables chains that masquerade: for a LAN without a route back, and at an exit node.
 
 They have a table of their own, so only these hosts need the kernel's modules for NAT. Which
-destinations a peer may reach is decided before, by ``chains.destination_chains``.
+destinations a peer may reach is decided before, by ``border``.
 """
 
 from collections.abc import Collection

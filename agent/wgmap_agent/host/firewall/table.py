@@ -3,15 +3,17 @@
 import errno
 import re
 from collections.abc import Iterable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
-from wgmap.net.nftables import nftsets
+from wgmap.net.nftables import nftrules, nftsets
 from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftsets import Element, PrefixSet
 from wgmap.net.nftables.text_rules import Rules
+from wgmap_agent.core.problems import Note
 from wgmap_agent.core.types import SET_KINDS, Kind, State, StateChange
+from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.access_filter import AccessFilter
 
 # The sets for single addresses always exist. Others are created with their first element.
@@ -46,7 +48,7 @@ class Table(Rules):
             self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             access = AccessFilter(f"{table_name(tun)}_access", data)
             self.access = stack.enter_context(closing(access))
-            super().__init__(table_name(tun), reader, "nf_tables and nft_limit")
+            super().__init__(table_name(tun), reader, "nf_tables, nft_fib_inet and nft_limit")
             self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
             self.masquerade = Rules(f"{self.name}_nat", reader, MASQUERADE_MODULES)
             self.exit_guard = Rules(f"{self.name}_exit", reader, "nft_ct")
@@ -70,6 +72,14 @@ class Table(Rules):
             if error.errno != errno.ENOENT:  # The table is missing, or was deleted meanwhile.
                 raise NetworkError("sets of the kernel module nf_tables", error.errno) from error
         return state
+
+    def read_drops(self) -> tuple[int, list[Note]]:
+        """Return the number of dropped packets, and notes on some. Unreadable records are none."""
+        # This takes the writer's socket, because a thread may be using the reader.
+        with suppress(NetworkError):
+            count = nftrules.read_counter(self._writer, self.name)
+            return count, list(drops.read_notes(self._writer, self.name))
+        return 0, []
 
     def update_elements(self, changes: Iterable[StateChange]) -> bool:
         """Apply changes of SET_KINDS; return whether that made a set that has no rule yet."""

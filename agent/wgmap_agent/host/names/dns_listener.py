@@ -16,7 +16,7 @@ import asyncio
 import re
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from ipaddress import IPv4Address
@@ -66,8 +66,17 @@ def listen_addresses(config: AgentConfig) -> list[IPAddress]:
     return [LISTEN, *host_addresses(config)] if config.names.containers else [LISTEN]
 
 
-def chains(config: AgentConfig, local_interfaces: Iterable[str]) -> str:
-    """Return the name service's chains, if any. ``local_interfaces`` have local networks."""
+def container_bridges(config: AgentConfig, local_interfaces: Iterable[str]) -> list[str]:
+    """Return those of the host's interfaces that have containers or virtual machines."""
+    return sorted(
+        name
+        for name in set(local_interfaces)
+        if re.fullmatch(config.names.containers, name) and _LITERAL_NAME.fullmatch(name)
+    )
+
+
+def chains(config: AgentConfig, bridges: Collection[str]) -> str:
+    """Return the name service's chains, if any. ``bridges`` have containers."""
     if not config.names.enabled:
         return ""
     port = config.names.port
@@ -75,11 +84,6 @@ def chains(config: AgentConfig, local_interfaces: Iterable[str]) -> str:
     from_host = f'iifname "lo" ip daddr {LISTEN} {to_port} {DNS_PORT}'
     for_host = base_chain(
         "names", "prerouting", "mangle", f"{from_host} tproxy ip to {LISTEN}:{port}"
-    )
-    bridges = sorted(
-        name
-        for name in local_interfaces
-        if re.fullmatch(config.names.containers, name) and _LITERAL_NAME.fullmatch(name)
     )
     if not bridges:
         return for_host

@@ -4,6 +4,8 @@ nft cannot write into such a table, so the kernel's own encoding is sent back to
 the elements at that moment are copied, and its key must not be a concatenation. The kernel refuses
 its own encoding of a statement that changes a TCP option. The numbers are the attributes
 NFTA_CHAIN_*, NFTA_SET_* and NFTA_<EXPRESSION>_* of nf_tables.h.
+
+A copy comes right after its original at the hook, and leaves the records of packets to that.
 """
 
 from collections import defaultdict
@@ -18,6 +20,7 @@ _NEW_CHAIN = 3  # types of messages
 _GET_CHAIN = 4
 _GET_SET = 10
 _SET_FIELDS = 2, 3, 4, 5, 13  # name, flags, key type, key length, notes for nft
+_HOOK = 4
 _SET_ID = 10
 _ELEMENTS = 3
 
@@ -31,7 +34,8 @@ def copy_chains(
     """
     by_chain = defaultdict[str, list[ListedRule]](list)
     for rule in rules:
-        by_chain[rule.chain].append(rule)
+        if not _only_records(rule):
+            by_chain[rule.chain].append(rule)
     chains = list(first_chains)
     sets: list[str] = []
     for chain in chains:  # The list grows meanwhile.
@@ -44,6 +48,12 @@ def copy_chains(
     return messages + [new_rule(*rule) for chain in chains for rule in by_chain[chain]]
 
 
+def _only_records(rule: ListedRule) -> bool:
+    """Return whether a rule ends with adding to a named counter or a set, and so has no verdict."""
+    kinds = [nested(expression, 1) for _, expression in iter_attributes(rule.expressions)]
+    return bool(kinds) and kinds[-1] in {b"objref\0", b"dynset\0"}
+
+
 def _names(rule: ListedRule, kind: str, *path: int) -> Iterator[str]:
     """Yield the name at a path of attributes, from each expression of one kind that has it."""
     for _, expression in iter_attributes(rule.expressions):
@@ -54,7 +64,11 @@ def _names(rule: ListedRule, kind: str, *path: int) -> Iterator[str]:
 
 def _copy_chain(connection: Netlink, table: str, name: str) -> Message:
     found = get(connection, _GET_CHAIN, table, encode({3: name}))
-    return Message(_NEW_CHAIN, encode({key: found[key] for key in CHAIN_FIELDS if key in found}))
+    fields: Fields = {key: found[key] for key in CHAIN_FIELDS if key in found}
+    if hook := found.get(_HOOK):
+        priority = int.from_bytes(nested(hook, 2), signed=True)
+        fields[_HOOK] = {1: nested(hook, 1), 2: priority + 1}
+    return Message(_NEW_CHAIN, encode(fields))
 
 
 def _copy_set(connection: Netlink, table: str, name: str, number: int) -> Iterator[Message]:

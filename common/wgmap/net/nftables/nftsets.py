@@ -196,16 +196,19 @@ def list_sets(connection: Netlink, table: str) -> list[PrefixSet]:
 
 def list_prefixes(connection: Netlink, table: str, prefix_set: PrefixSet) -> Iterator[IPNetwork]:
     """Yield the prefixes in a set. Raises NetworkError, with ENOENT if there is no such set."""
-    name = string_attribute(_NFTA_SET_NAME, prefix_set.name)
-    for reply in dump(connection, GET_ELEMENTS, table, name):
-        elements = netlink.parse_attributes(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"")
+    for address in list_keys(connection, table, prefix_set.name):
+        try:
+            yield ipaddress.ip_network((address, prefix_set.prefixlen))
+        except ValueError:
+            continue  # Another program has added an element that no packet can match.
+
+
+def list_keys(connection: Netlink, table: str, name: str) -> Iterator[bytes]:
+    """Yield the keys in a set. Raises NetworkError, with ENOENT if there is no such set."""
+    for reply in dump(connection, GET_ELEMENTS, table, string_attribute(_NFTA_SET_NAME, name)):
+        elements = netlink.nested(reply, _NFTA_SET_ELEM_LIST_ELEMENTS)
         for _, element in netlink.iter_attributes(elements):
-            key = netlink.parse_attributes(element).get(_NFTA_SET_ELEM_KEY, b"")
-            address = netlink.parse_attributes(key).get(_NFTA_DATA_VALUE, b"")
-            try:
-                yield ipaddress.ip_network((address, prefix_set.prefixlen))
-            except ValueError:
-                continue  # Another program has added an element that no packet can match.
+            yield netlink.nested(element, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE)
 
 
 def dump(

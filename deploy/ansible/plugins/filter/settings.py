@@ -327,6 +327,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_prefixes": _prefixes,
     "agent_overlay": _nonempty_prefixes,
     "agent_allowed_endpoints": _prefixes,
+    "agent_local_networks": _prefixes,
     "agent_tags": _tags,
     "agent_policy": _optional_file,
     "agent_group": _unless_empty(_name),
@@ -350,9 +351,14 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
 }
 
 
+def is_within(address: str, prefixes: list[str]) -> bool:
+    """Return whether an address lies in one of some prefixes."""
+    return any(ipaddress.ip_address(address) in ipaddress.ip_network(each) for each in prefixes)
+
+
 class FilterModule:
     """The entry point through which Ansible finds the filters."""
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"wrong_settings": wrong_settings}
+        return {"wrong_settings": wrong_settings, "is_within": is_within}

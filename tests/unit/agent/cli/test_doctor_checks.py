@@ -3,7 +3,7 @@
 from dataclasses import replace
 from ipaddress import IPv6Address
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
@@ -40,7 +40,7 @@ def test_the_mtu_is_checked_after_all_configured_servers_were_replaced(
     monkeypatch.setattr("os.geteuid", lambda: 0)
     monkeypatch.setattr("wgmap_agent.host.control_client.request", Mock())
     monkeypatch.setattr(doctor, "learned_servers", lambda _: (successor,))
-    monkeypatch.setattr(doctor, "_check_local_networks", AsyncMock(return_value=[]))
+    monkeypatch.setattr(doctor, "_check_local_networks", lambda _: [])
     for other in ("ipv6", "agent", "servers", "names", "access_rules"):
         monkeypatch.setattr(doctor, f"_check_{other}", Mock(return_value=[]))
     assert [(finding.check, finding.verdict) for finding in doctor.check(path)] == [("MTU", "ok")]

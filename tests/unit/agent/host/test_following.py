@@ -79,7 +79,7 @@ def test_an_overlay_that_captures_other_traffic_changes_nothing(overlay: str) ->
 
 @pytest.mark.parametrize("prefix", [LAN, "192.168.1.1/32", MAP_SERVER])
 def test_a_refused_prefix_leaves_the_others_in_use(prefix: str) -> None:
-    decision = follow(assignment(f"10.66.0.3/32 {prefix}", "10.0.0.0/8 192.168.0.0/16"))
+    decision = follow(assignment(f"10.66.0.3/32 {prefix}", "10.0.0.0/8"))
     assert prefixes_of(decision) == "10.66.0.3/32"
     (refusal,) = decision.refusals
     assert prefix in refusal
@@ -89,6 +89,14 @@ def test_a_refused_prefix_leaves_the_others_in_use(prefix: str) -> None:
 def test_a_host_takes_a_network_with_its_consent(consent: dict[str, Any]) -> None:
     decision = follow(assignment(f"{ADDRESS} {LAN}", f"{OVERLAY} {LAN}"), **consent)
     assert (prefixes_of(decision), decision.refusals) == (f"{ADDRESS} {LAN}", [])
+
+
+def test_a_wider_overlay_takes_a_local_network_only_if_the_file_has_decided() -> None:
+    wider = assignment(ADDRESS, f"{OVERLAY} 192.168.0.0/16")
+    (refusal,) = follow(wider).refusals
+    assert f"would hide the local network {LAN}; name it in underlay.local_networks" in refusal
+    files = Files(Path("agent.toml"), {"underlay": {"local_networks": [LAN]}}, IDENTITY)
+    assert decide(files, files.combine(), wider, [ip_network(LAN)]).refusals == []
 
 
 def test_a_network_in_an_invitation_needs_consent_too() -> None:

@@ -1,15 +1,13 @@
-"""The priorities and the order of the agent's policy rules, and peers that local networks hide."""
+"""The priorities and the order of the agent's policy rules."""
 
 from ipaddress import ip_network
 
 import pytest
 
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, Action, Rule
-from wgmap.wg.interface import PeerState
-from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, StateChange
 from wgmap_agent.host.kernel import order_changes
-from wgmap_agent.host.routing import FIRST_PRIORITY, first_priority, hidden_peers
+from wgmap_agent.host.routing import FIRST_PRIORITY, first_priority
 
 
 def foreign(priority: int, table: int = 52, *, is_vrf: bool = False) -> Rule:
@@ -45,23 +43,6 @@ def test_new_rules_are_complete_before_old_ones_go() -> None:
     additions = [StateChange(Kind.RULE, rule, None, True) for rule in block(20)]
     ordered = order_changes([*removals, *additions])
     assert [change.name.priority for change in ordered] == [22, 20, 21, 11, 10, 12]
-
-
-@pytest.mark.parametrize(
-    ("prefixes", "hidden"),
-    [
-        (["10.66.2.1/32", "fd66::2/128"], ["10.66.2.1/32"]),
-        (["10.66.3.1/32"], []),
-        (["10.66.2.1/32", "10.66.2.0/24"], []),  # the router of that network
-    ],
-)
-def test_a_local_network_hides_peers_but_not_its_router(
-    prefixes: list[str], hidden: list[str]
-) -> None:
-    allowed_ips = tuple(map(ip_network, prefixes))
-    peer = PeerState(PrivateKey.generate().public, None, allowed_ips, 0, None, 0, 0)
-    result = hidden_peers([peer], [ip_network("10.66.2.0/24")])
-    assert [str(prefix) for prefix, _ in result] == hidden
 
 
 def test_old_routes_and_addresses_go_after_the_new_ones_have_come() -> None:

@@ -16,6 +16,9 @@ agent_allowed_endpoints: []
 # Forward to the networks in agent_prefixes and agent_group_prefixes with this host's own address.
 agent_masquerade: false
 
+# Networks inside the overlay that this host reaches without a tunnel, such as that of Ansible.
+agent_local_networks: []
+
 # Make this host an exit node.
 agent_exit: false
 

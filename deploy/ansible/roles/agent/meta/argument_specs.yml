@@ -31,6 +31,11 @@ argument_specs:
         type: bool
         default: false
         description: Forward to its networks with its own address, for those without a route back.
+      agent_local_networks:
+        type: list
+        elements: str
+        default: []
+        description: Networks inside the overlay that it reaches without a tunnel.
       agent_exit:
         type: bool
         default: false

@@ -34,6 +34,28 @@
   ansible.builtin.include_tasks: gateway_key.yml
   when: agent_has_devices
 
+- name: Read the addresses of this session
+  ansible.builtin.command: printenv SSH_CONNECTION
+  become: false
+  register: agent_session
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
+# Once the host has joined, the session may come through a tunnel.
+- name: Fail if the overlay would cut this session off
+  ansible.builtin.assert:
+    that: >-
+      not agent_client | wgmap.rollout.is_within(agent_overlay) or agent_client
+      | wgmap.rollout.is_within(agent_local_networks + agent_prefixes + agent_group_prefixes)
+    fail_msg: >-
+      Ansible comes from {{ agent_client }}, which agent_overlay would hide from
+      {{ inventory_hostname }}: name its network in agent_local_networks
+    quiet: true
+  vars:
+    agent_client: "{{ agent_session.stdout.split() | first }}"
+  when: agent_session.rc == 0 and not agent_identity.stat.exists
+
 - name: Describe the peer that the inventory defines
   ansible.builtin.set_fact:
     agent_record:

@@ -12,7 +12,7 @@
           'agent_metrics': agent_metrics, 'agent_instance': agent_instance,
           'agent_tun_mtu': agent_tun_mtu, 'agent_idle_timeout_s': agent_idle_timeout_s,
           'agent_ready_timeout_s': agent_ready_timeout_s, 'agent_jitter_s': agent_jitter_s,
-          'agent_batch': agent_batch,
+          'agent_batch': agent_batch, 'agent_local_networks': agent_local_networks,
           'agent_control_port': agent_control_port, 'agent_data_port': agent_data_port,
           'agent_tun_interface': agent_tun_interface,
           'agent_control_interface': agent_control_interface,

@@ -1,0 +1,175 @@
+"""The border of the overlay on a host: the ways in and out for packets with an overlay address.
+
+Programs and access rules trust an overlay address because WireGuard has checked it. But Linux takes
+any source, and each of its own addresses, on any interface. So these chains name what may pass, and
+drop the rest; docs/packet-filter.md shows them as tables. They track no connections. Start reading
+at ``chains``.
+"""
+
+import ipaddress
+from collections.abc import Collection
+from typing import NamedTuple
+
+from wgmap.addresses import IPNetwork
+from wgmap.net.nftables.syntax import address_rules, base_chain, chain, interfaces
+from wgmap.protocol.dns import DNS_PORT
+from wgmap_agent.host.firewall import drops
+from wgmap_agent.host.firewall.chains import BEFORE_DEFRAGMENTATION, LAST_PRIORITY, LINK_SCOPE
+
+BASE_CHAINS = "arrivals", "users", "departures"
+DHCP_CLIENT_PORT = 68
+DHCP_SERVER_PORT = 67
+TO_DHCP_SERVER = f"udp sport {DHCP_CLIENT_PORT} udp dport {DHCP_SERVER_PORT}"
+NEIGHBOUR_DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
+_FROM_DHCP_SERVER = f"udp sport {DHCP_SERVER_PORT} udp dport {DHCP_CLIENT_PORT}"
+_UNSPECIFIED = ipaddress.ip_network("0.0.0.0/32"), ipaddress.ip_network("::/128")
+_FIRST_CLIENT_PORT = 32768
+_ICMP_ERRORS = "destination-unreachable, time-exceeded, parameter-problem"
+_FROM_ITS_SIDE = "fib saddr . iif oif exists"  # the strict reverse path check (RFC 3704, 2.2)
+_FOR_THIS_HOST = "fib daddr type { local, broadcast, multicast, anycast }"
+
+
+class Border(NamedTuple):
+    """The interfaces and addresses by which a host tells packets apart."""
+
+    data: str  # the interface of the tunnels
+    inner: Collection[str]  # of the control tunnels and of devices, which have their own chains
+    containers: Collection[str]  # their interfaces
+    overlay: Collection[IPNetwork]
+    routed: Collection[IPNetwork]  # into the tunnels: the overlay, or with an exit, everything
+    served: Collection[IPNetwork]  # the destinations that peers reach through this host
+    addresses: Collection[IPNetwork]  # in the overlay: those of this host and of its group
+    networks: Collection[IPNetwork]  # of which this host is the router now
+    offered: Collection[IPNetwork]  # directly connected, and it could become their router
+    local: Collection[IPNetwork]  # that the host's file takes out of the overlay
+    hidden: Collection[IPNetwork]  # directly connected, but the overlay has their addresses
+    ports: Collection[int]  # of WireGuard
+    fwmark: int  # of WireGuard's packets
+    user: int  # the agent's
+
+
+def chains(border: Border) -> str:
+    """Return the chains for packets that arrive, that local users send, and that leave."""
+    return drops.chains() + _arrivals(border) + _users(border) + _departures(border)
+
+
+def _arrivals(border: Border) -> str:
+    """Return the chains for arriving packets.
+
+    They precede NAT, so a published port of a container and the answers to masqueraded packets have
+    this host's address. They also precede reassembly, in which a neighbour's fragment could
+    complete a peer's datagram.
+    """
+    # WireGuard checks only the source.
+    from_tunnels = chain("from_tunnels", *address_rules("daddr", border.served, "accept"), "drop")
+    return (
+        from_tunnels
+        + _from_links(border)
+        + base_chain(
+            "arrivals",
+            "prerouting",
+            BEFORE_DEFRAGMENTATION,
+            f'iifname "{border.data}" goto from_tunnels',
+            f"iifname {interfaces('lo', *border.inner)} accept",
+            *address_rules("saddr", border.overlay, "jump overlay_source"),
+            *address_rules("daddr", border.routed, "goto overlay_destination"),
+        )
+    )
+
+
+def _from_links(border: Border) -> str:
+    """Return the chains that check an overlay source, and then an overlay destination."""
+    ports = ", ".join(map(str, sorted(border.ports)))
+    to_wireguard = f"udp dport {{ {ports} }} fib daddr type local accept"
+    dns_answer = f"udp sport {DNS_PORT} udp dport >= {_FIRST_CLIENT_PORT}"
+    # The underlay may use the overlay's addresses. No program takes these packets for a peer's.
+    underlay = chain(
+        "underlay",
+        f"icmp type {{ {_ICMP_ERRORS} }} accept",
+        f"icmpv6 type {{ {_ICMP_ERRORS}, packet-too-big }} accept",
+        f"{NEIGHBOUR_DISCOVERY} accept",
+        f"{_FROM_DHCP_SERVER} accept",
+        *address_rules("saddr", border.hidden, f"{dns_answer} accept"),
+        # Later fragments have no port, and are useless without the first one.
+        "ip frag-off & 0x1fff != 0 accept",
+        "frag frag-off != 0 accept",
+    )
+    source = chain(
+        "overlay_source",
+        # Forwarded, such a packet would open a connection in our name.
+        *address_rules("saddr", border.addresses, drops.WRONG_SOURCE.verdict),
+        to_wireguard,
+        *address_rules("saddr", (*border.local, *LINK_SCOPE, *_UNSPECIFIED), "return"),
+        *address_rules("saddr", (*border.networks, *border.offered), f"{_FROM_ITS_SIDE} return"),
+        *address_rules("daddr", border.addresses, drops.WRONG_SOURCE.verdict),
+        f"{_FOR_THIS_HOST} jump underlay",
+        drops.WRONG_SOURCE.verdict,
+    )
+    from_containers = f"iifname {interfaces(*border.containers)} {_FROM_ITS_SIDE} accept"
+    destination = chain(
+        "overlay_destination",
+        to_wireguard,
+        *address_rules("saddr", border.networks, "accept"),
+        *([from_containers] if border.containers else []),
+        *address_rules("daddr", border.addresses, drops.NO_TUNNEL.verdict),
+        f"{_FOR_THIS_HOST} accept",
+        *address_rules("daddr", (*border.networks, *border.offered, *border.local), "accept"),
+        # Such a packet enters a tunnel only if the host's own NAT gives it our address.
+        f"{_FROM_ITS_SIDE} accept",
+        drops.WRONG_SOURCE.verdict,
+    )
+    return underlay + source + destination
+
+
+def _users(border: Border) -> str:
+    """Return the chains that keep local users to the host's own sources.
+
+    With IP_FREEBIND any user can forge an IPv6 source: that of a peer towards a local service, or
+    that of a routed network towards a peer. IPv4 demands a capability for that.
+    """
+    return (
+        chain("own_source", "fib saddr type local accept", "drop")
+        + chain(
+            "from_users",
+            *address_rules("saddr", (*border.addresses, *LINK_SCOPE), "accept"),
+            f"oifname {interfaces(border.data, *border.inner)} goto own_source",
+            *address_rules("saddr", border.routed, "goto own_source"),
+            *address_rules("daddr", border.overlay, "goto own_source"),
+        )
+        + base_chain(
+            "users",
+            "output",
+            "raw",
+            f"meta nfproto ipv6 meta skuid != 0 meta skuid != {border.user} goto from_users",
+        )
+    )
+
+
+def _departures(border: Border) -> str:
+    """Return the chains that keep packets for the overlay off the host's links.
+
+    Routes cannot ensure that: they disappear with their interface, and other programs put their
+    rules in front of ours.
+    """
+    on_links = (*border.networks, *border.offered, *border.local, *LINK_SCOPE)
+    return (
+        chain(
+            "to_links",
+            f"meta mark {border.fwmark:#x} accept",
+            *address_rules("daddr", on_links, "accept"),
+            f"{NEIGHBOUR_DISCOVERY} accept",
+            # Only a socket that is bound to the link gets here, as those of systemd-resolved are.
+            *address_rules("daddr", border.hidden, f"{TO_DHCP_SERVER} accept"),
+            *address_rules("daddr", border.hidden, f"udp dport {DNS_PORT} accept"),
+            "drop",
+        )
+        + chain("to_tunnels", *address_rules("daddr", border.networks, drops.NO_ROUTE.verdict))
+        + base_chain(
+            "departures",
+            "postrouting",
+            LAST_PRIORITY,
+            f'oifname "{border.data}" goto to_tunnels',
+            f"oifname {interfaces('lo', *border.inner)} accept",
+            *address_rules("daddr", border.overlay, "goto to_links"),
+        )
+    )
