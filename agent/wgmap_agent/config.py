@@ -17,6 +17,7 @@ from wgmap.addresses import MAX_CANDIDATES, PRIVATE, IPNetwork
 from wgmap.config import (
     Address6Field,
     DocumentedSection,
+    DomainField,
     HostPortField,
     InterfaceField,
     KeyField,
@@ -42,8 +43,6 @@ SERVER_PORT = 51822  # the default of a map server's control.port
 PRIVATE_RANGES: tuple[IPNetwork, ...] = (*PRIVATE, ipaddress.IPv6Network("fc00::/7"))
 _SHARED_SECTIONS = "agent", "names", "control"  # Their keys may come from either file.
 Port = Annotated[int, Field(gt=0, lt=65536)]
-_LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
-DomainField = Annotated[str, Field(max_length=180, pattern=rf"^{_LABEL}(\.{_LABEL})*$")]
 
 
 def _check_pattern(text: str) -> str:

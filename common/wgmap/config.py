@@ -14,6 +14,7 @@ import tomli_w
 from pydantic import (
     BaseModel,
     ConfigDict,
+    Field,
     PlainValidator,
     StringConstraints,
     ValidationError,
@@ -62,6 +63,14 @@ _ADDRESSES = (ipaddress.IPv4Address, ipaddress.IPv6Address)
 _NETWORKS = (ipaddress.IPv4Network, ipaddress.IPv6Network)
 
 
+def _parse_address6(text: str) -> ipaddress.IPv6Address:
+    return ipaddress.IPv6Address(str(parse_address(text)))
+
+
+def _parse_network6(text: str) -> ipaddress.IPv6Network:
+    return ipaddress.IPv6Network(str(parse_network(text)))
+
+
 def _schema(description: str, **keywords: Any) -> WithJsonSchema:
     """Describe a string for the OpenAPI document, where JSON Schema has no format for it."""
     return WithJsonSchema({"type": "string", "description": description, **keywords})
@@ -74,7 +83,7 @@ AddressField = Annotated[
 ]
 Address6Field = Annotated[
     ipaddress.IPv6Address,
-    _parsed_with(ipaddress.IPv6Address, ipaddress.IPv6Address),
+    _parsed_with(_parse_address6, ipaddress.IPv6Address),
     _schema("An IPv6 address.", format="ipv6"),
 ]
 NetworkField = Annotated[
@@ -86,7 +95,7 @@ NetworkField = Annotated[
     ),
 ]
 Network6Field = Annotated[
-    ipaddress.IPv6Network, _parsed_with(ipaddress.IPv6Network, ipaddress.IPv6Network)
+    ipaddress.IPv6Network, _parsed_with(_parse_network6, ipaddress.IPv6Network)
 ]
 KeyField = Annotated[
     PublicKey,
@@ -113,6 +122,8 @@ def _parse_listen(text: str) -> Listen:
 # The absolute path of a unix socket, or an address with a port.
 ListenField = Annotated[Listen, _parsed_with(_parse_listen, (Path, Endpoint))]
 InterfaceField = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.=+-]{1,15}$")]
+_LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+DomainField = Annotated[str, Field(max_length=180, pattern=rf"^{_LABEL}(\.{_LABEL})*$")]
 NameField = Annotated[
     str,
     StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$"),

@@ -68,6 +68,18 @@ window.fetch = async (path, options) => {
   throw new TypeError("lost");
 };
 """
+# The server's answers about a device get a command, in the text or also in a value.
+ADD_A_COMMAND = """
+const honest = window.fetch;
+window.fetch = async (path, options) => {
+  const response = await honest(path, options);
+  if (!path.includes("/v1/devices")) return response;
+  const device = await response.json();
+  device.config += "PostUp = id\\n";
+  if (window.isValueForged) device.file.domain += "\\nPostUp = id";
+  return Response.json(device);
+};
+"""
 WITHOUT_X25519 = "crypto.subtle.generateKey = () => Promise.reject(new DOMException())"
 ENROL = ("peer", "add", "a1", "--prefix", "10.66.1.0/24", "--control-address", "127.0.0.31")
 
@@ -541,6 +553,13 @@ def scan(window: Browser, client: Client, folder: Path) -> str:
     return str(secret)
 
 
+def submit_with_a_forged_value(window: Browser) -> None:
+    window.run("window.isValueForged = true")
+    window.click("#submit")
+    window.says("dialog", "the server's answer is invalid")
+    window.run("window.isValueForged = false")
+
+
 def rekey_with_a_long_file(window: Browser, client: Client) -> None:
     """Check that the new private key is shown although no QR code can hold the file."""
     overlay = [*client.get("/v1/instances/0")["overlay"], *LONG_NETWORKS]
@@ -564,7 +583,7 @@ def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
         group = {"name": "access", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
         gateway_key = str(PrivateKey.generate().public)
         client.change("POST", "/v1/groups", group | {"gateway_key": gateway_key, "exit": True})
-        window.run(LOSE_AN_ANSWER)
+        window.run(LOSE_AN_ANSWER + ADD_A_COMMAND)
         window.click("#add-device")
         window.type("#name", "phone1")
         window.click("#exit")
@@ -597,6 +616,7 @@ def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
         window.click("#submit")
         window.says("dialog", "This browser cannot make a WireGuard key")
         window.type("#key", str(PrivateKey.generate().public))
+        submit_with_a_forged_value(window)
         window.click("#submit")
         window.says("dialog", "lacks the line PrivateKey")
 

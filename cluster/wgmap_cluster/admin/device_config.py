@@ -1,24 +1,39 @@
-"""Renders a device's file for wg-quick(8) and the WireGuard apps, without its private key.
-
-The clients insert that key after the first line, so it never reaches a server.
-"""
+"""Derives the values of a device's file from the state. Its private key never reaches a server."""
 
 from collections.abc import Iterable
 from ipaddress import ip_address
 
+from typing_extensions import TypedDict
+
 from wgmap.addresses import HostPort
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.device_file import DeviceFile
 from wgmap_cluster.state.prefixes import covers, is_covered, is_host, nth_host, text
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 
 DEFAULT_DOMAIN = "wgmap"
-EVERYTHING = "0.0.0.0/0, ::/0"
-KEEPALIVE_S = 25  # holds the mapping of a NAT open, so that hosts can reach the device
+EVERYTHING = "0.0.0.0/0", "::/0"
+
+
+class FileView(TypedDict):
+    """The values of a device's file, from which a client renders it."""
+
+    addresses: list[str]
+    resolver: str
+    domain: str
+    gateway_key: str
+    endpoint: str
+    allowed_ips: list[str]
 
 
 def render(device: Peer, state: State, endpoint: HostPort | None = None) -> str:
-    """Return the file of a device that is not revoked.
+    """Return the file with the ``values`` of a device, for clients that trust this server."""
+    return DeviceFile.model_validate(values(device, state, endpoint)).render()
+
+
+def values(device: Peer, state: State, endpoint: HostPort | None = None) -> FileView:
+    """Return the values for the file of a device that is not revoked.
 
     ``endpoint`` replaces the group's address, and its port if it has one.
     """
@@ -36,19 +51,15 @@ def render(device: Peer, state: State, endpoint: HostPort | None = None) -> str:
     overlay = state.overlay(device.instance)
     routes = [*overlay, *(pool for pool in group.spec.pools if not is_covered(pool, overlay))]
     host, port = endpoint or (str(ip_address(settings.address)), 0)
-    lines = (
-        "[Interface]",
-        f"Address = {_list(addresses)}",
-        f"DNS = {resolver}, {domain}",
-        "",
-        "[Peer]",
-        f"PublicKey = {PublicKey(settings.gateway_key)}",
-        f"Endpoint = {HostPort(host, port or settings.port)}",
-        f"AllowedIPs = {EVERYTHING if device.spec.uses_exit else _list(routes)}",
-        f"PersistentKeepalive = {KEEPALIVE_S}",
-    )
-    return "\n".join(lines) + "\n"
+    return {
+        "addresses": _list(addresses),
+        "resolver": str(resolver),
+        "domain": domain,
+        "gateway_key": str(PublicKey(settings.gateway_key)),
+        "endpoint": str(HostPort(host, port or settings.port)),
+        "allowed_ips": list(EVERYTHING) if device.spec.uses_exit else _list(routes),
+    }
 
 
-def _list(prefixes: Iterable[bytes]) -> str:
-    return ", ".join(map(text, sorted(prefixes, key=len)))
+def _list(prefixes: Iterable[bytes]) -> list[str]:
+    return [text(prefix) for prefix in sorted(prefixes, key=len)]

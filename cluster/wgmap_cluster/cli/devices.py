@@ -109,7 +109,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
             if str(error).startswith("the name is taken"):
                 error.args = (f"{error}; if that is this device and its file is lost: {rekey}",)
             raise
-        return view
+        return _with_own_file(view)
 
     _issue_file(client, enrol, key, qr, rekey)
 
@@ -159,8 +159,14 @@ def show_device(client: Client, name: str, **query: Any) -> Report:
 
 
 def _fetch_device(client: Client, name: str, query: dict[str, Any]) -> "DeviceView":
-    view: DeviceView = client.get(f"/v1/devices/{path_segment(name)}", given(query))
-    return view
+    return _with_own_file(client.get(f"/v1/devices/{path_segment(name)}", given(query)))
+
+
+def _with_own_file(view: "DeviceView") -> "DeviceView":
+    """Replace the server's text of the file with one that is rendered here."""
+    from wgmap_cluster.cli.peer_files import device_file  # noqa: PLC0415  # slow to import
+
+    return {**view, "config": device_file(view)}
 
 
 def _rekey_command(name: str, instance: str | None) -> str:

@@ -177,8 +177,11 @@ def peer() -> None:
 @with_client
 def add_peer(client: Client, **options: Any) -> Report:
     """Enrol a peer and print its configuration."""
+    from wgmap_cluster.cli.peer_files import agent_file  # noqa: PLC0415  # slow to import
+
     added: AddedView = client.change("POST", "/v1/peers", _request_body(client, options))
-    return Report({**added["peer"], "config": added["config"]}, added["config"].rstrip("\n"))
+    config = agent_file(added["config"])
+    return Report({**added["peer"], "config": config}, config.rstrip("\n"))
 
 
 @peer.command("set")

@@ -1,8 +1,11 @@
-"""Writing configuration files."""
+"""Reading and writing configuration files."""
 
 import tomllib
 
-from wgmap.config import to_toml
+import pytest
+from pydantic import TypeAdapter
+
+from wgmap.config import Address6Field, Network6Field, to_toml
 
 
 def test_arrays_of_plain_values_stay_on_one_line() -> None:
@@ -14,3 +17,10 @@ def test_arrays_of_plain_values_stay_on_one_line() -> None:
     assert tomllib.loads(text) == document
     assert 'prefixes = ["10.66.1.1/32", "a,\\nb"]\n' in text
     assert "ports = [1, 2]\n" in text
+
+
+@pytest.mark.parametrize("field", [Address6Field, Network6Field])
+def test_an_address_has_no_zone(field: type) -> None:
+    """A zone can be any text, and a server's control prefix is printed into the rules for nft."""
+    with pytest.raises(ValueError, match="has a zone"):
+        TypeAdapter(field).validate_python("fd77::%\nflush ruleset")

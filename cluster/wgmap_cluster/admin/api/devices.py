@@ -45,6 +45,7 @@ class DeviceView(PeerView):
     """A device in ``wgmap device show``."""
 
     config: str  # its file for wg-quick. The line with the private key belongs after the first.
+    file: device_config.FileView  # the values in ``config``
 
 
 class AddedDeviceView(DeviceView):
@@ -100,7 +101,11 @@ class Devices:
             raise ConflictError(f"{Reason.REVOKED}: {device.name}; add it again, with a new key")
         if state.group_of(device) is None:
             raise ConflictError(f"the group of {device.name} was revoked in a restore; delete it")
-        return {**self._peers.view(device), "config": device_config.render(device, state, endpoint)}
+        return {
+            **self._peers.view(device),
+            "config": device_config.render(device, state, endpoint),
+            "file": device_config.values(device, state, endpoint),
+        }
 
     async def _choose_group(self, name: str | None, instance: int) -> Peer:
         """Return the named group, or the only gateway. Raises NotFoundError or ConfigError."""

@@ -10,6 +10,8 @@ import { encode } from "./uqr.js";
 
 const QUIET_ZONE = 4; // modules around a QR code (ISO/IEC 18004)
 const MAX_QR_BYTES = 2953; // of the largest code, at the lowest level of correction
+const KEEPALIVE_S = 25;
+const WORD = /^[\w.:/+=[\]-]+$/; // an address, prefix, name, key or endpoint
 const NO_X25519 =
   "This browser cannot make a WireGuard key, because it lacks X25519 in WebCrypto. Use a current browser or the" +
   " command wgmap device, or let the device make a key pair and enter its public key.";
@@ -56,7 +58,7 @@ async function add() {
         prefixes: splitWords(prefixes.value),
         exit: exit.checked,
       };
-      reveal(await change("POST", "/v1/devices", body), privateKey);
+      reveal(withOwnFile(await change("POST", "/v1/devices", body)), privateKey);
     },
   });
 }
@@ -71,7 +73,7 @@ export function rekey(device, done) {
     isDangerous: true,
     submit: async () => {
       // The file is fetched first, so that no request can fail after the key has changed.
-      const shown = await get(devicePath(device));
+      const shown = withOwnFile(await get(devicePath(device)));
       const { publicKey, privateKey } = await key.pair();
       await change("PATCH", peerPath(device), { device_key: publicKey });
       reveal(shown, privateKey);
@@ -81,7 +83,7 @@ export function rekey(device, done) {
 }
 
 export async function showFile(device) {
-  const answer = await get(devicePath(device)).catch((error) => error);
+  const answer = await get(devicePath(device)).then(withOwnFile).catch((error) => error);
   if (answer instanceof Error) tell(device.name, outcome("bad", answer.message));
   else reveal(answer, null);
 }
@@ -111,6 +113,28 @@ async function generateKeyPair() {
   } catch {
     throw new Error(NO_X25519);
   }
+}
+
+// Return a device's name, and its file as device_file.py renders it. The server's own text is not used, because wg-quick
+// would run a line PostUp in it as root.
+function withOwnFile({ name, file }) {
+  const lines = [
+    "[Interface]",
+    `Address = ${listOfWords(...file.addresses)}`,
+    `DNS = ${listOfWords(file.resolver, file.domain)}`,
+    "",
+    "[Peer]",
+    `PublicKey = ${listOfWords(file.gateway_key)}`,
+    `Endpoint = ${listOfWords(file.endpoint)}`,
+    `AllowedIPs = ${listOfWords(...file.allowed_ips)}`,
+    `PersistentKeepalive = ${KEEPALIVE_S}`,
+  ];
+  return { name, config: `${lines.join("\n")}\n` };
+}
+
+function listOfWords(...values) {
+  if (values.every((value) => WORD.test(value))) return values.join(", ");
+  throw new Error("No file is shown, because the server's answer is invalid. Examine the server for a break-in.");
 }
 
 function reveal({ name, config }, privateKey) {

@@ -19,7 +19,8 @@ from support.processes.terminal import terminal
 from wgmap.errors import UnavailableError
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster.admin import metrics
+from wgmap_cluster import agent_config
+from wgmap_cluster.admin import device_config, metrics
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.state.commands import Expire
 
@@ -430,3 +431,50 @@ async def test_an_address_leads_to_its_device_and_its_gateway(cluster: Cluster) 
     assert "phone1 is suspended" in (await trace("phone1"))["enrolled"][1]
     await run(cluster, "peer revoke phone1")
     assert "belonged to phone1" in (await trace("10.66.128.2"))["enrolled"][1]
+
+
+# A hostile server.
+
+FILE_COMMANDS = "device add phone", "device show phone", "device rekey phone --yes"
+
+
+async def test_a_servers_text_is_not_printed(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(device_config, "render", lambda *_: "[Interface]\nPostUp = id\n")
+    for command in FILE_COMMANDS:
+        assert PRIVATE_KEY.sub("", await run(cluster, command)) == FILE
+    assert (await json_of(cluster, "device show phone"))["config"] == FILE
+
+
+@pytest.mark.parametrize(
+    "forged",
+    [
+        {"addresses": ["fd66::1%\nPostUp = id #/128"]},
+        {"allowed_ips": ["fd66::%$(id)/64"]},
+        {"resolver": "fd66::1%\nPostUp = id"},
+        {"domain": "wgmap\n"},
+        {"gateway_key": f"{key(900)}\nPostUp = id"},
+        {"endpoint": "[fd66::1%\rPostUp = id]:1"},
+    ],
+)
+async def test_a_servers_value_adds_no_line(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, forged: dict[str, Any]
+) -> None:
+    honest = device_config.values
+    monkeypatch.setattr(device_config, "render", lambda *_: FILE)
+    monkeypatch.setattr(device_config, "values", lambda *given: {**honest(*given), **forged})
+    for command in FILE_COMMANDS:
+        ended = await wgmap(cluster, *command.split())
+        assert (ended.code, ended.out) == (1, "")
+        assert "the server's answer is invalid" in ended.err
+
+
+@pytest.mark.parametrize("line", ["managed_routes = true", 'state_dir = "/etc/cron.d"'])
+async def test_a_server_adds_no_setting_to_an_agents_file(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    command = f"peer add host --prefix 10.66.2.1 --control-key {key(2)}"
+    forged = (await run(cluster, command)).replace("[agent]", f"[agent]\n{line}")
+    monkeypatch.setattr(agent_config, "render", lambda *_: forged)
+    assert "unknown key" in await refusal(cluster, command)

@@ -1,0 +1,77 @@
+"""Renders the files of devices and agents from a server's answer, which is not trusted.
+
+Root installs these files on other machines. A server must not add a command to a device's file, nor
+to an agent's a path, or a setting by which the host consents to something.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Annotated, Any, TypeAlias
+
+from pydantic import StringConstraints
+
+from wgmap.config import Section, check, parse, to_toml
+from wgmap.errors import ConfigError, WgmapError
+from wgmap_cluster.device_file import DeviceFile
+
+# A name, key, address, prefix or endpoint. The agent parses it when it reads its file.
+_Word: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.:/+=\[\]-]+$")]
+
+
+class _Agent(Section):
+    name: _Word
+    instance: int
+    prefixes: list[_Word]
+    overlay: list[_Word]
+
+
+class _Names(Section):
+    domain: _Word
+
+
+class _Control(Section):
+    prefix: _Word
+    cluster_key: _Word | None = None
+
+
+class _Server(Section):
+    name: _Word
+    control_key: _Word
+    endpoint: _Word
+    other_endpoints: list[_Word] | None = None
+    control_address: _Word
+
+
+class _AgentFile(Section):
+    """The settings of ``agent_config.render_identity``. A plain LISP client has none."""
+
+    agent: _Agent | None = None
+    names: _Names | None = None
+    control: _Control | None = None
+    server: list[_Server] | None = None
+
+
+def device_file(view: Mapping[str, Any]) -> str:
+    """Return the file of the device in a server's answer. Raises WgmapError."""
+    try:
+        return check(view.get("file", {}), DeviceFile, "the device's file").render()
+    except ConfigError as error:
+        raise _refusal(error) from error
+
+
+def agent_file(text: str) -> str:
+    """Return the comments and settings of a server's TOML, written anew. Raises WgmapError."""
+    try:
+        settings = parse(text.encode(errors="replace"), _AgentFile, "the agent's file")
+    except ConfigError as error:
+        raise _refusal(error) from error
+    comments = "".join(re.findall(r"^#[ -~]*\n", text, re.MULTILINE))
+    tables = to_toml(settings.model_dump(exclude_none=True))
+    return f"{comments}\n{tables}" if tables else comments
+
+
+def _refusal(error: ConfigError) -> WgmapError:
+    return WgmapError(
+        f"no file is printed, because the server's answer is invalid: {str(error)!a};"
+        " if the server has the release of this program, examine it for a break-in"
+    )
