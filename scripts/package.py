@@ -1,8 +1,8 @@
 """Build the packages wgmap-agent and wgmap-server from a wheelhouse.
 
 Each package contains all its Python modules and uses the distribution's interpreter, so run this
-on the Debian or Ubuntu release that the packages are for, as packages.sh does. The units and
-firewall rules come from the templates of the Ansible collection, with the roles' default values.
+on the Debian or Ubuntu release that the packages are for, as packages.sh does. The units
+come from the templates of the Ansible collection, with the roles' default values.
 """
 
 import argparse
@@ -103,21 +103,18 @@ class PackageTree:
             self._write(f"usr/share/man/man8/{name}.8.gz", manual)
 
     def add_units(self) -> None:
-        """Add the daemon's unit, and the units of its firewall rules and of wireguard-go.
+        """Add the daemon's unit, and that of wireguard-go.
 
         Every file is named after the package, so that a machine can have both packages.
         """
         name = self._package.name
         self._render(f"{name}.service.j2", f"{UNITS}/{name}.service")
-        for helper in ("firewall", "wg@"):
-            self._render(f"{helper}.service.j2", f"{UNITS}/{name}-{helper}.service")
+        self._render("wg@.service.j2", f"{UNITS}/{name}-wg@.service")
         self._render("hardening.conf.j2", f"{UNITS}/{name}.service.d/10-hardening.conf")
-        self._render("daemon.conf.j2", f"{UNITS}/{name}.service.d/20-package.conf")
         self._render("wireguard-go.conf", f"{UNITS}/{name}-wg@.service.d/20-package.conf")
-        self._render("firewall.nft.j2", f"{self._library}/firewall.nft")
-        self._render("nftables.conf.j2", f"{UNITS}/nftables.service.d/20-{name}.conf")
         self._render("sysusers.conf.j2", f"usr/lib/sysusers.d/{name}.conf")
         if self._package.role == "agent":
+            self._render("daemon.conf.j2", f"{UNITS}/{name}.service.d/20-package.conf")
             self._render("guard.service.j2", f"{UNITS}/{name}-guard.service")
             self._render("dnsmasq.service.j2", f"{UNITS}/{name}-dns.service")
             gateway = f"{UNITS}/{name}-wg@wgm-gateway.service"
@@ -165,7 +162,9 @@ def variables(package: Package) -> dict[str, Any]:
             "agent_companion": {"config": "/etc/wgmap/dnsmasq.conf"},
         }
     tasks = yaml.safe_load((role / "tasks/configure.yml").read_text())
-    [common_arguments] = [task["vars"] for task in tasks if "common_open" in task.get("vars", {})]
+    [common_arguments] = [
+        task["vars"] for task in tasks if "common_interfaces" in task.get("vars", {})
+    ]
     evaluate = NativeEnvironment(undefined=StrictUndefined).from_string
     return {
         **yaml.safe_load((ROLES / "common/vars/main.yml").read_text()),
@@ -173,7 +172,6 @@ def variables(package: Package) -> dict[str, Any]:
         **{name: evaluate(str(value)).render(defaults) for name, value in common_arguments.items()},
         "ansible_managed": f"Part of the package {package.name}.",
         "common_bin": "/usr/bin",
-        "common_firewall_file": f"/usr/lib/{package.name}/firewall.nft",
         "common_systemd": OLDEST_SYSTEMD,
         "common_userspace": True,  # wireguard-go.conf skips the unit if the kernel has WireGuard.
         "package": package.name,

@@ -34,6 +34,7 @@ from wgmap_chaos.lab.namespace import socket_in
 pytestmark = pytest.mark.netns
 
 FORGED_KEY = bytes(range(32))
+ETH_P_IPV6 = 0x86DD
 IP_FREEBIND = 15  # linux/in.h; it requires no privilege
 # The tests share a lab, and each registration needs a greater nonce than its agent has reached.
 NONCES = itertools.count(1 << 40, 1 << 20)
@@ -142,15 +143,13 @@ def test_a_neighbour_that_forges_a_servers_address_cannot_push(lab: Lab) -> None
     push = encode(MapNotify(9, (forged_record(third.eids[0], neighbour.underlay[0]),)))
     macs = (mac(lab, neighbour), mac(lab, victim))
     forged = (server.control, LISP_PORT)
-    with socket_in(victim.netns, socket.AF_INET6) as witness:
-        # The control: Linux delivers such packets to a socket that is bound to an address only.
-        witness.bind((str(victim.control), LISP_PORT + 1))
-        aim = (victim.control, LISP_PORT + 1)
-        send_frame(neighbour.netns, neighbour.underlay_port, udp6_frame(macs, forged, aim, push))
-        assert select.select([witness], [], [], TIMEOUT_S)[0], "the forged frame reached the host"
-    target = (victim.control, LISP_PORT)
-    for _ in range(3):
-        send_frame(neighbour.netns, neighbour.underlay_port, udp6_frame(macs, forged, target, push))
+    frame = udp6_frame(macs, forged, (victim.control, LISP_PORT), push)
+    with socket_in(victim.netns, socket.AF_PACKET) as witness:
+        # The control: a packet socket gets the frame before the agent's rules do.
+        witness.bind((victim.underlay_port, ETH_P_IPV6))
+        witness.settimeout(TIMEOUT_S)
+        send_frame(neighbour.netns, neighbour.underlay_port, frame)
+        wait_until(lambda: witness.recv(2000).endswith(push), "the forged frame reaches the host")
     assert_refused(lab, victim, third)
 
 

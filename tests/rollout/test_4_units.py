@@ -15,7 +15,7 @@ SERVER = "wgmap-server.service"
 AGENT = "wgmap-agent.service"
 DAEMONS = [("ms1", SERVER), ("a1", AGENT)]
 INTERFACES = {"ms1": ("wgm-mesh", "wgm-ctl"), "a1": ("wgm-agent", "wgm-data")}
-OTHERS = [("a1", "wgmap-agent-wg@wgm-data.service"), ("ms1", "wgmap-server-firewall.service")]
+OTHERS = [("a1", "wgmap-agent-wg@wgm-data.service")]
 NEXT_KEY = "/var/lib/wgmap-agent/data-next.key"  # until it is in use
 EXPOSURE = 2.0  # of 10, as systemd-analyze rates
 WATCHDOG_S = 30
@@ -53,12 +53,6 @@ def test_an_agent_reaches_nothing_of_a_server_but_its_answers(fleet: Fleet) -> N
     reach = f"timeout 3 bash -c '</dev/tcp/{inside}/22'; echo $?"  # sshd listens everywhere
     assert fleet.on("ms1", reach) == "0"
     assert fleet.on("a1", reach) == TIMED_OUT
-    fleet.on("ms1", "systemctl stop wgmap-server-firewall")
-    try:
-        assert fleet.on("a1", reach) == TIMED_OUT, "the server has rules of its own"
-    finally:
-        fleet.on("ms1", "systemctl start wgmap-server-firewall")
-    assert fleet.on("a1", reach) == TIMED_OUT
     assert fleet.agent("a1")["registered"]
 
 
@@ -68,7 +62,7 @@ def test_the_rules_against_local_users_outlive_the_firewall_service(
 ) -> None:
     for verb in ("start", "reload", "restart", "stop"):  # each runs `flush ruleset`
         fleet.on(machine, f"systemctl {verb} nftables")
-        assert "skuid" in fleet.on(machine, "nft list ruleset"), verb
+        fleet.until(lambda: "skuid" in fleet.on(machine, "nft list ruleset"), f"rules after {verb}")
     fleet.settle()
 
 

@@ -63,7 +63,7 @@ def test_a_map_server_starts_from_its_package(fleet: Fleet) -> None:
     overlay = " ".join(f"--overlay {prefix}" for prefix in OVERLAY)
     fleet.on("ms1", f"wgmap-server init {overlay}")
     fleet.settle()
-    assert "skuid" in fleet.on("ms1", "nft list table inet wgmap-server")
+    assert "skuid" in fleet.on("ms1", "nft list table inet wgmap_ports")
 
 
 def test_a_host_joins_at_its_first_boot_with_cloud_init(fleet: Fleet) -> None:
@@ -152,7 +152,7 @@ def test_a_machine_has_both_packages_and_keeps_one_without_the_other(fleet: Flee
     fleet.on("a3", f"dpkg --purge {AGENT}")
     # The cluster is not "healthy", because it reports the earlier clone for a quarter of an hour.
     assert [entry["authoritative"] for entry in fleet.status("a3")["servers"]] == [True, True]
-    assert "skuid" in fleet.on("a3", "nft list table inet wgmap-server")
+    assert "skuid" in fleet.on("a3", "nft list table inet wgmap_ports")
     install(fleet, "a3", AGENT)
     invitation = fleet.on("a3", "wgmap invite a3 --replace")
     fleet.on("a3", f"echo {invitation} | wgmap-agent join")
@@ -163,7 +163,7 @@ def test_a_machine_has_both_packages_and_keeps_one_without_the_other(fleet: Flee
     fleet.on("ms1", "wgmap server remove a3")
     fleet.servers.remove("a3")
     fleet.on("a3", f"dpkg --purge {SERVER}")
-    assert "skuid" in fleet.on("a3", "nft list table inet wgmap-agent")
+    assert "skuid" in fleet.on("a3", "nft list ruleset")
     fleet.on("a3", "systemctl restart wgmap-agent")
     ping(fleet, "a3", eid("a1"))
 

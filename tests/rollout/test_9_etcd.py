@@ -60,7 +60,7 @@ def test_a_deployment_on_etcd_connects_the_agents(fleet: Fleet) -> None:
     assert fleet.status()["engine"] == "etcd"
     ping(fleet, "a1", "a2")
     assert not has_mesh(fleet, "ms1")
-    assert "wgm-mesh" not in fleet.on("ms1", "nft list table inet wgmap-server")
+    assert "wgm-mesh" not in fleet.on("ms1", "nft list table inet wgmap_ports")
     assert fleet.on("ms1", "stat -c '%U %a' /etc/wgmap/etcd/key.pem") == "wgmap-server 600"
     assert fleet.on("a1", CLIENT, check=False) == ""
     fetch = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).read().decode())"

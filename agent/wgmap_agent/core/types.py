@@ -222,10 +222,10 @@ class Kind(StrEnum):
     """
 
     WIREGUARD = "wireguard"  # Interface (of WireGuard) -> InterfaceEntry
+    FIREWALL = "firewall"  # name of a table of nftables -> its rules; before a link comes up
     LINK = "link"  # Interface -> MTU
     ADDRESS = "address"  # (Interface, IPNetwork of one address) -> True
     REDIRECT = "redirect"  # Interface -> True: its tc filter between the TUN and the data interface
-    FIREWALL = "firewall"  # name of a table of nftables -> its rules
     RULE = "rule"  # a policy rule, as the host part defines it -> True
     PEER = "peer"  # (Interface, PublicKey) -> PeerEntry
     ROUTE = "route"  # IPNetwork -> RouteEntry; a peer has a route only for a smaller MTU

@@ -47,6 +47,7 @@ from wgmap_agent.core.types import (
 )
 from wgmap_agent.host import membership, overlaps, routing
 from wgmap_agent.host.firewall import border, chains, exit_guard, masquerade
+from wgmap_agent.host.firewall.control import CONTROL_CHAINS, control_chains
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.kernel import Kernel
 from wgmap_agent.host.names import dns_listener
@@ -281,8 +282,7 @@ async def base_state(
     state[Kind.FIREWALL, kernel.firewall.name] = (
         chains.overlay_chains(config.data.interface, kernel.firewall.prefix_sets, speaks_for)
         + border.chains(host_border)
-        + chains.control_chain(config.control.interface)
-        + chains.fragment_chain(config.control.interface)
+        + control_chains(config, agent.control_address, [each.control_key for each in servers])
         + chains.tunnel_chain(kernel.names, *ports)
         + chains.message_chains(kernel.names, config.data.port, config.tun.mtu)
         + _twin(agent)
@@ -299,7 +299,7 @@ def _twin(agent: Identity) -> str:
     Other hosts do without, because an owned table breaks tools that save or list the ruleset.
     """
     has_role = agent.networks or agent.is_exit or agent.exit_node
-    return twinned(*border.BASE_CHAINS, "control") if has_role else ""
+    return twinned(*border.BASE_CHAINS, *CONTROL_CHAINS) if has_role else ""
 
 
 def _border(config: AgentConfig, agent: Identity, underlay: Underlay) -> border.Border:

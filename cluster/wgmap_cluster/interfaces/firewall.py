@@ -1,7 +1,8 @@
-"""The nftables rules of the control interface: a firewall, and the relay for hosts behind NAT.
+"""The nftables rules of a server: a firewall, and the relay for hosts behind NAT.
 
-The firewall admits only LISP, DNS and ICMPv6 from control tunnels. Without it, anybody with a
-control key could reach every port of this host, bypassing the host's own firewall.
+The firewall admits only LISP and DNS from control tunnels, Raft from the mesh, and pings. Without
+it, anybody with a control key could reach every port of this host, bypassing the host's own
+firewall, and any local user could speak as this server. docs/packet-filter.md has its table.
 
 The relay forwards WireGuard packets from one control tunnel into another, inside the kernel and
 without making the host a router. WireGuard's allowed IPs choose the outgoing tunnel. They also
@@ -18,12 +19,13 @@ from collections.abc import Container, Iterable, Mapping
 from contextlib import ExitStack, closing
 from typing import NamedTuple, NoReturn
 
-from wgmap.addresses import relay_prefix, relay_range
+from wgmap.addresses import host_prefix, relay_prefix, relay_range
 from wgmap.daemon.log import Log
 from wgmap.errors import WgmapError
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.nftables.inner_interface import InnerInterface
 from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftsets import Family
 from wgmap.net.nftables.syntax import base_chain
@@ -32,9 +34,10 @@ from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.setup import TunnelSpec, interface_index
 from wgmap_cluster.rate_limit import TENANT_SHARE
+from wgmap_cluster.state.prefixes import MESH_BITS
 
 CONTROL_TABLE = "wgmap_control"  # of the family netdev
-PORTS_TABLE = "wgmap_ports"  # of the family inet; it exists only for ``control.also_port``
+PORTS_TABLE = "wgmap_ports"  # of the family inet
 MAX_SENDERS = 262_144  # with a rate limit each; packets of further senders are not relayed
 # For a tenant that floods the responder: packets a second from all its hosts, and from each.
 THROTTLED_TENANT_RATE = 6000
@@ -48,8 +51,9 @@ _DESTINATION_BIT = 192
 _INSTANCE_BYTES = [
     f"@nh,{_SOURCE_BIT + bit},8 . @nh,{_DESTINATION_BIT + bit},8" for bit in (32, 40, 48, 56)
 ]
+_MAP_SERVICE = f"udp dport {{ {DNS_PORT}, {LISP_PORT} }}"
 _CONTROL_MODULES = "nf_tables, nft_fwd_netdev and nft_limit"
-_PORTS_MODULES = "nft_chain_nat, nft_fib_inet and nft_redir"
+_PORTS_MODULES = "nf_tables, and for control.also_port nft_chain_nat, nft_fib_inet and nft_redir"
 _LOG = Log("interfaces.firewall")
 
 
@@ -116,16 +120,33 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
         ip6 daddr != {spec.address} drop
         meta mark set ip6 saddr map @throttled jump throttle
         meta l4proto ipv6-icmp accept
-        udp dport {{ {DNS_PORT}, {LISP_PORT} }} accept
+        {_MAP_SERVICE} accept
         drop comment "also if another program changes the policy"
     }}
 """
 
 
-def _port_rules(control: ControlSection) -> str | None:
-    """Return the rules that lead a second port to the control interface, if there is one."""
+def _control_chains(control: ControlSection, spec: TunnelSpec) -> str:
+    """Return the chains that guard the control interface. Relayed packets do not pass them."""
+    networks = control.prefix, relay_range(spec.key.public)
+    interface = InnerInterface("control", spec.interface, [spec.address], networks)
+    return interface.chains([_MAP_SERVICE])
+
+
+def _mesh_chains(spec: TunnelSpec | None, raft_port: int) -> str:
+    """Return the chains that guard the mesh, if there is one."""
+    if spec is None:
+        return ""
+    network = host_prefix(spec.address).supernet(new_prefix=MESH_BITS[len(spec.address.packed)])
+    interface = InnerInterface("mesh", spec.interface, [spec.address], [network])
+    replies = f"tcp sport {raft_port} tcp flags & (syn | ack) != syn"  # They open no connection.
+    return interface.chains([f"tcp dport {raft_port}", replies])
+
+
+def _second_port_chain(control: ControlSection) -> str:
+    """Return the chain that leads a second port to the control interface, if there is one."""
     if not control.also_port:
-        return None
+        return ""
     redirect = f"fib daddr type local udp dport {control.also_port} redirect to :{control.port}"
     return base_chain("in", "prerouting", "dstnat", redirect, kind="nat")
 
@@ -154,10 +175,17 @@ async def throttle(tenants: Mapping[int, Iterable[bytes]], gateways: Container[b
 class Firewall:
     """Installs the rules, and restores them when another program changes or flushes them."""
 
-    def __init__(self, control: ControlSection, spec: TunnelSpec) -> None:
+    def __init__(
+        self, control: ControlSection, spec: TunnelSpec, mesh: TunnelSpec | None, raft_port: int
+    ) -> None:
         """Open the sockets. No table is changed yet. Raises NetworkError."""
         self._control = control
         self._spec = spec
+        self._port_rules = (
+            _control_chains(control, spec)
+            + _mesh_chains(mesh, raft_port)
+            + _second_port_chain(control)
+        )
         with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
             reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             self._keeper = stack.enter_context(closing(Keeper((CONTROL_TABLE, PORTS_TABLE))))
@@ -171,7 +199,7 @@ class Firewall:
         async with self._lock:
             rules = _control_rules(self._control, self._spec)
             await asyncio.to_thread(self._control_table.repair_rules, rules)
-            await asyncio.to_thread(self._ports_table.repair_rules, _port_rules(self._control))
+            await asyncio.to_thread(self._ports_table.repair_rules, self._port_rules)
 
     async def run(self) -> NoReturn:
         """Repair the rules as soon as they change, since without them agents reach every port."""

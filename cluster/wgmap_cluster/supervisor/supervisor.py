@@ -87,7 +87,8 @@ async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, rep
                 if control:
                     udp_sockets = [lisp_socket, *open_dns_sockets(control)]
                     sockets = [*udp_sockets, *open_probe_sockets(control)]
-                    firewall = Firewall(config.control, control)
+                    mesh = mesh_tunnel(config)
+                    firewall = Firewall(config.control, control, mesh, config.mesh.raft_port)
                     await firewall.apply()
                     background.append(maintain_interface(udp_sockets, control, network, firewall))
                 try:

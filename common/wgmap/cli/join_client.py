@@ -6,15 +6,18 @@ quick succession, so a dead server causes almost no delay. If a server has sever
 each attempt uses the next one to which this host has a route. If no server answers, they may all
 have been replaced, so the cluster is searched for at their endpoints (``wgmap.protocol.search``).
 If that gets no answer either, UDP may be blocked, and a host's further attempts also try TLS.
+
+Through the tunnel, the servers reach only the socket that waits for their answer.
 """
 
 import asyncio
 import dataclasses
 import random
+import re
 import socket
 import sys
 from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from ipaddress import ip_interface
 from itertools import chain, cycle
@@ -27,7 +30,11 @@ from wgmap.clock import now
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.messages import LISP_PORT
+from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.iproute import Network
+from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.nftables.inner_interface import InnerInterface
+from wgmap.net.nftables.text_rules import Rules
 from wgmap.net.resolver import Resolved, resolve
 from wgmap.net.udp import open_socket, source_towards
 from wgmap.protocol.joining import (
@@ -108,20 +115,38 @@ async def ask(
             key = random.choice(invitation.private_keys())  # noqa: S311  # the choice is no secret
             peers = tuple(_server_peers(invitation, resolved, attempt))
             async with AsyncExitStack() as stack:
+                table = stack.enter_context(_temporary_table(interface))
                 stack.push_async_callback(backend.remove, interface)
                 wireguard = await backend.open(interface)
                 stack.push_async_callback(wireguard.close)
-                await wireguard.configure(InterfaceConfig(key, peers=peers))
+                await wireguard.configure(InterfaceConfig(key))
                 await network.up(interface)
                 address = control_address(invitation.network, key.public)
                 await network.add_address(interface, ip_interface((address, 64)))
+                udp = stack.enter_context(open_socket(address, 0, interface))
+                inner = InnerInterface("join", interface, [address], [invitation.network])
+                table.write_rules(inner.chains([f"udp dport {udp.getsockname()[1]}"]))
+                await wireguard.configure(InterfaceConfig(peers=peers))
                 if tries_tls:
                     await stack.enter_async_context(_tls_links(wireguard, peers, resolved))
-                with closing(open_socket(address, 0, interface)) as udp:
-                    answer = await _exchange(udp, invitation, request, now() + timeout_s) or answer
+                answer = await _exchange(udp, invitation, request, now() + timeout_s) or answer
             if answer is not None and answer.status is not Status.UNAVAILABLE:
                 return answer
     raise UnavailableError(_no_answer_message(invitation) if answer is None else NO_QUORUM)
+
+
+@contextmanager
+def _temporary_table(interface: str) -> Iterator[Rules]:
+    """Yield the nftables table for a temporary interface, and remove it. Raises NetworkError."""
+    with named_errors("netlink, which needs the kernel module nf_tables"):
+        reader = Netlink(NETLINK_NETFILTER)
+    with closing(reader):
+        table = Rules("wgmap_join_" + re.sub(r"\W", "", interface), reader, "nf_tables")
+        try:
+            yield table
+        finally:
+            with suppress(NetworkError):  # It would hide the answer, or the first error.
+                table.write_rules(None)
 
 
 @asynccontextmanager

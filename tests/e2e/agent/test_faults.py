@@ -10,6 +10,8 @@ import pytest
 
 from support.flows import exchange
 from support.lanes import drill, slow
+from support.netns import paused
+from support.owned_twins import empty_twin_chain
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
 from support.signals import kill
@@ -18,6 +20,7 @@ from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, Eid, Locator, MapNotify, Record
 from wgmap.net import udp
 from wgmap_agent.core.settings import Settings
+from wgmap_agent.host.firewall.table import table_name
 
 pytestmark = pytest.mark.netns
 
@@ -77,12 +80,16 @@ async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) 
             sender = udp.open_socket(server.address, LISP_PORT)
         # Another socket on the same address shows that the datagram does reach the host.
         witness = receiver_in(a1, a1.control_address, LISP_PORT + 1)
-        with sender, witness:
+        assert a1.process is not None
+        table = table_name(a1.tun)
+        # The socket refuses it by itself, so the chain that would drop it first is emptied.
+        with sender, witness, paused(a1.process.pid):
+            a1.namespace.run("nft", f"flush chain inet {table} control_arrivals")
+            empty_twin_chain(a1.namespace, a1.process.pid, table, "control_arrivals")
             for port in (LISP_PORT, LISP_PORT + 1):
                 sender.sendto(forged_push("10.66.9.9/32"), (str(a1.control_address), port))
-            loop = asyncio.get_running_loop()
-            async with asyncio.timeout(TIMEOUT_S):
-                assert await loop.sock_recv(witness, 2000) == forged_push("10.66.9.9/32")
+            witness.settimeout(TIMEOUT_S)
+            assert witness.recv(2000) == forged_push("10.66.9.9/32")
         status = a1.status()
         assert status["peers"] == []
         for name in ("notification_received", "datagram_unknown_source"):

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from support.builders.tables import key, request
-from support.netns import Namespace, Netbed, netbed
+from support.netns import Namespace, Netbed, netbed, paused
 from support.processes.supervisor import Server
 from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
@@ -218,10 +218,12 @@ def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:
     assert "2001:db8::1" in site.agent_ns.ip("-6", "route", "get", site.address)
     with site.server_ns.entered():
         unbound = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-    with unbound:  # The kernel accepts such packets. Only binding to the interface keeps them out.
+    # Without the rules the kernel accepts such packets. Binding to the interface keeps them out.
+    with unbound, paused(site.server.process.pid):
+        site.server_ns.run("nft", "flush ruleset")
         unbound.bind((site.address, 4999))
         unbound.settimeout(TIMEOUT_S)
         site.forge(4999).close()
         assert unbound.recv(4096) == request("10.66.2.1/32")
-    with site.forge(4342) as forged, pytest.raises(TimeoutError):
-        forged.recv(4096)
+        with site.forge(4342) as forged, pytest.raises(TimeoutError):
+            forged.recv(4096)

@@ -15,7 +15,6 @@ from support.netns import Namespace, netbed, taken
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.net import rawport
-from wgmap.net.nftables.syntax import base_chain
 from wgmap.net.nftables.text_rules import twinned
 from wgmap_agent.core.types import Interface
 from wgmap_agent.host.dataport import DataPort
@@ -178,19 +177,3 @@ def test_a_tiny_first_fragment_does_not_evade_the_limits(link: Link) -> None:
             header = struct.pack("!BxHI", socket.IPPROTO_UDP, start + has_more, 1)  # RFC 8200, 4.5
             raw.sendto(header + datagram[start:end], (IPV6.host, 0))
         assert_next_message_is_honest(link, IPV6, port)
-
-
-def test_the_control_interface_takes_no_fragments_even_with_connection_tracking() -> None:
-    tracking = base_chain("tracking", "input", "filter", "ct state new accept")
-    with netbed("wn") as bed:
-        host, server = bed.namespace("h"), bed.namespace("s")
-        control, _ = bed.veth(host, server, [f"{IPV6.host}/64"], [f"{IPV6.neighbour}/64"])
-        with host.entered(), closing(Table("tun", "data")) as table:
-            table.write_rules(chains.fragment_chain(control) + tracking)
-        with (
-            bound(host, socket.AF_INET6, IPV6.host) as receiver,
-            bound(server, socket.AF_INET6, IPV6.neighbour) as sender,
-        ):
-            for data in (bytes(2000), b"whole"):
-                sender.sendto(data, receiver.getsockname())
-            assert receiver.recv(2000) == b"whole"

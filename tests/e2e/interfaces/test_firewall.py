@@ -31,7 +31,7 @@ from wgmap.net.iproute import Network
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.config import CONTROL_PORT, ControlSection
+from wgmap_cluster.config import CONTROL_PORT, RAFT_PORT, ControlSection
 from wgmap_cluster.interfaces.firewall import Firewall, throttle
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.supervisor import sockets as supervisor_sockets
@@ -120,9 +120,13 @@ class Site:
     async def firewall(self, control: ControlSection = CONTROL) -> Firewall:
         """Apply the firewall's rules."""
         with self.server.entered():  # The thread that runs nft inherits the namespace.
-            firewall = Firewall(control, self.spec)
+            firewall = Firewall(control, self.spec, None, RAFT_PORT)
             await firewall.apply()
         return firewall
+
+    def tables(self) -> set[str]:
+        """Return the text of each table, without counters. Their order depends on their age."""
+        return set(self.server.run("nft", "-s", "list", "ruleset").split("table "))
 
     def counted(self, name: str) -> tuple[int, int]:
         """Return packets and bytes that the rules have counted."""
@@ -275,7 +279,7 @@ async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
     monkeypatch.setattr(supervisor_sockets, "MIN_CHECK_INTERVAL_S", 3600.0)
     monkeypatch.setattr(supervisor_sockets, "MAX_CHECK_INTERVAL_S", 3600.0)
     firewall = await site.firewall()
-    wanted = site.server.run("nft", "-s", "list", "ruleset")
+    wanted = site.tables()
     saved = site.server.run("nft", "list", "ruleset")
     with site.server.entered():
         async with Network() as network, asyncio.TaskGroup() as tasks:
@@ -285,6 +289,7 @@ async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
             for change in (
                 "flush ruleset",
                 "flush ruleset",
+                "flush chain inet wgmap_ports control_users",
                 "flush chain netdev wgmap_control relay",
                 "add table netdev wgmap_control { flags dormant; }",
                 "add chain netdev wgmap_control in { policy accept; }",
@@ -292,7 +297,7 @@ async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
                 saved,  # An operator's saved rules must load, although they double ours.
             ):
                 subprocess.run(["nft", "-f", "-"], input=change, text=True, check=True)  # noqa: ASYNC221
-                await eventually(lambda: site.server.run("nft", "-s", "list", "ruleset") == wanted)
+                await eventually(lambda: site.tables() == wanted)
             keeping.cancel()
     firewall.close()
 
@@ -319,13 +324,13 @@ async def test_a_tunnel_reaches_no_other_address_of_the_server(site: Site) -> No
 
 async def test_a_recreated_interface_gets_the_rules_again(site: Site) -> None:
     firewall = await site.firewall()
-    wanted = site.server.run("nft", "-s", "list", "ruleset")
+    wanted = site.tables()
     with site.server.entered():
         await site.backend.remove(site.spec.interface)
         async with Network() as network:
             await (await ensure_interface(site.backend, network, site.spec)).close()
         await firewall.apply()
-    assert site.server.run("nft", "-s", "list", "ruleset") == wanted
+    assert site.tables() == wanted
     firewall.close()
 
 

@@ -11,10 +11,11 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
+from wgmap.net.nftables.inner_interface import BEFORE_DEFRAGMENTATION
 from wgmap.net.nftables.syntax import address_rules, base_chain, chain, interfaces
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.host.firewall import drops
-from wgmap_agent.host.firewall.chains import BEFORE_DEFRAGMENTATION, LAST_PRIORITY, LINK_SCOPE
+from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
 
 BASE_CHAINS = "arrivals", "users", "departures"
 DHCP_CLIENT_PORT = 68

@@ -33,7 +33,6 @@ _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours
 # After NAT and the chains of other programs, so that none of them sees or changes our mark.
 LAST_PRIORITY = 10_000
-BEFORE_DEFRAGMENTATION = -450  # Connection tracking stores fragments at the priority -400.
 # Packets to these never leave their link, even if the overlay is a default route.
 LINK_SCOPE = tuple(
     map(
@@ -74,25 +73,6 @@ def overlay_chains(
             *lookups[Kind.BLOCKED],
         )
     )
-
-
-def control_chain(control: str) -> str:
-    """Return the chain that forwards nothing into or out of the interface ``control``.
-
-    A masqueraded packet would reach the map servers from our control address, which is our proof
-    of identity. Relayed packets begin and end at this host, and do not pass this hook.
-    """
-    drops = f'iifname "{control}" drop', f'oifname "{control}" drop'
-    return base_chain("control", "forward", "filter", *drops)
-
-
-def fragment_chain(control: str) -> str:
-    """Return the chain that drops fragments from the interface ``control``.
-
-    The kernel has one store for those of all senders, so long messages come in parts instead.
-    """
-    drop = f'iifname "{control}" exthdr frag exists drop'
-    return base_chain("fragments", "prerouting", BEFORE_DEFRAGMENTATION, drop)
 
 
 def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: int) -> str:

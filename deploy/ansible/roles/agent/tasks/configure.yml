@@ -45,7 +45,7 @@
     group: root
     mode: "0644"
 
-- name: Write the shared units and firewall rules
+- name: Write the shared units
   ansible.builtin.include_role:
     name: wgmap.rollout.common
     tasks_from: units
@@ -53,4 +53,3 @@
     common_service: wgmap-agent
     common_user: "{{ agent_user }}"
     common_interfaces: "{{ agent_wireguard_interfaces }}"
-    common_open: "{{ {agent_control_interface: 'udp dport { 4342, 4344, ' ~ agent_data_port ~ ' }'} }}"

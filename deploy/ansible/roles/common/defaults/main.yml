@@ -15,6 +15,3 @@ common_control_prefix: fd77:676d:6170::/64
 
 # auto: the kernel's WireGuard where it has one. userspace: wireguard-go in units of its own.
 common_wireguard: auto
-
-# Rules of our own table for the control and mesh interfaces; nothing else is touched.
-common_firewall: true

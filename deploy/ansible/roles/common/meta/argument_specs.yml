@@ -33,10 +33,6 @@ argument_specs:
         default: auto
         choices: [auto, kernel, userspace]
         description: Which WireGuard is used.
-      common_firewall:
-        type: bool
-        default: true
-        description: Whether the control and mesh interfaces are closed but for our own ports.
   validate:
     short_description: The variables, before a host is touched.
     options: *options
@@ -59,10 +55,6 @@ argument_specs:
         elements: str
         required: true
         description: The WireGuard interfaces that it uses.
-      common_open:
-        type: dict
-        required: true
-        description: By interface, what is let in from it, as an expression of nftables.
   outdated:
     short_description: Know whether a service was started before its files were written.
     options:

@@ -10,7 +10,6 @@
     common_programs: "{{ common_programs }}"
     common_overlay: "{{ common_overlay }}"
     common_control_prefix: "{{ common_control_prefix }}"
-    common_firewall: "{{ common_firewall | bool }}"
 
 - name: Set the release's facts
   ansible.builtin.set_fact:

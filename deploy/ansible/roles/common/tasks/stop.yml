@@ -32,7 +32,5 @@
 - name: Remove the tables that outlive the daemons, as their tunnels do
   ansible.builtin.command:
     cmd: nft delete {{ item }}
-  loop: >-
-    {{ common_tables.stdout_lines | select('search', ' ' ~ common_daemon_tables[common_service])
-       + common_tables.stdout_lines | select('equalto', 'table inet ' ~ common_service) }}
+  loop: "{{ common_tables.stdout_lines | select('search', ' ' ~ common_daemon_tables[common_service]) }}"
   changed_when: true

@@ -10,10 +10,7 @@
     - /etc/systemd/system/{{ common_service }}.service
     - /etc/systemd/system/{{ common_service }}.service.d
     - /etc/systemd/system/{{ common_service }}-wg@.service
-    - /etc/systemd/system/{{ common_service }}-firewall.service
     - /etc/systemd/system/{{ common_service }}-guard.service
-    - /etc/systemd/system/nftables.service.d/20-{{ common_service }}.conf
-    - "{{ common_firewall_file }}"
     - "{{ common_config }}"
     - "{{ common_state_dir }}"
 

@@ -31,53 +31,6 @@
     group: root
     mode: "0644"
 
-- name: Write the firewall rules
-  ansible.builtin.template:
-    src: firewall.nft.j2
-    dest: "{{ common_firewall_file }}"
-    owner: root
-    group: root
-    mode: "0644"
-  register: common_firewall_rules
-  when: common_firewall | bool
-
-- name: Write the unit that loads the firewall rules
-  ansible.builtin.template:
-    src: firewall.service.j2
-    dest: /etc/systemd/system/{{ common_service }}-firewall.service
-    owner: root
-    group: root
-    mode: "0644"
-  register: common_firewall_unit
-  when: common_firewall | bool
-
-- name: Make the directory of the settings of nftables.service
-  ansible.builtin.file:
-    path: /etc/systemd/system/nftables.service.d
-    state: directory
-    owner: root
-    group: root
-    mode: "0755"
-  when: common_firewall | bool
-
-- name: Make nftables.service load the rules too
-  ansible.builtin.template:
-    src: nftables.conf.j2
-    dest: /etc/systemd/system/nftables.service.d/20-{{ common_service }}.conf
-    owner: root
-    group: root
-    mode: "0644"
-  when: common_firewall | bool
-
-- name: Load the firewall rules
-  ansible.builtin.systemd_service:
-    name: "{{ common_service }}-firewall.service"
-    daemon_reload: true
-    enabled: true
-    state: reloaded  # always: another program may have removed the rules
-  changed_when: common_firewall_rules is changed or common_firewall_unit is changed
-  when: common_firewall | bool and not ansible_check_mode
-
 - name: Start the interfaces' processes
   ansible.builtin.systemd_service:
     name: "{{ common_service }}-wg@{{ item }}.service"

@@ -11,8 +11,6 @@ common_shown: >-
 # A release is installed inside this unit.
 common_install_unit: wgmap-install.service
 
-common_firewall_file: /etc/wgmap/{{ common_service }}.nft
-
 # The units of wireguard-go create their sockets as members of this group.
 common_socket_group: wgmap-wg
 

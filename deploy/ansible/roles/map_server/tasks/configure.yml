@@ -22,7 +22,7 @@
     group: root
     mode: "0644"
 
-- name: Write the shared units and firewall rules
+- name: Write the shared units
   ansible.builtin.include_role:
     name: wgmap.rollout.common
     tasks_from: units
@@ -31,6 +31,3 @@
     common_user: "{{ map_server_user }}"
     common_interfaces: >-
       {{ ([] if map_server_etcd_endpoints else [map_server_mesh_interface]) + [map_server_control_interface] }}
-    common_open: >-
-      {{ dict([(map_server_control_interface, 'udp dport { 53, 4342 }')]
-              + ([] if map_server_etcd_endpoints else [(map_server_mesh_interface, 'tcp dport ' ~ map_server_raft_port)])) }}

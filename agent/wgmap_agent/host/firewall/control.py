@@ -1,0 +1,64 @@
+"""The chains about the control interface: the map servers reach only the agent's own ports.
+
+``wgmap.net.nftables.inner_interface`` has the rules that an agent shares with a server.
+"""
+
+from collections.abc import Collection
+from ipaddress import IPv6Address
+
+from wgmap.addresses import relay_address, relay_prefix
+from wgmap.lisp.messages import LISP_PORT
+from wgmap.net.nftables.inner_interface import InnerInterface, base_chain_names
+from wgmap.net.nftables.syntax import base_chain
+from wgmap.protocol.devices import GATEWAY_PORT
+from wgmap.protocol.dns import DNS_PORT
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.config import AgentConfig
+
+ANSWER_TIMEOUT_S = 30  # A port takes answers for this long after its last question.
+_LABEL = "control"
+CONTROL_CHAINS = base_chain_names(_LABEL)  # those that an owned twin can copy
+_SERVER_PORTS = f"{{ {DNS_PORT}, {LISP_PORT} }}"
+_WIREGUARD_DATA = "@th,64,32 0x04000000"  # message type 4, after the UDP header
+
+
+def control_chains(
+    config: AgentConfig, address: IPv6Address, server_keys: Collection[PublicKey]
+) -> str:
+    """Return the chains for an agent with this control address, and servers with these keys."""
+    name = config.control.interface
+    prefix = config.control.prefix
+    instance = config.agent.instance
+    relay_addresses = [relay_address(key, address, instance) for key in server_keys]
+    relay_prefixes = [relay_prefix(key, instance) for key in server_keys]
+    interface = InnerInterface(_LABEL, name, (address, *relay_addresses), (prefix, *relay_prefixes))
+
+    own_ports = f"{{ {LISP_PORT}, {GATEWAY_PORT} }}" if config.gateway.key_file else str(LISP_PORT)
+    from_server = f"ip6 saddr {prefix} ip6 daddr {address}"
+    relayed = f"ip6 saddr != {prefix} ip6 daddr != {prefix}"
+    admitted = (
+        f"{from_server} udp dport {own_ports}",
+        f"{from_server} udp sport {_SERVER_PORTS}",  # ``_answer_chains`` checks the other port.
+        f"{relayed} udp dport {config.data.port}",
+    )
+    # The kernel's WireGuard leaves an encrypted packet with the socket of the application, so
+    # relayed data belongs to any user. It proves no identity.
+    relayed_data = f"{relayed} udp sport {config.data.port} {_WIREGUARD_DATA}"
+    return interface.chains(admitted, [relayed_data]) + _answer_chains(name, address, own_ports)
+
+
+def _answer_chains(name: str, address: IPv6Address, own_ports: str) -> str:
+    """Return the chains that open a port besides ``own_ports`` only if it has asked a server.
+
+    The kernel chooses the ports of the DNS forwarders, so that no user can take them first. The
+    question of another user is dropped before the hook ``postrouting``, and opens nothing.
+    """
+    options = f"size 65536; flags dynamic, timeout; timeout {ANSWER_TIMEOUT_S}s"
+    question = f'oifname "{name}" udp sport != {own_ports} udp dport {_SERVER_PORTS}'
+    answer = f'iifname "{name}" ip6 daddr {address} udp dport != {own_ports}'
+    remember = f"ip6 saddr {address} {question} update @askers {{ udp sport }}"
+    return (
+        f"set askers {{ type inet_service; {options}; }}\n"
+        + base_chain("control_questions", "postrouting", "filter", remember)
+        + base_chain("control_answers", "input", "filter", f"{answer} udp dport != @askers drop")
+    )
