@@ -19,7 +19,7 @@ from dns.edns import ECSOption
 
 from support.builders.policies import rule
 from support.connections import Outcome, attempt, listening, never_limit_icmp, open_socket
-from support.lab import Lab, running_lab
+from support.lab import Lab, program, running_lab
 from support.netns import Namespace
 from support.signals import kill
 from support.waiting import TIME_SCALE, TIMEOUT_S, wait_until
@@ -172,6 +172,36 @@ def test_only_what_a_rule_allows_arrives(site: Site, delay_ms: int) -> None:
                 case = client.name, server.name, service, family
                 assert outcome(client, server, service, family) is expected, case
     assert site.status()["counters"]["packet_denied"] > 0
+
+
+def close_tunnel(site: Site) -> None:
+    """Close the tunnel between the gateway and the host at both ends, as silence does."""
+    for name, other in (("a1", "a3"), ("a3", "a1")):
+        agent = site.lab.agent(name)
+        forget = "--socket", str(agent.socket), "forget", str(site.lab.agent(other).eids[0])
+        site.lab.run(agent.netns, program("wgmap-agent"), *forget)
+
+
+@pytest.mark.parametrize("first", [0, 1], ids=["client", "server"])
+def test_either_end_speaks_first_after_the_tunnel(site: Site, first: int) -> None:
+    for case in ((site.phone, site.server, 80), (site.server, site.phone, 22)):
+        with connection(*case) as ends:
+            close_tunnel(site)
+            assert_flows(ends[first], ends[1 - first])
+
+
+def test_a_right_that_ended_after_the_tunnel_carries_nothing(site: Site) -> None:
+    with connection(site.phone, site.server, 80) as ends:
+        close_tunnel(site)
+        site.apply(OTHER_RULES)
+        try:
+            ends[1].send(b"x")
+            host = site.lab.agent("a3")
+            wait_until(lambda: site.lab.agent_status(host)["peers"], "the host finds the gateway")
+            assert_cut(ends)
+        finally:
+            site.apply(WEB + OTHER_RULES)
+            site.lab.settle()
 
 
 @pytest.mark.parametrize("family", [0, 1])

@@ -12,6 +12,7 @@ from support.sim.agents.host import DATA_PORT, TTL_MINUTES, Host
 from support.sim.agents.lab import Lab
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import NOTIFIES, Eid, Locator, MapRegister, Record
+from wgmap_agent.core.packet import Header
 from wgmap_cluster.state.commands import Done, Register, decode
 
 WIDE = rule("database", "web", "db", "tcp/22", "tcp/5432")
@@ -57,6 +58,23 @@ def test_a_first_contact_takes_no_extra_round_trip(delay: float) -> None:
     assert lab.time_ping(web, db) == pytest.approx(4 * delay, abs=1e-6)
     assert grants(db, web) == "tcp/22 tcp/5432"
     assert grants(web, db) == "tcp/22,reply tcp/5432,reply"
+
+
+@pytest.mark.parametrize(
+    ("policy", "expected"), [(NARROW, "tcp/5432"), ("", "")], ids=["narrowed", "denied"]
+)
+def test_an_answer_after_hours_fetches_the_present_grants(
+    delay: float, policy: str, expected: str
+) -> None:
+    lab, web, db = connected(delay)
+    lab.run(2 * 3600)
+    assert (grants(db, web), grants(web, db)) == ("", "")
+    apply(lab, policy)
+    lab.run(IN_FORCE_S)
+    db.call(db.agent.on_dropped_answers, [Header(db.eid, web.eid)])
+    lab.run(IN_FORCE_S)
+    assert grants(db, web) == expected
+    assert grants(web, db).removesuffix(",reply") == expected
 
 
 def test_without_a_policy_no_filter_is_needed(delay: float) -> None:

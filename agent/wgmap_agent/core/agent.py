@@ -222,6 +222,15 @@ class Agent:
             if not (self._lookups.start(now, prefix, nonce) or self._lookups.is_pending(prefix)):
                 self._reject(now, self._flows.give_up(next_hop), Refusal.UNREACHABLE)
 
+    def on_dropped_answers(self, now: float, answers: Iterable[ip.Header]) -> None:
+        """Look up the clients of connections that have outlived their tunnel, and so its grants."""
+        for _, client in answers:
+            if self._tunnels.by_address(client) or self._lookups.cached_refusal(client):
+                continue
+            if is_within(client, self.identity.overlay):
+                nonce = self._nonces.issue(now, Purpose.CONTACT)
+                self._lookups.start(now, host_prefix(client), nonce)
+
     def on_peer_message(self, now: float, source: Endpoint, data: bytes) -> None:
         """Process a datagram on the data port that is not WireGuard's.
 

@@ -22,7 +22,7 @@ from wgmap.errors import UnavailableError
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
-from wgmap.net.nflog import Logged, PacketLog
+from wgmap.net.nflog import Logged, PacketLog, group_of
 from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftrules import Hook
 from wgmap.net.nftables.twin_tables import TwinTables
@@ -57,7 +57,7 @@ def layout_of(
 ) -> Layout:
     """Return the layout for a device interface. Its names differ from those of other agents."""
     digest = zlib.crc32(interface.encode())
-    return Layout(interface, f"wgm-p{digest:08x}", digest & 0xFFFF, overlay, pools)
+    return Layout(interface, f"wgm-p{digest:08x}", group_of(interface), overlay, pools)
 
 
 def remove_tables(interface: str) -> None:
@@ -251,8 +251,8 @@ class PairFilter:
             self._path_error = None
 
     def _open_path(self) -> None:
-        packet_log = PacketLog(self._layout.log_group, MAX_PACKET_BYTES)
-        self._resources.enter_context(packet_log)
+        packet_log = self._resources.enter_context(PacketLog())
+        packet_log.subscribe(self._layout.log_group, MAX_PACKET_BYTES)
         self._tun = self._resources.enter_context(Tun(self._layout.tun, persistent=False))
         loop = asyncio.get_running_loop()
         loop.add_reader(packet_log, self._read, packet_log)

@@ -197,6 +197,9 @@ class Loop:
         readers = Readers(upkeep.is_busy)  # A move or a failover waits for that work.
         read_remote = partial(self._read, is_remote=True)
         readers.add(self.tun, partial(self._read, self.tun.take, agent.on_packet))
+        access = self._kernel.firewall.access
+        read_answers = partial(self._read, access.take_answers, agent.on_dropped_answers)
+        readers.add(access.answers, read_answers)
         servers = self._server_inbox
         readers.add(servers, partial(read_remote, servers.take, self._on_message))
         for inbox in self._data_inboxes:

@@ -5,6 +5,7 @@ Constants have the names of linux/netfilter/nfnetlink_log.h.
 
 import socket
 import struct
+import zlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -37,24 +38,34 @@ class Logged(NamedTuple):
     packet: bytes  # from the IP header on; a checksum that was left to the device is incomplete
 
 
+def group_of(interface: str) -> int:
+    """Return the group for the filter of an interface. Several agents may share a namespace."""
+    return zlib.crc32(interface.encode()) & 0xFFFF
+
+
 class PacketLog(socket.socket):
     """The only reader of a group, in the calling thread's network namespace."""
 
-    def __init__(self, group: int, max_bytes: int) -> None:
+    def __init__(self) -> None:
+        """Open the socket, which stays empty until ``subscribe``. Raises NetworkError."""
+        with named_errors("netlink, which needs the kernel module nfnetlink"):
+            kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+            super().__init__(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
+            set_receive_buffer(self, RECEIVE_BUFFER_BYTES)
+        self.is_subscribed = False
+
+    def subscribe(self, group: int, max_bytes: int) -> None:
         """Bind to a group. Packets are cut to ``max_bytes``. Raises NetworkError."""
         operation = f"log group {group}, which needs the kernel module nfnetlink_log"
         with named_errors(operation):
-            super().__init__(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
-            set_receive_buffer(self, RECEIVE_BUFFER_BYTES)
-            self.send(_bind_request(group, max_bytes))
+            self.send(_bind_request(group, max_bytes))  # The kernel answers within this call.
             code = None
             while code is None:  # Packets can precede the acknowledgement.
                 *_, last = netlink.parse_frames(self.recv(RECEIVE_BYTES))
                 code = last.error_code()
         if code:
-            self.close()
             raise NetworkError(operation, code)
-        self.setblocking(False)
+        self.is_subscribed = True
 
     def take(self) -> Iterator[Logged]:
         """Yield the packets of one datagram.

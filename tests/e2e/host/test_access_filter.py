@@ -22,7 +22,7 @@ from support.netns import Namespace, netbed
 from support.properties.policy import ModelPeer, ModelPolicy, random_peer, random_policy
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import IPAddress, IPNetwork
-from wgmap_agent.host.firewall.access_filter import MAX_UNUSED_SETS, AccessFilter
+from wgmap_agent.host.firewall.access_filter import ANSWERS_PER_S, MAX_UNUSED_SETS, AccessFilter
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
 
@@ -298,3 +298,30 @@ def test_a_late_answer_does_not_turn_a_connection_around(link: Link) -> None:
         client.sendto(b"forbidden", (destination, 52))
         select.select([server], [], [], SILENCE_S)
         assert drain(server) == []
+
+
+@pytest.mark.parametrize("family", [0, 1])
+def test_an_answer_without_a_tunnel_is_reported_and_not_sent(link: Link, family: int) -> None:
+    own = RECEIVER.own[family]
+    peer = SENDERS[0].own[family]
+    grants = {ip_network(peer): "udp/53"}
+    flood = 200 * ANSWERS_PER_S
+    link.tables.write(grants, OWN_PREFIXES)
+    with (
+        open_socket(link.host.name, str(own), "udp") as server,
+        open_socket(link.peers.name, str(own), "udp") as client,
+    ):
+        server.bind((str(own), 53))
+        client.bind((str(peer), 0))
+        client.sendto(b"request", server.getsockname())
+        wait_until(lambda: drain(server), "the request arrives")
+        link.tables.write({}, OWN_PREFIXES)
+        for _ in range(flood):
+            with suppress(PermissionError):
+                server.sendto(b"unjudged", client.getsockname())
+        assert link.tables.take_answers() == [(own, peer)]
+        assert len(drain(link.tables.answers)) < flood / 2
+        assert link.tables.is_intact()
+        link.tables.update(grants, grants)
+        server.sendto(b"judged", client.getsockname())
+        assert wait_until(lambda: drain(client), "an answer arrives") == [b"judged"]

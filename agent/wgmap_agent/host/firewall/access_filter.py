@@ -6,8 +6,14 @@ open connections::
 
     inbound:      jump sources, or for a reply, responders; ICMP errors pass; reject the rest
     outbound:     our connections pass;  jump sources;      ICMP errors pass; drop the rest
-    sources:      longest prefix first: the peer is in @SET: goto the chain of its grants
+    sources:      longest prefix first: the peer is in @SET: goto the chain of its grants;
+                  for our answer to any other peer, goto no_tunnel
     responders:   the same, to the chain of its grants to reply
+    no_tunnel:    copy the addresses to the agent;  drop
+
+Grants end with their tunnel, but an idle connection lasts longer. Our next answer then only makes
+the agent look the peer up, and the new grants judge its retransmission. The packet itself must not
+reach the agent, which would send it early, past this filter.
 
 Replies need grants because a peer can turn a connection around. Conntrack forgets one after a
 timeout, or a reset that we have dropped, and takes our server's next packet for a new one of ours.
@@ -20,24 +26,36 @@ grants of the peers it adopts.
 import errno
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from hashlib import sha256
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
 from wgmap.net.errors import NetworkError, suppress_errno
+from wgmap.net.nflog import PacketLog, group_of
 from wgmap.net.nftables import nftrules, nftsets
-from wgmap.net.nftables.nftrules import ACCEPT, DROP, Hook, State, new_rule
+from wgmap.net.nftables.nftmaps import Meter
+from wgmap.net.nftables.nftrules import ACCEPT, DROP, End, Hook, State, new_rule
 from wgmap.net.nftables.nftsets import Element, Message, PrefixSet
 from wgmap.net.nftables.twin_tables import COUNT_DENIED, TwinTables
 from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, Grant, Service, parse_grants
+from wgmap_agent.core.packet import IPV6_HEADER_BYTES, Header, read_addresses
 from wgmap_agent.core.prefixes import is_covered, is_inside
 
-REQUIREMENTS = "Linux 5.13, and the kernel modules nft_ct and nft_reject_inet"
+REQUIREMENTS = (
+    "Linux 5.13, and the kernel modules nfnetlink_log, nft_ct, nft_fib_inet, nft_limit, nft_log"
+    " and nft_reject_inet"
+)
 MAX_UNUSED_SETS = 32  # Each costs every packet a lookup, so the tables are then written anew.
 # The label of a device's connection that a gateway has taken over from another. The gateway's own
 # filter judges those, and knows which end is the client.
 PICKED_UP = 120
 BEFORE_DNAT = -110  # Connections are tracked at -200, and their destinations change at -100.
+# Answers to one address without a tunnel that the agent hears of. A stream to a peer that has lost
+# its rights must not crowd out the others.
+ANSWERS_PER_S = 5
+_METERS = [Meter(f"clients{version}", version, size=65_535, timeout_s=2) for version in (4, 6)]
+_NO_TUNNEL = "no_tunnel"
 _SOURCES = "sources"
 _RESPONDERS = "responders"
 _REPLIES = "_replies"  # the suffix of the chain with the grants to reply
@@ -56,6 +74,10 @@ class AccessFilter(TwinTables):
     def __init__(self, name: str, interface: str) -> None:
         """Open the sockets. ``interface`` is the data interface. No table is changed yet."""
         super().__init__(name)
+        with ExitStack() as stack:
+            stack.callback(self.close)
+            self.answers = stack.enter_context(PacketLog())  # readable if ``take_answers`` has any
+            self.close = stack.pop_all().close
         self._interface = interface
         self._pools: Collection[IPNetwork] = ()
         self._own_prefixes: Collection[IPNetwork] = ()
@@ -73,6 +95,13 @@ class AccessFilter(TwinTables):
             words[rule.chain.removesuffix(_REPLIES)].add(rule.comment)
         grants = {prefix: " ".join(sorted(words[chain])) for prefix, chain in chains.items()}
         return grants if rules else None
+
+    def take_answers(self) -> list[Header]:
+        """Return the addresses of the next answers that were dropped for want of a tunnel.
+
+        Raises BlockingIOError if there are none, and OSError after an overflow.
+        """
+        return [read_addresses(logged.packet) for logged in self.answers.take() if logged.packet]
 
     def is_intact(self) -> bool:
         """Return whether the lasting table equals the owned one. It may run in another thread."""
@@ -106,6 +135,8 @@ class AccessFilter(TwinTables):
 
         ``pools`` are those of ``own_prefixes`` in which a gateway has its devices.
         """
+        if not self.answers.is_subscribed:
+            self.answers.subscribe(group_of(self._interface), IPV6_HEADER_BYTES)
         self._pools = pools
         self._own_prefixes = own_prefixes
         self._chains = {}
@@ -140,6 +171,8 @@ class AccessFilter(TwinTables):
                 yield new_rule(chain, nftrules.has_label(PICKED_UP) + ACCEPT)
         yield nftrules.new_chain(_SOURCES)
         yield nftrules.new_chain(_RESPONDERS)
+        yield from self._no_tunnel_chain()
+        yield from self._dispatch()
         yield new_rule("inbound", nftrules.IS_ORIGINAL + nftrules.jump(_SOURCES))
         yield new_rule("inbound", nftrules.IS_REPLY + nftrules.jump(_RESPONDERS))
         is_picked_up = nftrules.has_state(State.NEW) + nftrules.is_tcp_without_syn()
@@ -155,6 +188,14 @@ class AccessFilter(TwinTables):
         yield new_rule("inbound", is_tracked + nftrules.PROHIBIT)
         yield new_rule("inbound", DROP)
         yield new_rule("outbound", DROP)
+
+    def _no_tunnel_chain(self) -> Iterator[Message]:
+        yield nftrules.new_chain(_NO_TUNNEL)
+        for meter in _METERS:
+            yield meter.create()
+            client = nftrules.load_ends(meter.version, [End.SOURCE])
+            yield new_rule(_NO_TUNNEL, client + meter.is_over(ANSWERS_PER_S, ANSWERS_PER_S) + DROP)
+        yield new_rule(_NO_TUNNEL, nftrules.log(group_of(self._interface), _NO_TUNNEL) + DROP)
 
     def _changes(
         self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]
@@ -207,6 +248,8 @@ class AccessFilter(TwinTables):
             yield new_rule(_SOURCES, nftrules.opened_from_set(prefix_set) + nftrules.goto(chain))
             is_responder = nftrules.answered_from_set(prefix_set)
             yield new_rule(_RESPONDERS, is_responder + nftrules.goto(chain + _REPLIES))
+        is_answer = nftrules.IS_REPLY + nftrules.has_state(State.ESTABLISHED)
+        yield new_rule(_SOURCES, is_answer + nftrules.goto(_NO_TUNNEL))
 
 
 def _chain_name(grants: str) -> str:
