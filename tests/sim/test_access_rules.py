@@ -13,6 +13,7 @@ from support.sim.agents.lab import Lab
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import NOTIFIES, Eid, Locator, MapRegister, Record
 from wgmap_agent.core.packet import Header
+from wgmap_agent.core.settings import Settings
 from wgmap_cluster.state.commands import Done, Register, decode
 
 WIDE = rule("database", "web", "db", "tcp/22", "tcp/5432")
@@ -63,11 +64,11 @@ def test_a_first_contact_takes_no_extra_round_trip(delay: float) -> None:
 @pytest.mark.parametrize(
     ("policy", "expected"), [(NARROW, "tcp/5432"), ("", "")], ids=["narrowed", "denied"]
 )
-def test_an_answer_after_hours_fetches_the_present_grants(
+def test_an_answer_after_the_tunnel_fetches_the_present_grants(
     delay: float, policy: str, expected: str
 ) -> None:
     lab, web, db = connected(delay)
-    lab.run(2 * 3600)
+    lab.run(Settings().idle_timeout_s + 300)
     assert (grants(db, web), grants(web, db)) == ("", "")
     apply(lab, policy)
     lab.run(IN_FORCE_S)

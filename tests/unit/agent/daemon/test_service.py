@@ -224,6 +224,7 @@ class NoInterfaces(Loop):
         self._open_inboxes(stack)
         self._kernel = MagicMock(events=(), apply=AsyncMock(), read=AsyncMock(return_value={}))
         self._kernel.firewall.read_elements = State
+        self._kernel.firewall.access.answers = stack.enter_context(NoTun(""))
         empty_host = AsyncMock(return_value=(desired.Underlay((), {}, 0), State()))
         self._upkeep = Upkeep(self, self._config, self._kernel, Saved(), empty_host, self._on_role)
         context = Context(Settings(), random.Random(1), EPOCH)
