@@ -49,7 +49,7 @@ from wgmap.protocol.dns import DNS_PORT
 from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, MAX_PORT, Grant, parse_grants
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway.pairs import PACKET_BURST, PACKETS_PER_S, Pair
-from wgmap_agent.host.firewall.access_filter import BEFORE_DNAT, PICKED_UP
+from wgmap_agent.host.firewall.access_filter import BEFORE_DNAT, PICKED_UP, routed_chain, verdict_of
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY
 
 # The lowest port that Linux and Android give to clients. Apple and Windows begin at 49152.
@@ -205,8 +205,9 @@ class PairTables(TwinTables):
         yield new_rule(chain, nftrules.CLEAR_PRIORITY)
         for orientation in (_STRAIGHT, _BACKWARDS):
             for grant in parse_grants(text):
+                verdict = verdict_of(grant, f"{orientation.name}_routed")
                 for match in _matches(grant, orientation):
-                    yield new_rule(chain, match + ACCEPT, comment=str(grant))
+                    yield new_rule(chain, match + verdict, comment=str(grant))
         for match in _IS_ERROR if text else ():
             yield new_rule(chain, match + ACCEPT)
         yield from _CHAINS.add(number, chain)
@@ -288,6 +289,7 @@ class PairTables(TwinTables):
         from_source = FROM_CLIENT if client is End.SOURCE else FROM_SERVER
         from_destination = FROM_SERVER if client is End.SOURCE else FROM_CLIENT
         group = self._layout.log_group
+        yield from routed_chain(f"{name}_routed", server)
         yield from _chain(
             unknown,
             jump("throttle"),

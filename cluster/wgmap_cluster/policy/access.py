@@ -13,10 +13,11 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
 from wgmap.internet import NON_PUBLIC
-from wgmap.protocol.grants import EVERYTHING, MAX_GRANTS, Grant, Service
+from wgmap.protocol.grants import EVERYTHING, MAX_GRANTS, NOTHING, Grant, Service
 from wgmap_cluster.policy.rules import ANY_TAG, OWN, Rule, RuleSet, Selector
 from wgmap_cluster.state.peer_spec import MAX_TAGS, PeerSpec
 from wgmap_cluster.state.prefixes import covers, is_covered, is_host, overlaps
@@ -117,6 +118,9 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
     inbound: tuple[Flow, ...] = ()  # that the peer may open at the agent
     outbound: tuple[Flow, ...] = ()  # that the agent may open at the peer
     is_unrestricted: bool = False  # There is no policy.
+    # If the peer is a gateway: its pools, and the verdict about it without its devices.
+    pools: tuple[bytes, ...] = ()
+    without_devices: "Verdict | None" = None
 
     @property
     def fingerprint(self) -> int:
@@ -130,8 +134,21 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
         """
         if self.is_unrestricted:
             return EVERYTHING
-        is_own = is_host(prefix) and prefix in spec.prefixes
-        is_routed = any(not is_host(own) and covers(own, prefix) for own in spec.prefixes)
+        if self.without_devices is None:
+            return self._grants_among(prefix, spec.prefixes)
+        narrowest = max((own for own in spec.prefixes if covers(own, prefix)), default=None)
+        if narrowest in self.pools:
+            return self._grants_among(prefix, spec.prefixes)
+        others = tuple(own for own in spec.prefixes if own not in self.pools)
+        grants = self.without_devices.grants(prefix, replace(spec, prefixes=others))
+        around = (pool for pool in self.pools if covers(pool, prefix))
+        if grants is None and any(self._grants_among(pool, spec.prefixes) for pool in around):
+            return NOTHING  # Without a record, a LAN would get the grants of the pool around it.
+        return grants
+
+    def _grants_among(self, prefix: bytes, enrolled: tuple[bytes, ...]) -> str | None:
+        is_own = is_host(prefix) and prefix in enrolled
+        is_routed = any(not is_host(own) and covers(own, prefix) for own in enrolled)
         if not is_routed:
             return self._own_grants if is_own else None
         first, last = _span(prefix)

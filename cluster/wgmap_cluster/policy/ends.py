@@ -3,7 +3,8 @@
 from itertools import product
 from typing import NamedTuple, Self
 
-from wgmap.protocol.grants import Service
+from wgmap.addresses import IPNetwork, prefix_from_bytes
+from wgmap.protocol.grants import Grant
 from wgmap_cluster.policy.access import Access, Flow, has_public_addresses, networks_of
 from wgmap_cluster.policy.groups import judged_spec
 from wgmap_cluster.policy.rules import OWN
@@ -34,6 +35,10 @@ class End(NamedTuple):
         is_routed = self.address and prefixes.is_covered(self.address, networks_of(self.spec))
         return [part for part, applies in ((OWN, is_own), (self.address, is_routed)) if applies]
 
+    def is_shielded_from(self, part: bytes) -> bool:
+        """Return whether this is a router's own address, and ``part`` a network around it."""
+        return self.address in self.spec.prefixes and part not in (OWN, self.address)
+
 
 def peer_with(state: State, place: Place) -> Peer | None:
     """Return the device or other peer that has an address. A pool's free addresses have none."""
@@ -44,12 +49,24 @@ def peer_with(state: State, place: Place) -> Peer | None:
     return None if peer is None or enrolled in peer.spec.pools else peer
 
 
-def allowed_services(access: Access, source: End, destination: End) -> set[Service]:
-    """Return the services that one end may open at another."""
+def allowed_grants(access: Access, source: End, destination: End) -> set[Grant]:
+    """Return the services that one end may open at another.
+
+    A grant from a rule for a network has the default route as its destination. The gateway then
+    leaves out its own addresses, which no server knows.
+    """
     flows = access.flows(access.party(source.spec), access.party(destination.spec))
     pairs = list(product(source.parts(), destination.parts()))
     return {
-        flow.service
+        Grant(flow.service, None, _any_network(flow.destination))
         for flow in flows
         if any(flow.covers(Flow(flow.service, *pair)) for pair in pairs)
+        if not destination.is_shielded_from(flow.destination)
     }
+
+
+def _any_network(part: bytes) -> IPNetwork | None:
+    """Return the default route for a network. Pairs with equal grants share a gateway's chain."""
+    if part == OWN or prefixes.is_host(part):
+        return None
+    return prefix_from_bytes(part).supernet(new_prefix=0)

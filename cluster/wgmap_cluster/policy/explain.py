@@ -36,6 +36,8 @@ def explain(access: Access, source: End, destination: End, service: Service | No
     enforced = access.flows(*parties)
 
     def allows(flow: Flow) -> bool:
+        if destination.is_shielded_from(flow.destination):
+            return False
         return any(flow.covers(Flow(service or flow.service, *pair)) for pair in ends)
 
     allowing = set(filter(allows, enforced))

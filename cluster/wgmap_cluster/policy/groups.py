@@ -4,10 +4,11 @@ A member is judged with its group's tags and prefixes in addition to its own, wh
 group or not, so a failover changes no verdict. A device is judged like any peer, but only its
 gateway can enforce that, because other hosts know just the pool. Their verdicts treat the pool as
 one more party that has the tags of all its devices: no device can need more, and a hostile gateway
-could speak for any of them anyway.
+could speak for any of them anyway. The gateway's own addresses and LANs get none of that party's
+rights, even if they lie inside the pool.
 """
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from functools import lru_cache
 from itertools import product
 from typing import NamedTuple
@@ -18,7 +19,7 @@ from wgmap.protocol.grants import MAX_GRANTS
 from wgmap_cluster.policy.access import Access, Flow, Party, Profile, Verdict
 from wgmap_cluster.policy.rules import OWN
 from wgmap_cluster.state.peer_spec import PeerSpec, tag_key
-from wgmap_cluster.state.prefixes import covers
+from wgmap_cluster.state.prefixes import covers, is_covered
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 
@@ -75,12 +76,20 @@ def pool_of(access: Access, state: State, peer: Peer) -> Pool | None:
     return Pool(access.pool_profile(named, group.spec.pools), tags)
 
 
+class _Side(NamedTuple):
+    """The addresses for which a party stands."""
+
+    is_pool: bool
+    pools: tuple[bytes, ...]  # of its peer
+    lans: tuple[bytes, ...]  # its peer's other networks inside those pools
+
+
 class _Part(NamedTuple):
-    """The verdict about two parties, and the pools for which each of them stands."""
+    """The verdict about two parties."""
 
     verdict: Verdict
-    subject_pools: tuple[bytes, ...]
-    agent_pools: tuple[bytes, ...]
+    subject: _Side
+    agent: _Side
 
 
 def merged_verdict(
@@ -91,12 +100,16 @@ def merged_verdict(
     for subject, agent in product(subjects, agents):
         equal_keys = _equal_keys(access, subject, agent)
         if verdict := access.verdict_of(subject.profile, agent.profile, equal_keys):
-            parts.append(_Part(verdict, _pools(subject), _pools(agent)))
+            parts.append(_Part(verdict, _side(subject, subjects), _side(agent, agents)))
     return _merge(tuple(parts))
 
 
-def _pools(party: Party | Pool) -> tuple[bytes, ...]:
-    return party.profile.networks if isinstance(party, Pool) else ()
+def _side(party: Party | Pool, peer: tuple[Party | Pool, ...]) -> _Side:
+    """Return the addresses of one of the parties that make up a peer."""
+    pools = next((each.profile.networks for each in peer if isinstance(each, Pool)), ())
+    networks = next(each.profile.networks for each in peer if isinstance(each, Party))
+    lans = tuple(network for network in networks if is_covered(network, pools))
+    return _Side(isinstance(party, Pool), pools, lans)
 
 
 def _equal_keys(access: Access, first: Party | Pool, second: Party | Pool) -> tuple[str, ...]:
@@ -113,12 +126,23 @@ def _equal_keys(access: Access, first: Party | Pool, second: Party | Pool) -> tu
 
 @lru_cache(maxsize=MERGED_CACHE_SIZE)
 def _merge(parts: tuple[_Part, ...]) -> Verdict | None:
+    verdict = _union(parts)
+    if not (verdict.inbound or verdict.outbound):
+        return None
+    pools = parts[0].subject.pools
+    if not pools:
+        return verdict
+    without_devices = _union(part for part in parts if not part.subject.is_pool)
+    return replace(verdict, pools=pools, without_devices=without_devices)
+
+
+def _union(parts: Iterable[_Part]) -> Verdict:
     inbound: set[Flow] = set()
     outbound: set[Flow] = set()
-    for verdict, subject_pools, agent_pools in parts:
-        _fill(inbound, _in_pools(verdict.inbound, subject_pools, agent_pools))
-        _fill(outbound, _in_pools(verdict.outbound, agent_pools, subject_pools))
-    return Verdict(tuple(sorted(inbound)), tuple(sorted(outbound))) if inbound or outbound else None
+    for verdict, subject, agent in parts:
+        _fill(inbound, _in_pools(verdict.inbound, subject, agent))
+        _fill(outbound, _in_pools(verdict.outbound, agent, subject))
+    return Verdict(tuple(sorted(inbound)), tuple(sorted(outbound)))
 
 
 def _fill(flows: set[Flow], candidates: Iterator[Flow]) -> None:
@@ -127,22 +151,25 @@ def _fill(flows: set[Flow], candidates: Iterator[Flow]) -> None:
         flows.add(flow)
 
 
-def _in_pools(
-    flows: tuple[Flow, ...], source_pools: tuple[bytes, ...], destination_pools: tuple[bytes, ...]
-) -> Iterator[Flow]:
+def _in_pools(flows: tuple[Flow, ...], client: _Side, server: _Side) -> Iterator[Flow]:
     """Yield flows whose ends at a pool are replaced by prefixes inside of it."""
     for flow in flows:
-        sources = _clip(flow.source, source_pools)
-        destinations = _clip(flow.destination, destination_pools)
+        sources = _clip(flow.source, client)
+        destinations = _clip(flow.destination, server)
         for source, destination in product(sources, destinations):
             if not (source and destination) or len(source) == len(destination):
                 yield Flow(flow.service, source, destination)
 
 
-def _clip(end: bytes, pools: tuple[bytes, ...]) -> list[bytes]:
-    """Return the parts of the pools that an end selects. A wider end would include the LANs."""
-    if not pools:
-        return [end]
-    if end != OWN and any(covers(pool, end) for pool in pools):
-        return [end]
-    return [pool for pool in pools if end == OWN or covers(end, pool)]
+def _clip(end: bytes, side: _Side) -> list[bytes]:
+    """Return the prefixes that an end selects at a party.
+
+    A gateway takes a part of a pool for its devices alone, so the LANs in it are named too. An end
+    that is wider than the pool would include the LANs.
+    """
+    is_in_pool = end != OWN and is_covered(end, side.pools)
+    if not side.is_pool:
+        return [end, *(lan for lan in side.lans if is_in_pool and covers(end, lan))]
+    if is_in_pool:
+        return [] if is_covered(end, side.lans) else [end]
+    return [pool for pool in side.pools if end == OWN or covers(end, pool)]

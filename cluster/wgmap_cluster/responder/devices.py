@@ -26,7 +26,7 @@ from wgmap.protocol.devices import (
 from wgmap.protocol.grants import MAX_GRANTS, NOTHING, Service
 from wgmap.protocol.parts import packet_count
 from wgmap_cluster.policy.access import Flow, networks_of
-from wgmap_cluster.policy.ends import End, allowed_services, peer_with
+from wgmap_cluster.policy.ends import End, allowed_grants, peer_with
 from wgmap_cluster.policy.groups import judged_spec
 from wgmap_cluster.policy.rules import OWN
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
@@ -154,7 +154,7 @@ class Devices:
         if access is None:
             return str(Service())
         ends = End.of(tables, source, addresses[0]), End.of(tables, destination, addresses[1])
-        return " ".join(sorted(map(str, allowed_services(access, *ends))))
+        return " ".join(sorted(map(str, allowed_grants(access, *ends))))
 
     def _changes(self, query: ChangeQuery, instance: int) -> Changes:
         tables = self._follower.tables

@@ -69,8 +69,9 @@ class PairAnswer(Struct, frozen=True, array_like=True, tag=4):
     index: _Unsigned
     source: _Address
     destination: _Address
-    # The services that the source may open at the destination, as grants without ``from=``, ``to=``
-    # and ``reply``. Equal rights have equal texts, and the empty text allows nothing.
+    # The services that the source may open at the destination, as grants without ``from=`` and
+    # ``reply``. With ``to=``, a grant opens no address of the gateway itself. Equal rights have
+    # equal texts, and the empty text allows nothing.
     services: str
 
 

@@ -31,6 +31,8 @@ PORTS = range(52, 56)
 RECEIVER = ModelPeer(1, frozenset(), is_router=True)
 SENDERS = ModelPeer(2, frozenset(), is_router=True), ModelPeer(3, frozenset(), is_router=False)
 OWN_PREFIXES = [ip_network(each) for each in RECEIVER.prefixes]
+LANS = OWN_PREFIXES[2:]
+IN_LAN = "10.77.1.1", "fd77:1::1"  # the receiver's addresses there
 SOURCE = ip_network("10.66.0.2/32")
 SYN = 0x02
 RST = 0x04
@@ -40,6 +42,7 @@ SILENCE_S = 0.5  # the window in which a forbidden packet must not arrive
 class Link(NamedTuple):
     host: Namespace
     peers: Namespace
+    lan: Namespace  # behind the host
     tables: AccessFilter
 
 
@@ -52,7 +55,7 @@ def link() -> Iterator[Link]:
     with netbed("acl") as bed, ExitStack() as stack:
         host = bed.namespace("host")
         peers = bed.namespace("peers")
-        ends = bed.veth(host, peers, map(str, addresses(RECEIVER)), map(str, addresses(*SENDERS)))
+        ends = bed.veth(host, peers, map(str, RECEIVER.own), map(str, addresses(*SENDERS)))
         macs = [
             namespace.run("cat", f"/sys/class/net/{end}/address").strip()
             for namespace, end in zip((host, peers), ends, strict=True)
@@ -65,9 +68,17 @@ def link() -> Iterator[Link]:
             for address in map(str, addresses(*others)):
                 namespace.ip("neighbour", "add", address, "lladdr", mac, "dev", end)
                 namespace.ip("route", "add", address, "dev", end)
+        lan = bed.namespace("lan")
+        behind = [f"{each}/{24 if each.version == 4 else 64}" for each in RECEIVER.behind]
+        bed.veth(host, lan, [f"{IN_LAN[0]}/24", f"{IN_LAN[1]}/64"], behind, "l")
+        host.run("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+        for address in IN_LAN:
+            lan.ip("route", "add", "default", "via", address)
+        for network, router in zip(LANS, RECEIVER.own, strict=True):
+            peers.ip("route", "add", str(network), "via", str(router))
         with host.entered():
             tables = stack.enter_context(closing(AccessFilter("wgmap_test_access", ends[0])))
-        yield Link(host, peers, tables)
+        yield Link(host, peers, lan, tables)
 
 
 def assert_arrivals(link: Link, expected: set[str], case: object = "") -> None:
@@ -77,7 +88,8 @@ def assert_arrivals(link: Link, expected: set[str], case: object = "") -> None:
     count = 0
     with ExitStack() as stack:
         servers = [
-            stack.enter_context(listening(link.host.name, "::", f"udp/{port}")) for port in PORTS
+            stack.enter_context(listening(namespace.name, "::", f"udp/{port}"))
+            for namespace, port in product((link.host, link.lan), PORTS)
         ]
         for source in addresses(*SENDERS):
             client = stack.enter_context(open_socket(link.peers.name, str(source), "udp"))
@@ -144,14 +156,43 @@ def test_only_the_longest_prefix_counts(link: Link) -> None:
     assert_arrivals(link, {"10.66.0.2 10.66.0.1 53", "10.66.0.3 10.66.0.1 52"})
 
 
-def test_a_grant_for_a_pool_opens_no_address_of_the_gateway(link: Link) -> None:
-    network = ip_network("10.77.1.0/24")
-    own_prefixes = [network, ip_network("10.77.1.2/32")]
-    grants = {SOURCE: f"udp/53,to={network}"}
-    link.tables.write(grants, own_prefixes)  # A router's address is a part of its LAN.
-    assert_arrivals(link, {"10.66.0.2 10.77.1.2 53", "10.66.0.2 10.77.1.200 53"})
-    link.tables.write(grants, own_prefixes, pools=[network])
+@pytest.mark.parametrize(
+    "address", [*IN_LAN, "10.77.1.255", "fd77:1::"], ids=["ipv4", "ipv6", "broadcast", "anycast"]
+)
+def test_a_grant_for_a_network_opens_no_address_of_the_router(link: Link, address: str) -> None:
+    family = int(":" in address)
+    peer = SENDERS[0].own[family]
+    grants = f"udp/52,to={LANS[family]} udp/53,to={ip_network(address)}"
+    link.tables.write({ip_network(peer): grants}, OWN_PREFIXES)
+    with (
+        listening(link.host.name, address, "udp/52") as closed,
+        listening(link.host.name, address, "udp/53") as named,
+        open_socket(link.peers.name, address, "udp") as client,
+    ):
+        client.bind((str(peer), 0))
+        for port in (52, 53):
+            client.sendto(b"request", (address, port))
+        wait_until(lambda: drain(named), "the grant for the single address opens it")
+        assert drain(closed) == []
+
+
+@pytest.mark.parametrize("hole", ["10.77.1.2/32", "10.77.1.0/25"])
+def test_a_grant_for_a_pool_opens_no_other_prefix_of_the_gateway(link: Link, hole: str) -> None:
+    pool = LANS[0]
+    link.tables.write({SOURCE: f"udp/53,to={pool}"}, [pool, ip_network(hole)], pools=[pool])
     assert_arrivals(link, {"10.66.0.2 10.77.1.200 53"})
+
+
+def test_a_program_of_a_gateway_cannot_pose_as_a_device(link: Link) -> None:
+    peer = "fd66::2"
+    link.tables.write({}, [*OWN_PREFIXES, ip_network(IN_LAN[1])], pools=LANS)
+    link.host.run("sysctl", "-qw", "net.ipv6.ip_nonlocal_bind=1")
+    with listening(link.peers.name, peer, "udp/53") as server:
+        for source in ("fd77:1::2", "fd77:1::", IN_LAN[1]):
+            with open_socket(link.host.name, peer, "udp") as client, suppress(PermissionError):
+                client.bind((source, 0))
+                client.sendto(source.encode(), (peer, 53))
+        assert wait_until(lambda: drain(server), "a datagram arrives") == [IN_LAN[1].encode()]
 
 
 @pytest.mark.parametrize(

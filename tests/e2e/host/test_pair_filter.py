@@ -262,7 +262,8 @@ def network() -> Iterator[Site]:
         with gateway.namespace.entered():
             access = stack.enter_context(closing(AccessFilter("wgmap_test_access", data)))
         anybody = ip_network("0.0.0.0/0"), ip_network("::/0")
-        access.write(dict.fromkeys(anybody, EVERYTHING), POOLS, POOLS)
+        own_prefixes = [*POOLS, *map(ip_network, gateway.addresses)]
+        access.write(dict.fromkeys(anybody, EVERYTHING), own_prefixes, POOLS)
         yield Site(gateway, phone, tablet, host, interface)
 
 
@@ -615,3 +616,13 @@ def test_the_tables_hold_many_pairs_and_drop_unused_chains(site: Site) -> None:
         assert tables.is_intact()
         listing = site.nft("--terse", "list table inet", name)
         assert listing.count("chain grants") <= MAX_UNUSED_CHAINS + 10
+
+
+def test_a_grant_for_a_network_opens_no_address_of_the_gateway(site: Site) -> None:
+    own = "198.51.100.2"
+    site.gateway.namespace.ip("address", "add", own, "dev", "lo")
+    try:
+        assert attempt(site.phone.name, site.host.name, "198.51.100.1", "tcp/443") is ARRIVED
+        assert attempt(site.phone.name, site.gateway.name, own, "tcp/443") is PROHIBITED
+    finally:
+        site.gateway.namespace.ip("address", "delete", f"{own}/32", "dev", "lo")

@@ -9,6 +9,8 @@ open connections::
     sources:      longest prefix first: the peer is in @SET: goto the chain of its grants;
                   for our answer to any other peer, goto no_tunnel
     responders:   the same, to the chain of its grants to reply
+    routed:       after a grant for a network: the server is another host: accept
+    programs:     a gateway's own packets with the source of a device: drop
     no_tunnel:    copy the addresses to the agent;  drop
 
 Grants end with their tunnel, but an idle connection lasts longer. Our next answer then only makes
@@ -51,11 +53,13 @@ MAX_UNUSED_SETS = 32  # Each costs every packet a lookup, so the tables are then
 # filter judges those, and knows which end is the client.
 PICKED_UP = 120
 BEFORE_DNAT = -110  # Connections are tracked at -200, and their destinations change at -100.
+_AFTER_SNAT = 110  # An answer then has the source to which its connection was opened.
 # Answers to one address without a tunnel that the agent hears of. A stream to a peer that has lost
 # its rights must not crowd out the others.
 ANSWERS_PER_S = 5
 _METERS = [Meter(f"clients{version}", version, size=65_535, timeout_s=2) for version in (4, 6)]
 _NO_TUNNEL = "no_tunnel"
+_ROUTED = "routed"
 _SOURCES = "sources"
 _RESPONDERS = "responders"
 _REPLIES = "_replies"  # the suffix of the chain with the grants to reply
@@ -157,9 +161,15 @@ class AccessFilter(TwinTables):
             self.write(grants, self._own_prefixes, self._pools)
 
     def _hooks(self, offset: int) -> Iterator[Message]:
-        for hook, chain in ((Hook.PREROUTING, "inbound"), (Hook.POSTROUTING, "outbound")):
+        hooks = [
+            (Hook.PREROUTING, BEFORE_DNAT, "inbound"),
+            (Hook.POSTROUTING, _AFTER_SNAT, "outbound"),
+        ]
+        if self._pools:
+            hooks.append((Hook.OUTPUT, BEFORE_DNAT, "programs"))
+        for hook, priority, chain in hooks:
             base = hook.name.lower()
-            yield nftrules.new_base_chain(base, hook, BEFORE_DNAT + offset)
+            yield nftrules.new_base_chain(base, hook, priority + offset)
             yield new_rule(
                 base, nftrules.on_interface(hook, self._interface) + nftrules.goto(chain)
             )
@@ -171,6 +181,8 @@ class AccessFilter(TwinTables):
                 yield new_rule(chain, nftrules.has_label(PICKED_UP) + ACCEPT)
         yield nftrules.new_chain(_SOURCES)
         yield nftrules.new_chain(_RESPONDERS)
+        yield from routed_chain(_ROUTED, End.DESTINATION)
+        yield from self._programs_chain()
         yield from self._no_tunnel_chain()
         yield from self._dispatch()
         yield new_rule("inbound", nftrules.IS_ORIGINAL + nftrules.jump(_SOURCES))
@@ -188,6 +200,14 @@ class AccessFilter(TwinTables):
         yield new_rule("inbound", is_tracked + nftrules.PROHIBIT)
         yield new_rule("inbound", DROP)
         yield new_rule("outbound", DROP)
+
+    def _programs_chain(self) -> Iterator[Message]:
+        """Keep a gateway's programs from posing as devices. In IPv6 any user can forge a source."""
+        yield nftrules.new_chain("programs")
+        for pool in self._pools:
+            for hole in _holes_in_pool(pool, self._own_prefixes, self._pools):
+                yield new_rule("programs", nftrules.sent_from(hole) + ACCEPT)
+            yield new_rule("programs", nftrules.sent_from(pool) + COUNT_DENIED + DROP)
 
     def _no_tunnel_chain(self) -> Iterator[Message]:
         yield nftrules.new_chain(_NO_TUNNEL)
@@ -234,8 +254,9 @@ class AccessFilter(TwinTables):
                     for match in _reply_matches(grant.service):
                         yield new_rule(chain + _REPLIES, match + ACCEPT, comment=str(grant))
                 else:
+                    verdict = verdict_of(grant, _ROUTED)
                     for match in _matches(grant, self._own_prefixes, self._pools):
-                        yield new_rule(chain, match + ACCEPT, comment=str(grant))
+                        yield new_rule(chain, match + verdict, comment=str(grant))
         self._sets[prefix_set] = 0
         yield nftsets.new_set(prefix_set, len(self._sets))
 
@@ -252,6 +273,25 @@ class AccessFilter(TwinTables):
         yield new_rule(_SOURCES, is_answer + nftrules.goto(_NO_TUNNEL))
 
 
+def routed_chain(name: str, server: End) -> Iterator[Message]:
+    """Yield a chain that accepts a connection if its end ``server`` is not this host itself."""
+    to_server, from_server = nftrules.IS_ORIGINAL, nftrules.IS_REPLY
+    if server is End.SOURCE:
+        to_server, from_server = from_server, to_server
+    yield nftrules.new_chain(name)
+    yield new_rule(name, to_server + nftrules.TO_OTHER_HOST + ACCEPT)
+    yield new_rule(name, from_server + nftrules.FROM_OTHER_HOST + ACCEPT)
+
+
+def verdict_of(grant: Grant, routed: str) -> bytes:
+    """Return the end of a grant's rules. ``routed`` is the name of a ``routed_chain``.
+
+    A grant for a network opens no address of this host. One for a single address does.
+    """
+    is_for_network = grant.destination is not None and grant.destination.num_addresses > 1
+    return nftrules.jump(routed) if is_for_network else ACCEPT
+
+
 def _chain_name(grants: str) -> str:
     return f"g{sha256(grants.encode()).hexdigest()[:24]}"
 
@@ -266,8 +306,8 @@ def _matches(
             continue
         match = nftrules.opened_to(destination)
         if grant.destination:
-            for address in _unrouted_addresses(destination, own_prefixes, pools):
-                match += nftrules.not_opened_to(address)
+            for prefix in _holes_in_pool(destination, own_prefixes, pools):
+                match += nftrules.not_opened_to(prefix)
         if grant.source:
             match += nftrules.opened_from(grant.source)
         if service.protocol != ANY_PROTOCOL:
@@ -295,11 +335,12 @@ def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -
     return [network for network in networks if is_inside(network, part)]
 
 
-def _unrouted_addresses(
+def _holes_in_pool(
     part: IPNetwork, own_prefixes: Collection[IPNetwork], pools: Collection[IPNetwork]
 ) -> list[IPNetwork]:
-    """Return our own addresses that a grant for a pool or the Internet must not open."""
-    networks = (prefix for prefix in own_prefixes if 0 < prefix.prefixlen < prefix.max_prefixlen)
-    routed = [network for network in networks if network not in pools]
-    addresses = (prefix for prefix in own_prefixes if prefix.num_addresses == 1)
-    return [each for each in addresses if is_inside(each, part) and not is_covered(each, routed)]
+    """Return the gateway's own addresses and LANs in ``part``, if that stands for devices."""
+    holes = [each for each in own_prefixes if each not in pools and is_covered(each, pools)]
+    lans = [hole for hole in holes if hole.num_addresses > 1]
+    if is_covered(part, lans) or not is_covered(part, pools):
+        return []
+    return [hole for hole in holes if is_inside(hole, part)]

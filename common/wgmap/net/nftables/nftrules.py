@@ -39,7 +39,10 @@ _REJECT_ICMPX = 2
 _ICMPX_ADMIN_PROHIBITED = b"\3"
 _LABEL_BYTES = 16
 _FIB_INTERFACE_NAME = 2  # NFT_FIB_RESULT_OIFNAME
+_FIB_ADDRESS_TYPE = 3  # NFT_FIB_RESULT_ADDRTYPE
+_FIB_BY_SOURCE = 1  # NFTA_FIB_F_SADDR
 _FIB_BY_DESTINATION = 2  # NFTA_FIB_F_DADDR
+_RECEIVED_HERE = 2, 3, 4  # RTN_LOCAL, RTN_BROADCAST, RTN_ANYCAST
 CHAIN_FIELDS = 3, 4, 5, 7  # attributes of a chain: name, hook, policy, type
 _RULE_CHAIN = 2  # attributes of a rule
 _RULE_EXPRESSIONS = 4
@@ -210,12 +213,21 @@ def _in_set(prefix_set: PrefixSet, direction: bytes) -> bytes:
     return _address(_SOURCES, direction, prefix_set.first_prefix) + lookup
 
 
+def _is_elsewhere(address: int) -> bytes:
+    """Match an address of the packet at which this host's own sockets receive nothing."""
+    address_type = expression("fib", {1: REGISTER, 2: _FIB_ADDRESS_TYPE, 3: address})
+    others = (_compare(struct.pack("=I", each), _Compare.NOT_EQUAL) for each in _RECEIVED_HERE)
+    return address_type + b"".join(others)
+
+
 DROP = _verdict(0)
 ACCEPT = _verdict(1)
 RETURN = _verdict(-5)
 PROHIBIT = expression("reject", {1: _REJECT_ICMPX, 2: _ICMPX_ADMIN_PROHIBITED})
 IS_ORIGINAL = _conntrack(_Conntrack.DIRECTION) + _compare(_ORIGINAL)
 IS_REPLY = _conntrack(_Conntrack.DIRECTION) + _compare(_REPLY)
+FROM_OTHER_HOST = _is_elsewhere(_FIB_BY_SOURCE)
+TO_OTHER_HOST = _is_elsewhere(_FIB_BY_DESTINATION)
 LOAD_PRIORITY = _meta(_Meta.PRIORITY)
 STORE_PRIORITY = expression("meta", {2: _Meta.PRIORITY, 3: REGISTER})
 CLEAR_PRIORITY = _constant(bytes(4)) + STORE_PRIORITY

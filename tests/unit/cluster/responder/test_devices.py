@@ -207,7 +207,7 @@ def test_a_pair_has_the_rights_of_its_own_device() -> None:
     policy = rule("web", "phone", "web", "tcp/443") + rule("lan", "phone", f"* {LAN}", "icmp")
     network = start(device("d11", "guest"), *policy_rows(policy))
     assert services(network, "10.66.128.10", "10.66.0.3") == "tcp/443"
-    assert services(network, "10.66.128.10", "10.66.200.9") == "icmp"
+    assert services(network, "10.66.128.10", "10.66.200.9") == "icmp,to=0.0.0.0/0"
     assert services(network, "10.66.128.11", "10.66.0.3") == ""
     assert services(network, "10.66.0.3", "10.66.128.10") == ""
 
@@ -222,8 +222,32 @@ def test_a_gateway_learns_nothing_about_pairs_without_its_devices() -> None:
 def test_a_host_grants_the_pool_but_not_the_gateway_what_a_device_may_open() -> None:
     network = start(*policy_rows(rule("web", "phone", "web", "tcp/443")))
     at_host = grants(network.ask("a1", "10.66.0.3/32"), to="a3")
-    assert (at_host[POOL], at_host["10.66.0.1/32"]) == ("tcp/443", "")
+    assert (at_host[POOL], at_host["10.66.0.1/32"], at_host[RESOLVER]) == ("tcp/443", "", "")
     assert LAN not in at_host
+
+
+def test_a_lan_inside_the_pool_has_only_the_gateways_rights() -> None:
+    lan = "10.66.130.0/24"
+    row = group(tags="gw")
+    row = replace(row, spec=replace(row.spec, prefixes=(*row.spec.prefixes, prefix(lan))))
+    policy = rule("web", "phone", "web", "tcp/443") + rule("none", "web", f"phone {lan}", "tcp/23")
+    network = start(row, mapped("a1", lan), *policy_rows(policy))
+    assert grants(network.ask("a3", "10.66.0.1/32"))[lan] == ""
+
+    policy += rule("office", "web", f"gw {POOL}", "tcp/22")
+    network = start(row, mapped("a1", lan), *policy_rows(policy))
+    assert grants(network.ask("a3", "10.66.0.1/32"))[lan] == "tcp/22,reply"
+    at_gateway = grants(network.ask("a1", "10.66.0.3/32"))["10.66.0.3/32"]
+    assert at_gateway == f"tcp/22,to={POOL} tcp/22,to={lan} tcp/443,reply"
+
+
+def test_a_rule_for_a_network_opens_no_address_of_its_router_to_a_device() -> None:
+    router = enrolled("a4", "10.66.50.0/24", "10.66.50.1/32")
+    policy = rule("office", "phone", "* 10.66.50.0/24", "tcp/22")
+    policy += rule("router", "phone", "* 10.66.50.1/32", "udp/53")
+    network = start(router, *policy_rows(policy))
+    assert services(network, "10.66.128.10", "10.66.50.2") == "tcp/22,to=0.0.0.0/0"
+    assert services(network, "10.66.128.10", "10.66.50.1") == "udp/53"
 
 
 def test_the_first_and_last_device_with_a_tag_change_the_grants_of_the_pool() -> None:
