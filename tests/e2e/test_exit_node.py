@@ -10,6 +10,7 @@ The client has an uplink of its own to ``internet``, which counts the packets th
 """
 
 import asyncio
+import itertools
 import json
 import select
 import socket
@@ -325,6 +326,23 @@ def test_the_internet_and_the_exit_open_nothing_at_the_client(site: Site) -> Non
     overlay = load(site.router_config).agent.overlay
     inside = [text for text in allowed if overlaps(ip_network(text), overlay)]
     assert {*inside} == {f"{ROUTER[0]}/32", f"{ROUTER[1]}/128", OFFICE}
+
+
+def test_a_client_gets_only_its_share_of_the_ports_for_one_address(site: Site) -> None:
+    ports = itertools.cycle(range(1, 1 << 16))
+    refused = f"list set inet {main_table(site.router)} refused4"
+    address = "198.51.100.99"
+    site.internet.ip("route", "add", "blackhole", address)
+    source_seen(site.client, site.internet, WEB[0])
+    with open_socket(site.client.name, address, "udp") as client:
+
+        def is_refused() -> bool:
+            for port in itertools.islice(ports, 200):
+                client.sendto(b"?", (address, port))
+            return str(site.agent.eids[0]) in site.router.run("nft", refused)
+
+        wait_until(is_refused, "the exit refuses connections")
+    assert source_seen(site.client, site.internet, WEB[0]) == ROUTER_UPLINK[0]
 
 
 def test_flows_that_begin_during_a_flush_are_masqueraded(site: Site) -> None:

@@ -24,7 +24,7 @@ ip link set lo up
 hostname wgmap-kernel-test
 # The agent's redirects and its table of nftables need all but the first.
 modprobe -a tun sch_ingress cls_bpf act_mirred nf_tables nft_limit nft_ct nft_reject_inet
-modprobe -a nfnetlink_log nft_log nft_fib_inet
+modprobe -a nfnetlink_log nft_log nft_fib_inet nft_connlimit nft_numgen
 sh /out/command.sh >/out/log 2>&1 </dev/null
 echo $? >/out/status
 sync

@@ -32,6 +32,7 @@ class Settings(NamedTuple):
     own_prefixes: tuple[IPNetwork, ...]  # the host's, and then the group's
     domain: str  # of the peers' names
     names_port: int | None  # of the agent's sockets for DNS; None: It answers no queries.
+    connections_per_prefix: int
 
     def needs_restart(self, new: "Settings") -> bool:
         """Return whether a running gateway cannot change to other settings."""
@@ -78,4 +79,5 @@ def make_settings(role: Role) -> Settings | None:
         own_prefixes=(*config.agent.prefixes, *group.prefixes),
         domain=config.names.domain,
         names_port=config.names.port if config.names.enabled else None,
+        connections_per_prefix=config.agent.connections_per_prefix,
     )

@@ -33,9 +33,13 @@ from wgmap.net.nftables.syntax import (
 from wgmap.net.nftables.text_rules import Rules, twinned
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.gateway.settings import Settings
+from wgmap_agent.host.firewall import connections
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, TO_AGENT_MARK
 
-MODULES = "nf_tables, nft_ct, nft_limit, nft_reject_inet and, for names, nft_tproxy"
+MODULES = (
+    "nf_tables, nft_ct, nft_connlimit, nft_limit, nft_numgen, nft_reject_inet"
+    " and, for names, nft_tproxy"
+)
 CONFINING_CHAINS = "arrivals", "forward", "host"  # base chains
 FEEDER = IPv4Address("127.0.0.1")  # the source and destination of fed initiations
 # Handshake messages a second. The endpoints of devices have limits of their own, with room for the
@@ -331,11 +335,13 @@ class Table:
 
     def render(self, settings: Settings, local_networks: Collection[IPNetwork]) -> str:
         """Return the rules that the table should have."""
+        limits = connections.read_limits(connections.FOR_DEVICES, settings.connections_per_prefix)
         return (
             arrival_chains(settings)
             + presence_chains(settings, self._prefix_sets)
             + first_packet_chains(self._prefix_sets)
             + name_chains(settings, self._prefix_sets)
+            + connections.chains(settings.interface, self._prefix_sets, settings.overlay, limits)
             + forward_chains(settings, local_networks)
             + input_chains(settings)
             + outer_chains(settings)

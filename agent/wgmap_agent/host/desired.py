@@ -46,7 +46,7 @@ from wgmap_agent.core.types import (
     State,
 )
 from wgmap_agent.host import membership, overlaps, routing
-from wgmap_agent.host.firewall import border, chains, exit_guard, masquerade
+from wgmap_agent.host.firewall import border, chains, connections, exit_guard, masquerade
 from wgmap_agent.host.firewall.control import CONTROL_CHAINS, control_chains
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.kernel import Kernel
@@ -285,6 +285,7 @@ async def base_state(
         + control_chains(config, agent.control_address, [each.control_key for each in servers])
         + chains.tunnel_chain(kernel.names, *ports)
         + chains.message_chains(kernel.names, config.data.port, config.tun.mtu)
+        + _connection_chains(config, agent, saved, kernel.firewall)
         + _twin(agent)
     )
     if name_chains:
@@ -329,6 +330,17 @@ def _border(config: AgentConfig, agent: Identity, underlay: Underlay) -> border.
         fwmark=agent.fwmark,
         user=os.geteuid(),
     )
+
+
+def _connection_chains(config: AgentConfig, agent: Identity, saved: Saved, table: Table) -> str:
+    """Return the peers' shares of connections, if this host forwards and tracks them anyway."""
+    is_tracking = config.agent.masquerade or agent.exit_node or saved.has_policy
+    if not (agent.is_exit or agent.pools or (agent.lans and is_tracking)):
+        return ""
+    part = connections.FOR_PEERS - (connections.FOR_DEVICES if agent.pools else 0)
+    limits = connections.read_limits(part, config.agent.connections_per_prefix)
+    peers = [each for each in table.prefix_sets if each.group == Kind.UP]
+    return connections.chains(config.data.interface, peers, agent.overlay, limits)
 
 
 def _nat_and_exit_state(

@@ -84,7 +84,7 @@ class Upkeep:
         self._on_role = on_role
         self.base = State()
         self.underlay = desired.Underlay((), {}, 0)
-        self._servers = saved.servers, saved.resolved  # for which the base state is computed
+        self._inputs = saved.servers, saved.resolved, saved.has_policy  # of the base state
         self._role: membership.Role | None = None  # as ``on_role`` last got it
         self._is_base_for_holder = False  # The base state has the prefixes of the host's group.
         self._work_due = asyncio.Event()  # wakes ``run``
@@ -182,11 +182,11 @@ class Upkeep:
         asyncio.get_running_loop().call_later(delay_s, self._work_due.set)
 
     def follow_core(self) -> None:
-        """Schedule the work that is due if the core has learned of other servers or a new role."""
+        """Schedule the work that is due if the core has learned of servers, a policy or a role."""
         # Each server needs a relay address and route, and the way to it ranks our addresses.
-        servers = self._saved.servers, self._saved.resolved
-        if servers != self._servers or self._is_base_for_holder != self._saved.is_holder:
-            self._servers = servers
+        inputs = self._saved.servers, self._saved.resolved, self._saved.has_policy
+        if inputs != self._inputs or self._is_base_for_holder != self._saved.is_holder:
+            self._inputs = inputs
             self.schedule_scan(Changed.STATE)
         if self._role and self._role.regains != self._path.agent.attachment.regains:
             self._work_due.set()  # Each round of ``run`` tells the role.

@@ -53,6 +53,7 @@ SETTINGS = Settings(
     own_prefixes=(ip_network("10.66.0.1/32"), POOL),
     domain="wgmap",
     names_port=None,
+    connections_per_prefix=4096,
 )
 
 
@@ -218,3 +219,41 @@ def test_queries_beyond_a_limit_go_to_the_members_resolver(
         raw.sendto(shortcut, (str(resolver.address), 0))
         assert sum(map(reaches_agent, packets * senders)) == taken
         assert reaches_agent(newcomer) == has_room
+
+
+def count_arrivals(
+    settings: Settings, target: Endpoint, *floods: list[Endpoint], is_tunnelled: bool
+) -> list[int]:
+    """Send a handshake from each source of some floods, and return how many of each arrive."""
+    counts = []
+    with netbed("ca") as bed, ExitStack() as stack:
+        gateway = bed.namespace("gw")
+        sender = bed.namespace("s")
+        neighbour = str(target.address + 1)
+        link, _ = bed.veth(gateway, sender, [f"{target.address}/24"], [f"{neighbour}/24"])
+        gateway.ip("route", "add", "default", "via", neighbour)
+        if is_tunnelled:
+            settings = settings._replace(interface=link)
+        with gateway.entered(), closing(Table(settings.table)) as table:
+            table.rules.write_rules(table.render(settings, ()))
+            table.set_present({host_prefix(POOL[number]): True for number in range(2, 10)})
+        receiver = stack.enter_context(socket_in(gateway.name, socket.AF_INET))
+        receiver.bind(("", target.port))
+        receiver.setblocking(False)
+        with sender.entered():
+            raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
+        stack.enter_context(raw)
+        ping = "ping", "-c1", "-W60", str(target.address)
+        sender.run(*ping)  # ARP's queue would drop packets.
+        for sources in floods:
+            for source in sources:
+                raw.sendto(build_packet(source, target, HANDSHAKE), (str(target.address), 0))
+            sender.run(*ping)  # It follows the flood.
+            counts.append(len(drain(receiver)))
+    return counts
+
+
+def test_each_device_has_a_share_of_connections() -> None:
+    settings = SETTINGS._replace(connections_per_prefix=10)
+    floods = ([Endpoint(POOL[number], port) for port in range(1, 30)] for number in (3, 4))
+    assert count_arrivals(settings, Endpoint(POOL[1], 7), *floods, is_tunnelled=True) == [10, 10]

@@ -208,6 +208,7 @@ def test_a_phone_connects_with_one_initiation_and_survives_a_failover(
             own_prefixes=tuple(map(ip_network, (*RESOLVERS, *POOLS))),
             domain="wgmap",
             names_port=342,
+            connections_per_prefix=4096,
         )
 
         site = Site(gateway, phone, others, settings, file)

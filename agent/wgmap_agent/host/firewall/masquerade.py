@@ -18,7 +18,7 @@ from wgmap_agent.core.types import Identity
 
 # Masquerading keeps a client's source port if it can. With the port of a tunnel or a service of the
 # exit, a client would get the packets that were meant for that. These are ephemeral ports.
-EXIT_PORTS = "32768-49151"
+EXIT_PORTS = range(32768, 49152)
 
 
 def chains(data: str, identity: Identity, networks: Collection[IPNetwork]) -> str:
@@ -51,7 +51,8 @@ def chains(data: str, identity: Identity, networks: Collection[IPNetwork]) -> st
 
 def _exit_chains(data: str, identity: Identity) -> str:
     """Return the chains that masquerade towards the Internet, and admit only its replies."""
-    with_ports = f"meta l4proto {{ tcp, udp }} masquerade to :{EXIT_PORTS} fully-random"
+    ports = f"{EXIT_PORTS[0]}-{EXIT_PORTS[-1]}"
+    with_ports = f"meta l4proto {{ tcp, udp }} masquerade to :{ports} fully-random"
     return (
         chain("as_exit", with_ports, "masquerade")
         + chain("to_internet", *address_rules("daddr", identity.internet, "goto as_exit"))

@@ -20,6 +20,7 @@ from wgmap_agent.host.firewall.access_filter import AccessFilter
 HOST_SETS = frozenset(
     (PrefixSet(Kind.UP, 4, 32), PrefixSet(Kind.UP, 6, 128), PrefixSet(Kind.BLOCKED, 6, 128))
 )
+MODULES = "nf_tables, nft_limit and, to forward, nft_ct, nft_connlimit and nft_numgen"
 NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
 MASQUERADE_MODULES = "nft_ct, nft_chain_nat and nft_masq"
 
@@ -48,7 +49,7 @@ class Table(Rules):
             self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             access = AccessFilter(f"{table_name(tun)}_access", data)
             self.access = stack.enter_context(closing(access))
-            super().__init__(table_name(tun), reader, "nf_tables, nft_fib_inet and nft_limit")
+            super().__init__(table_name(tun), reader, MODULES)
             self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
             self.masquerade = Rules(f"{self.name}_nat", reader, MASQUERADE_MODULES)
             self.exit_guard = Rules(f"{self.name}_exit", reader, "nft_ct")

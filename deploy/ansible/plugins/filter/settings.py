@@ -339,6 +339,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_group_vrrp_id": _integer_check(1, 255),
     "agent_group_lans": _lans,
     "agent_group_dns": _addresses,
+    "agent_connections_per_prefix": _integer_check(256, 1 << 20),
     "agent_domain": _domain,
     "agent_metrics": _listen,
     "agent_instance": _instance,

@@ -52,6 +52,9 @@ agent_group_check: /usr/bin/systemctl is-active --quiet wgmap-agent.service
 # The resolvers to which devices' queries for other names go. If empty, those of the host.
 agent_group_dns: []
 
+# Connections that each prefix of a peer or device may open at a gateway, exit or router.
+agent_connections_per_prefix: 4096
+
 agent_state_dir: /var/lib/wgmap-agent
 agent_user: wgmap-agent
 agent_config: /etc/wgmap/agent.toml

@@ -100,6 +100,10 @@ argument_specs:
         elements: str
         default: []
         description: Addresses of the resolvers to which devices' queries for other names go; empty, those of the host.
+      agent_connections_per_prefix:
+        type: int
+        default: 4096
+        description: Connections that each prefix of a peer or device may open at a gateway, exit or router.
       agent_state_dir:
         type: path
         default: /var/lib/wgmap-agent

@@ -1,0 +1,157 @@
+"""The chains that share the kernel's table of connections, and an exit's ports, among senders.
+
+A sender is one prefix of a peer or a device, and a connection counts for the sender that opens it.
+Each sender has a share. The shares of thousands would not fit the table, so the senders that have
+more than a few connections also have a common limit, which leaves a reserve for the quiet ones.
+The same holds for the connections to one address in the Internet, which each take a port.
+
+Only the first packet of a connection is judged. Start reading at ``chains``.
+"""
+
+from collections.abc import Collection
+from fractions import Fraction
+from typing import NamedTuple
+
+from wgmap.addresses import IPNetwork
+from wgmap.net import sysctl
+from wgmap.net.errors import NetworkError
+from wgmap.net.nftables.nftsets import PrefixSet
+from wgmap.net.nftables.syntax import FAMILIES, address_rules, base_chain, chain, meters, over_rate
+from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
+
+# Parts of the kernel's table. The rest is for the host's own connections and those of its networks.
+FOR_PEERS = Fraction(7, 8)
+FOR_DEVICES = Fraction(5, 8)  # A gateway takes this from the part for peers.
+FOR_BUSY_SENDERS = Fraction(2, 3)  # of such a part, and of an exit's ports
+QUIET_CONNECTIONS = 64  # A sender with more is busy.
+# A sender may open its whole share once in this time. ``ct count`` needs such a limit: it overlooks
+# connections in TIME_WAIT, and older kernels forget refused ones too slowly for a flood.
+REFILL_S = 32
+# The kernel walks the whole list of a count for a new connection, so a common limit has many lists.
+LIST_LENGTH = 256
+USUAL_TABLE_SIZE = 65_536
+
+
+class Limits(NamedTuple):
+    """The numbers of connections for the senders on one interface."""
+
+    total: int
+    share: int  # of each sender
+
+
+def read_limits(part: Fraction, max_share: int) -> Limits:
+    """Return the limits for a part of the kernel's table, at its current size."""
+    try:
+        size = int(sysctl.read("net", "netfilter", "nf_conntrack_max"))
+    except NetworkError:  # The kernel loads its module with the first rule that needs it.
+        size = 0
+    total = int(part * (size or USUAL_TABLE_SIZE))
+    return Limits(total, share=min(max_share, total // 4))
+
+
+def chains(
+    interface: str, senders: Collection[PrefixSet], overlay: Collection[IPNetwork], limits: Limits
+) -> str:
+    """Return the chains that limit new connections from an interface, with their sets.
+
+    ``senders`` are sets of the same table. All other sources, as of early packets, are one sender.
+    """
+    known = sorted(senders, key=lambda each: (-each.prefixlen, each))
+    others = [PrefixSet("others", version, 0) for version in FAMILIES]
+    sets = _Sets(limits)
+    sender_chains = [_sender_chains(each, overlay, limits, sets) for each in (*known, *others)]
+    is_first_packet = "ct state new ct status & confirmed == 0"
+    return (
+        "".join(sets.declarations.values())
+        + _refusal_chain()
+        + "".join(sender_chains)
+        + chain(
+            "new_connections",
+            *(f"{each.source_match} goto opened_by_{each.name}" for each in known),
+            *(f"meta nfproto ipv{each.version} goto opened_by_{each.name}" for each in others),
+        )
+        + base_chain(
+            "connections",
+            "prerouting",
+            "dstnat - 1",  # after the access rules of hosts
+            f'iifname "{interface}" {is_first_packet} goto new_connections',
+        )
+    )
+
+
+class _Sets:
+    """Makes the matches that keep a count or a rate for each key, and declares their sets."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self.declarations: dict[str, str] = {}
+
+    def over_count(self, name: str, key: list[str], limit: int) -> str:
+        """Return the match for the connections of a key beyond a limit."""
+        reference = self._declare(name, key, "flags dynamic")
+        return f"add {reference} {{ {' . '.join(key)} ct count over {limit} }}"
+
+    def over_common_count(self, name: str, key: list[str], limit: int) -> str:
+        """Like ``over_count``, for a high limit. It begins to match a little before that."""
+        lists = max(1, limit // LIST_LENGTH)
+        return self.over_count(name, [*key, f"numgen random mod {lists}"], limit // lists)
+
+    def over_refill(self, name: str, key: list[str], share: int) -> str:
+        """Return the match for the connections that a key opens too fast for its share."""
+        reference = self._declare(name, key, f"flags dynamic, timeout; timeout {REFILL_S}s")
+        too_fast = over_rate(max(1, share // REFILL_S), share)
+        return f"update {reference} {{ {' . '.join(key)} {too_fast} }}"
+
+    def _declare(self, name: str, key: list[str], options: str) -> str:
+        total, share = self._limits
+        # An element keeps the limit with which it was made, so other limits need other sets.
+        name = f"{name}_{share}_of_{total}"
+        unmasked = " . ".join(field.partition(" & ")[0] for field in key)
+        self.declarations[name] = f"set {name} {{ typeof {unmasked}; size {total}; {options}; }}\n"
+        return f"@{name}"
+
+
+def _sender_chains(
+    senders: PrefixSet, overlay: Collection[IPNetwork], limits: Limits, sets: _Sets
+) -> str:
+    """Return the chains that judge a new connection of a sender in one set."""
+    version = senders.version
+    sender = [senders.key("saddr")]
+    destination = [f"{FAMILIES[version]} daddr"]
+    pair = sender + destination
+    total, share = limits
+    port_share = min(share, len(EXIT_PORTS)) // 4
+    busy_total = int(FOR_BUSY_SENDERS * total)
+    busy_ports = int(FOR_BUSY_SENDERS * len(EXIT_PORTS))
+    return chain(
+        f"ports_of_{senders.name}",
+        *address_rules("daddr", overlay, "return"),
+        _refuse(sets.over_refill(f"new_ports{version}", pair, port_share)),
+        _refuse(sets.over_count(f"ports{version}", pair, port_share)),
+        _refuse(
+            sets.over_count(f"quiet_ports{version}", pair, QUIET_CONNECTIONS),
+            sets.over_common_count(f"busy_ports{version}", destination, busy_ports),
+        ),
+    ) + chain(
+        f"opened_by_{senders.name}",
+        _refuse(sets.over_refill(f"new_connections{version}", sender, share)),
+        f"jump ports_of_{senders.name}",
+        _refuse(sets.over_count(f"connections{version}", sender, share)),
+        _refuse(
+            sets.over_count(f"quiet_connections{version}", sender, QUIET_CONNECTIONS),
+            sets.over_common_count("busy_connections", [], busy_total),
+        ),
+        _refuse(sets.over_common_count("all_connections", [], total)),
+    )
+
+
+def _refuse(*matches: str) -> str:
+    """Return the rule that refuses a connection. A match counts only what those before it match."""
+    return " ".join((*matches, "goto refusal"))
+
+
+def _refusal_chain() -> str:
+    """Return the chain that drops a connection, and notes its source for the operator."""
+    return meters("refused", timeout_s=600) + chain(
+        "refusal", "update @refused4 { ip saddr }", "update @refused6 { ip6 saddr }", "drop"
+    )

@@ -1,0 +1,133 @@
+"""The shares of connections in a real kernel. Each UDP packet here opens a connection."""
+
+import itertools
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from ipaddress import ip_network
+from pathlib import Path
+
+import pytest
+
+from support.netns import Netbed, netbed
+from support.waiting import TIMEOUT_S
+from wgmap.addresses import Endpoint, IPAddress
+from wgmap.net.nftables.nftsets import PrefixSet
+from wgmap.net.rawport import build_packet
+from wgmap.net.udp import FAMILIES
+from wgmap_agent.host.firewall import connections
+from wgmap_agent.host.firewall.connections import Limits
+from wgmap_agent.host.firewall.table import Table
+from wgmap_chaos.lab.namespace import socket_in
+
+pytestmark = pytest.mark.netns
+OVERLAYS = {4: ip_network("10.66.0.0/16"), 6: ip_network("fd66::/56")}
+INTERNET = {4: ip_network("198.51.100.0/24"), 6: ip_network("2001:db8::/64")}
+PORT = 7
+QUIET = 2
+KNOWN = 10  # senders; those with higher numbers are in no set
+FLOOD = 50
+
+
+class Host:
+    """A host, and a link on which each of many senders has a network."""
+
+    def __init__(self, bed: Netbed, version: int, stack: ExitStack) -> None:
+        self.namespace = bed.namespace("h")
+        self.overlay = OVERLAYS[version]
+        self.internet = INTERNET[version]
+        self.senders = list(self.overlay.subnets(8))[1:]
+        self._ports = itertools.count(1024)
+        peers = bed.namespace("p")
+        ours, theirs = ([f"{self.overlay[end]}/{self.overlay.prefixlen}"] for end in (1, 2))
+        self._link, _ = bed.veth(self.namespace, peers, ours, theirs)
+        peers.ip("route", "add", str(self.internet), "via", str(self.overlay[1]))
+        self.namespace.ip("route", "add", "local", str(self.internet), "dev", "lo")
+        self.namespace.run("nft", "table inet tracking { chain unused { ct state new; }; }")
+        self.namespace.run("sysctl", "-qw", "net.netfilter.nf_conntrack_udp_timeout=3600")
+        stack.enter_context(self.namespace.entered())
+        self.table = stack.enter_context(closing(Table("tun", self._link)))
+        with peers.entered():
+            self._raw = socket.socket(FAMILIES[version], socket.SOCK_RAW, socket.IPPROTO_RAW)
+        stack.enter_context(self._raw)
+        self._server = stack.enter_context(socket_in(self.namespace.name, FAMILIES[version]))
+        self._server.bind(("", PORT))
+        self._server.settimeout(TIMEOUT_S)
+        self._count_arrivals()
+
+    def limit(self, limits: Limits) -> None:
+        known = PrefixSet.of("up", self.senders[0])
+        text = (
+            known.declaration
+            + "\n"
+            + connections.chains(self._link, [known], [self.overlay], limits)
+        )
+        self.table.write_rules(text)
+        elements = ", ".join(str(sender[0]) for sender in self.senders[:KNOWN])
+        self.namespace.run("nft", f"add element inet {self.table.name} {known.name} {{{elements}}}")
+
+    def flood(self, sender: int, destination: IPAddress | None = None) -> int:
+        """Open connections from many addresses of a sender, and return how many pass."""
+        for number in range(FLOOD):
+            source = Endpoint(self.senders[sender][1 + number], next(self._ports))
+            self._send(source, destination or self.overlay[1], b"new")
+        return self._count_arrivals()
+
+    def _count_arrivals(self) -> int:
+        """The last packet has an open connection, so it passes whatever is used up."""
+        self._send(Endpoint(self.overlay[2], PORT), self.overlay[1], b"end")
+        return len(list(iter(lambda: self._server.recv(8), b"end")))
+
+    def _send(self, source: Endpoint, destination: IPAddress, data: bytes) -> None:
+        packet = build_packet(source, Endpoint(destination, PORT), data)
+        self._raw.sendto(packet, (str(destination), 0))
+
+
+@pytest.fixture(params=[4, 6])
+def host(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
+    monkeypatch.setattr(connections, "QUIET_CONNECTIONS", QUIET)
+    monkeypatch.setattr(
+        connections, "over_rate", lambda *_: "limit rate over 1/day burst 999 packets"
+    )
+    with netbed("cs") as bed, ExitStack() as stack:
+        yield Host(bed, request.param, stack)
+
+
+def test_each_prefix_has_a_share_which_a_new_setting_changes(host: Host) -> None:
+    host.limit(Limits(total=10_000, share=20))
+    assert [host.flood(sender) for sender in (0, 0, 1, KNOWN, KNOWN + 1)] == [20, 0, 20, 20, 0]
+    host.limit(Limits(total=10_000, share=30))
+    assert host.flood(0) == 30
+
+
+def test_busy_senders_leave_a_reserve_and_all_fit_the_table(host: Host) -> None:
+    host.limit(Limits(total=30, share=12))
+    assert [host.flood(sender) for sender in range(6)] == [12, 12, QUIET, QUIET, QUIET, 0]
+
+
+def test_the_ports_for_one_destination_are_shared(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "EXIT_PORTS", range(72))
+    host.limit(Limits(total=10_000, share=1_000))
+    assert [host.flood(sender, host.internet[1]) for sender in range(4)] == [18, 18, 18, QUIET]
+    assert host.flood(3, host.internet[2]) == 18
+
+
+def test_connections_that_no_longer_count_still_have_a_rate(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "over_rate", "limit rate over 1/day burst {1} packets".format)
+    host.namespace.run("sysctl", "-qw", "net.netfilter.nf_conntrack_udp_timeout=0")
+    host.limit(Limits(total=10_000, share=20))
+    assert [host.flood(sender) for sender in (0, 0, 1)] == [20, 0, 20]
+
+
+def test_a_saved_ruleset_names_the_refused_and_loads(host: Host, tmp_path: Path) -> None:
+    host.limit(Limits(total=10_000, share=20))
+    host.flood(0, host.internet[1])
+    saved = host.namespace.run("nft", "list ruleset")
+    assert str(host.senders[0][FLOOD]) in saved
+    file = tmp_path / "ruleset"
+    file.write_text(f"flush ruleset\n{saved}")
+    host.namespace.run("nft", "-f", str(file))
