@@ -23,6 +23,7 @@ from wgmap.config import (
     KeyField,
     ListenField,
     NameField,
+    Network4Field,
     Network6Field,
     NetworkField,
     Section,
@@ -177,6 +178,9 @@ class GatewaySection(DocumentedSection):
     """File with the private key of the group's gateway; absent: this host serves no devices."""
     interface: InterfaceField = "wgm-gateway"
     """Name of the WireGuard interface for devices."""
+    carrier_nats: tuple[Network4Field, ...] = Field(default=(), max_length=1024)
+    """Public IPv4 prefixes of carrier-grade NATs. Each block of 256 ports there has a share of
+    handshakes, so that the devices behind one address do not shut each other out."""
 
 
 class MetricsSection(DocumentedSection):

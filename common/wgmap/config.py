@@ -94,6 +94,9 @@ NetworkField = Annotated[
         anyOf=[{"format": "ipv4"}, {"format": "ipv6"}, {"pattern": "^[0-9A-Fa-f.:]+/[0-9]{1,3}$"}],
     ),
 ]
+Network4Field = Annotated[
+    ipaddress.IPv4Network, _parsed_with(ipaddress.IPv4Network, ipaddress.IPv4Network)
+]
 Network6Field = Annotated[
     ipaddress.IPv6Network, _parsed_with(_parse_network6, ipaddress.IPv6Network)
 ]

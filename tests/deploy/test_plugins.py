@@ -454,6 +454,7 @@ WRONG: dict[str, list[Any]] = {
     "agent_group_tags": [["a b"]],
     "agent_group_interface": ["a name", ""],
     "agent_connections_per_prefix": [255, "many"],
+    "agent_group_carrier_nats": [["a NAT"]],
     "agent_group_vrrp_id": [0, 256],
     "agent_group_lans": [["eth1"], {"eth1": "10.66.200.1"}, {"a b": "10.66.200.1/24"}],
     "agent_group_dns": ["192.0.2.53", ["dns.example"]],

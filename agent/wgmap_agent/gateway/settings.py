@@ -33,6 +33,7 @@ class Settings(NamedTuple):
     domain: str  # of the peers' names
     names_port: int | None  # of the agent's sockets for DNS; None: It answers no queries.
     connections_per_prefix: int
+    carrier_nats: tuple[IPNetwork, ...] = ()
 
     def needs_restart(self, new: "Settings") -> bool:
         """Return whether a running gateway cannot change to other settings."""
@@ -80,4 +81,5 @@ def make_settings(role: Role) -> Settings | None:
         domain=config.names.domain,
         names_port=config.names.port if config.names.enabled else None,
         connections_per_prefix=config.agent.connections_per_prefix,
+        carrier_nats=config.gateway.carrier_nats,
     )

@@ -49,6 +49,11 @@ HANDSHAKES_PER_SOURCE = 20
 NEW_HANDSHAKES = 1_000
 HANDSHAKES_PER_ENDPOINT = 2
 KNOWN_HANDSHAKES = 2_000
+# A carrier's NAT gives each customer blocks of ports (RFC 7422). With a share for each port, one
+# customer could use up NEW_HANDSHAKES; all blocks of an address get a quarter of that.
+HANDSHAKES_PER_PORT_BLOCK = 1
+PORT_BLOCK_BURST = 5
+_PORT_BLOCK = "ip saddr . udp sport & 0xff00"
 # Packets of one device to hosts without a tunnel. Each can cost the agent one of its lookups, which
 # are 1,000 a second for all devices.
 FIRST_PACKETS_PER_S = 50
@@ -234,7 +239,7 @@ def input_chains(settings: Settings) -> str:
     # Queries that have passed the limits of ``name_chains`` still have the port 53.
     unlimited_queries = f"meta l4proto {{ tcp, udp }} th dport {settings.names_port} drop"
     return (
-        _handshake_chains()
+        _handshake_chains(settings.carrier_nats)
         + chain(
             "port",
             'iifname "lo" accept',
@@ -255,19 +260,31 @@ def input_chains(settings: Settings) -> str:
     )
 
 
-def _handshake_chains() -> str:
+def _handshake_chains(carrier_nats: Collection[IPNetwork]) -> str:
     """Return the chains that limit handshakes: for each sender, and for all of its kind."""
     source_too_fast = over_rate(HANDSHAKES_PER_SOURCE, 2 * HANDSHAKES_PER_SOURCE)
     endpoint_too_fast = over_rate(HANDSHAKES_PER_ENDPOINT, 10 * HANDSHAKES_PER_ENDPOINT)
+    block_too_fast = over_rate(HANDSHAKES_PER_PORT_BLOCK, PORT_BLOCK_BURST)
     return (
         "".join(f"{each.declaration}\n" for each in _ENDPOINT_SETS)
         + meters("strangers", timeout_s=3)
         + meters("known", timeout_s=10, has_ports=True)
+        + meters("blocks", timeout_s=PORT_BLOCK_BURST // HANDSHAKES_PER_PORT_BLOCK, has_ports=True)
+        + chain(
+            "all_strangers", f"{over_rate(NEW_HANDSHAKES, NEW_HANDSHAKES // 10)} drop", "accept"
+        )
+        + chain(
+            "port_blocks",
+            # Beyond its own share, a block competes for that of its address.
+            f"update @blocks4 {{ {_PORT_BLOCK} {block_too_fast} }} return",
+            "goto all_strangers",
+        )
         + chain(
             "from_strangers",
+            *address_rules("saddr", carrier_nats, "jump port_blocks"),
             f"update @strangers4 {{ ip saddr {source_too_fast} }} drop",
             f"update @strangers6 {{ {SOURCE_NETWORK} {source_too_fast} }} drop",
-            f"{over_rate(NEW_HANDSHAKES, NEW_HANDSHAKES // 10)} drop",
+            "goto all_strangers",
         )
         + chain(
             "from_endpoints",

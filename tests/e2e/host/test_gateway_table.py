@@ -21,7 +21,9 @@ from wgmap_agent.gateway.table import (
     ALL_DNS_PACKETS_PER_S,
     BUSY_DNS_PACKETS_PER_S,
     DNS_PACKET_BURST,
+    HANDSHAKES_PER_SOURCE,
     NEW_HANDSHAKES,
+    PORT_BLOCK_BURST,
     QUIET_DNS_PACKET_BURST,
     Table,
 )
@@ -55,6 +57,17 @@ SETTINGS = Settings(
     names_port=None,
     connections_per_prefix=4096,
 )
+
+
+@pytest.fixture
+def frozen_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The buckets neither drain nor expire, so the counts do not depend on the machine's speed.
+    frozen = "limit rate over 1/day burst {1} packets".format
+    monkeypatch.setattr("wgmap_agent.gateway.table.over_rate", frozen)
+    monkeypatch.setattr(
+        "wgmap_agent.gateway.table.meters",
+        lambda name, **options: meters(name, **options | {"timeout_s": 3600}),
+    )
 
 
 def count_passing_probes(known: list[Endpoint]) -> int:
@@ -177,16 +190,10 @@ def test_only_tunnels_reach_the_resolver(interface: str, arrives: bool) -> None:
     ],
     ids=["one device", "busy devices", "all devices"],
 )
+@pytest.mark.usefixtures("frozen_limits")
 def test_queries_beyond_a_limit_go_to_the_members_resolver(
-    devices: int, packets: int, taken: int, has_room: bool, monkeypatch: pytest.MonkeyPatch
+    devices: int, packets: int, taken: int, has_room: bool
 ) -> None:
-    # The buckets neither drain nor expire, so the counts do not depend on the machine's speed.
-    frozen = "limit rate over 1/day burst {1} packets".format
-    monkeypatch.setattr("wgmap_agent.gateway.table.over_rate", frozen)
-    monkeypatch.setattr(
-        "wgmap_agent.gateway.table.meters",
-        lambda name, **options: meters(name, **options | {"timeout_s": 3600}),
-    )
     newcomer, *senders = (POOL[2 + number] for number in range(1 + devices))
     resolver = Endpoint(POOL[1], 53)
     with netbed("dq") as bed, ExitStack() as stack:
@@ -257,3 +264,13 @@ def test_each_device_has_a_share_of_connections() -> None:
     settings = SETTINGS._replace(connections_per_prefix=10)
     floods = ([Endpoint(POOL[number], port) for port in range(1, 30)] for number in (3, 4))
     assert count_arrivals(settings, Endpoint(POOL[1], 7), *floods, is_tunnelled=True) == [10, 10]
+
+
+@pytest.mark.usefixtures("frozen_limits")
+@pytest.mark.parametrize(("nat", "share"), [("198.18.0.1", PORT_BLOCK_BURST), ("198.19.0.1", 0)])
+def test_customers_behind_a_named_nat_have_their_own_handshakes(nat: str, share: int) -> None:
+    settings = SETTINGS._replace(carrier_nats=(ip_network("198.18.0.0/24"),))
+    blocks = range(1024, 1280), range(1280, 1536)
+    floods = ([Endpoint(ip_address(nat), port) for port in block] for block in blocks)
+    arrived = count_arrivals(settings, GATEWAY, *floods, is_tunnelled=False)
+    assert arrived == [share + 2 * HANDSHAKES_PER_SOURCE, share]

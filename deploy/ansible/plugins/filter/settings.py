@@ -340,6 +340,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_group_lans": _lans,
     "agent_group_dns": _addresses,
     "agent_connections_per_prefix": _integer_check(256, 1 << 20),
+    "agent_group_carrier_nats": _prefixes,
     "agent_domain": _domain,
     "agent_metrics": _listen,
     "agent_instance": _instance,

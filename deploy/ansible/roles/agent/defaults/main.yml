@@ -55,6 +55,9 @@ agent_group_dns: []
 # Connections that each prefix of a peer or device may open at a gateway, exit or router.
 agent_connections_per_prefix: 4096
 
+# Public IPv4 prefixes of carrier-grade NATs, behind which many devices share an address.
+agent_group_carrier_nats: []
+
 agent_state_dir: /var/lib/wgmap-agent
 agent_user: wgmap-agent
 agent_config: /etc/wgmap/agent.toml

@@ -104,6 +104,11 @@ argument_specs:
         type: int
         default: 4096
         description: Connections that each prefix of a peer or device may open at a gateway, exit or router.
+      agent_group_carrier_nats:
+        type: list
+        elements: str
+        default: []
+        description: Public IPv4 prefixes of carrier-grade NATs, behind which many devices share an address.
       agent_state_dir:
         type: path
         default: /var/lib/wgmap-agent

@@ -23,6 +23,7 @@
           'agent_group_tags': agent_group_tags, 'agent_group_interface': agent_group_interface,
           'agent_group_vrrp_id': agent_group_vrrp_id, 'agent_group_lans': agent_group_lans,
           'agent_connections_per_prefix': agent_connections_per_prefix,
+          'agent_group_carrier_nats': agent_group_carrier_nats,
           'agent_group_dns': agent_group_dns}
          | wgmap.rollout.wrong_settings }}
 
