@@ -23,14 +23,26 @@ class StreamServer:
     EOFError, ValueError or LimitOverrunError, only that client is dropped.
     """
 
-    def __init__(self, handler: Handler, max_clients: int, buffer_bytes: int, log: Log) -> None:
-        """Clients beyond ``max_clients`` are closed at once; ``buffer_bytes`` limits read-ahead."""
+    def __init__(
+        self,
+        handler: Handler,
+        max_clients: int,
+        buffer_bytes: int,
+        log: Log,
+        *,
+        evicts: bool = False,
+    ) -> None:
+        """Clients beyond ``max_clients`` are closed at once; ``buffer_bytes`` limits read-ahead.
+
+        A server that ``evicts`` closes its oldest client instead, so nobody can keep the places.
+        """
+        self._evicts = evicts
         self._handler = handler
         self._max_clients = max_clients
         self._buffer_bytes = buffer_bytes
         self._log = log
         self._server: asyncio.Server | None = None
-        self._clients: set[asyncio.Task[None]] = set()
+        self._clients: list[asyncio.Task[None]] = []  # the oldest first
 
     @property
     def is_open(self) -> bool:
@@ -57,15 +69,23 @@ class StreamServer:
         await asyncio.gather(*self._clients, return_exceptions=True)
         self._server = None
 
+    def _evict_oldest(self) -> None:
+        """Make room for one client. An evicted one stays in the list until its task has ended."""
+        staying = [task for task in self._clients if not task.cancelling()]
+        if len(staying) >= self._max_clients:
+            staying[0].cancel()
+
     async def _on_connection(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         if len(self._clients) >= self._max_clients:
-            writer.close()
-            return
+            if not self._evicts:
+                writer.close()
+                return
+            self._evict_oldest()
         task = asyncio.current_task()
         assert task is not None  # asyncio runs this as a task
-        self._clients.add(task)
+        self._clients.append(task)
         try:
             await self._handler(reader, writer)
             writer.close()
@@ -76,7 +96,7 @@ class StreamServer:
         except asyncio.CancelledError:
             pass  # The task ends here anyway, and asyncio would log its cancellation as an error.
         finally:
-            self._clients.discard(task)
+            self._clients.remove(task)
             writer.close()
             # The check is needed: abort() raises once a closing transport has sent everything.
             if writer.transport.get_write_buffer_size():

@@ -1,21 +1,25 @@
 """The limits of the name service's sockets on connections and work."""
 
 import asyncio
+import os
 import socket
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, closing, suppress
+from ipaddress import ip_network
 from unittest.mock import AsyncMock, Mock
 
 import dns.message
 import pytest
 from dns.message import Message
 
+from support.connections import drain
 from support.netns import netbed
 from support.waiting import eventually
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.net.errors import NetworkError
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.config import NamesSection
 from wgmap_agent.gateway import resolver
 from wgmap_agent.host.names import dns_listener
 from wgmap_agent.host.names.dns import LISTEN
@@ -74,7 +78,7 @@ async def test_an_idle_connection_is_closed(
     assert queries == []
 
 
-async def test_connections_are_limited_and_udp_goes_on(
+async def test_a_further_connection_evicts_the_oldest_and_udp_goes_on(
     queries: list[Message], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dns_listener, "IDLE_TIMEOUT_S", None)
@@ -82,10 +86,12 @@ async def test_connections_are_limited_and_udp_goes_on(
     for reader, writer in clients:
         writer.write(FRAMED)
         await reader.readexactly(len(FRAMED))
-    assert await exchange(FRAMED) == b""
+    assert len(await exchange(FRAMED + b"\0\0")) == len(FRAMED)
+    await eventually(clients[0][0].at_eof)
+    assert not any(reader.at_eof() for reader, _ in clients[1:])
     with socket.socket(type=socket.SOCK_DGRAM) as client:
         client.sendto(QUERY.to_wire(), (str(LISTEN), PORT))
-        await eventually(lambda: len(queries) == MAX_CONNECTIONS + 1)
+        await eventually(lambda: len(queries) == MAX_CONNECTIONS + 2)
     for _, writer in clients:
         writer.close()
 
@@ -108,6 +114,61 @@ async def test_udp_and_tcp_share_a_rate_limit(
         assert len(queries) == 5 * second
 
 
+async def test_pipelined_queries_leave_a_reserve(
+    queries: list[Message], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dns_listener, "now", lambda: 1)
+    await exchange(dns_listener.MAX_QUERIES_PER_S * FRAMED + b"\0\0")
+    assert len(queries) < dns_listener.MAX_QUERIES_PER_S
+    assert len(await exchange(FRAMED + b"\0\0")) == len(FRAMED)
+
+
+@pytest.mark.parametrize("clients", ["users", "users at the socket's port", "containers"])
+def test_each_client_has_a_share_and_quiet_ones_a_reserve(
+    clients: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The buckets neither drain nor expire, so the counts do not depend on the machine's speed.
+    monkeypatch.setattr(dns_listener, "over_rate", "limit rate over 1/day burst {1} packets".format)
+    monkeypatch.setattr(dns_listener, "METER_TIMEOUT_S", 3600)
+    monkeypatch.setattr(dns_listener, "PACKETS_PER_CLIENT", 30)
+    monkeypatch.setattr(dns_listener, "BUSY_PACKETS_PER_S", 45)
+    own = "10.66.0.1"
+    config = Mock(names=NamesSection(containers=".*"), agent=Mock(prefixes=[ip_network(own)]))
+    address = own if clients == "containers" else str(LISTEN)
+    port = PORT if clients == "users at the socket's port" else 53
+    sources = {number: f"10.66.0.{number}" for number in range(2, 6)}
+    with netbed("sh") as bed:
+        host = bed.namespace("h")
+        guests = bed.namespace("g")
+        bridge, _ = bed.veth(host, guests, [f"{own}/24"], [f"{ip}/24" for ip in sources.values()])
+        host.run("nft", f"table inet names {{\n{dns_listener.chains(config, [bridge])}}}")
+        sender = guests if clients == "containers" else host
+
+        def count_passing(number: int) -> int:
+            with sender.entered(), socket_of_user(number) as client:
+                if sender is guests:
+                    client.bind((sources[number], 0))
+                for _ in range(50):
+                    with suppress(PermissionError):
+                        client.sendto(b"query", (address, port))
+            sender.run("ping", "-c1", "-W60", address)  # It follows the queries.
+            return len(drain(server))
+
+        with host.entered(), socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as server:
+            server.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+            server.bind((address, PORT))
+            quiet = dns_listener.QUIET_PACKETS_PER_S
+            assert list(map(count_passing, sources)) == [30, 30, quiet + 5, quiet]
+
+
+def socket_of_user(uid: int) -> socket.socket:
+    os.seteuid(uid)
+    try:
+        return socket.socket(type=socket.SOCK_DGRAM)
+    finally:
+        os.seteuid(0)
+
+
 async def test_a_port_that_was_taken_is_bound_once_it_is_free() -> None:
     async def answer(query: Message) -> Message:
         return dns.message.make_response(query)
@@ -120,7 +181,7 @@ async def test_a_port_that_was_taken_is_bound_once_it_is_free() -> None:
     await listener.close()
 
 
-async def test_a_gateway_limits_the_connections_of_each_device_and_of_all(
+async def test_a_gateway_limits_the_connections_of_each_device_and_has_room_for_another(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(dns_listener, "IDLE_TIMEOUT_S", None)
@@ -145,4 +206,4 @@ async def test_a_gateway_limits_the_connections_of_each_device_and_of_all(
         stack.push_async_callback(sockets.close)
         for device in range(resolver.MAX_CONNECTIONS // each):
             assert [await is_served(device) for _ in range(each + 1)] == [*each * [True], False]
-        assert not await is_served(255)
+        assert await is_served(255)

@@ -20,7 +20,7 @@ from wgmap_agent.host.firewall.access_filter import AccessFilter
 HOST_SETS = frozenset(
     (PrefixSet(Kind.UP, 4, 32), PrefixSet(Kind.UP, 6, 128), PrefixSet(Kind.BLOCKED, 6, 128))
 )
-MODULES = "nf_tables, nft_limit and, to forward, nft_ct, nft_connlimit and nft_numgen"
+MODULES = "nf_tables, nft_fib_inet, nft_limit and, to forward, nft_ct, nft_connlimit and nft_numgen"
 NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
 MASQUERADE_MODULES = "nft_ct, nft_chain_nat and nft_masq"
 

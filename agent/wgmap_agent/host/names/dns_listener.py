@@ -16,7 +16,7 @@ import asyncio
 import re
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from ipaddress import IPv4Address
@@ -31,7 +31,15 @@ from wgmap.daemon.log import Log
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.net import rawport, socket_filter, udp
 from wgmap.net.errors import named_errors
-from wgmap.net.nftables.syntax import FAMILIES, base_chain, interfaces
+from wgmap.net.nftables.syntax import (
+    FAMILIES,
+    MAX_SENDERS,
+    base_chain,
+    chain,
+    interfaces,
+    meters,
+    over_rate,
+)
 from wgmap.protocol.dns import DNS_PORT, MAX_BYTES, read_query
 from wgmap.token_bucket import RateLimiter
 from wgmap_agent.config import AgentConfig
@@ -41,8 +49,16 @@ from wgmap_agent.host.names.dns import LISTEN
 # The limits apply to each listener, so containers cannot use up the host's share. Queries and
 # lookups have one budget of 3,000 a second at a map server, and lookups must keep most of it.
 MAX_QUERIES_PER_S = 400
+# The kernel shares those among users, or containers, by their packets. A burst is a second's worth.
+PACKETS_PER_CLIENT = 200  # a second
+# Packets beyond a quiet client's rate have a common limit, so the rest is a reserve.
+QUIET_PACKETS_PER_S = 10
+BUSY_PACKETS_PER_S = 250
+# One TCP packet can hold many queries. All but a connection's first leave this much of the burst.
+PIPELINING_RESERVE = 300
+METER_TIMEOUT_S = 2
 MAX_PENDING = 256  # concurrent queries over UDP; more are dropped
-MAX_CONNECTIONS = 32  # over TCP; more are closed at once
+MAX_CONNECTIONS = 32  # over TCP; a further one evicts the oldest
 IDLE_TIMEOUT_S = 10.0  # for the next query of a connection (RFC 7766, section 6.2.3)
 BATCH_SIZE = 1  # queries per iteration of the event loop: each delays packets by 0.3 ms
 CONTAINER_MARK = 0x77676E73  # of packets from containers; arbitrary, and set after all routing
@@ -85,6 +101,7 @@ def chains(config: AgentConfig, bridges: Collection[str]) -> str:
     for_host = base_chain(
         "names", "prerouting", "mangle", f"{from_host} tproxy ip to {LISTEN}:{port}"
     )
+    for_host += _user_chains(port)
     if not bridges:
         return for_host
     from_container = f"iifname {interfaces(*bridges)}"
@@ -102,15 +119,41 @@ def chains(config: AgentConfig, bridges: Collection[str]) -> str:
         + base_chain(
             "container_names", "prerouting", "dstnat + 10", has_server, *translations, kind="nat"
         )
-        + base_chain("container_queries", "input", 1000, marking)
+        + base_chain("container_queries", "input", 1000, f"{marking} goto containers")
+        + meters("containers", timeout_s=METER_TIMEOUT_S)
+        + meters("quiet_containers", timeout_s=METER_TIMEOUT_S)
+        + _share_chains("containers", {"containers4": "ip saddr", "containers6": "ip6 saddr"})
     )
+
+
+def _user_chains(port: int) -> str:
+    """Return the chains that give each user of the host a share of the queries."""
+    options = f"size {MAX_SENDERS}; flags dynamic, timeout; timeout {METER_TIMEOUT_S}s"
+    query = f"ip daddr {LISTEN} meta l4proto {{ tcp, udp }} th dport {{ {DNS_PORT}, {port} }}"
+    return (
+        "".join(f"set {name} {{ type uid; {options}; }}\n" for name in ("users", "quiet_users"))
+        + _share_chains("users", {"users": "meta skuid"})
+        + base_chain("user_queries", "output", "filter", f"{query} goto users")
+    )
+
+
+def _share_chains(name: str, keys: Mapping[str, str]) -> str:
+    """Return the chains that drop a client's excess. ``keys`` has the key of each meter."""
+    too_fast = over_rate(PACKETS_PER_CLIENT, PACKETS_PER_CLIENT)
+    not_quiet = over_rate(QUIET_PACKETS_PER_S, QUIET_PACKETS_PER_S)
+    busy_too_fast = over_rate(BUSY_PACKETS_PER_S, BUSY_PACKETS_PER_S)
+    rules = []
+    for meter, key in keys.items():
+        rules.append(f"update @{meter} {{ {key} {too_fast} }} drop")
+        rules.append(f"update @quiet_{meter} {{ {key} {not_quiet} }} goto busy_{name}")
+    return chain(f"busy_{name}", f"{busy_too_fast} drop") + chain(name, *rules)
 
 
 class DnsSockets(ABC):
     """The UDP and TCP sockets at one endpoint, and the tasks that answer their queries."""
 
     def __init__(self, endpoint: Endpoint, restrict: Restriction, max_connections: int) -> None:
-        """``restrict`` gives each socket its filter. Further connections are closed at once."""
+        """``restrict`` gives each socket its filter. A further connection evicts the oldest."""
         self._endpoint = endpoint
         self._restrict = restrict
         self._max_connections = max_connections
@@ -131,7 +174,9 @@ class DnsSockets(ABC):
             receiver = udp.UdpEndpoint(datagrams, self._on_datagram, BATCH_SIZE)
             receiver.start()
             stack.callback(receiver.stop)
-            server = StreamServer(self._serve_connection, self._max_connections, MAX_BYTES, log)
+            server = StreamServer(
+                self._serve_connection, self._max_connections, MAX_BYTES, log, evicts=True
+            )
             await server.start(connections)
             stack.push_async_callback(server.close)
             self._resources = stack.pop_all()
@@ -195,9 +240,9 @@ class Listener(DnsSockets):
             with named_errors(f"raw socket on {LISTEN}"):
                 self._send_reply = partial(_send_from_dns_port, _open_raw_sender(stack))
 
-    def _admit_query(self) -> bool:
+    def _admit_query(self, reserve: int = 0) -> bool:
         """Count a query, and return whether it is within the rate limit."""
-        return self._limit.allows(None, now())
+        return self._limit.allows(None, now(), reserve=reserve)
 
     def _on_datagram(self, data: bytes, source: udp.SocketAddress) -> None:
         if len(self._tasks) < MAX_PENDING and self._admit_query():
@@ -212,8 +257,10 @@ class Listener(DnsSockets):
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Answer queries in order, until the client is idle, invalid or over the rate limit."""
+        admit = partial(self._admit_query, reserve=0)
         with suppress(DNSException):
-            while data := await read_tcp_query(reader, writer, self._admit_query):
+            while data := await read_tcp_query(reader, writer, admit):
+                admit = partial(self._admit_query, reserve=PIPELINING_RESERVE)
                 reply = await self._answer(read_query(data))
                 writer.write(reply.to_wire(prepend_length=True))
 
