@@ -120,7 +120,7 @@ class Members:
                 "agent_group_interface": host.port.host,
                 "agent_group_lans": {host.lan_interface: str(LAN_ROUTER)},
                 "agent_group_check": f"/usr/bin/test ! -e {self.file(host, 'down')}",
-                "agent_group_dns": [UPSTREAM],
+                "agent_group_dns": [UPSTREAM] if host is self.hosts[0] else [],
             }
             for host in self.hosts
         }
@@ -233,3 +233,22 @@ def test_the_resolver_forwards_no_name_of_ours(members: Members) -> None:
             assert answerer(host.netns, RESOLVERS[0], name) == UPSTREAM
         for other in ("127.0.0.1", host.underlay[0].ip):
             assert answerer(host.netns, other) is None
+
+
+@pytest.mark.netns
+def test_the_hosts_own_resolver_is_asked_for_no_private_zone(members: Members) -> None:
+    host = members.hosts[1]
+    resolv_conf = members.file(host, "resolv.conf")
+    resolv_conf.write_text(f"nameserver {UPSTREAM}\n")
+    files = f"--conf-file={members.file(host, 'dnsmasq.conf')}", f"--resolv-file={resolv_conf}"
+    Namespace(host.netns).ip("address", "add", str(RESOLVERS[0]), "dev", host.lan_interface)
+    options = "--keep-in-foreground", "--pid-file", "--user=root"  # Only root may read the files.
+    with answering(host.netns, UPSTREAM), members.running(host, "dnsmasq", *options, *files):
+        wait_until(lambda: answerer(host.netns, RESOLVERS[0]), "it forwards a public name")
+        private = (
+            "db.internal",
+            "nas.home.arpa",
+            "1.1.67.10.in-addr.arpa",
+            f"{30 * '1.'}d.f.ip6.arpa",
+        )
+        assert [name for name in private if answerer(host.netns, RESOLVERS[0], name)] == []

@@ -153,5 +153,8 @@ def resolver_settings(settings: AgentConfig, pools: Iterable[str]) -> str:
         *(f"rev-server={prefix}" for prefix in settings.agent.overlay),
         "no-hosts",
         "domain-needed",
+        # The host's resolvers may know the operator's private zones.
+        "bogus-priv",
+        "local=/internal/home.arpa/local/",
     )
     return "".join(f"{line}\n" for line in lines)
