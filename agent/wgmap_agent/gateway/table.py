@@ -309,12 +309,15 @@ def outer_chains(settings: Settings) -> str:
     NATs admit only packets from the address that the device has dialled. The mark keeps them out of
     the overlay. It is set here and not by WireGuard, because the change makes Linux route again:
     wireguard-go names the interface of a redelivered initiation, which can be ``lo``.
+
+    They are not tracked, so the flows of devices stay unanswered, which a full table of connections
+    evicts. Otherwise a device could fill that table by changing its port.
     """
     port = settings.port
     address = settings.address
     tunnels = interfaces(settings.interface, settings.data_interface, settings.control_interface)
     set_source = [f"{FAMILIES[address.version]} saddr set {address}"] if address else []
-    to_device = [f"meta mark set {settings.fwmark:#x}", *set_source]
+    to_device = ["notrack", f"meta mark set {settings.fwmark:#x}", *set_source]
     return (
         chain("to_endpoints", *(to_device if settings.is_holder else ["drop"]))
         + base_chain(

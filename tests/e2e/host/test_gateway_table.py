@@ -274,3 +274,26 @@ def test_customers_behind_a_named_nat_have_their_own_handshakes(nat: str, share:
     floods = ([Endpoint(ip_address(nat), port) for port in block] for block in blocks)
     arrived = count_arrivals(settings, GATEWAY, *floods, is_tunnelled=False)
     assert arrived == [share + 2 * HANDSHAKES_PER_SOURCE, share]
+
+
+def test_the_outer_flow_of_a_device_can_be_evicted() -> None:
+    with netbed("of") as bed:
+        gateway = bed.namespace("gw")
+        internet = bed.namespace("net")
+        bed.veth(gateway, internet, [f"{GATEWAY.address}/24"], [f"{DEVICE.address}/24"])
+        with gateway.entered(), closing(Table(SETTINGS.table)) as table:
+            table.rules.write_rules(table.render(SETTINGS, ()))
+        rules = "type filter hook input priority 0; ct status seen-reply counter;"
+        gateway.run("nft", f"table inet answered {{ chain watch {{ {rules} }}; }}")
+        with (
+            socket_in(gateway.name, socket.AF_INET) as server,
+            socket_in(internet.name, socket.AF_INET) as device,
+        ):
+            server.bind(("", GATEWAY.port))
+            server.settimeout(TIMEOUT_S)
+            device.settimeout(TIMEOUT_S)
+            for _ in range(2):
+                device.sendto(HANDSHAKE, (str(GATEWAY.address), GATEWAY.port))
+                server.sendto(*server.recvfrom(128))
+                assert device.recv(128) == HANDSHAKE
+        assert "packets 0 " in gateway.run("nft", "list table inet answered")
