@@ -11,7 +11,7 @@ import pytest
 
 from support.netns import Netbed, netbed
 from support.waiting import TIMEOUT_S
-from wgmap.addresses import Endpoint, IPAddress
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.net.nftables.nftsets import PrefixSet
 from wgmap.net.rawport import build_packet
 from wgmap.net.udp import FAMILIES
@@ -36,7 +36,7 @@ class Host:
         self.namespace = bed.namespace("h")
         self.overlay = OVERLAYS[version]
         self.internet = INTERNET[version]
-        self.senders = list(self.overlay.subnets(8))[1:]
+        self.senders = list[IPNetwork](self.overlay.subnets(8))[1:]
         self._ports = itertools.count(1024)
         peers = bed.namespace("p")
         ours, theirs = ([f"{self.overlay[end]}/{self.overlay.prefixlen}"] for end in (1, 2))
