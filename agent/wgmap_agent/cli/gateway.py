@@ -19,7 +19,7 @@ from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config, paths
 from wgmap_agent.cli.join import POLL_INTERVAL_S, REGISTRATION_TIMEOUT_S, UNIT, set_option
-from wgmap_agent.config import AgentConfig
+from wgmap_agent.config import PRIVATE_RANGES, AgentConfig
 from wgmap_agent.host import control_client, forwarding
 from wgmap_agent.host.control_client import Json
 
@@ -154,7 +154,7 @@ def resolver_settings(settings: AgentConfig, pools: Iterable[str]) -> str:
         "no-hosts",
         "domain-needed",
         # The host's resolvers may know the operator's private zones.
-        "bogus-priv",
+        *(f"rev-server={prefix}" for prefix in PRIVATE_RANGES),
         "local=/internal/home.arpa/local/",
     )
     return "".join(f"{line}\n" for line in lines)
