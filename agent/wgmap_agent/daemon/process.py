@@ -5,15 +5,16 @@ import signal
 from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 
+from wgmap.clock import now
 from wgmap.daemon import collector
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.daemon.systemd import notify
-from wgmap.errors import UnavailableError
+from wgmap.errors import UnavailableError, WgmapError
 from wgmap.wg import probe
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.daemon.control_socket import ControlSocket
-from wgmap_agent.daemon.service import Service
+from wgmap_agent.daemon.service import RETRY_S, Service
 from wgmap_agent.gateway import service as gateway
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.kernel import open_kernel
@@ -34,22 +35,11 @@ async def run(path: Path) -> None:
         await control_socket.start()
         stack.push_async_callback(control_socket.close)
         stack.callback(service.store.close)
-        listen = service.config.metrics.listen
-        if listen is not None:  # The imports are lazy because prometheus_client takes 4 MB.
-            from wgmap.daemon.metrics.listener import MetricsServer  # noqa: PLC0415
-            from wgmap_agent.host import metrics  # noqa: PLC0415
-
-            server = MetricsServer(
-                listen,
-                page=lambda: metrics.page(service.status()),
-                ready=lambda: metrics.ready(service.status()),
-            )
-            await server.start()
-            stack.push_async_callback(server.stop)
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, service.reload)
         with on_shutdown_signal(service.stop):
             async with asyncio.TaskGroup() as tasks:
                 background = [
+                    tasks.create_task(_start_metrics(service, stack)),
                     tasks.create_task(service.run_housekeeping()),
                     tasks.create_task(service.gateway.run()),
                     tasks.create_task(service.exit_chooser.follow()),
@@ -60,6 +50,33 @@ async def run(path: Path) -> None:
                 for task in background:
                     task.cancel()
         notify("STOPPING=1")
+
+
+async def _start_metrics(service: Service, stack: AsyncExitStack) -> None:
+    """Serve metrics as soon as their port is free. A user who has it must not stop the agent."""
+    listen = service.config.metrics.listen
+    if listen is None:
+        return
+    # The imports are lazy because prometheus_client takes 4 MB.
+    from wgmap.daemon.metrics.listener import MetricsServer  # noqa: PLC0415
+    from wgmap_agent.host import metrics  # noqa: PLC0415
+
+    server = MetricsServer(
+        listen,
+        page=lambda: metrics.page(service.status()),
+        ready=lambda: metrics.ready(service.status()),
+    )
+    stack.push_async_callback(server.stop)
+    while True:
+        try:
+            await server.start()
+        except WgmapError as error:
+            fix = "end the program that listens there, or change metrics.listen"
+            service.problems.add(now(), server, str(error), fix)
+            await asyncio.sleep(RETRY_S)
+        else:
+            service.problems.remove(server)
+            return
 
 
 async def down(path: Path) -> None:

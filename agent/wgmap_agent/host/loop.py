@@ -25,7 +25,6 @@ from typing import Any, NoReturn, TypeVar
 from wgmap.addresses import Endpoint, IPNetwork, host_prefix
 from wgmap.clock import now
 from wgmap.daemon import tcp_listener
-from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import rawport, resolver, udp
 from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.received import Received
@@ -49,7 +48,7 @@ from wgmap_agent.core.types import (
     Status,
     TlsLink,
 )
-from wgmap_agent.host import desired, membership
+from wgmap_agent.host import control_port, desired, lisp_port, membership
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.firewall.enforcement import Enforcement
@@ -108,7 +107,6 @@ class Loop:
         self.apply_lock = asyncio.Lock()  # held while the sets or the interfaces change
         self._pending_elements: dict[Entry, StateChange] = {}  # to add after the interfaces
         self._resolver = Resolver(self._on_resolved, self._look_up)
-        self._tls_links = TlsLinks(config, self._on_link_opened, self._on_link_failed)
 
     async def open(self, stack: AsyncExitStack, nftables: Table) -> None:
         """Open interfaces and sockets, which ``stack`` closes, and start the core.
@@ -116,15 +114,12 @@ class Loop:
         ``nftables`` outlives the loop, because owned tables end with its sockets. Raises WgmapError
         or OSError.
         """
-        config = self._config
         store = self._store
-        interface_names = desired.names(config)
         control_key = store.control_key()
         data_key = store.data_key()
         self._wireguard = WireGuard((control_key, data_key))
-        await self._wireguard.open(stack, await probe.choose(), interface_names)
-        kernel = open_kernel(interface_names, config.underlay.table, nftables)
-        self._kernel = await stack.enter_async_context(kernel)
+        await self._open_interfaces(stack, nftables)
+        config = self._config
         self._open_sockets(stack)
         # The sets are read first, because the base state has a rule for each of them.
         kernel_state = self._kernel.firewall.read_elements() | await self._kernel.read()
@@ -163,10 +158,20 @@ class Loop:
         self.names = Names(config, identity.control_address, self.control_addresses, store.problems)
         stack.push_async_callback(self.names.close)
 
+    async def _open_interfaces(self, stack: AsyncExitStack, nftables: Table) -> None:
+        """Adopt or create the interfaces. This may change ``control.port`` in the configuration."""
+        interface_names = desired.names(self._config)
+        await self._wireguard.open(stack, await probe.choose(), interface_names)
+        kernel = open_kernel(interface_names, self._config.underlay.table, nftables)
+        self._kernel = await stack.enter_async_context(kernel)
+        control = self._wireguard.interfaces[Interface.CONTROL]
+        self._config = await control_port.bind(self._config, control, self._kernel)
+
     def _open_sockets(self, stack: AsyncExitStack) -> None:
         config = self._config
-        control = udp.open_socket(IPv6Address("::"), LISP_PORT, config.control.interface)
+        control = lisp_port.open_socket(config.control.interface)
         self._control = stack.enter_context(control)
+        self._tls_links = TlsLinks(config, self._on_link_opened, self._on_link_failed)
         self._packets = stack.enter_context(PacketSocket(config.data.interface))
         self._data_ports: dict[int, DataPort] = {}  # by IP version
         for version, family in udp.FAMILIES.items():
@@ -382,7 +387,7 @@ class Loop:
 
     def _send_to_server(self, address: IPv6Address, message: bytes) -> None:
         for datagram in parts.split(message):
-            self._try_send("datagrams", self._control.sendto, datagram, (str(address), LISP_PORT))
+            self._try_send("datagrams", lisp_port.send, self._control, address, datagram)
 
     def _send_early(self, endpoint: Endpoint, message: bytes) -> None:
         if port := self._data_ports.get(endpoint.address.version):

@@ -15,7 +15,7 @@ from wgmap.addresses import Endpoint, IPAddress
 from wgmap.checksum import transport_checksum
 from wgmap.net.buffers import set_receive_buffer
 from wgmap.net.received import Received
-from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, attach_filter
+from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, attach_filter, bind_to_interface
 
 _MAX_DATAGRAM = 65535
 _UDP_HEADER = struct.Struct("!HHHH")  # RFC 768: source port, destination port, length, checksum
@@ -62,6 +62,25 @@ def open_raw(
             # IPv6 requires a UDP checksum, and the kernel fills it in.
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, _UDP_CHECKSUM_OFFSET)
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def open_on_interface(interface: str, port: int, receive_buffer: int) -> socket.socket:
+    """Open a socket for all IPv6 messages to a port that arrive on an interface. Raises OSError."""
+    program = [
+        _LOAD_UDP_OFFSET[socket.AF_INET6],
+        (_LOAD_BYTE, 0, 0, _UDP_HEADER.size),  # This refuses a packet that has no message.
+        (_LOAD_HALF, 0, 0, _UDP_DESTINATION_PORT_OFFSET),
+        (IF_EQUAL, 0, 1, port),
+        (RETURN, 0, 0, _MAX_DATAGRAM),
+        (RETURN, 0, 0, 0),
+    ]
+    sock = open_raw(socket.AF_INET6, port, (), receive_buffer)  # It accepts nothing yet.
+    try:
+        bind_to_interface(sock, interface, program)
     except OSError:
         sock.close()
         raise

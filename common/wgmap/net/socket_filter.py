@@ -13,6 +13,7 @@ IF_EQUAL = 0x15  # BPF_JMP | BPF_JEQ | BPF_K
 RETURN = 0x06  # BPF_RET | BPF_K: the value is the number of bytes to keep
 PACKET_MARK = 0xFFFFF014  # SKF_AD_OFF + SKF_AD_MARK
 _WHOLE_PACKET = 0xFFFFFFFF
+_ACCEPT = ((RETURN, 0, 0, _WHOLE_PACKET),)
 _PACKET_TYPE = 0xFFFFF004  # SKF_AD_OFF + SKF_AD_PKTTYPE
 _ARRIVAL_INTERFACE = 0xFFFFF008  # SKF_AD_OFF + SKF_AD_IFINDEX
 _LOOPBACK_INDEX = 1  # in every network namespace
@@ -53,22 +54,26 @@ def _require(sock: socket.socket, field: int, value: int) -> None:
     attach_filter(sock, program)
 
 
-def bind_to_interface(sock: socket.socket, interface: str) -> None:
+def bind_to_interface(
+    sock: socket.socket, interface: str, then: Sequence[Instruction] = _ACCEPT
+) -> None:
     """Restrict a UDP or TCP socket to unicast packets that arrive on an interface; raises OSError.
 
     Inside our tunnels the source address proves identity. SO_BINDTODEVICE alone does not protect
     it: a packet that a local program sends to one of the interface's addresses counts as arriving
     there, and any user can choose its source (IP_FREEBIND). The filter sees the real device, which
     is loopback, or for a multicast copy the packet type. Accepted connections inherit the filter.
+
+    The program ``then`` judges the packets that pass.
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
     index = sock.getsockopt(socket.SOL_SOCKET, _SO_BINDTOIFINDEX)
     program = [
         (LOAD_WORD, 0, 0, _ARRIVAL_INTERFACE),
-        (IF_EQUAL, 0, 3, index),
+        (IF_EQUAL, 0, 2 + len(then), index),
         (LOAD_WORD, 0, 0, _PACKET_TYPE),
-        (IF_EQUAL, 0, 1, socket.PACKET_HOST),
-        (RETURN, 0, 0, _WHOLE_PACKET),
+        (IF_EQUAL, 0, len(then), socket.PACKET_HOST),
+        *then,
         (RETURN, 0, 0, 0),
     ]
     attach_filter(sock, program)

@@ -4,6 +4,7 @@ import asyncio
 import ipaddress
 import re
 import socket
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,8 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, Eid, Locator, MapNotify, Record
 from wgmap.net import udp
+from wgmap.protocol.devices import GATEWAY_PORT
+from wgmap_agent.config import ControlSection
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.host.firewall.table import table_name
 
@@ -144,3 +147,28 @@ async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, fault: st
         await eventually(lambda: bool(re.search(RESTARTED, a1.log())))
         await eventually(a1.registered)
         await contact(bed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_no_user_can_take_a_port_that_the_agent_needs(
+    tmp_path: Path, is_shared: bool
+) -> None:
+    """A shared port looks free until WireGuard binds it."""
+    metrics_port = 9587
+    sections = {"metrics": {"listen": f"127.0.0.1:{metrics_port}"}}
+    async with fleet(tmp_path, 0, sections=sections) as bed:
+        a1 = bed.a1
+        await asyncio.to_thread(a1.ask, "down", "--config", str(a1.config))
+        with ExitStack() as stack:
+            with a1.namespace.entered():
+                stack.enter_context(socket.create_server(("127.0.0.1", metrics_port)))
+                anywhere = ipaddress.IPv6Address("::")
+                for port in (LISP_PORT, ControlSection().port):
+                    stack.enter_context(udp.open_socket(anywhere, port, is_shared=is_shared))
+            await asyncio.to_thread(a1.start)
+            # Only a server's notification can tell the agent of this peer.
+            await asyncio.to_thread(bed.a2.namespace.run, "ping", "-c1", "-w30", a1.eids[0])
+            assert "metrics at" in str(a1.status()["problems"])
+        await eventually(lambda: "metrics at" not in str(a1.status()["problems"]))
+    assert GATEWAY_PORT < socket.IPPORT_RESERVED

@@ -12,6 +12,7 @@ import pytest
 
 from support.netns import netbed
 from support.waiting import TIMEOUT_S
+from wgmap.net.rawport import open_on_interface
 from wgmap.net.udp import SocketAddress, UdpEndpoint, open_socket
 
 pytestmark = pytest.mark.netns
@@ -74,7 +75,10 @@ async def test_a_neighbour_cannot_reach_it(inner: str, underlay: str, neighbour:
     [("fd55::1", "fd55::1"), ("::", "fd55::1"), ("::", "fe80::1"), ("::", "ff02::1")],
     ids=["server", "agent", "link-local", "multicast"],
 )
-def test_a_local_user_cannot_pose_as_a_neighbour(listen: str, destination: str) -> None:
+@pytest.mark.parametrize("is_raw", [False, True])
+def test_a_local_user_cannot_pose_as_a_neighbour(
+    listen: str, destination: str, is_raw: bool
+) -> None:
     with netbed("wg") as bed:
         here = bed.namespace("n")
         other = bed.namespace("o")
@@ -82,7 +86,10 @@ def test_a_local_user_cannot_pose_as_a_neighbour(listen: str, destination: str) 
         with other.entered():
             neighbour = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
         with here.entered():
-            bound = open_socket(ipaddress.ip_address(listen), 4342, interface)
+            if is_raw:
+                bound = open_on_interface(interface, 4342, 1 << 16)
+            else:
+                bound = open_socket(ipaddress.ip_address(listen), 4342, interface)
             witness = open_socket(ipaddress.ip_address(listen), 4344)
             forger = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
             index = socket.if_nametoindex(interface)
@@ -92,8 +99,11 @@ def test_a_local_user_cannot_pose_as_a_neighbour(listen: str, destination: str) 
             for port in (4342, 4344):
                 forger.sendto(b"forged", (destination, port, 0, index))
             assert first_datagram(witness) == (b"forged", "fd55::2")
+            neighbour.sendto(b"another port", ("fd55::1", 4344))
             neighbour.sendto(b"genuine", ("fd55::1", 4342))
-            assert first_datagram(bound) == (b"genuine", "fd55::2")
+            data, source = first_datagram(bound)
+            assert data.endswith(b"genuine")  # A raw socket gets the UDP header too.
+            assert source == "fd55::2"
 
 
 def first_datagram(receiver: socket.socket) -> tuple[bytes, str]:

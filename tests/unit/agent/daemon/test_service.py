@@ -217,6 +217,7 @@ class NoInterfaces(Loop):
 
     async def open(self, stack: AsyncExitStack, _: object = None) -> None:
         own = PrivateKey.generate()
+        self._tls_links = MagicMock(close=AsyncMock())
         self._saved = Saved()
         self._data_ports = {}
         self._counters = Counter()
