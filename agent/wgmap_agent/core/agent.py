@@ -45,6 +45,7 @@ from wgmap_agent.core.control.traces import Trace, Traces
 from wgmap_agent.core.data.access import AccessList
 from wgmap_agent.core.data.early_crypto import Secrets
 from wgmap_agent.core.data.exit_node import ExitNode
+from wgmap_agent.core.data.first_packets import FirstPackets
 from wgmap_agent.core.data.handshake import DRAIN_S
 from wgmap_agent.core.data.peer_protocol import OPENER, PeerProtocol
 from wgmap_agent.core.data.tunnel import Action, Event, Phase, Tunnel
@@ -138,6 +139,9 @@ class Agent:
             nonces=self._nonces,
         )
         self._flows = self._peers.flows
+        self._first_packets = FirstPackets(
+            context, self._look_up_address, self._lookups.has_room, self._refuse_address
+        )
         self._served = identity.served
         self._exit: ExitNode | None = None
         if choice := identity.exit_node:
@@ -216,11 +220,25 @@ class Agent:
             self._tunnels.on(Event.PACKET, now, tunnel)
         elif refusal := self._lookups.cached_refusal(next_hop):
             self._reject(now, (packet,), refusal)
-        elif self._flows.add(next_hop, packet):
+        else:
+            is_first = not self._flows.is_waiting(next_hop)
+            self._flows.add(next_hop, packet)
+            if is_first or not self._lookups.is_pending(host_prefix(next_hop)):
+                self._first_packets.add(now, self._sender_of(packet), next_hop)
+
+    def _sender_of(self, packet: bytes) -> ip.Sender:
+        return ip.sender_of(packet, self._served + self.attachment.held)
+
+    def _look_up_address(self, now: float, address: IPAddress) -> None:
+        """Look up an address whose turn has come, unless another lookup has served its packets."""
+        if self._flows.is_waiting(address):
             nonce = self._nonces.issue(now, Purpose.CONTACT)
-            prefix = host_prefix(next_hop)
-            if not (self._lookups.start(now, prefix, nonce) or self._lookups.is_pending(prefix)):
-                self._reject(now, self._flows.give_up(next_hop), Refusal.UNREACHABLE)
+            self._lookups.start(now, host_prefix(address), nonce)
+
+    def _refuse_address(self, now: float, address: IPAddress) -> None:
+        """Reject the packets for an address that gets no turn, unless it is being looked up."""
+        if not self._lookups.is_pending(host_prefix(address)):
+            self._reject(now, self._flows.give_up(address), Refusal.UNREACHABLE)
 
     def on_dropped_answers(self, now: float, answers: Iterable[ip.Header]) -> None:
         """Look up the clients of connections that have outlived their tunnel, and so its grants."""
@@ -433,7 +451,7 @@ class Agent:
         if (is_registering or self._reports.is_pending) and not self._saved.is_suspended:
             return False
         has_handshake = any(tunnel.phase is Phase.PENDING for tunnel in self._tunnels.all())
-        return not (self._lookups or has_handshake or self._are_effects_due)
+        return not (self._lookups or self._first_packets or has_handshake or self._are_effects_due)
 
     # Outputs
 
@@ -735,7 +753,11 @@ class Agent:
         while self._tunnels.busy:
             tunnel = next(iter(self._tunnels.busy))
             del self._tunnels.busy[tunnel]
-            self._carry_out(now, tunnel, tunnel.take_actions())
+            actions = tunnel.take_actions()
+            is_opening = Phase.PENDING in actions and tunnel.phase is not Phase.CLOSED
+            if is_opening and (packet := self._flows.first_packet(tunnel)):
+                self._tunnels.charge(tunnel, self._sender_of(packet))
+            self._carry_out(now, tunnel, actions)
         for prefix in self._tunnels.disputed_prefixes:
             self._lookups.start(now, prefix, self._nonces.issue(now, Purpose.REVALIDATE))
         self._tunnels.disputed_prefixes.clear()

@@ -15,7 +15,7 @@ ICMP errors follow RFC 792, RFC 1122 (section 3.2.2) and RFC 1812 (section 4.3),
 
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.checksum import internet_checksum, transport_checksum
@@ -31,9 +31,16 @@ _IPV4_FRAGMENT_OFFSET_MASK = 0x1FFF
 _IPV6_FRAGMENT_OFFSET_MASK = 0xFFF8
 
 _PROTOCOL_ICMP = 1
+_PROTOCOL_TCP = 6
+_PROTOCOL_UDP = 17
 _PROTOCOL_FRAGMENT = 44
 _PROTOCOL_ICMPV6 = 58
-_CHECKSUM_OFFSETS = {6: 16, 17: 6}  # in the headers of TCP and UDP, by protocol
+_CHECKSUM_OFFSETS = {_PROTOCOL_TCP: 16, _PROTOCOL_UDP: 6}  # in their headers
+_TCP_FLAGS = slice(13, 14)
+_TCP_SYN = 0x02
+_TCP_ACK = 0x10
+_FIRST_CLIENT_PORT = 32_768
+_ECHO_REQUESTS = {_PROTOCOL_ICMP: b"\x08", _PROTOCOL_ICMPV6: b"\x80"}
 _IPV6_EXTENSION_HEADERS = frozenset((0, 43, _PROTOCOL_FRAGMENT, 60, 135, 139, 140))
 _ICMPV6_REDIRECT = 137
 # The types of messages that are neither errors nor redirects, by protocol.
@@ -74,6 +81,11 @@ _NOT_UNICAST = {
 }
 
 
+# Who pays for a packet: this host's prefix that has the source, the source, and whether the packet
+# opens a connection. Peers can cause answers at will, which must not cost a host its own turns.
+Sender: TypeAlias = tuple[IPNetwork | None, IPAddress, bool]
+
+
 class Header(NamedTuple):
     """The two addresses of an IP packet."""
 
@@ -103,6 +115,28 @@ def read_addresses(head: bytes) -> Header:
     if _version(head) == 4:
         return Header(IPv4Address(head[12:16]), IPv4Address(head[16:20]))
     return Header(IPv6Address(head[8:24]), IPv6Address(head[24:40]))
+
+
+def sender_of(packet: bytes, own: Iterable[IPNetwork]) -> Sender:
+    """Return the sender of a valid packet. ``own`` are this host's prefixes."""
+    source = read_addresses(packet).source
+    network = next((prefix for prefix in own if source in prefix), None)
+    return network, source, _is_opening(packet)
+
+
+def _is_opening(packet: bytes) -> bool:
+    """Return whether a packet looks like the first one of a client."""
+    if _version(packet) == 4:
+        protocol = packet[9]
+        payload = packet[_ipv4_header_length(packet) :]
+    else:
+        protocol = packet[6]
+        payload = packet[IPV6_HEADER_BYTES:]
+    if protocol == _PROTOCOL_TCP:
+        return int.from_bytes(payload[_TCP_FLAGS]) & (_TCP_SYN | _TCP_ACK) == _TCP_SYN
+    if protocol == _PROTOCOL_UDP:
+        return int.from_bytes(payload[:2]) >= _FIRST_CLIENT_PORT
+    return payload[:1] == _ECHO_REQUESTS.get(protocol)
 
 
 def with_checksum(packet: bytes) -> bytes:

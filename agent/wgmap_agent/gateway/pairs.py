@@ -7,7 +7,7 @@ All work is charged to a packet's *sender*: the device or peer that has its sour
 take turns at the servers, and each has a limit on its packets and its pairs.
 """
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
@@ -20,6 +20,7 @@ from wgmap.protocol.grants import NOTHING
 from wgmap.token_bucket import RateLimiter
 from wgmap_agent.core.prefixes import PrefixTable, is_within
 from wgmap_agent.core.schedule import Timers
+from wgmap_agent.core.turns import Turns
 from wgmap_agent.gateway.client import ServerClient
 
 MAX_PAIRS = 100_000  # Beyond that, the sender with the most pairs loses its oldest.
@@ -86,7 +87,6 @@ class _Sender:
     name: Hashable
     allowed: dict[Pair, None] = field(default_factory=dict)  # the oldest first
     denied: dict[Pair, None] = field(default_factory=dict)
-    unasked: deque[Pair] = field(default_factory=deque)
     packets: int = 0  # that wait
 
     def count_pairs(self) -> int:
@@ -134,7 +134,7 @@ class Pairs:
         self._device_keys = PrefixTable[bytes]()
         self._senders: dict[Hashable, _Sender] = {}  # while they have pairs or packets
         self._packet_limit = RateLimiter(PACKETS_PER_S, PACKET_BURST)
-        self._turns = OrderedDict[_Sender, None]()  # the senders with unasked pairs
+        self._unasked = Turns[tuple[_Sender, Pair]]()
         self._asked: set[Pair] = set()
         self._query_limit = RateLimiter(QUERIES_PER_S, QUERY_BURST)
         self._waiting_packets = 0
@@ -185,8 +185,7 @@ class Pairs:
         if pair.destination == OUTSIDE:
             self._judge_exit(pair)
         elif is_new:
-            sender.unasked.append(pair)
-            self._turns[sender] = None
+            self._unasked.add((sender, pair))
             self._ask(now)
 
     def _pair_of(self, packet: Packet) -> Pair:
@@ -221,15 +220,12 @@ class Pairs:
 
     def _ask(self, now: float) -> None:
         """Send the queries that the limits allow, one for each sender in turn."""
-        while self._turns:
+        while self._unasked:
             if len(self._asked) >= MAX_QUERIES or not self._query_limit.allows(None, now):
                 if not self._timers.is_set(self._ask):
                     self._timers.call_at(now + PAUSE_S, self._ask)
                 return
-            sender, _ = self._turns.popitem(last=False)
-            pair = sender.unasked.popleft()
-            if sender.unasked:
-                self._turns[sender] = None
+            _, pair = self._unasked.take()
             self._asked.add(pair)
             if not self._client.ask(now, PairQuery(*pair), self._on_answer):
                 self._remove(pair)
@@ -370,10 +366,7 @@ class Pairs:
         sender.denied.pop(pair, None)
         if self.grants.pop(pair, None) is not None:
             self._changed.add(pair)
-        elif pair in sender.unasked:
-            sender.unasked.remove(pair)
-            if not sender.unasked:
-                del self._turns[sender]
+        self._unasked.discard((sender, pair))
         self._asked.discard(pair)
         self._client.cancel(PairQuery(*pair))
         self._counters["pair_packets_dropped"] += len(self._take_packets(entry))

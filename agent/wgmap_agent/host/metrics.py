@@ -64,7 +64,7 @@ COUNTERS = (
     MetricSpec("tls_link_failed", "TLS links to map servers that failed to open, or broke."),
     MetricSpec("tls_link_opened", "TLS links to map servers, opened because UDP got no answer."),
     MetricSpec("tunnel_event_", "Events of the tunnels' state machines.", "event"),
-    MetricSpec("tunnel_setup_limit_reached", "Tunnels not set up: there are too many."),
+    MetricSpec("tunnel_setup_limit_reached", "Tunnels refused or displaced: there are too many."),
     MetricSpec("tunnel_setup_started", "Tunnel setups started."),
     MetricSpec("tunnel_setup_timed_out", "Tunnels removed: no handshake ever completed."),
     MetricSpec(

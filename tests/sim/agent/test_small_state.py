@@ -2,6 +2,7 @@
 
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.lab import Lab, start_lab
+from wgmap_agent.core.control.lookups import RESERVE
 from wgmap_agent.core.settings import Settings
 
 SMALL_LIMITS = Settings(max_lookups=32, max_queued_packets=200)
@@ -41,7 +42,7 @@ def test_without_servers_a_scan_is_refused_beyond_the_limits() -> None:
     scan(lab, host, 0.005, 500)
     lab.run(3)
     limit = SMALL_LIMITS.max_lookups
-    assert limit <= host.counter("now.lookups_pending") <= 2 * limit
+    assert (1 - RESERVE) * limit <= host.counter("now.lookups_pending") <= limit
     assert host.counter("lookup_limit_reached") >= 500 - 2 * limit
     assert host.counter("icmp_unreachable_rate_limited") > 0
     lab.run(30)

@@ -30,7 +30,7 @@ from wgmap_agent.core.control.records import MappingUpdate, RecordReader, is_con
 from wgmap_agent.core.control.servers import Server, Servers
 from wgmap_agent.core.events import CoreEvent
 from wgmap_agent.core.nonces import SEQUENCE_BITS, Purpose, purpose_of
-from wgmap_agent.core.schedule import BoundedDict, backoff
+from wgmap_agent.core.schedule import NEVER, BoundedDict, backoff
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Mapping, Refusal
 
@@ -41,6 +41,7 @@ REPEAT_TO_ALL = 4  # the number of the repeat that goes to all servers that were
 MAX_CONSULTED_SERVERS = 5
 MAX_BACKOFF_FACTOR = 20  # the longest interval between retries, in ``Settings.lookup_retry_s``
 KNOWN_PEER_DELAY_S = 1.5  # Then a known peer is used, although a server may still answer.
+RESERVE = 1 / 16  # of the limits, for the peers that have a tunnel: no scan can use it
 MAX_NEGATIVE_ENTRIES = 4096
 DENIAL_TTL_S = 1.0  # No server tells us when a rule begins to allow a pair.
 
@@ -111,6 +112,7 @@ class Lookups:
         self._contact_limit = RateLimiter(self._settings.lookups_per_s, self._settings.max_lookups)
         self._negative_cache = BoundedDict[IPAddress, Refusal](MAX_NEGATIVE_ENTRIES)
         self._overload_delay_s = 0.0  # of the last lookup's first reply; 0 unless that was slow
+        self.authoritative_at = -NEVER  # the time of the last authoritative reply
 
     def __len__(self) -> int:
         return len(self._by_prefix)
@@ -127,7 +129,7 @@ class Lookups:
             if purpose_of(pending.nonce) >= purpose_of(nonce):
                 return False
             self._remove(pending)
-        elif self._is_full() or not self._admit(now, nonce):
+        elif self.is_full() or not self._admit(now, nonce):
             self._counters["lookup_limit_reached"] += 1
             return False
         servers = self._servers.order(now)
@@ -142,12 +144,23 @@ class Lookups:
 
         Returns False if the prefix has a pending lookup, or if too many are pending.
         """
-        if prefix in self._by_prefix or self._is_full():
+        if prefix in self._by_prefix or self.is_full():
             return False
         # No contact uses this nonce, so it needs no sequence number.
         nonce = self._context.rng.getrandbits(SEQUENCE_BITS)
         self._add(now, prefix, nonce, [server])
         return True
+
+    def is_full(self) -> bool:
+        """Return whether no further lookup may be pending."""
+        return len(self._by_prefix) >= self._settings.max_lookups
+
+    def has_room(self, now: float) -> bool:
+        """Return whether an unknown address may be looked up, without touching the reserve."""
+        reserve = int(RESERVE * self._settings.max_lookups)
+        if len(self._by_prefix) + reserve >= self._settings.max_lookups:
+            return False
+        return not self._contact_limit.wait_s(None, now, 1 + reserve)
 
     def is_pending(self, prefix: IPNetwork) -> bool:
         """Return whether the lookup of a prefix is under way."""
@@ -179,6 +192,7 @@ class Lookups:
             self._detect_overload(now - lookup.last_asked_at.get(server, now))
         delay_s = now - lookup.asked_at.get(server, now)
         if is_authoritative(reply, delay_s, self._settings):
+            self.authoritative_at = now
             lookup.records = reply.records
             lookup.server = server
             self._finish(now, lookup)
@@ -270,9 +284,6 @@ class Lookups:
         if lookup.repeats == REPEAT_TO_ALL:
             return list(dict.fromkeys((*chosen, *unasked)))
         return chosen
-
-    def _is_full(self) -> bool:
-        return len(self._by_prefix) >= self._settings.max_lookups
 
     def _admit(self, now: float, nonce: int, reserve: int = 0) -> bool:
         is_paced = purpose_of(nonce) is Purpose.CONTACT

@@ -100,24 +100,32 @@ class Flows:
         flow = self._flows.get(tunnel)
         return flow is not None and bool(flow.packets) and self.allows_early
 
-    def add(self, destination: Tunnel | IPAddress, packet: bytes) -> bool:
-        """Queue a packet, or drop it if the queue is full. Returns whether it begins a flow."""
-        is_first = destination not in self._flows
+    def is_waiting(self, address: IPAddress) -> bool:
+        """Return whether a flow waits for the mapping of an address."""
+        return address in self._flows
+
+    def first_packet(self, tunnel: Tunnel) -> bytes | None:
+        """Return the oldest packet for a peer, if any is queued."""
+        packets = self._flows.get(tunnel, Flow()).packets
+        return next((packet.data for packet in packets.values()), None)
+
+    def add(self, destination: Tunnel | IPAddress, packet: bytes) -> None:
+        """Queue a packet, or drop it if the queue is full."""
         flow = self._flows.setdefault(destination, Flow())
         self._room = self._room or max(0, self._settings.max_queued_packets - self.queued())
         if not self._room and len(flow.packets) < PROTECTED_PACKETS:
-            self._drop_from_longest_flow()  # Packets for dead peers may have filled the queue.
+            # Packets for dead peers, or those of a scan, may have filled the queue.
+            self._drop_from_longest_flow(PROTECTED_PACKETS if flow.packets else 1)
         if self._room and len(flow.packets) < self._settings.max_early_packets:
             self._room -= 1
             flow.packets[next(self._numbers)] = QueuedPacket(packet)
             flow.due_at = 0.0
         else:
             self._context.counters["queue_dropped"] += 1
-        return is_first
 
-    def _drop_from_longest_flow(self) -> None:
+    def _drop_from_longest_flow(self, protected_packets: int) -> None:
         longest = max((flow.packets for flow in self._flows.values()), key=len)
-        if len(longest) > PROTECTED_PACKETS:
+        if len(longest) > protected_packets:
             longest.popitem()
             self._room = 1
             self._context.counters["queue_dropped"] += 1

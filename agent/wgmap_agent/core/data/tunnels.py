@@ -22,9 +22,11 @@ from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.access import AccessList, narrowed
 from wgmap_agent.core.data.diagnosis import diagnose
 from wgmap_agent.core.data.tunnel import Event, OwnEnd, Phase, Tunnel
+from wgmap_agent.core.packet import Sender
 from wgmap_agent.core.prefixes import PrefixTable, first_addresses, is_covered, is_within, overlaps
 from wgmap_agent.core.problems import Problem
 from wgmap_agent.core.schedule import BoundedDict
+from wgmap_agent.core.turns import Turns
 from wgmap_agent.core.types import (
     Attachment,
     Entry,
@@ -42,6 +44,7 @@ VERSIONS = 1 << 12  # A Map-Version has 12 bits, and wraps around.
 MAX_REFUTED = 4096  # peer IDs; the oldest is evicted
 MAX_TIMED_OUT = 4096  # problems of tunnels that have timed out; the oldest is evicted
 MAX_PREFIXES = 256  # per peer: 128 from a message, and pieces that were looked up separately
+SAFE_SHARE = 1 / 16  # of a full table. A network that has opened no more tunnels loses none.
 RELAY_BLOCK_S = 1.0  # Packets to an abandoned relay are dropped for this long.
 TIMED_OUT_S = 10.0  # A peer is reported as a problem for this long after its tunnel has timed out.
 # The shortest interval between two interface dumps, per peer. A dump costs 10 us per peer.
@@ -95,6 +98,8 @@ class Tunnels:
         self._by_key: dict[PublicKey, Tunnel] = {}  # by the peer's newest key
         self._by_peer_id: dict[int, Tunnel] = {}  # without peers whose ID is unknown
         self._owners = PrefixTable[Tunnel]()
+        self._openers: dict[Tunnel, Sender] = {}  # without tunnels that their peers have opened
+        self._by_opener = Turns[tuple[*Sender, Tunnel]]()
         # Peers behind the same NAT can register each other's endpoints, hence the lists.
         self._by_endpoint: dict[Endpoint, list[Tunnel]] = {}
         self._indexed_endpoints: dict[Tunnel, tuple[Endpoint | None, ...]] = {}  # its inverse
@@ -186,12 +191,23 @@ class Tunnels:
         if tunnel.phase is Phase.CLOSED:
             self._unindex(tunnel)
             self._index_endpoints(tunnel, ())
+            self._discharge(tunnel)
             return
         self._index_endpoints(tunnel, (tunnel.path.endpoint, *tunnel.mapping.endpoints))
         if tunnel.key != tunnel.mapping.key:
             self._switching.add(tunnel)
         if tunnel.handshake.is_sync_due:
             self.syncing[tunnel] = None
+
+    def charge(self, tunnel: Tunnel, sender: Sender) -> None:
+        """Count a tunnel for the sender whose packet opens it."""
+        self._discharge(tunnel)
+        self._openers[tunnel] = sender
+        self._by_opener.add((*sender, tunnel))
+
+    def _discharge(self, tunnel: Tunnel) -> None:
+        if sender := self._openers.pop(tunnel, None):
+            self._by_opener.discard((*sender, tunnel))
 
     def _index_endpoints(self, tunnel: Tunnel, endpoints: tuple[Endpoint | None, ...]) -> None:
         if endpoints == self._indexed_endpoints.get(tunnel):
@@ -501,14 +517,24 @@ class Tunnels:
         return free
 
     def _make_room(self, now: float) -> bool:
-        """Close an idle tunnel if there are too many; return False if all are in use."""
+        """Close a tunnel if there are too many, an idle one first; return False if none may go."""
         if len(self._by_key) < self._settings.max_tunnels:
             return True
         idle = next((other for other in self._by_key.values() if other.phase is Phase.IDLE), None)
         if idle is None:
             self._context.counters["tunnel_setup_limit_reached"] += 1
-            return False
+            return self._close_one_of_largest_opener(now)
         self.on(Event.TIMEOUT, now, idle)  # Its next packet sets it up again.
+        return True
+
+    def _close_one_of_largest_opener(self, now: float) -> bool:
+        """Close the newest tunnel of the sender that has the most; return whether that was done."""
+        if not self._by_opener:
+            return False
+        network, _, _, tunnel = self._by_opener.last_of_largest()
+        if self._by_opener.count((network,)) <= SAFE_SHARE * self._settings.max_tunnels:
+            return False
+        self.on(Event.WITHDRAWN, now, tunnel)
         return True
 
     def _foreign_prefixes_inside(

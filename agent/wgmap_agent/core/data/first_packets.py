@@ -1,0 +1,72 @@
+"""Starts the lookups for packets to unknown addresses. When lookups run short, senders take turns.
+
+A packet does not show its user, nor its source before NAT. So the kernel limits each user and each
+container before their packets get here: see ``host.firewall.shares``.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+
+from wgmap.addresses import IPAddress
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.packet import Sender
+from wgmap_agent.core.turns import Turns
+
+PAUSE_S = 0.02  # while no lookup can be started
+
+
+class FirstPackets:
+    """The addresses that wait for the start of their lookup. Their packets are in ``Flows``."""
+
+    def __init__(
+        self,
+        context: Context,
+        look_up: Callable[[float, IPAddress], None],
+        has_room: Callable[[float], bool],
+        refuse: Callable[[float, IPAddress], None],
+    ) -> None:
+        """``look_up`` gets an address in its turn, and ``refuse`` one that has lost its place."""
+        self._context = context
+        self._look_up = look_up
+        self._has_room = has_room
+        self._refuse = refuse
+        self._turns = Turns[tuple[*Sender, IPAddress]]()
+        # An address waits once for each of its senders, or a scan could put it last for all.
+        self._places = Counter[IPAddress]()
+
+    def __len__(self) -> int:
+        return len(self._turns)
+
+    def add(self, now: float, sender: Sender, address: IPAddress) -> None:
+        """Look an address up, now or in its sender's turn."""
+        if not self._turns and self._has_room(now):
+            self._look_up(now, address)
+            return
+        if self._turns.add((*sender, address)):
+            self._places[address] += 1
+        if len(self._turns) > self._context.settings.max_lookups // 2:
+            self._evict(now)
+        if not self._context.timers.is_set(self._serve):
+            self._context.timers.call_at(now + PAUSE_S, self._serve)
+
+    def _serve(self, now: float) -> None:
+        while self._turns and self._has_room(now):
+            address = self._turns.take()[-1]
+            self._leave_place(address)
+            self._look_up(now, address)
+        if self._turns:
+            self._context.timers.call_at(now + PAUSE_S, self._serve)
+
+    def _evict(self, now: float) -> None:
+        self._context.counters["lookup_limit_reached"] += 1
+        item = self._turns.last_of_largest()
+        self._turns.discard(item)
+        address = item[-1]
+        self._leave_place(address)
+        if address not in self._places:
+            self._refuse(now, address)
+
+    def _leave_place(self, address: IPAddress) -> None:
+        self._places[address] -= 1
+        if not self._places[address]:
+            del self._places[address]
