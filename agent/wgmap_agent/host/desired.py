@@ -46,7 +46,7 @@ from wgmap_agent.core.types import (
     State,
 )
 from wgmap_agent.host import membership, overlaps, routing
-from wgmap_agent.host.firewall import border, chains, connections, exit_guard, masquerade
+from wgmap_agent.host.firewall import border, chains, connections, exit_guard, masquerade, shares
 from wgmap_agent.host.firewall.control import CONTROL_CHAINS, control_chains
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.kernel import Kernel
@@ -286,6 +286,7 @@ async def base_state(
         + chains.tunnel_chain(kernel.names, *ports)
         + chains.message_chains(kernel.names, config.data.port, config.tun.mtu)
         + _connection_chains(config, agent, saved, kernel.firewall)
+        + shares.share_chains(config.data.interface)
         + _twin(agent)
     )
     if name_chains:

@@ -1,0 +1,67 @@
+"""Gives each user, container and routed machine a share of the agent's time and lookups.
+
+Only the kernel knows a packet's user and its source before NAT, and only the kernel can drop a
+flood before it fills the TUN. Packets into established tunnels have no limit. Neither have those of
+root, the agent and the kernel, which take turns in the agent (``core.data.first_packets``).
+"""
+
+import os
+
+from wgmap.net.nftables.syntax import MAX_SENDERS, base_chain, chain, meters, over_rate
+
+PACKETS_PER_S = 2_000
+PACKET_BURST = 2_000  # twice the early packets of a contact
+DESTINATIONS_PER_S = 200  # a fifth of the agent's lookups
+DESTINATION_BURST = 1_000
+_PAID_S = 1  # So long a destination counts only once. The agent remembers any answer as long.
+_METER_S = 10  # Any bucket is full again by then.
+_BEFORE_SOURCE_NAT = 90
+
+
+def share_chains(data: str) -> str:
+    """Return the chains that limit the packets for the agent on the interface ``data``.
+
+    They need the chain ``established`` in their table, which accepts the other packets.
+    """
+    too_many_packets = over_rate(PACKETS_PER_S, PACKET_BURST)
+    too_many_destinations = over_rate(DESTINATIONS_PER_S, DESTINATION_BURST)
+    accept_paid = "ip daddr @paid4 accept", "ip6 daddr @paid6 accept"
+    note_paid = "add @paid4 { ip daddr }", "add @paid6 { ip6 daddr }"
+    return (
+        meters("paid", _PAID_S)
+        + meters("source_packets", _METER_S)
+        + meters("source_lookups", _METER_S)
+        + _user_meter("user_packets")
+        + _user_meter("user_lookups")
+        + chain(
+            "user_share",
+            f"update @user_packets {{ meta skuid {too_many_packets} }} drop",
+            *accept_paid,
+            f"update @user_lookups {{ meta skuid {too_many_destinations} }} drop",
+            *note_paid,
+        )
+        + chain(
+            "source_share",
+            f"update @source_packets4 {{ ip saddr {too_many_packets} }} drop",
+            f"update @source_packets6 {{ ip6 saddr {too_many_packets} }} drop",
+            *accept_paid,
+            f"update @source_lookups4 {{ ip saddr {too_many_destinations} }} drop",
+            f"update @source_lookups6 {{ ip6 saddr {too_many_destinations} }} drop",
+            *note_paid,
+        )
+        + base_chain(
+            "shares",
+            "postrouting",
+            _BEFORE_SOURCE_NAT,
+            f'oifname != "{data}" accept',
+            "jump established",
+            f"meta skuid {os.geteuid()} accept",  # A gateway sends the packets of devices again.
+            "meta skuid != 0 goto user_share",
+            "meta iif != 0 goto source_share",
+        )
+    )
+
+
+def _user_meter(name: str) -> str:
+    options = f"size {MAX_SENDERS}; flags dynamic, timeout; timeout {_METER_S}s"
+    return f"set {name} {{ typeof meta skuid; {options}; }}\n"

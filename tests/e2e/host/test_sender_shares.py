@@ -1,0 +1,99 @@
+"""The kernel gives each user and each container a share of the packets for the agent."""
+
+import json
+import os
+import socket
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from ipaddress import ip_network
+
+import pytest
+
+from support.netns import Namespace, netbed
+from support.waiting import wait_until
+from wgmap.addresses import IPAddress
+from wgmap.net.nftables.syntax import base_chain, chain
+from wgmap.net.udp import FAMILIES
+from wgmap_agent.host.firewall import shares
+from wgmap_agent.host.firewall.table import Table
+
+pytestmark = pytest.mark.netns
+
+BURST = 20
+FLOOD = 200
+NETWORKS = {4: ("10.66.0.0/16", "172.17.0.0/16"), 6: ("fd66::/64", "fd17::/64")}
+
+
+def open_as(namespace: Namespace, source: IPAddress, user: int = 0) -> socket.socket:
+    with namespace.entered():
+        os.seteuid(user)
+        try:
+            sock = socket.socket(FAMILIES[source.version], socket.SOCK_DGRAM)
+        finally:
+            os.seteuid(0)
+    sock.bind((str(source), 0))
+    return sock
+
+
+def count_passed(host: Namespace, sock: socket.socket, destinations: Iterable[IPAddress]) -> int:
+    """Send a packet to each destination, and return how many have passed the limits."""
+
+    def read(counter: str) -> int:
+        text = host.run("nft", "-j", "list", "counter", "inet", "wgmap_tun", counter)
+        return int(json.loads(text)["nftables"][-1]["counter"]["packets"])
+
+    offered = read("offered")
+    passed = read("passed")
+    for destination in destinations:
+        offered += 1
+        with suppress(PermissionError):  # A local sender learns of a drop.
+            sock.sendto(b"", (str(destination), 9))
+    wait_until(lambda: read("offered") == offered, "all packets are judged")
+    return read("passed") - passed
+
+
+@pytest.mark.parametrize("version", [4, 6])
+@pytest.mark.parametrize("senders", ["users", "containers"])
+@pytest.mark.parametrize("limit", ["DESTINATION", "PACKET"])
+def test_a_flood_uses_up_only_its_own_share(
+    version: int, senders: str, limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shares, f"{limit}S_PER_S", 1)
+    monkeypatch.setattr(shares, f"{limit}_BURST", BURST)
+    overlay, bridge = map(ip_network, NETWORKS[version])
+    established = overlay[9]
+    with netbed("ws") as bed:
+        host, containers = bed.namespace("h"), bed.namespace("c")
+        near, *far = (f"{bridge[number]}/{bridge.prefixlen}" for number in (1, 2, 3))
+        bed.veth(host, containers, [near], far)
+        data, _ = bed.veth(
+            host, bed.namespace("p"), [f"{overlay[1]}/{overlay.prefixlen}"], [], label="d"
+        )
+        host.ip("link", "set", data, "arp", "off")
+        host.run("sysctl", "-w", f"net.ipv{version}.conf.all.forwarding=1")
+        containers.ip("route", "add", str(overlay), "via", str(bridge[1]))
+        containers.run("ping", "-c1", "-W60", str(bridge[1]))
+        with host.entered(), closing(Table("tun", data)) as table:
+            table.write_rules(
+                chain(
+                    "established", f"{'ip' if version == 4 else 'ip6'} daddr {established} accept"
+                )
+                + shares.share_chains(data)
+                + "counter offered {}\ncounter passed {}\n"
+                + base_chain("before", "postrouting", 0, 'udp dport 9 counter name "offered"')
+                + base_chain("hide", "postrouting", "srcnat", "udp dport 9 masquerade", kind="nat")
+                + base_chain("after", "postrouting", 200, 'udp dport 9 counter name "passed" drop')
+            )
+        if senders == "users":
+            hostile, honest = (open_as(host, overlay[1], user) for user in (1001, 1002))
+        else:
+            hostile, honest = (open_as(containers, bridge[number]) for number in (2, 3))
+        scan = [overlay[1000 + number] for number in range(FLOOD)]
+        stream = [overlay[5]] * FLOOD
+        flood = scan if limit == "DESTINATION" else stream
+        with hostile, honest, open_as(host, overlay[1]) as root:
+            assert BURST <= count_passed(host, hostile, flood) < FLOOD / 2
+            assert count_passed(host, hostile, [established] * FLOOD) == FLOOD
+            modest = stream if limit == "DESTINATION" else scan[-BURST:]
+            assert count_passed(host, honest, modest) == len(modest)
+            assert count_passed(host, root, flood) == FLOOD
