@@ -1,6 +1,8 @@
 """Stock devices behind NATs, with real gateways, agents and responders."""
 
+from ipaddress import IPv6Address
 from itertools import permutations
+from typing import Any
 
 import pytest
 
@@ -10,6 +12,8 @@ from support.sim.agents.device import GATEWAY_ENDPOINT, POOL
 from support.sim.agents.lab import Lab, Node
 from support.sim.agents.member import Member
 from support.sim.agents.network import ALWAYS, Fault
+from wgmap.protocol.devices import DeviceQuery, PairQuery, decode_to_server
+from wgmap_agent.gateway import client as server_client
 from wgmap_agent.gateway.core import MIN_HINT_INTERVAL_S
 from wgmap_cluster.state.commands import Command, Done, Revoke, SuspendInstance
 
@@ -208,3 +212,28 @@ def test_a_change_of_tags_cuts_a_connection_between_devices() -> None:
     site.run(CHANGE_S)
     assert site.reaches(site.phone, site.printer)
     assert site.phone.app.delivery(kept).is_exactly_once
+
+
+@pytest.mark.parametrize("ignored", [DeviceQuery, PairQuery, type(None)])
+def test_a_right_ends_unless_answering_servers_confirm_it(
+    ignored: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A tenant that has used up its share of a server gets answers only to its polls."""
+    monkeypatch.setattr(server_client, "MAX_UNCONFIRMED_POLLS", 10)
+    site = Site(policy=WEB)
+    assert site.reaches(site.phone, site.server)
+    for server in site.servers:
+
+        def serve(member: IPv6Address, data: bytes, real: Any = server.on_gateway_message) -> None:
+            if not isinstance(decode_to_server(data), ignored):
+                real(member, data)
+
+        monkeypatch.setattr(server, "on_gateway_message", serve)
+    site.set_peer(site.phone, tags=("phone", "new"))
+    site.run(CHANGE_S)
+    site.lose_quorum()
+    site.run(10)
+    assert site.reaches(site.phone, site.server), "an outage takes no right away"
+    site.regain_quorum()
+    site.run(10)
+    assert site.reaches(site.phone, site.server) == (ignored is type(None))

@@ -2,7 +2,9 @@
 
 ``wgmap.protocol.devices`` has the messages. A caller that repeats its queries about the prefixes of
 each ``ChangeSet`` misses no change, because the client passes on no answer that is older than the
-feed. Nothing here does I/O.
+feed. So the feed confirms every answer that it does not name. One that it names must be confirmed
+by a refresh, whose time runs only while polls are answered, which takes a quorum. Nothing here does
+I/O.
 """
 
 import random
@@ -37,6 +39,8 @@ MAX_PENDING = 2_048  # queries of each type, so that a flood of one type leaves 
 REFRESH_BATCH = 20
 REFRESH_INTERVAL_S = 0.02
 MAX_PENDING_REFRESHES = 256
+# A refresh fails after so many answered polls: five minutes. A full gateway needs two for all.
+MAX_UNCONFIRMED_POLLS = 600
 
 Query: TypeAlias = DeviceQuery | PairQuery
 # It gets the time, the query, and its DeviceAnswer or PairAnswer, or None if no server answered.
@@ -70,6 +74,11 @@ class _Pending:
     attempts: int = 0
 
 
+class _Unconfirmed(NamedTuple):
+    on_answer: OnAnswer
+    last_poll: int  # the count of answered polls at which the refresh fails
+
+
 class ServerClient:
     """Asks the server that answered the last poll, and after a moment the others in turn."""
 
@@ -92,6 +101,8 @@ class ServerClient:
         self._pending: dict[type, dict[Query, _Pending]] = {DeviceQuery: {}, PairQuery: {}}
         self._refreshes: OrderedDict[Query, OnAnswer] = OrderedDict()  # not yet sent
         self._pending_refreshes = 0
+        self._unconfirmed: OrderedDict[Query, _Unconfirmed] = OrderedDict()  # the oldest first
+        self._answered_polls = 0
         self._preferred: IPv6Address | None = None
         self._poll: ChangeQuery | None = None  # while it is unanswered
         self._poll_attempts = 0
@@ -120,10 +131,12 @@ class ServerClient:
     def refresh(
         self, now: float, query: Query, on_answer: OnAnswer, *, is_urgent: bool = False
     ) -> None:
-        """Queue a query that is paced, and repeated until it is answered or cancelled.
+        """Queue a query that is paced, and repeated until it is answered, is cancelled or fails.
 
         An urgent one goes to the front. The caller limits the queue: it has each query only once.
         """
+        last_poll = self._answered_polls + MAX_UNCONFIRMED_POLLS
+        self._unconfirmed.setdefault(query, _Unconfirmed(on_answer, last_poll))
         self._refreshes[query] = on_answer
         if is_urgent:
             self._refreshes.move_to_end(query, last=False)
@@ -132,6 +145,7 @@ class ServerClient:
 
     def cancel(self, query: Query) -> None:
         """Forget a query, if it is queued or pending."""
+        self._unconfirmed.pop(query, None)
         self._refreshes.pop(query, None)
         self._finish(query)
 
@@ -211,7 +225,16 @@ class ServerClient:
         if not self._is_current(answer.index):
             self._counters["answers_outdated"] += 1  # The query's timer repeats it.
         elif pending := self._finish(query):
+            self._unconfirmed.pop(query, None)
             pending.on_answer(now, query, answer)
+
+    def _fail_overdue_refreshes(self, now: float) -> None:
+        while self._unconfirmed:
+            query, oldest = next(iter(self._unconfirmed.items()))
+            if self._answered_polls < oldest.last_poll:
+                return
+            self.cancel(query)
+            oldest.on_answer(now, query, None)
 
     def _finish(self, query: Query) -> _Pending | None:
         pending = self._pending[type(query)].pop(query, None)
@@ -249,6 +272,8 @@ class ServerClient:
         self._timers.call_at(now + POLL_INTERVAL_S, self._send_poll)
         prefixes = _parse_prefixes(changes.prefixes) if is_continuation else None
         self._listener.on_changes(now, ChangeSet(changes.has_policy, prefixes))
+        self._answered_polls += 1
+        self._fail_overdue_refreshes(now)
 
 
 def _retry_delay_s(attempt: int) -> float:

@@ -252,6 +252,11 @@ class Gateway:
             self._note_initiation(now, peer, reason.initiation)
             self._effects.arrivals.append(reason)
 
+    def _on_refreshed(self, now: float, query: DeviceQuery, answer: DeviceAnswer | None) -> None:
+        if answer is None:  # The servers answer polls, and have not confirmed the device.
+            self._remove(PublicKey(query.key), "withdrawn")
+        self._on_answer(now, query, answer)
+
     def on_changes(self, now: float, changes: ChangeSet) -> None:
         """See ``Listener.on_changes``."""
         self._filter.on_changes(now, changes)
@@ -260,14 +265,14 @@ class Gateway:
                 self._remove(key, "no_filter")
         if changes.prefixes is None:
             for key in self.peers:
-                self.client.refresh(now, _query(key), self._on_answer)
+                self.client.refresh(now, _query(key), self._on_refreshed)
             return
         for prefix in changes.prefixes:
             # The change of one device must not wait for that of a whole pool.
             peers = self._overlapping(prefix)
             for peer in peers:
                 query = _query(peer.key)
-                self.client.refresh(now, query, self._on_answer, is_urgent=len(peers) == 1)
+                self.client.refresh(now, query, self._on_refreshed, is_urgent=len(peers) == 1)
 
     # Peers
 

@@ -1,6 +1,9 @@
 """A change reaches the agents that use a mapping, whichever server has died just before it."""
 
+from collections.abc import Callable
 from dataclasses import replace
+from ipaddress import IPv6Address
+from typing import Any
 
 import pytest
 
@@ -79,3 +82,52 @@ def test_a_peer_that_was_revoked_while_the_agent_was_dead_goes_with_one_answer()
     lab.kill_servers()
     lab.run(1)
     assert not alice.data.peers
+
+
+def ignore_lookups(lab: Lab, target: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lose all messages of the servers that name a host's address."""
+    for server in lab.servers:
+
+        def send(
+            agent: IPv6Address, label: str, message: bytes, real: Any = server.send_lisp
+        ) -> None:
+            if target.eid.packed not in message or agent == target.control_address:
+                real(agent, label, message)
+
+        monkeypatch.setattr(server, "send_lisp", send)
+
+
+def start_until_expiry() -> tuple[Lab, Host, Host]:
+    """Return two hosts that keep talking. The mapping of the second has a minute left."""
+    lab = start_with_tunnels(0.02)
+    alice, bob = lab.hosts
+    records = tuple(replace(record, ttl_minutes=1) for record in lab.records_of(bob))
+    lab.servers[0].notify(alice, records)
+    bob.app.ping_every(5.0, alice.eid, 200)
+    return lab, alice, bob
+
+
+def test_a_right_ends_unless_answering_servers_confirm_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    lab, alice, bob = start_until_expiry()
+    ignore_lookups(lab, bob, monkeypatch)
+    lab.run(60)
+    assert bob.data_key in alice.data.peers
+    lab.run(150)
+    assert bob.data_key not in alice.data.peers
+    assert alice.counter("peer_unconfirmed_removed") == 1
+
+
+@pytest.mark.parametrize(
+    ("begin", "end"), [(Lab.kill_servers, Lab.revive_servers), (Lab.lose_quorum, Lab.regain_quorum)]
+)
+def test_a_right_outlasts_an_outage_and_its_end(
+    begin: Callable[[Lab], None], end: Callable[[Lab], None]
+) -> None:
+    lab, alice, bob = start_until_expiry()
+    lab.run(1)
+    begin(lab)
+    lab.run(240)
+    end(lab)
+    lab.run(150)
+    assert not alice.counter("peer_unconfirmed_removed")
+    assert not bob.app.unanswered

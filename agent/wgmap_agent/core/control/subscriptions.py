@@ -8,6 +8,11 @@ The loss of a subscription is noticed late and repaired slowly, to spare the ser
 moves cannot afford that: if its peer has moved too, neither can reach the other, and only a server
 can tell them where to send. So a move voids the subscriptions of all peers with a session.
 
+A right needs confirming. A mapping is *overdue* when the TTL of its last authoritative record has
+ended, or if it never had one. It is then refreshed in *trials* of RETRY_S each. A trial fails if a
+server answers another lookup with authority meanwhile, and a few failures in a row end the mapping.
+So nobody keeps a right by suppressing the records about it, and an outage takes no right away.
+
 The list of map servers is kept up to date in the same way, under the key SERVER_LIST.
 """
 
@@ -27,6 +32,7 @@ from wgmap_agent.core.types import Mapping
 
 WANTED_SERVERS = 2  # for each mapping
 RETRY_S = 30.0  # after a refresh that got no answer, or could not be started
+MAX_FAILED_TRIALS = 3  # A quorum may have returned only at the end of the first one.
 UNCONFIRMED_RETRY_S = 1.0  # after a non-authoritative answer; doubled up to RETRY_S
 # The second server may lag behind the first by the staleness limit, so it is asked a little later.
 SECOND_SERVER_MARGIN = 1.25
@@ -48,6 +54,9 @@ class Subscription:
     cached_at: float = -NEVER  # when it was last added to the known peers
     unconfirmed_count: int = 0  # non-authoritative mappings since the last authoritative one
     refresh_count: int = 0  # refreshes since the last one that added a server
+    overdue_at: float = -NEVER
+    trial_began_at: float = NEVER  # NEVER: No trial is under way.
+    failed_trials: int = 0  # in a row
 
     @property
     def expires(self) -> float:
@@ -95,6 +104,10 @@ class Subscriptions:
             # Two servers may disagree for the staleness limit, and the one that is behind may die.
             subscription.servers.clear()
         subscription.mapping = mapping
+        if mapping.confirmed is not None and now < mapping.expires:
+            subscription.overdue_at = mapping.expires
+            subscription.trial_began_at = NEVER
+            subscription.failed_trials = 0
         if server is None or mapping.confirmed is None:
             delay_s = self._on_unconfirmed(subscription)
         else:
@@ -197,7 +210,9 @@ class Subscriptions:
 
     def _refresh(self, now: float, key: PublicKey) -> None:
         subscription = self._by_key[key]
-        if subscription.confirm_by <= now:
+        if subscription.trial_began_at + RETRY_S <= now:
+            self._end_trial(now, subscription)
+        if subscription.confirm_by <= now or subscription.failed_trials >= MAX_FAILED_TRIALS:
             self._context.counters["peer_unconfirmed_removed"] += 1
             self._known_peers.remove_key(key)
             self._context.events.append(MappingExpired(key))
@@ -209,6 +224,9 @@ class Subscriptions:
         subscription.servers = {
             each: end for each, end in subscription.servers.items() if now < end
         }
+        is_overdue = key != SERVER_LIST and subscription.overdue_at <= now
+        if is_overdue and not self._lookups.is_full():
+            subscription.trial_began_at = min(subscription.trial_began_at, now)
         candidates = self._candidates(now, subscription)
         if candidates:
             # The servers take turns, because one may answer without authority for a long time.
@@ -218,6 +236,22 @@ class Subscriptions:
                 subscription.refresh_count += 1
         next_at = now + RETRY_S if candidates or is_expired else subscription.expires
         self._refresh_by(min(next_at, subscription.confirm_by), key)
+
+    def _end_trial(self, now: float, subscription: Subscription) -> None:
+        """Judge a trial that has brought no confirmation."""
+        if self._lookups.authoritative_at > subscription.trial_began_at:
+            subscription.failed_trials += 1
+        else:
+            subscription.failed_trials = 0
+        subscription.trial_began_at = NEVER
+        if not self._timers.is_set(self._probe_authority):
+            self._timers.call_at(now + RETRY_S / 2, self._probe_authority)
+
+    def _probe_authority(self, now: float) -> None:
+        """Look up the list of servers, because a quiet host may have no other lookup in a trial."""
+        if servers := self._servers.responsive(now):
+            prefix = _prefix_to_refresh(now, self._servers.list)
+            self._lookups.start_refresh(now, prefix, servers[0])
 
     def _candidates(self, now: float, subscription: Subscription) -> list[Server]:
         """Return the servers at which a refresh would be useful, the preferred one first."""

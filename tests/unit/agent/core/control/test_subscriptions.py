@@ -143,7 +143,7 @@ def test_the_prefixes_of_a_peer_take_turns() -> None:
             eid = request.records[0].eid
             asked.add(eid.prefix)
             control.receive(now, name, MapReply(request.nonce, (Record(eid, authoritative=True),)))
-    assert asked == prefixes.keys()
+    assert asked - {IDENTITY.control_prefix} == prefixes.keys()
 
 
 def calls_after_two_servers_fail(peer_count: int) -> int:
