@@ -330,7 +330,7 @@ def test_the_internet_and_the_exit_open_nothing_at_the_client(site: Site) -> Non
 
 def test_a_client_gets_only_its_share_of_the_ports_for_one_address(site: Site) -> None:
     ports = itertools.cycle(range(1, 1 << 16))
-    refused = f"list set inet {main_table(site.router)} refused4"
+    refused = f"from {site.agent.eids[0]} to 198.51.100.99 are dropped, because their sender"
     address = "198.51.100.99"
     site.internet.ip("route", "add", "blackhole", address)
     source_seen(site.client, site.internet, WEB[0])
@@ -339,7 +339,7 @@ def test_a_client_gets_only_its_share_of_the_ports_for_one_address(site: Site) -
         def is_refused() -> bool:
             for port in itertools.islice(ports, 200):
                 client.sendto(b"?", (address, port))
-            return str(site.agent.eids[0]) in site.router.run("nft", refused)
+            return refused in str(site.router_status()["notes"])
 
         wait_until(is_refused, "the exit refuses connections")
     assert source_seen(site.client, site.internet, WEB[0]) == ROUTER_UPLINK[0]

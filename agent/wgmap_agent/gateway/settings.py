@@ -6,7 +6,7 @@ from typing import NamedTuple
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
-from wgmap_agent.host.firewall.table import table_name
+from wgmap_agent.host.firewall.table import GATEWAY_SUFFIX, table_name
 from wgmap_agent.host.membership import Role
 
 
@@ -49,7 +49,7 @@ class Settings(NamedTuple):
 
 def gateway_table(config: AgentConfig) -> str:
     """Return the name of the gateway's nftables table."""
-    return f"{table_name(config.tun.interface)}_gateway"
+    return table_name(config.tun.interface) + GATEWAY_SUFFIX
 
 
 def make_settings(role: Role) -> Settings | None:

@@ -275,7 +275,7 @@ class Loop:
         status = self.agent.status(now())
         count, drops = self._kernel.firewall.read_drops()
         status.counters["packet_denied"] = self.enforcement.count_denied()
-        status.counters["packet_stray"] = count
+        status.counters["packet_filtered"] = count
         return replace(status, notes=(*self._upkeep.describe_overlaps(), *drops))
 
     def underlay_networks(self) -> list[IPNetwork]:

@@ -41,7 +41,7 @@ COUNTERS = (
     MetricSpec("lookup_timed_out", "Lookups that no map server answered."),
     MetricSpec("mapping_refreshed", "Mappings looked up again, as at the end of their TTL."),
     MetricSpec("notification_received", "Notifications from map servers."),
-    MetricSpec("packet_stray", "Packets with an overlay address that took a wrong way."),
+    MetricSpec("packet_filtered", "Packets that took a wrong way, or exceeded a share."),
     MetricSpec("packet_denied", "Packets of peers' connections that the access rules denied."),
     MetricSpec("packet_dropped_", "Packets from the TUN that were dropped.", "reason"),
     MetricSpec("peer_failover", "Switches to another endpoint of a peer."),

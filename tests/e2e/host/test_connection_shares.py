@@ -127,7 +127,8 @@ def test_a_saved_ruleset_names_the_refused_and_loads(host: Host, tmp_path: Path)
     host.limit(Limits(total=10_000, share=20))
     host.flood(0, host.internet[1])
     saved = host.namespace.run("nft", "list ruleset")
-    assert str(host.senders[0][FLOOD]) in saved
+    samples = f"list set inet wgmap_tun too_many_connections{host.overlay.version}"
+    assert str(host.internet[1]) in host.namespace.run("nft", samples)
     file = tmp_path / "ruleset"
     file.write_text(f"flush ruleset\n{saved}")
     host.namespace.run("nft", "-f", str(file))

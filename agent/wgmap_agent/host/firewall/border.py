@@ -51,7 +51,8 @@ class Border(NamedTuple):
 
 def chains(border: Border) -> str:
     """Return the chains for packets that arrive, that local users send, and that leave."""
-    return drops.chains() + _arrivals(border) + _users(border) + _departures(border)
+    refusals = drops.chains(drops.WRONG_SOURCE, drops.NO_TUNNEL, drops.NO_ROUTE)
+    return refusals + _arrivals(border) + _users(border) + _departures(border)
 
 
 def _arrivals(border: Border) -> str:

@@ -16,7 +16,8 @@ from wgmap.addresses import IPNetwork
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.nftables.nftsets import PrefixSet
-from wgmap.net.nftables.syntax import FAMILIES, address_rules, base_chain, chain, meters, over_rate
+from wgmap.net.nftables.syntax import FAMILIES, address_rules, base_chain, chain, over_rate
+from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
 
 # Parts of the kernel's table. The rest is for the host's own connections and those of its networks.
@@ -63,7 +64,7 @@ def chains(
     is_first_packet = "ct state new ct status & confirmed == 0"
     return (
         "".join(sets.declarations.values())
-        + _refusal_chain()
+        + drops.chains(drops.TOO_MANY_CONNECTIONS)
         + "".join(sender_chains)
         + chain(
             "new_connections",
@@ -147,11 +148,4 @@ def _sender_chains(
 
 def _refuse(*matches: str) -> str:
     """Return the rule that refuses a connection. A match counts only what those before it match."""
-    return " ".join((*matches, "goto refusal"))
-
-
-def _refusal_chain() -> str:
-    """Return the chain that drops a connection, and notes its source for the operator."""
-    return meters("refused", timeout_s=600) + chain(
-        "refusal", "update @refused4 { ip saddr }", "update @refused6 { ip6 saddr }", "drop"
-    )
+    return " ".join((*matches, drops.TOO_MANY_CONNECTIONS.verdict))

@@ -1,13 +1,16 @@
-"""The chains in which the agent's table drops packets, and their records for ``status``.
+"""The chains in which the agent's tables drop packets, and their records for ``status``.
 
 A chain counts its packets, and keeps the interface and the addresses of a few. A stranger can cause
 such drops, so they are notes in the status, and no problems of the host.
 """
 
+import errno
+import itertools
 from collections.abc import Iterator
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from wgmap.net.errors import suppress_errno
 from wgmap.net.netlink import Netlink
 from wgmap.net.nftables import nftsets
 from wgmap.net.nftables.syntax import FAMILIES, chain
@@ -23,7 +26,7 @@ class Reason(NamedTuple):
 
     name: str  # of its chain, and with the IP version, of its sets
     interface: str  # the one to record: "iifname" or "oifname"
-    why: str  # with a field for that interface
+    why: str  # may have a field for that interface
     fix: str
 
     @property
@@ -50,14 +53,26 @@ NO_ROUTE = Reason(
     "this router has no route to that network, besides a default route",
     "bring its link up, or add a route: ip route add NETWORK via GATEWAY",
 )
-REASONS = WRONG_SOURCE, NO_TUNNEL, NO_ROUTE
+TOO_MANY_CONNECTIONS = Reason(
+    "too_many_connections",
+    "iifname",
+    "their sender on {interface} has used up its share of connections",
+    "if it needs more, raise agent.connections_per_prefix, and net.netfilter.nf_conntrack_max",
+)
+TOO_MANY_CONTACTS = Reason(
+    "too_many_contacts",
+    "oifname",
+    "one user or machine sends too much to addresses without a tunnel",
+    "stop that scan; root has no limit",
+)
+REASONS = WRONG_SOURCE, NO_TUNNEL, NO_ROUTE, TOO_MANY_CONNECTIONS, TOO_MANY_CONTACTS
 
 
-def chains() -> str:
+def chains(*reasons: Reason) -> str:
     """Return the chain of each reason, with their sets and their counter."""
     options = f"size {MAX_SAMPLES}; flags dynamic, timeout; timeout {SAMPLE_LIFETIME_S}s"
     text = "counter dropped {}\n"
-    for reason in REASONS:
+    for reason in reasons:
         records = []
         for version, family in FAMILIES.items():
             name = f"{reason.name}{version}"
@@ -71,8 +86,8 @@ def chains() -> str:
 
 def read_notes(connection: Netlink, table: str) -> Iterator[Note]:
     """Yield a note for each recent sample. Raises NetworkError."""
-    for reason in REASONS:
-        for version, size in nftsets.ADDRESS_BYTES.items():
+    for reason, (version, size) in itertools.product(REASONS, nftsets.ADDRESS_BYTES.items()):
+        with suppress_errno(errno.ENOENT):  # No table has all reasons.
             for key in nftsets.list_keys(connection, table, f"{reason.name}{version}"):
                 if len(key) == _NAME_BYTES + 2 * size:  # Otherwise the set is not ours.
                     yield _describe(reason, key, size)

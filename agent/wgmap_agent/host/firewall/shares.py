@@ -8,6 +8,7 @@ root, the agent and the kernel, which take turns in the agent (``core.data.first
 import os
 
 from wgmap.net.nftables.syntax import MAX_SENDERS, base_chain, chain, meters, over_rate
+from wgmap_agent.host.firewall import drops
 
 PACKETS_PER_S = 2_000
 PACKET_BURST = 2_000  # twice the early packets of a contact
@@ -27,26 +28,28 @@ def share_chains(data: str) -> str:
     too_many_destinations = over_rate(DESTINATIONS_PER_S, DESTINATION_BURST)
     accept_paid = "ip daddr @paid4 accept", "ip6 daddr @paid6 accept"
     note_paid = "add @paid4 { ip daddr }", "add @paid6 { ip6 daddr }"
+    refuse = drops.TOO_MANY_CONTACTS.verdict
     return (
-        meters("paid", _PAID_S)
+        drops.chains(drops.TOO_MANY_CONTACTS)
+        + meters("paid", _PAID_S)
         + meters("source_packets", _METER_S)
         + meters("source_lookups", _METER_S)
         + _user_meter("user_packets")
         + _user_meter("user_lookups")
         + chain(
             "user_share",
-            f"update @user_packets {{ meta skuid {too_many_packets} }} drop",
+            f"update @user_packets {{ meta skuid {too_many_packets} }} {refuse}",
             *accept_paid,
-            f"update @user_lookups {{ meta skuid {too_many_destinations} }} drop",
+            f"update @user_lookups {{ meta skuid {too_many_destinations} }} {refuse}",
             *note_paid,
         )
         + chain(
             "source_share",
-            f"update @source_packets4 {{ ip saddr {too_many_packets} }} drop",
-            f"update @source_packets6 {{ ip6 saddr {too_many_packets} }} drop",
+            f"update @source_packets4 {{ ip saddr {too_many_packets} }} {refuse}",
+            f"update @source_packets6 {{ ip6 saddr {too_many_packets} }} {refuse}",
             *accept_paid,
-            f"update @source_lookups4 {{ ip saddr {too_many_destinations} }} drop",
-            f"update @source_lookups6 {{ ip6 saddr {too_many_destinations} }} drop",
+            f"update @source_lookups4 {{ ip saddr {too_many_destinations} }} {refuse}",
+            f"update @source_lookups6 {{ ip6 saddr {too_many_destinations} }} {refuse}",
             *note_paid,
         )
         + base_chain(

@@ -20,6 +20,7 @@ from wgmap_agent.host.firewall.access_filter import AccessFilter
 HOST_SETS = frozenset(
     (PrefixSet(Kind.UP, 4, 32), PrefixSet(Kind.UP, 6, 128), PrefixSet(Kind.BLOCKED, 6, 128))
 )
+GATEWAY_SUFFIX = "_gateway"  # in the name of its table
 MODULES = "nf_tables, nft_fib_inet, nft_limit and, to forward, nft_ct, nft_connlimit and nft_numgen"
 NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
 MASQUERADE_MODULES = "nft_ct, nft_chain_nat and nft_masq"
@@ -75,12 +76,15 @@ class Table(Rules):
         return state
 
     def read_drops(self) -> tuple[int, list[Note]]:
-        """Return the number of dropped packets, and notes on some. Unreadable records are none."""
-        # This takes the writer's socket, because a thread may be using the reader.
-        with suppress(NetworkError):
-            count = nftrules.read_counter(self._writer, self.name)
-            return count, list(drops.read_notes(self._writer, self.name))
-        return 0, []
+        """Return the number of packets that we and a gateway have dropped, and notes on some."""
+        count = 0
+        notes: list[Note] = []
+        for table in (self.name, self.name + GATEWAY_SUFFIX):
+            # This takes the writer's socket, because a thread may be using the reader.
+            with suppress(NetworkError):  # The upkeep reports a table that cannot be read.
+                count += nftrules.read_counter(self._writer, table)
+                notes += drops.read_notes(self._writer, table)
+        return count, notes
 
     def update_elements(self, changes: Iterable[StateChange]) -> bool:
         """Apply changes of SET_KINDS; return whether that made a set that has no rule yet."""
