@@ -373,6 +373,7 @@ GOOD = {
     "agent_prefixes": ["10.66.1.1/32", "fd66::1/128"],
     "agent_overlay": ["10.66.0.0/16", "fd66::/32"],
     "agent_allowed_endpoints": [],
+    "agent_local_networks": ["10.66.50.0/24"],
     "agent_tags": ["web", "env=prod"],
     "agent_policy": "",
     "agent_domain": "vpn.example",
@@ -421,6 +422,7 @@ WRONG: dict[str, list[Any]] = {
     "agent_name": ["-a"],
     "agent_prefixes": ["10.66.1.1/32", ["10.66.1.1"], ["10.67.0.1/32"], ["fd67::/64"]],
     "agent_overlay": [["10.66.0.0/33"]],
+    "agent_local_networks": ["10.66.50.0/24", ["10.66.50.1/24"]],
     "agent_allowed_endpoints": ["192.0.2.0/24", ["192.0.2.1/24"]],
     "agent_policy": ["/no/such/policy.toml", "pyproject.toml"],
     "agent_tags": ["web", ["a b"], [7], ["env=a", "env=b"], [f"t{n}" for n in range(33)]],
@@ -463,6 +465,11 @@ WRONG: dict[str, list[Any]] = {
 
 def test_good_settings_are_let_through() -> None:
     assert SETTINGS.wrong_settings(GOOD) == []
+
+
+def test_a_session_is_within_the_overlay_only_by_a_valid_address() -> None:
+    clients = "10.66.5.9", "10.67.5.9", "fe80::1%eth0", "{"
+    assert [each for each in clients if SETTINGS.is_within(each, ["10.66.0.0/16"])] == ["10.66.5.9"]
 
 
 def test_every_setting_that_is_judged_is_tested() -> None:

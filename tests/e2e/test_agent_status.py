@@ -25,6 +25,7 @@ pytestmark = pytest.mark.netns
 # The documented JSON keys and their types.
 STATUS = {"version": str, "registered": bool, "servers": list, "peers": list, "counters": dict}
 STATUS |= {"problems": list, "histograms": dict, "name": str, "eids": list, "settled": bool}
+STATUS |= {"notes": list}
 STATUS |= {"group": type(None), "gateway": type(None), "exit_node": type(None)}
 SERVER: dict[str, Any] = {
     "name": str,

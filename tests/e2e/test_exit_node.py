@@ -363,7 +363,7 @@ def test_a_lan_without_a_route_back_is_masqueraded(site: Site) -> None:
 
 
 def test_a_lan_enters_the_overlay_only_from_its_offered_network(site: Site) -> None:
-    """The client would refuse the other source too, so the router's counter is the evidence."""
+    """The client would refuse the other source too, so the router's note is the evidence."""
     foreign = "192.168.77.2"
     target = str(site.agent.eids[0])
     site.router.ip("route", "add", foreign, "via", PRINTER)
@@ -374,8 +374,8 @@ def test_a_lan_enters_the_overlay_only_from_its_offered_network(site: Site) -> N
         with open_socket(site.office.name, target, "udp") as sock:
             sock.bind((foreign, 0))
             sock.sendto(b"?", (target, PORT))
-        counter = "packet_dropped_foreign_source"
-        wait_until(lambda: site.router_status()["counters"].get(counter), "the router drops it")
+        note = f"packets from {foreign} to {target} are dropped, because they come from"
+        wait_until(lambda: note in str(site.router_status()["notes"]), "the router drops it")
     finally:
         site.office.ip("route", "del", target)
 

@@ -28,6 +28,8 @@ from wgmap.addresses import Endpoint
 from wgmap.checksum import internet_checksum
 from wgmap.net.rawport import build_packet
 from wgmap_agent.config import load
+from wgmap_agent.host.desired import MAX_LINK_ROUTES
+from wgmap_agent.host.upkeep import CROWDED
 from wgmap_chaos.lab.inventory import BareHost
 from wgmap_chaos.lab.observation import agent_status
 
@@ -330,6 +332,29 @@ def test_a_user_cannot_make_a_packet_past_the_exit_look_like_a_reply(site: Site)
         with pytest.raises(PermissionError):
             forger.sendto(b"?", (UPLINK[1], OPEN_PORT))
         assert drain(receiver) == []
+
+
+def test_only_the_uplink_of_an_exits_client_brings_packets_from_the_internet(site: Site) -> None:
+    client = site.subjects["client"]
+    for family, address in enumerate(UPLINK):
+        with listening(client.host.name, address, f"udp/{OPEN_PORT}") as receiver:
+            receiver.settimeout(TIMEOUT_S)
+            for way in ("container", "uplink"):
+                send(site, client, (way, "internet", "uplink"), family, (9, OPEN_PORT))
+            assert receiver.recv(99) == b"uplink internet uplink"
+
+
+def test_an_exit_with_countless_local_networks_closes_and_says_so(site: Site) -> None:
+    subject = site.subjects["exit"]
+    client = site.subjects["client"].host
+    routes = (f"route add 2a00:{n:x}::1 dev uplink proto ra\n" for n in range(MAX_LINK_ROUTES))
+    subject.host.run("ip", "-batch", "-", text="".join(routes))
+    try:
+        wait_until(lambda: CROWDED in str(subject.status()), "a problem")
+        wait_until(lambda: not pings(client, WEB[0]), "the exit is closed")
+    finally:
+        subject.host.ip("-6", "route", "flush", "proto", "ra")
+    wait_until(lambda: pings(client, WEB[0]), "the exit is open")
 
 
 def test_a_router_whose_network_is_down_sends_nothing_to_its_uplink(site: Site) -> None:

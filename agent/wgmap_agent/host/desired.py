@@ -10,6 +10,7 @@ import socket
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from typing import NamedTuple
 
 from wgmap.addresses import (
@@ -53,6 +54,7 @@ from wgmap_agent.host.kernel import Kernel
 from wgmap_agent.host.names import dns_listener
 
 MAX_ADDRESSES = 8  # underlay addresses that are registered
+MAX_LINK_ROUTES = 2_048  # that are read. A neighbour's advertisements can add any number.
 OVERHEAD = {4: 60, 6: 80}  # bytes that a tunnel adds: outer IP header, UDP 8, WireGuard 32
 
 
@@ -119,6 +121,7 @@ class Underlay(NamedTuple):
     mtu: int  # the largest tunnel MTU that fits the links of all addresses; 0: unknown
     has_floating_address: bool = False  # that of its group
     all_addresses: tuple[IPAddress, ...] = ()  # of these links, usable or not
+    has_all_networks: bool = True  # It has no more than MAX_LINK_ROUTES.
 
     @property
     def own_networks(self) -> list[IPNetwork]:
@@ -212,18 +215,13 @@ async def read_underlay(
     floating = group.address if group else None
     underlay = choose_underlay(links, addresses, own_prefixes, sources, floating)
     # With DHCPv6, and on an unnumbered link, only a route tells of the network.
-    for prefix, index in link_routes.read().items():
+    routes = list(islice(link_routes.read(), MAX_LINK_ROUTES + 1))
+    for prefix, index in routes:
         if not is_covered(prefix, (*chains.LINK_SCOPE, control_prefix)):
             with suppress(OSError):  # The link was removed meanwhile.
                 if (name := socket.if_indextoname(index)) not in tunnels:
                     underlay.networks.setdefault(prefix, name)
-    return underlay
-
-
-def exit_destinations(agent: Identity, underlay: Underlay) -> tuple[IPNetwork, ...]:
-    """Return the part of the Internet that peers reach through this host: none, or not its own."""
-    own = (*underlay.networks, *map(host_prefix, underlay.all_addresses))
-    return subtract(agent.internet, own) if agent.is_exit else ()
+    return underlay._replace(has_all_networks=len(routes) <= MAX_LINK_ROUTES)
 
 
 async def base_state(
@@ -315,13 +313,17 @@ def _border(config: AgentConfig, agent: Identity, underlay: Underlay) -> border.
     if agent.group and agent.pools:
         inner.append(config.gateway.interface)
         ports.add(agent.group.port)
+    is_exit = agent.is_exit and underlay.has_all_networks
     return border.Border(
         data=config.data.interface,
         inner=inner,
         containers=dns_listener.container_bridges(config, underlay.networks.values()),
         overlay=agent.overlay,
         routed=DEFAULT_ROUTES if agent.exit_node else agent.overlay,
-        served=(*prefixes, *exit_destinations(agent, underlay)),
+        served=prefixes,
+        shared=agent.group.prefixes if agent.group else (),
+        internet=agent.internet if is_exit else (),
+        closed=(*underlay.networks, *map(host_prefix, underlay.all_addresses)) if is_exit else (),
         addresses=[prefix for prefix in agent.with_group if prefix.num_addresses == 1],
         networks=(*subtract(lans, agent.pools), *inner_lans),
         offered=overlaps.offered(config, agent.lans, underlay.networks),

@@ -48,7 +48,7 @@ from wgmap_agent.core.types import (
     Status,
     TlsLink,
 )
-from wgmap_agent.host import control_port, desired, lisp_port, membership
+from wgmap_agent.host import control_port, desired, lisp_port, membership, overlaps
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.firewall.enforcement import Enforcement
@@ -276,7 +276,10 @@ class Loop:
         count, drops = self._kernel.firewall.read_drops()
         status.counters["packet_denied"] = self.enforcement.count_denied()
         status.counters["packet_filtered"] = count
-        return replace(status, notes=(*self._upkeep.describe_overlaps(), *drops))
+        lans = self.agent.identity.lans
+        networks = overlaps.notes(self._config, lans, self._upkeep.underlay.networks)
+        peers = overlaps.peers_inside(status.peers, lans)
+        return replace(status, notes=(*networks, *peers, *drops))
 
     def underlay_networks(self) -> list[IPNetwork]:
         """Return the directly connected networks, and the addresses of the map servers."""

@@ -4,13 +4,15 @@ The overlay does, unless the host's own file names them. DHCP and router adverti
 any neighbour can send those, and would then get the packets for a peer in the clear.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from ipaddress import ip_network
 
 from wgmap.addresses import IPNetwork
 from wgmap.internet import subtract
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_covered, is_inside
 from wgmap_agent.core.problems import Note
+from wgmap_agent.core.types import PeerStatus
 
 SETTING = "underlay.local_networks"
 
@@ -50,6 +52,15 @@ def notes(
         for part in shared(network, config.agent.overlay):
             what = f"the local network {part} hides the peers with addresses in it"
             yield Note(what, f"to reach them, remove it from {SETTING}")
+
+
+def peers_inside(peers: Iterable[PeerStatus], lans: Collection[IPNetwork]) -> Iterator[Note]:
+    """Name the peers whose addresses a router's own networks have too."""
+    for peer in peers if lans else ():
+        for prefix in map(ip_network, peer.eids):
+            if prefix.num_addresses == 1 and is_covered(prefix, lans):
+                what = f"a network of this router hides the peer at {prefix.network_address}"
+                yield Note(what, "give that peer an address outside of it: wgmap peer set")
 
 
 def shared(network: IPNetwork, overlay: Collection[IPNetwork]) -> list[IPNetwork]:

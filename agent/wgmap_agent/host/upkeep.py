@@ -8,7 +8,7 @@ Start reading at ``Upkeep.run``. The path of packets is in ``loop``.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from typing import NoReturn, Protocol
 
@@ -17,9 +17,9 @@ from wgmap.daemon.log import Log
 from wgmap.net.errors import NetworkError
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
-from wgmap_agent.core.problems import Note, Problems
+from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import SET_KINDS, Entry, Kind, Saved, State, StateChange
-from wgmap_agent.host import desired, forwarding, membership, overlaps, routing
+from wgmap_agent.host import desired, forwarding, membership, routing
 from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.kernel import KINDS, Changed, Kernel, order_changes
 
@@ -30,6 +30,7 @@ FULL_READ_INTERVAL_S = 60.0  # between two reads of the whole state, even withou
 FORWARDING_CHECK_S = 1.0  # between two reads of the sysctls, at a router or an exit
 ROUTE_BATCH = 8  # routes of tunnels that are changed before other slow work may run
 DIVERTED = "diverted overlay"  # the key of a problem
+CROWDED = "this exit forwards nothing, because it has too many local networks to keep clients from"
 
 log = Log("agent")
 
@@ -269,6 +270,9 @@ class Upkeep:
             identity = agent.identity
             addresses = self.underlay.addresses
             versions = forwarding.check(identity, interface, addresses, self._path.problems)
+            if identity.is_exit and not self.underlay.has_all_networks:
+                fix = "remove routes without a gateway; `ip route` and `ip -6 route` list them"
+                self._path.problems.add(now(), CROWDED, CROWDED, fix, 2 * FORWARDING_CHECK_S)
             agent.set_exit_versions(versions)
             if not (identity.is_exit or identity.networks):
                 return
@@ -288,10 +292,6 @@ class Upkeep:
             what = f"packets to {prefix} are dropped, because a rule routes them to {interface}"
             fix = f"give that rule a priority above {routing.PRIORITIES}; `ip rule` lists it"
             problems.add(now(), DIVERTED, what, fix)
-
-    def describe_overlaps(self) -> Iterator[Note]:
-        """Name what is hidden because the overlay and a local network have the same addresses."""
-        return overlaps.notes(self._config, self._path.agent.identity.lans, self.underlay.networks)
 
 
 def log_change(change: StateChange) -> None:

@@ -32,7 +32,6 @@ from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.routes import (
     MAIN_TABLE,
     PROTOCOL,
-    SCOPE_LINK,
     SCOPE_UNIVERSE,
     Action,
     Address,
@@ -374,7 +373,8 @@ class Network:
             "oif": self.index(route.interface),
             "table": route.table,
             "proto": PROTOCOL,
-            "scope": SCOPE_LINK if route.prefix.version == 4 else SCOPE_UNIVERSE,
+            # With the scope "link", Linux would look for the gateways of other routes behind ours.
+            "scope": SCOPE_UNIVERSE,
         }
         # IPv6 always needs a metric: without one, a deletion removes the first route of any metric.
         if metric := route.metric or (_IPV6_DEFAULT_METRIC if route.prefix.version == 6 else 0):

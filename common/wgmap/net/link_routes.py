@@ -10,6 +10,7 @@ import itertools
 import socket
 import struct
 import sys
+from collections.abc import Iterator
 from contextlib import closing
 
 from wgmap.addresses import IPNetwork
@@ -26,8 +27,8 @@ _PROTOCOLS = 2, 3, 4, 9, 16  # kernel, boot, static, ra, dhcp
 _RTMSG = struct.Struct("=BB2xBBxB4x")  # family, prefix length, table, protocol, type
 
 
-def read() -> dict[IPNetwork, int]:
-    """Return the prefixes of such routes in the main table, with the indexes of their links.
+def read() -> Iterator[tuple[IPNetwork, int]]:
+    """Yield the prefixes of such routes in the main table, with the indexes of their links.
 
     A default route does not count. Raises NetworkError.
     """
@@ -39,11 +40,9 @@ def read() -> dict[IPNetwork, int]:
             request = netlink.request(_RTM_GETROUTE, netlink.NLM_F_DUMP, selector)
             with suppress_errno(errno.ENOENT):  # A table that was never used does not exist.
                 bodies += connection.ask(request)
-    routes = {}
     for body in bodies:
         length = _RTMSG.unpack_from(body)[1]
         attributes = netlink.parse_attributes(body, _RTMSG.size)
         if length and _RTA_OIF in attributes and _GATEWAYS.isdisjoint(attributes):
             prefix = ipaddress.ip_network((attributes[_RTA_DST], length))
-            routes[prefix] = int.from_bytes(attributes[_RTA_OIF], sys.byteorder)
-    return routes
+            yield prefix, int.from_bytes(attributes[_RTA_OIF], sys.byteorder)

@@ -13,7 +13,6 @@ PROTOCOL = 87
 MAIN_TABLE = 254
 LOCAL_TABLE = 255  # the host's own addresses
 SCOPE_UNIVERSE = 0
-SCOPE_LINK = 253
 # The smallest MTU of IPv6 (RFC 8200, section 5). With a tunnel's headers, such a packet needs a
 # path of 1,360 bytes; a narrower one must fragment it.
 MIN_MTU = 1280

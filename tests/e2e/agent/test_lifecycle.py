@@ -156,6 +156,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
             "counters",
             "problems",
             "histograms",
+            "notes",
             "group",
             "gateway",
             "exit_node",

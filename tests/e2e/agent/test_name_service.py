@@ -179,8 +179,8 @@ def test_containers_get_answers_and_neither_peers_nor_the_lan(lab: Lab) -> None:
         for address in agent.eids:
             wait_until(lambda at=address: answers(container, at) == ["udp", "tcp"], "answers")  # type: ignore[misc]
         address = agent.eids[0]
-        for stranger in (lan, Namespace(peer.netns)):
-            stranger.run("ping", "-c1", "-w30", str(address))
+        for stranger, reachable in ((lan, "172.18.0.1"), (Namespace(peer.netns), str(address))):
+            stranger.run("ping", "-c1", "-w30", reachable)
             assert answers(stranger, address) == []
             assert answers(stranger, address, NamesSection().port) == []
 

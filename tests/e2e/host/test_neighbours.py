@@ -38,6 +38,9 @@ BORDER = border.Border(
     overlay=OVERLAY,
     routed=OVERLAY,
     served=OWN,
+    shared=(),
+    internet=(),
+    closed=(),
     addresses=OWN,
     networks=(),
     offered=(),
@@ -138,6 +141,42 @@ def test_a_flush_lets_no_neighbour_pose_as_a_peer(addresses: Addresses) -> None:
             assert first_source() == addresses.local
             table.write_rules(None)
             assert first_source() == addresses.peer, "the twin goes with its table"
+
+
+def test_a_neighbour_cannot_pose_as_a_peer_with_a_mapped_address(link: Link) -> None:
+    with link.neighbour.entered():
+        raw = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_RAW)
+    service = Endpoint(ip_address(IPV6.host), SERVICE_PORT)
+    with raw, bound(link.host, socket.AF_INET6, "::", SERVICE_PORT) as receiver:
+        for source in (f"::ffff:{IPV4.peer}", IPV6.neighbour):
+            packet = rawport.build_packet(Endpoint(IPv6Address(source), 9), service, b"?")
+            raw.sendto(packet, (IPV6.host, 0))
+        assert receiver.recvfrom(1)[1][0] == IPV6.neighbour
+
+
+@pytest.mark.parametrize("addresses", [IPV4, IPV6], ids=["ipv4", "ipv6"])
+def test_a_neighbour_sends_no_errors_about_tunnels(link: Link, addresses: Addresses) -> None:
+    is_ipv6 = addresses is IPV6
+    protocol = socket.IPPROTO_ICMPV6 if is_ipv6 else socket.IPPROTO_ICMP
+    unreachable = bytes((1 if is_ipv6 else 3, 0, 0, 0, 0, 0, 0, 0))
+    quotes = {
+        b"to a peer": (addresses.host, addresses.peer),
+        b"through an exit": (str(OWN[is_ipv6][0]), addresses.neighbour),
+        b"honest": (addresses.host, addresses.local),
+    }
+    with link.host.entered():
+        receiver = socket.socket(addresses.family, socket.SOCK_RAW, protocol)
+    with link.neighbour.entered():
+        sender = socket.socket(addresses.family, socket.SOCK_RAW, protocol)
+    with receiver, sender:
+        receiver.settimeout(TIMEOUT_S)
+        for label, ends in quotes.items():
+            source, destination = (Endpoint(ip_address(end), 9) for end in ends)
+            quote = rawport.build_packet(source, destination, label)
+            sender.sendto(unreachable + quote, (addresses.host, 0))
+        while not (error := receiver.recv(200)).endswith(tuple(quotes)):
+            pass  # Neighbour discovery arrives here too.
+        assert error.endswith(b"honest")
 
 
 def assert_next_message_is_honest(link: Link, addresses: Addresses, port: DataPort) -> None:

@@ -12,7 +12,15 @@ from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
 from wgmap.net.nftables.inner_interface import BEFORE_DEFRAGMENTATION
-from wgmap.net.nftables.syntax import address_rules, base_chain, chain, interfaces
+from wgmap.net.nftables.syntax import (
+    DROP_FIRST_FRAGMENTS,
+    ICMP_ERRORS,
+    address_rules,
+    base_chain,
+    chain,
+    interfaces,
+    quoted_rules,
+)
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
@@ -25,7 +33,6 @@ NEIGHBOUR_DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
 _FROM_DHCP_SERVER = f"udp sport {DHCP_SERVER_PORT} udp dport {DHCP_CLIENT_PORT}"
 _UNSPECIFIED = ipaddress.ip_network("0.0.0.0/32"), ipaddress.ip_network("::/128")
 _FIRST_CLIENT_PORT = 32768
-_ICMP_ERRORS = "destination-unreachable, time-exceeded, parameter-problem"
 _FROM_ITS_SIDE = "fib saddr . iif oif exists"  # the strict reverse path check (RFC 3704, 2.2)
 _FOR_THIS_HOST = "fib daddr type { local, broadcast, multicast, anycast }"
 
@@ -38,7 +45,10 @@ class Border(NamedTuple):
     containers: Collection[str]  # their interfaces
     overlay: Collection[IPNetwork]
     routed: Collection[IPNetwork]  # into the tunnels: the overlay, or with an exit, everything
-    served: Collection[IPNetwork]  # the destinations that peers reach through this host
+    served: Collection[IPNetwork]  # the prefixes of this host, and those that it holds now
+    shared: Collection[IPNetwork]  # the prefixes of its group
+    internet: Collection[IPNetwork]  # if it is an exit
+    closed: Collection[IPNetwork]  # the parts of that on the exit's own links
     addresses: Collection[IPNetwork]  # in the overlay: those of this host and of its group
     networks: Collection[IPNetwork]  # of which this host is the router now
     offered: Collection[IPNetwork]  # directly connected, and it could become their router
@@ -48,10 +58,17 @@ class Border(NamedTuple):
     fwmark: int  # of WireGuard's packets
     user: int  # the agent's
 
+    @property
+    def on_links(self) -> tuple[IPNetwork, ...]:
+        """The parts of the overlay that the host reaches without a tunnel."""
+        return (*self.networks, *self.offered, *self.local)
+
 
 def chains(border: Border) -> str:
     """Return the chains for packets that arrive, that local users send, and that leave."""
-    refusals = drops.chains(drops.WRONG_SOURCE, drops.NO_TUNNEL, drops.NO_ROUTE)
+    refusals = drops.chains(
+        drops.WRONG_SOURCE, drops.NO_TUNNEL, drops.NO_ROUTE, drops.FOREIGN_SOURCE
+    )
     return refusals + _arrivals(border) + _users(border) + _departures(border)
 
 
@@ -63,19 +80,41 @@ def _arrivals(border: Border) -> str:
     complete a peer's datagram.
     """
     # WireGuard checks only the source.
-    from_tunnels = chain("from_tunnels", *address_rules("daddr", border.served, "accept"), "drop")
+    from_tunnels = chain(
+        "from_tunnels",
+        *address_rules("daddr", border.served, "accept"),
+        *address_rules("daddr", border.closed, "drop"),
+        *address_rules("daddr", border.internet, "accept"),
+        "drop",
+    )
     return (
         from_tunnels
         + _from_links(border)
+        + _errors(border)
         + base_chain(
             "arrivals",
             "prerouting",
             BEFORE_DEFRAGMENTATION,
             f'iifname "{border.data}" goto from_tunnels',
             f"iifname {interfaces('lo', *border.inner)} accept",
+            # A socket for both IP versions would report such a source as one of IPv4.
+            "ip6 saddr ::ffff:0:0/96 drop",
+            *(f"{error} jump errors" for error in ICMP_ERRORS),
             *address_rules("saddr", border.overlay, "jump overlay_source"),
             *address_rules("daddr", border.routed, "goto overlay_destination"),
         )
+    )
+
+
+def _errors(border: Border) -> str:
+    """Return the chain that drops a link's ICMP errors about packets that took a tunnel."""
+    return chain(
+        "errors",
+        *DROP_FIRST_FRAGMENTS,
+        *quoted_rules("daddr", border.on_links, "return"),
+        *quoted_rules("daddr", border.overlay, "drop"),
+        *([f"iifname {interfaces(*border.containers)} return"] if border.containers else []),
+        *quoted_rules("saddr", border.addresses, "drop"),
     )
 
 
@@ -87,8 +126,7 @@ def _from_links(border: Border) -> str:
     # The underlay may use the overlay's addresses. No program takes these packets for a peer's.
     underlay = chain(
         "underlay",
-        f"icmp type {{ {_ICMP_ERRORS} }} accept",
-        f"icmpv6 type {{ {_ICMP_ERRORS}, packet-too-big }} accept",
+        *(f"{error} accept" for error in ICMP_ERRORS),
         f"{NEIGHBOUR_DISCOVERY} accept",
         f"{_FROM_DHCP_SERVER} accept",
         *address_rules("saddr", border.hidden, f"{dns_answer} accept"),
@@ -114,13 +152,18 @@ def _from_links(border: Border) -> str:
         *address_rules("saddr", border.networks, "accept"),
         *([from_containers] if border.containers else []),
         *address_rules("daddr", border.addresses, drops.NO_TUNNEL.verdict),
+        f'fib daddr type local fib saddr oifname "{border.data}" meta mark 0 goto way_back',
         f"{_FOR_THIS_HOST} accept",
-        *address_rules("daddr", (*border.networks, *border.offered, *border.local), "accept"),
+        *address_rules("daddr", border.on_links, "accept"),
         # Such a packet enters a tunnel only if the host's own NAT gives it our address.
         f"{_FROM_ITS_SIDE} accept",
         drops.WRONG_SOURCE.verdict,
     )
-    return underlay + source + destination
+    # Replies to the Internet go past an exit, so a container must not forge their cause. With the
+    # mark, the reverse path is that of the underlay.
+    with_mark = f"meta mark set {border.fwmark:#x} fib saddr . mark . iif oif exists"
+    way_back = chain("way_back", f"{with_mark} meta mark set 0 accept", drops.WRONG_SOURCE.verdict)
+    return underlay + source + way_back + destination
 
 
 def _users(border: Border) -> str:
@@ -153,19 +196,25 @@ def _departures(border: Border) -> str:
     Routes cannot ensure that: they disappear with their interface, and other programs put their
     rules in front of ours.
     """
-    on_links = (*border.networks, *border.offered, *border.local, *LINK_SCOPE)
+    own_sources = (*border.served, *border.shared, *border.internet)
     return (
         chain(
             "to_links",
             f"meta mark {border.fwmark:#x} accept",
-            *address_rules("daddr", on_links, "accept"),
+            *address_rules("daddr", (*border.on_links, *LINK_SCOPE), "accept"),
             f"{NEIGHBOUR_DISCOVERY} accept",
             # Only a socket that is bound to the link gets here, as those of systemd-resolved are.
             *address_rules("daddr", border.hidden, f"{TO_DHCP_SERVER} accept"),
             *address_rules("daddr", border.hidden, f"udp dport {DNS_PORT} accept"),
             "drop",
         )
-        + chain("to_tunnels", *address_rules("daddr", border.networks, drops.NO_ROUTE.verdict))
+        + chain(
+            "to_tunnels",
+            *address_rules("daddr", border.networks, drops.NO_ROUTE.verdict),
+            *address_rules("saddr", own_sources, "accept"),
+            # The agent would refuse these too, but a neighbour could flood it with them.
+            f"meta iif != 0 {drops.FOREIGN_SOURCE.verdict}",
+        )
         + base_chain(
             "departures",
             "postrouting",

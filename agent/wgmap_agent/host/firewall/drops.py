@@ -53,6 +53,12 @@ NO_ROUTE = Reason(
     "this router has no route to that network, besides a default route",
     "bring its link up, or add a route: ip route add NETWORK via GATEWAY",
 )
+FOREIGN_SOURCE = Reason(
+    "foreign_source",
+    "iifname",
+    "they come from {interface} with a source that peers do not accept from this host",
+    "offer the sender's network with agent.routes, or masquerade it",
+)
 TOO_MANY_CONNECTIONS = Reason(
     "too_many_connections",
     "iifname",
@@ -65,7 +71,7 @@ TOO_MANY_CONTACTS = Reason(
     "one user or machine sends too much to addresses without a tunnel",
     "stop that scan; root has no limit",
 )
-REASONS = WRONG_SOURCE, NO_TUNNEL, NO_ROUTE, TOO_MANY_CONNECTIONS, TOO_MANY_CONTACTS
+REASONS = WRONG_SOURCE, NO_TUNNEL, NO_ROUTE, FOREIGN_SOURCE, TOO_MANY_CONNECTIONS, TOO_MANY_CONTACTS
 
 
 def chains(*reasons: Reason) -> str:

@@ -12,7 +12,15 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
-from wgmap.net.nftables.syntax import address_rules, base_chain, chain, interfaces
+from wgmap.net.nftables.syntax import (
+    DROP_FIRST_FRAGMENTS,
+    ICMP_ERRORS,
+    address_rules,
+    base_chain,
+    chain,
+    interfaces,
+    quoted_rules,
+)
 
 BEFORE_DEFRAGMENTATION = -450  # Connection tracking stores fragments at the priority -400.
 # ICMP errors stay out: no router is inside a tunnel, and they could name any other connection.
@@ -57,13 +65,17 @@ class InnerInterface(NamedTuple):
         """Drop the tunnels' addresses on other interfaces, and fragments from the tunnels.
 
         The kernel has one store for the fragments of all senders, so long messages come in parts.
+        Linux applies an ICMP error to the packet that it quotes, wherever the error came from.
         """
-        return base_chain(
+        errors = f"{self.label}_errors"
+        about_tunnels = quoted_rules("daddr", self.networks, "drop")
+        return chain(errors, *DROP_FIRST_FRAGMENTS, *about_tunnels) + base_chain(
             f"{self.label}_arrivals",
             "prerouting",
             BEFORE_DEFRAGMENTATION,
             f'iifname "{self.name}" exthdr frag exists drop',
             f"iifname {interfaces('lo', self.name)} accept",
+            *(f"{error} jump {errors}" for error in ICMP_ERRORS),
             *address_rules("daddr", self._own, "drop"),
             *address_rules("daddr", self.networks, "accept"),
             *address_rules("saddr", self.networks, "drop"),

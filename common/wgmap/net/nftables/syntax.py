@@ -4,6 +4,7 @@ Chains and sets end with a line break, so a table's text is their sum.
 """
 
 import ipaddress
+import struct
 from collections.abc import Collection
 from typing import Any
 
@@ -12,6 +13,13 @@ from wgmap.addresses import IPNetwork
 FAMILIES = {4: "ip", 6: "ip6"}  # by IP version
 SOURCE_NETWORK = "ip6 saddr & ffff:ffff:ffff:ffff::"  # A host may use all addresses of its /64.
 MAX_SENDERS = 65_535  # A meter tracks only this many at a time, and does not limit further ones.
+ICMP_ERRORS = (
+    "icmp type { destination-unreachable, time-exceeded, parameter-problem }",
+    "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded, parameter-problem }",
+)
+# An ICMP error is short. In fragments, it would hide the header that it quotes.
+DROP_FIRST_FRAGMENTS = "ip frag-off & 0x2000 != 0 drop", "exthdr frag exists drop"
+_QUOTED_AT = {"saddr": {4: 160, 6: 128}, "daddr": {4: 192, 6: 256}}  # bits into the ICMP message
 
 
 def chain(name: str, *rules: str) -> str:
@@ -37,6 +45,22 @@ def address_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> 
         # nft refuses a set whose intervals overlap.
         if merged := ", ".join(map(str, ipaddress.collapse_addresses(same_version))):
             rules.append(f"{family} {field} {{ {merged} }} {verdict}")
+    return rules
+
+
+def quoted_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> list[str]:
+    """Like ``address_rules``, for the header that an ICMP error quotes (RFC 792, RFC 4443)."""
+    rules = []
+    for prefix in prefixes:
+        start = _QUOTED_AT[field][prefix.version]
+        masks = struct.iter_unpack("!I", prefix.netmask.packed)
+        values = struct.iter_unpack("!I", prefix.network_address.packed)
+        words = (
+            f"@th,{start + 32 * number},32 & {mask:#x} == {value:#x}"
+            for number, ((mask,), (value,)) in enumerate(zip(masks, values, strict=True))
+            if mask
+        )
+        rules.append(" ".join((f"meta nfproto ipv{prefix.version}", *words, verdict)))
     return rules
 
 

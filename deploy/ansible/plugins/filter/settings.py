@@ -354,8 +354,12 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
 
 
 def is_within(address: str, prefixes: list[str]) -> bool:
-    """Return whether an address lies in one of some prefixes."""
-    return any(ipaddress.ip_address(address) in ipaddress.ip_network(each) for each in prefixes)
+    """Return whether a host's text is an address in one of some prefixes."""
+    try:
+        parsed = ipaddress.ip_address(address)
+    except ValueError:
+        return False
+    return any(parsed in ipaddress.ip_network(each) for each in prefixes)
 
 
 class FilterModule:

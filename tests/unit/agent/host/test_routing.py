@@ -1,12 +1,14 @@
 """The priorities and the order of the agent's policy rules."""
 
 from ipaddress import ip_network
+from unittest.mock import Mock
 
 import pytest
 
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, Action, Rule
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, StateChange
 from wgmap_agent.host.kernel import order_changes
+from wgmap_agent.host.overlaps import peers_inside
 from wgmap_agent.host.routing import FIRST_PRIORITY, first_priority
 
 
@@ -43,6 +45,12 @@ def test_new_rules_are_complete_before_old_ones_go() -> None:
     additions = [StateChange(Kind.RULE, rule, None, True) for rule in block(20)]
     ordered = order_changes([*removals, *additions])
     assert [change.name.priority for change in ordered] == [22, 20, 21, 11, 10, 12]
+
+
+def test_a_router_names_the_peers_that_its_network_hides() -> None:
+    peers = [Mock(eids=[each]) for each in ("10.66.2.1", "10.66.3.1", "10.66.2.0/24")]
+    [note] = peers_inside(peers, [ip_network("10.66.2.0/24")])
+    assert note.what.endswith("hides the peer at 10.66.2.1")
 
 
 def test_old_routes_and_addresses_go_after_the_new_ones_have_come() -> None:
