@@ -212,6 +212,7 @@ def _departures(border: Border) -> str:
             "to_tunnels",
             *address_rules("daddr", border.networks, drops.NO_ROUTE.verdict),
             *address_rules("saddr", own_sources, "accept"),
+            *address_rules("daddr", LINK_SCOPE, "drop"),  # The kernel's multicast needs no note.
             # The agent would refuse these too, but a neighbour could flood it with them.
             f"meta iif != 0 {drops.FOREIGN_SOURCE.verdict}",
         )
