@@ -2,6 +2,8 @@
 
 from ipaddress import ip_address
 
+import pytest
+
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab
@@ -40,6 +42,17 @@ def test_a_suspended_peer_is_cut_off_and_reached_again_when_it_is_resumed() -> N
     lab.run(0.1)
     assert lab.time_ping(alice, bob) < 0.5, lab.trace()
     assert lab.time_ping(bob, alice) < 0.5, lab.trace()
+
+
+@pytest.mark.parametrize("timeout_s", [5, 30])
+def test_a_stateful_firewall_delays_no_revocation(timeout_s: int) -> None:
+    lab = start_with_tunnel()
+    alice, bob = lab.hosts
+    alice.firewall_timeout_s = timeout_s
+    lab.run(75)  # Alice has nothing to ask.
+    assert bob.data_key in alice.data.peers
+    assert lab.apply(SetSuspended("a2", 0, True, ORIGIN)) == Done(1)
+    assert_cut_off(lab, alice, bob)
 
 
 def test_the_address_of_a_deleted_peer_leads_to_its_next_owner() -> None:

@@ -225,7 +225,7 @@ class Kind(StrEnum):
     FIREWALL = "firewall"  # name of a table of nftables -> its rules; before a link comes up
     LINK = "link"  # Interface -> MTU
     ADDRESS = "address"  # (Interface, IPNetwork of one address) -> True
-    REDIRECT = "redirect"  # Interface -> True: its tc filter between the TUN and the data interface
+    REDIRECT = "redirect"  # Interface -> True: its tc filter
     RULE = "rule"  # a policy rule, as the host part defines it -> True
     PEER = "peer"  # (Interface, PublicKey) -> PeerEntry
     ROUTE = "route"  # IPNetwork -> RouteEntry; a peer has a route only for a smaller MTU
@@ -276,6 +276,8 @@ class Replies:
     early: list[tuple[Endpoint, Callable[[], bytes]]] = field(default_factory=list)
     deliver: list[bytes] = field(default_factory=list)  # IP packets for this host, through the TUN
     datagrams: list[tuple[IPv6Address, bytes]] = field(default_factory=list)  # to map servers
+    # Map servers whose messages this host's firewall must admit. Openers do not leave the host.
+    openers: list[IPv6Address] = field(default_factory=list)
     probes: list[OutgoingProbe] = field(default_factory=list)
     errors: list[tuple[IPAddress, bytes]] = field(default_factory=list)  # recipient, ICMP packet
     # Map servers that have restarted. Their unread messages from before must be dropped.

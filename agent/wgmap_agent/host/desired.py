@@ -267,8 +267,7 @@ async def base_state(
     sources = first_addresses(prefixes)  # A group's addresses come last.
     for prefix in (*agent.overlay, *(DEFAULT_ROUTES if agent.exit_node else ())):
         state[Kind.ROUTE, prefix] = RouteEntry(Interface.DATA, sources.get(prefix.version))
-    state[Kind.REDIRECT, Interface.DATA] = True
-    state[Kind.REDIRECT, Interface.TUN] = True
+    state |= {(Kind.REDIRECT, interface): True for interface in Interface}
 
     host_border = _border(config, agent, underlay)
     rules = routing.policy_rules(

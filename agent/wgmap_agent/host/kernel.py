@@ -65,10 +65,12 @@ class Kernel:
         self._indexes: dict[Interface, int] = {}  # as of the last ``read``
         data = names[Interface.DATA]
         tun = names[Interface.TUN]
+        control = names[Interface.CONTROL]
         # The host sees only the data interface (docs/adr/0014-one-interface.md).
         self._redirects = {
             Interface.DATA: Redirect(data, tun, is_ingress=False, mark=chains.TO_AGENT_MARK),
             Interface.TUN: Redirect(tun, data, is_ingress=True),
+            Interface.CONTROL: Redirect(control, None, is_ingress=False, mark=chains.OPENER_MARK),
         }
 
     # Reading

@@ -6,6 +6,7 @@ revocation from the agent. A raw socket gets a copy of each datagram, whoever ha
 
 import errno
 import socket
+from contextlib import suppress
 from ipaddress import IPv6Address
 
 from wgmap.addresses import Endpoint
@@ -36,3 +37,9 @@ def send(sock: socket.socket, server: IPv6Address, datagram: bytes) -> None:
         sock.sendto(datagram, (str(server), LISP_PORT))
     else:
         rawport.send(sock, Endpoint(server, LISP_PORT), LISP_PORT, datagram)
+
+
+def send_opener(sock: socket.socket, server: IPv6Address) -> None:
+    """Show this host's firewall an empty datagram to a map server (see ``firewall.control``)."""
+    with suppress(OSError):  # The next real message fails too, and is counted.
+        send(sock, server, b"")

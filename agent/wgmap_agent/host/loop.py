@@ -378,6 +378,8 @@ class Loop:
             self._send_early(endpoint, message())
         for address, data in replies.datagrams:
             self._send_to_server(address, data)
+        for address in replies.openers:
+            lisp_port.send_opener(self._control, address)
         for nat_probe in replies.probes:
             if port := self._data_ports.get(nat_probe.source.version):
                 self._try_send("probes", port.send_from, *nat_probe)

@@ -210,7 +210,7 @@ class Network:
     async def set_redirect(self, redirect: Redirect) -> None:
         """Create or replace our filter on an interface. An error names missing kernel modules."""
         index = self.index(redirect.interface)
-        message = tc.definition(redirect, index, self.index(redirect.target))
+        message = tc.definition(redirect, index, self._target_index(redirect))
         with _network_errors("tc qdisc, which needs the kernel module sch_ingress", {errno.EEXIST}):
             await self._netlink.tc("add", "clsact", index)
         with _network_errors("tc filter, which needs the kernel modules cls_bpf and act_mirred"):
@@ -220,7 +220,7 @@ class Network:
     async def has_redirect(self, redirect: Redirect) -> bool:
         """Return whether a redirect is in place. It is not after its target was recreated."""
         index = self.index(redirect.interface)
-        target_index = self.index(redirect.target)
+        target_index = self._target_index(redirect)
 
         def start() -> Awaitable[AsyncIterator[Any]]:
             return self._request(tc.selector(redirect, index), rtnl.RTM_GETTFILTER, "dump")
@@ -228,6 +228,9 @@ class Network:
         with _network_errors(f"list tc filters of {redirect.interface}"):
             messages = await self._dump(start)
         return any(tc.matches(message, redirect, target_index) for message in messages)
+
+    def _target_index(self, redirect: Redirect) -> int | None:
+        return None if redirect.target is None else self.index(redirect.target)
 
     # Rules
 

@@ -96,6 +96,6 @@ class Redirect:
     """
 
     interface: str
-    target: str
+    target: str | None  # None: the packets are discarded, and their sender gets no error
     is_ingress: bool
     mark: int | None = None  # of the packets to move; None: all packets

@@ -28,6 +28,9 @@ _EGRESS = 0xFFFFFFF3
 _ETH_P_ALL = 3
 _MATCH = 0xFFFFFFFF
 _NO_MATCH = 0
+_DIRECT_ACTION = 1  # With this flag the program returns a verdict, such as the next two.
+_DISCARD = 4  # TC_ACT_STOLEN
+_NEXT_FILTER = 0xFFFFFFFF  # TC_ACT_UNSPEC
 
 
 class FilterMessage(tcmsg):  # type: ignore[misc]
@@ -49,6 +52,9 @@ class FilterMessage(tcmsg):  # type: ignore[misc]
             ("TCA_BPF_CLASSID", "uint32"),
             ("TCA_BPF_OPS_LEN", "uint16"),
             ("TCA_BPF_OPS", "cdata"),
+            ("TCA_BPF_FD", "uint32"),
+            ("TCA_BPF_NAME", "asciiz"),
+            ("TCA_BPF_FLAGS", "uint32"),
         )
         Actions = tca_act_prio
 
@@ -63,15 +69,13 @@ def selector(redirect: Redirect, index: int) -> Any:
     return message
 
 
-def definition(redirect: Redirect, index: int, target_index: int) -> Any:
+def definition(redirect: Redirect, index: int, target_index: int | None) -> Any:
     """Return the message that creates or replaces the filter."""
     program = _program(redirect)
-    direction = "ingress" if redirect.is_ingress else "egress"
-    action = {"kind": "mirred", "direction": direction, "action": "redirect"}
     options = [
         ["TCA_BPF_OPS_LEN", len(program)],
         ["TCA_BPF_OPS", encode_program(program)],
-        ["TCA_BPF_ACT", get_tca_action({"action": {**action, "ifindex": target_index}})],
+        _action(redirect, target_index),
     ]
     message = selector(redirect, index)
     message["handle"] = 1
@@ -79,7 +83,7 @@ def definition(redirect: Redirect, index: int, target_index: int) -> Any:
     return message
 
 
-def matches(message: Any, redirect: Redirect, target_index: int) -> bool:
+def matches(message: Any, redirect: Redirect, target_index: int | None) -> bool:
     """Return whether a message of a dump describes this redirect."""
     if message.get_attr("TCA_KIND") != "bpf":
         return False
@@ -88,15 +92,25 @@ def matches(message: Any, redirect: Redirect, target_index: int) -> bool:
         "TCA_OPTIONS", "TCA_BPF_ACT", "TCA_ACT_PRIO_1", "TCA_ACT_OPTIONS", "TCA_MIRRED_PARMS"
     )
     is_our_program = program == encode_program(_program(redirect))
-    return is_our_program and action is not None and action["ifindex"] == target_index
+    actual_target = None if action is None else action["ifindex"]
+    return is_our_program and actual_target == target_index
+
+
+def _action(redirect: Redirect, target_index: int | None) -> list[Any]:
+    if target_index is None:
+        return ["TCA_BPF_FLAGS", _DIRECT_ACTION]
+    direction = "ingress" if redirect.is_ingress else "egress"
+    action = {"kind": "mirred", "direction": direction, "action": "redirect"}
+    return ["TCA_BPF_ACT", get_tca_action({"action": {**action, "ifindex": target_index}})]
 
 
 def _program(redirect: Redirect) -> list[Instruction]:
+    match, no_match = (_MATCH, _NO_MATCH) if redirect.target else (_DISCARD, _NEXT_FILTER)
     if redirect.mark is None:
-        return [(RETURN, 0, 0, _MATCH)]
+        return [(RETURN, 0, 0, match)]
     return [
         (LOAD_WORD, 0, 0, PACKET_MARK),
         (IF_EQUAL, 0, 1, redirect.mark),
-        (RETURN, 0, 0, _MATCH),
-        (RETURN, 0, 0, _NO_MATCH),
+        (RETURN, 0, 0, match),
+        (RETURN, 0, 0, no_match),
     ]

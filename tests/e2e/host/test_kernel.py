@@ -74,7 +74,7 @@ async def kernel(bed: Netbed, host: Namespace) -> AsyncIterator[Kernel]:
 
 def desired() -> State:
     state: State = {(Kind.LINK, interface): 1400 for interface in (TUN, DATA)}
-    state |= {(Kind.REDIRECT, interface): True for interface in (TUN, DATA)}
+    state |= {(Kind.REDIRECT, interface): True for interface in Interface}
     state |= {(Kind.ADDRESS, (DATA, eid)): True for eid in (EID4, EID6)}
     state |= {(Kind.RULE, rule): True for rule in RULES}
     for overlay, peer, eid in ((OVERLAY4, PEER4, EID4), (OVERLAY6, PEER6, EID6)):

@@ -5,6 +5,10 @@ idle agent asks each server a question every few minutes. A server that owes an 
 becomes *unresponsive*. Its control tunnel is then reset with backoff, and after each handshake it
 is asked again.
 
+A stateful firewall on this host admits a server's notifications only soon after a datagram to that
+server. So the agent keeps sending *openers*: empty datagrams, which the kernel discards behind the
+firewall. They cost the servers nothing.
+
 A server may have several endpoints, which are addresses or DNS names. Its *candidates* are the
 addresses that they stand for. Its control tunnel starts with the first one in a family that the
 host has. It changes to another one when that answers probes (``discovery``) and the current one
@@ -357,7 +361,10 @@ class Servers:
             self.ping(now, server)
 
     def _poll_interface(self, now: float) -> None:
+        """Ask for a dump of the control interface, and keep this host's firewall open."""
         self._context.effects.poll[Interface.CONTROL] = None
+        heard = (server for server in self.all if server.heard_at is not None)
+        self._context.replies.openers += (server.info.control_address for server in heard)
         self._timers.call_at(now + self._settings.poll_s, self._poll_interface)
 
     def _expect_answer(self, now: float, server: Server) -> None:

@@ -14,6 +14,7 @@ from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
+from wgmap_agent.host.firewall.chains import LAST_PRIORITY, OPENER_MARK
 
 ANSWER_TIMEOUT_S = 30  # A port takes answers for this long after its last question.
 _LABEL = "control"
@@ -44,7 +45,21 @@ def control_chains(
     # The kernel's WireGuard leaves an encrypted packet with the socket of the application, so
     # relayed data belongs to any user. It proves no identity.
     relayed_data = f"{relayed} udp sport {config.data.port} {_WIREGUARD_DATA}"
-    return interface.chains(admitted, [relayed_data]) + _answer_chains(name, address, own_ports)
+    return (
+        interface.chains(admitted, [relayed_data])
+        + _answer_chains(name, address, own_ports)
+        + _opener_chain(name)
+    )
+
+
+def _opener_chain(name: str) -> str:
+    """Return the chain that marks the empty datagrams which keep the host's own firewall open.
+
+    A tc filter discards them. If a rule dropped them, connection tracking would forget them too.
+    """
+    opener = f'oifname "{name}" udp sport {LISP_PORT} udp length 8'
+    mark = f"{opener} meta mark set {OPENER_MARK:#x}"
+    return base_chain("control_openers", "postrouting", LAST_PRIORITY, mark)
 
 
 def _answer_chains(name: str, address: IPv6Address, own_ports: str) -> str:

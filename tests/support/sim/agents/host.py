@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from ipaddress import IPv6Address, ip_address, ip_network
+from math import inf
 from pathlib import Path
 from typing import TypeVarTuple
 
@@ -71,6 +72,8 @@ class Host(Machine):
         interface_queue_s: The time that a routed packet waits in front of the data interface.
         message_cost_s: The time that the agent needs for each message from a peer. Later messages
             wait in the agent's queues meanwhile, as on an overloaded machine.
+        firewall_timeout_s: How long its own firewall admits a server's messages after a datagram to
+            that server; None: it has no firewall.
     """
 
     def __init__(
@@ -109,6 +112,8 @@ class Host(Machine):
         self.dump_age_s = 0.001
         self.interface_queue_s = 0.0
         self.message_cost_s = 0.0
+        self.firewall_timeout_s: float | None = None
+        self._tracked_at: dict[IPAddress, float] = {}  # the last datagram to each server
         self._unread = DataPortQueues(Counter(), secret=b"")
         self.is_tampered_with = False  # The agent has not noticed a change of its interface yet.
         self.kernel = kernel.Kernel()
@@ -322,8 +327,13 @@ class Host(Machine):
     def send_lisp(self, server: IPv6Address, message: bytes) -> None:
         """Send a LISP message through the control tunnel."""
         label = LISP_LABELS[message[0] >> 4]
+        self.track(server)
         for datagram in parts.split(message):
             self.control.send(Payload(self.control_address, server, datagram, label))
+
+    def track(self, server: IPv6Address) -> None:
+        """Show the firewall a datagram to a server."""
+        self._tracked_at[server] = self.world.now
 
     def send_from_data_port(
         self, destination: Endpoint, message: bytes, source: IPAddress | None = None
@@ -398,9 +408,13 @@ class Host(Machine):
         assert isinstance(payload.content, bytes)
         self.deliver(payload.content)
 
+    def _is_admitted(self, server: IPAddress) -> bool:
+        age_s = self.world.now - self._tracked_at.get(server, -inf)
+        return self.firewall_timeout_s is None or age_s < self.firewall_timeout_s
+
     def _on_control_packet(self, payload: Payload) -> None:
         if isinstance(payload.content, Datagram):
             self.receive(payload.content)
-        elif self._loop is not None:
+        elif self._loop is not None and self._is_admitted(payload.source):
             assert isinstance(payload.source, IPv6Address)
             self._loop.on_control_datagram(payload.source, payload.content)
