@@ -10,6 +10,7 @@ from wgmap.daemon import collector
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.daemon.systemd import notify
 from wgmap.errors import UnavailableError, WgmapError
+from wgmap.net.tun import Tun
 from wgmap.wg import probe
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
@@ -18,7 +19,6 @@ from wgmap_agent.daemon.service import RETRY_S, Service
 from wgmap_agent.gateway import service as gateway
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.kernel import open_kernel
-from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import Store
 
 FULL_GC_EVERY = 360  # garbage collections, or an hour: old objects rarely form garbage cycles

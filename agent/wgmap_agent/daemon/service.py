@@ -20,6 +20,7 @@ from wgmap.daemon.log import Log
 from wgmap.daemon.systemd import notify, watchdog_interval_s
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.net.errors import NetworkError
+from wgmap.net.tun import Tun
 from wgmap.protocol.following import Answer
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig, Files
@@ -31,7 +32,6 @@ from wgmap_agent.host import exit_choice, membership
 from wgmap_agent.host.assignments import Assignments
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.loop import End, Loop
-from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
 
 RETRY_S = 1.0  # after a failed start, and at least between two restarts for a lost interface

@@ -27,6 +27,7 @@ from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftrules import Hook
 from wgmap.net.nftables.twin_tables import TwinTables
 from wgmap.net.routes import Redirect
+from wgmap.net.tun import Tun
 from wgmap.protocol.devices import Device
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.packet import read_addresses, read_header, with_checksum
@@ -35,7 +36,7 @@ from wgmap_agent.gateway.client import ChangeSet
 from wgmap_agent.gateway.pair_tables import FROM_SERVER, Layout, PairTables
 from wgmap_agent.gateway.pairs import Packet, Pairs
 from wgmap_agent.host.firewall.table import table_name
-from wgmap_agent.host.packets import Tun, send_raw
+from wgmap_agent.host.packets import send_raw
 
 MAX_PACKET_BYTES = 2_048  # A longer packet starts the lookup, but is lost.
 BATCH_SIZE = 64  # packets that are read before other work may run

@@ -29,6 +29,7 @@ from wgmap.net import rawport, resolver, udp
 from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.received import Received
 from wgmap.net.resolver import Addresses, Resolver
+from wgmap.net.tun import Tun
 from wgmap.protocol import parts
 from wgmap.protocol.following import Answer
 from wgmap.wg import probe
@@ -57,7 +58,7 @@ from wgmap_agent.host.inbox import Inbox, receive_from_server
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel
 from wgmap_agent.host.names import underlay_dns
 from wgmap_agent.host.names.service import Names
-from wgmap_agent.host.packets import PacketSocket, Tun, send_error
+from wgmap_agent.host.packets import PacketSocket, send_error
 from wgmap_agent.host.store import DATA_KEY, Store, wall_time
 from wgmap_agent.host.tls_links import TlsLinks
 from wgmap_agent.host.upkeep import Upkeep, log_change

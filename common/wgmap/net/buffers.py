@@ -10,8 +10,10 @@ import os
 import socket
 from pathlib import Path
 
-_SO_SNDBUFFORCE = 32  # asm-generic/socket.h
-_SO_RCVBUFFORCE = 33
+from wgmap.net import abi
+
+_SO_SNDBUFFORCE = abi.NATIVE.so_sndbufforce
+_SO_RCVBUFFORCE = 33  # asm-generic/socket.h
 _SYS_PIDFD_GETFD = 438  # on every architecture but Alpha and MIPS
 _libc = ctypes.CDLL(None, use_errno=True)
 

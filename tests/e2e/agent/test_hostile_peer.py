@@ -21,8 +21,8 @@ from support.processes.fleet import Fleet, fleet
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
 from wgmap.net import rawport
+from wgmap.net.tun import Tun
 from wgmap_agent.host.dataport import DataPort
-from wgmap_agent.host.packets import Tun
 
 pytestmark = pytest.mark.netns
 

@@ -9,9 +9,10 @@ import pytest
 from support.netns import Namespace, Netbed, netbed, taken
 from support.waiting import TIMEOUT_S
 from wgmap.errors import UnavailableError
+from wgmap.net.tun import Tun
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.types import Refusal
-from wgmap_agent.host.packets import PacketSocket, Tun, send_error
+from wgmap_agent.host.packets import PacketSocket, send_error
 
 pytestmark = pytest.mark.netns
 
