@@ -3,7 +3,7 @@
 # Debian packages are installed through sudo; Python packages come from the locks in requirements/.
 #
 #   scripts/setup.sh PROFILE...     demo, dev, etcd, browser, resolved, rollout, machines, packages,
-#                                   roots, image, fuzz or bench
+#                                   firewalls, roots, image, fuzz or bench
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -51,16 +51,14 @@ install_wgmap() { # LOCK
     cp pyproject.toml .venv/pyproject.toml
 }
 
-# Installing systemd-resolved would start it and replace /etc/resolv.conf, so it is only unpacked,
-# together with its library in the same version.
-unpack_resolved() { # DIRECTORY
-    apt_install dbus-daemon libsystemd-shared
-    [[ -x $1/usr/bin/resolvectl ]] && return 0
-    echo "unpacking: systemd-resolved"
+# Installing a resolver or a firewall would start it on this machine, so these are only unpacked.
+unpack() { # DIRECTORY PACKAGE...
+    [[ -d $1 ]] && return 0
+    echo "unpacking: ${*:2}"
     local package downloads
     downloads=$(mktemp -d)
     scripts/as-root apt-get update -qq
-    (cd "$downloads" && apt-get download -qq libsystemd-shared systemd-resolved)
+    (cd "$downloads" && apt-get download -qq "${@:2}")
     mkdir -p "$1"
     for package in "$downloads"/*.deb; do
         dpkg-deb --extract "$package" "$1"
@@ -96,7 +94,12 @@ for profile in "$@"; do
         if grep -qx ID=debian /etc/os-release; then apt_install chromium chromium-driver; fi
         ;;
     resolved)
-        unpack_resolved .venv/resolved
+        apt_install dbus-daemon libsystemd-shared
+        unpack .venv/resolved libsystemd-shared systemd-resolved # Both must have the same version.
+        ;;
+    firewalls)
+        apt_install dbus-daemon python3-dbus python3-gi python3-nftables libnetfilter-conntrack3
+        unpack .venv/firewalls ufw iptables firewalld python3-firewall
         ;;
     rollout)
         apt_install keepalived  # Without a configuration file its service does not start.

@@ -21,6 +21,7 @@ from dns.exception import DNSException
 from dns.rdatatype import A
 
 from wgmap.addresses import Endpoint
+from wgmap.cli import firewall_check
 from wgmap.cli.checks import Finding, exit_code, failed, passed, warned
 from wgmap.errors import ExitCode, UnavailableError, WgmapError
 from wgmap.lisp.codec import MAX_DATAGRAM
@@ -33,7 +34,7 @@ from wgmap.net.udp import FAMILIES
 from wgmap.protocol import nat_probe
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.protocol.nat_probe import Reflection
-from wgmap_agent.cli import formatting, local_networks
+from wgmap_agent.cli import formatting, local_networks, openings
 from wgmap_agent.config import AgentConfig, load
 from wgmap_agent.core.control.servers import BLOCKED, SHUT_OUT
 from wgmap_agent.core.types import ServerInfo
@@ -75,6 +76,7 @@ def check(path: Path) -> list[Finding]:
     learned = learned_servers(config.agent.state_dir) if is_connected else ()
     servers = learned or tuple(server.info() for server in config.server)
     findings += _check_servers(config, servers, is_connected=is_connected)
+    findings += _check_firewall(config, servers)
     findings += _check_local_networks(config)
     if is_connected:
         findings += [
@@ -84,7 +86,8 @@ def check(path: Path) -> list[Finding]:
         ]
     elif exit_code(findings) is ExitCode.OK:
         detail = "the map servers do not know the key of this host: it was revoked or deleted"
-        findings.append(failed("identity", detail, "on a map server: wgmap peer list"))
+        advice = "on a map server: wgmap peer list; if it is there, wgmap doctor tests the firewall"
+        findings.append(failed("identity", detail, advice))
     return findings
 
 
@@ -249,6 +252,20 @@ def _captured_packets(capture: socket.socket) -> Iterator[bytes]:
             data, (_, _, packet_type, *_) = capture.recvfrom(2048)
             if packet_type != socket.PACKET_OUTGOING:
                 yield data
+
+
+def _check_firewall(config: AgentConfig, servers: Sequence[ServerInfo]) -> list[Finding]:
+    """Test what this host's own firewall admits, if the agent runs."""
+    try:
+        status = control_client.request(config.agent.socket, {"op": "status"})
+        with closing(Table(config.tun.interface, config.data.interface)) as tables:
+            has_policy = tables.access.read_grants() is not None
+    except WgmapError:
+        return []
+    needed = list(openings.of_host(config, servers, has_policy=has_policy))
+    if gateway := status.get("gateway"):
+        needed += openings.of_gateway(config, servers, gateway, has_policy=has_policy)
+    return firewall_check.check(needed, tunnels=[config.data.interface])
 
 
 def _check_mtu(servers: Sequence[ServerInfo]) -> Iterator[Finding]:

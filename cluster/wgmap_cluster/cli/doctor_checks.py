@@ -4,25 +4,32 @@ import ctypes
 import os
 import platform
 import shutil
+import socket
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from wgmap import __version__
+from wgmap.addresses import IPAddress, literal_address
+from wgmap.cli import firewall_check
 from wgmap.cli.checks import Finding, failed, passed, warned
+from wgmap.cli.firewall_check import STRANGERS, Opening, neighbours
 from wgmap.config import load
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import unix
+from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg import keyfile
 from wgmap_cluster import membership_file
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.config import EtcdSection, ServerConfig
 from wgmap_cluster.log import etcd
+from wgmap_cluster.state.rows import Server
 from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY
 
 if TYPE_CHECKING:
@@ -112,6 +119,7 @@ def check_server(config_path: Path) -> Iterator[Finding]:
         yield _check_secret_file(MESH_KEY, state_dir / MESH_KEY, keyfile.load)
         if config.etcd is None:
             yield _check_interface(network, config.mesh.interface, config.mesh.port)
+        yield from _check_firewall(config)
     if config.etcd is not None:
         yield _check_etcd_settings(config.etcd)
     port = control.insecure_listen.port if control.insecure_listen else LISP_PORT
@@ -183,6 +191,44 @@ def _check_interface(network: Path, name: str, port: int) -> Finding:
         advice = "only the firewall rules keep agents from reaching each other through this server"
         return warned(name, f"UDP {port}; IPv6 is forwarded from it", advice)
     return passed(name, f"UDP {port}")
+
+
+def _check_firewall(config: ServerConfig) -> list[Finding]:
+    """Test what this machine's own firewall admits, if the server runs in our namespace."""
+    try:
+        socket.if_nametoindex(config.control.interface)
+        membership, own = membership_file.load(config)
+    except (OSError, ConfigError):
+        return []
+    others = [server for server in membership.servers if server != own]
+    return firewall_check.check(_openings(config, own, others))
+
+
+def _openings(config: ServerConfig, own: Server, others: list[Server]) -> Iterator[Opening]:
+    """Yield what the firewall should admit. The outer ports may be open only to some senders."""
+    control = config.control
+    outside = [*STRANGERS, *neighbours(_underlay_addresses([own]))]
+    yield Opening("the tunnels of hosts", outside, control.port)
+    if control.tls_port:
+        yield Opening("hosts without UDP", outside, control.tls_port, "tcp")
+    hosts = neighbours([ip_address(own.control_address)])
+    for purpose, port in (("joins and lookups", LISP_PORT), ("queries for names", DNS_PORT)):
+        yield Opening(purpose, hosts, port, interface=control.interface, is_required=True)
+    if config.etcd is None:
+        mesh = config.mesh
+        senders = [*_underlay_addresses(others), *outside]
+        yield Opening("the tunnels of other servers", senders, mesh.port)
+        inside = [ip_address(server.mesh_address) for server in others]
+        inside += neighbours([ip_address(own.mesh_address)])
+        purpose = "the log of the cluster"
+        yield Opening(
+            purpose, inside, mesh.raft_port, "tcp", mesh.interface, is_required=bool(others)
+        )
+
+
+def _underlay_addresses(servers: list[Server]) -> list[IPAddress]:
+    hosts = (endpoint.host for server in servers for endpoint in server.endpoints)
+    return list(filter(None, map(literal_address, hosts)))
 
 
 def _check_map_service(network: Path, port: int) -> Finding:

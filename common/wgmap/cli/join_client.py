@@ -267,5 +267,6 @@ def _no_answer_message(invitation: Invitation) -> str:
     expiry = datetime.fromtimestamp(invitation.expires, UTC)
     return (
         f"no map server answers at {tried} (UDP). Is that blocked on the way?"
-        f" Or the invitation is gone: it was valid until {expiry:%Y-%m-%d %H:%M} UTC"
+        f" Or the invitation is gone: it was valid until {expiry:%Y-%m-%d %H:%M} UTC."
+        " On a server, `wgmap doctor` tests the firewall"
     )

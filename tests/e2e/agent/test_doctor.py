@@ -1,5 +1,6 @@
 """``wgmap-agent doctor`` names each fault that a test injects into a lab."""
 
+import re
 import shutil
 import socket
 import tomllib
@@ -25,6 +26,7 @@ from wgmap_agent.core.control.registration import CLONE
 from wgmap_agent.host.control_client import request
 from wgmap_agent.host.names.dns import LISTEN
 from wgmap_chaos.faults import wallclock
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
 
 pytestmark = pytest.mark.netns
@@ -162,6 +164,37 @@ def test_long_messages_cross_a_path_of_1360_bytes(lab: Lab) -> None:
     with narrow(lab, 1360), Namespace(agent.netns).entered():
         servers = [server.info() for server in load(agent.config).server]
         assert doctor._is_answered(servers, PACKET_BYTES)
+
+
+def test_a_closed_control_interface_is_named(lab: Lab) -> None:
+    name = lab.file.agents[0].control_interface
+    with filtered(lab, "a1", "input", f"iifname {name} ct state new"):
+        advice = {finding.check: finding.advice for finding in found(lab, verdict="warn")}
+    assert f"`ufw allow in on {name}`" in str(advice["firewall"])
+
+
+def test_openers_are_tracked_and_reach_no_server(lab: Lab) -> None:
+    """They get a conntrack zone of their own, in which no real message can make the entry."""
+    agent = lab.file.agents[0]
+    server = lab.file.servers[0]
+    opener = "udp sport 4342 udp length 8"
+    table = f"""table inet t {{
+        chain a {{ type filter hook output priority raw; {opener} ct zone set 7; }}
+        chain b {{ type filter hook output priority 0; {opener} ct status confirmed counter; }}
+    }}"""
+
+    def tracked() -> int:
+        return int(
+            re.findall(r"packets (\d+)", lab.run(agent.netns, "nft", "list table inet t"))[0]
+        )
+
+    with losing(Loss(server.netns, server.control_interface, opener, ALL_PACKETS)) as arrivals:
+        lab.run(agent.netns, "nft", table)
+        try:
+            wait_until(tracked, "an opener finds the entry of an earlier one")
+        finally:
+            lab.run(agent.netns, "nft", "delete table inet t")
+        assert arrivals.lost()[0] == 0
 
 
 def test_what_may_be_intended_is_a_warning(lab: Lab) -> None:
