@@ -41,6 +41,6 @@ def test_the_mtu_is_checked_after_all_configured_servers_were_replaced(
     monkeypatch.setattr("wgmap_agent.host.control_client.request", Mock())
     monkeypatch.setattr(doctor, "learned_servers", lambda _: (successor,))
     monkeypatch.setattr(doctor, "_check_local_networks", lambda _: [])
-    for other in ("ipv6", "agent", "servers", "names", "access_rules"):
+    for other in ("ipv6", "agent", "servers", "firewall", "names", "access_rules"):
         monkeypatch.setattr(doctor, f"_check_{other}", Mock(return_value=[]))
     assert [(finding.check, finding.verdict) for finding in doctor.check(path)] == [("MTU", "ok")]
