@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from wgmap.config import AddressField, DomainField, HostPortField, KeyField, NetworkField, Section
 
 KEEPALIVE_S = 25  # holds the mapping of a NAT open, so that hosts can reach the device
+MTU = 1280  # the smallest of IPv6, because nobody measures the path to a device
 
 
 class DeviceFile(Section, extra="ignore"):
@@ -27,6 +28,7 @@ class DeviceFile(Section, extra="ignore"):
             "[Interface]",
             f"Address = {_list(self.addresses)}",
             f"DNS = {self.resolver}, {self.domain}",
+            f"MTU = {MTU}",
             "",
             "[Peer]",
             f"PublicKey = {self.gateway_key}",

@@ -22,7 +22,7 @@ from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import buffers, rawport, sysctl, udp
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
-from wgmap.net.routes import Route
+from wgmap.net.routes import MIN_MTU, Route
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg import probe
 from wgmap.wg.interface import InterfaceConfig, InterfaceState
@@ -325,17 +325,17 @@ class Runner:
         return self._table.render(self.settings, self._surroundings.local_networks())
 
     async def _repair_link(self) -> None:
-        """Bring the interface up with the MTU of the data interface, and route the pools to it.
+        """Bring the interface up, and route the pools to it.
 
+        Nobody measures the path to a device, so the interface has the smallest MTU.
         The routes are in the main table, which a host consults only for the prefixes that it holds.
         """
         settings = self.settings
         network = self._network
-        data = await network.link(network.index(settings.data_interface))
         link = await network.link(network.index(settings.interface))
-        if not link.is_up or link.mtu != data.mtu:
+        if not link.is_up or link.mtu != MIN_MTU:
             sysctl.allow_ipv6(settings.interface)
-            await network.up(settings.interface, data.mtu)
+            await network.up(settings.interface, MIN_MTU)
         sources = first_addresses(settings.own_prefixes)
         routes = [
             Route(pool, settings.interface, sources.get(pool.version), ROUTE_METRIC)

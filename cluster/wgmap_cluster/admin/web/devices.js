@@ -11,6 +11,7 @@ import { encode } from "./uqr.js";
 const QUIET_ZONE = 4; // modules around a QR code (ISO/IEC 18004)
 const MAX_QR_BYTES = 2953; // of the largest code, at the lowest level of correction
 const KEEPALIVE_S = 25;
+const MTU = 1280;
 const WORD = /^[\w.:/+=[\]-]+$/; // an address, prefix, name, key or endpoint
 const NO_X25519 =
   "This browser cannot make a WireGuard key, because it lacks X25519 in WebCrypto. Use a current browser or the" +
@@ -122,6 +123,7 @@ function withOwnFile({ name, file }) {
     "[Interface]",
     `Address = ${listOfWords(...file.addresses)}`,
     `DNS = ${listOfWords(file.resolver, file.domain)}`,
+    `MTU = ${MTU}`,
     "",
     "[Peer]",
     `PublicKey = ${listOfWords(file.gateway_key)}`,

@@ -35,6 +35,7 @@ FILE = f"""\
 [Interface]
 Address = 10.66.128.2/32, fd66::1:0:2/128
 DNS = 10.66.128.1, wgmap
+MTU = 1280
 
 [Peer]
 PublicKey = {key(900)}
