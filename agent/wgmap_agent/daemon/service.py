@@ -174,7 +174,9 @@ class Service:
         status = self.loop.status()
         problems = (*status.problems, *self.gateway.silence())
         settled = status.settled and not self.loop.is_applying
-        return replace(status, problems=problems, gateway=self.gateway.status(), settled=settled)
+        notes = (*status.notes, *self.gateway.notes())
+        gateway = self.gateway.status()
+        return replace(status, problems=problems, notes=notes, gateway=gateway, settled=settled)
 
     def running(self) -> Loop:
         """Return the running loop. Raises UnavailableError, which says why there is none."""

@@ -20,6 +20,7 @@ from wgmap.wg.interface import TRIGGER_KEEPALIVE_S, PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.packet import is_unicast
 from wgmap_agent.core.prefixes import PrefixTable, is_covered
+from wgmap_agent.core.problems import Note
 from wgmap_agent.core.schedule import BoundedDict, Timers
 from wgmap_agent.gateway.client import ChangeSet, ServerClient
 from wgmap_agent.gateway.device_filter import DeviceFilter
@@ -35,6 +36,8 @@ MAX_HINT_INTERVAL_S = 30.0
 REPEATED_HINTS_PER_S = 100  # between those two limits
 MAX_DEVICES = 20_000  # Further ones are refused.
 MAX_UNKNOWN = 8_192  # keys; the oldest is evicted
+FLAP_S = 60.0  # A device flaps if it returns to its former endpoint twice within this time.
+MAX_NOTES = 16
 PACE_S = 0.02
 CALL_BATCH = 20  # 1,000 calls a second
 HINT_BATCH = 10  # 500 hints a second; each costs the holder's budget a packet for each member
@@ -73,6 +76,18 @@ class Peer:
     last_handshake: float | None = None  # as of the last dump
     rx_bytes: int = 0  # as of the last dump
     hinted_at: float = -inf
+    former_endpoint: Endpoint | None = None
+    returned_at: float = -inf  # to the former endpoint
+    flapped_at: float = -inf
+
+    def move(self, now: float, endpoint: Endpoint | None) -> None:
+        """Change the endpoint, and record a return to the one before."""
+        if endpoint == self.former_endpoint:
+            if now - self.returned_at < FLAP_S:
+                self.flapped_at = now
+            self.returned_at = now
+        self.former_endpoint = self.endpoint
+        self.endpoint = endpoint
 
 
 class Gateway:
@@ -140,6 +155,19 @@ class Gateway:
     def count_connected(self) -> int:
         """Return the number of devices that have a session with this member."""
         return sum(peer.is_connected for peer in self.peers.values())
+
+    def notes(self, now: float) -> list[Note]:
+        """Name devices that flap. WireGuard has one endpoint for a key, so they lose packets."""
+        notes = [
+            Note(
+                f"the device {peer.device.name} alternates between {peer.former_endpoint} and"
+                f" {peer.endpoint}, so its file is probably used twice",
+                "give each device a file of its own: wgmap device add",
+            )
+            for peer in self.peers.values()
+            if peer.device and now - peer.flapped_at < FLAP_S
+        ]
+        return notes[:MAX_NOTES]
 
     # Roles
 
@@ -382,7 +410,8 @@ class Gateway:
             peer.expires_at = now + SILENT_S
         endpoint = _usable(state.endpoint) or peer.endpoint
         has_moved = endpoint != peer.endpoint
-        peer.endpoint = endpoint
+        if has_moved:
+            peer.move(now, endpoint)
         if has_new_session or has_moved or now >= peer.hinted_at + self._hint_interval_s():
             self._queue(now, self._hints, peer)
         if has_new_session and peer.key in self._hints:  # News goes before the repetitions.

@@ -16,7 +16,7 @@ from wgmap.wg import keyfile, probe, process
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError, WireGuardInterface
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
-from wgmap_agent.core.problems import Problem, Problems
+from wgmap_agent.core.problems import Note, Problem, Problems
 from wgmap_agent.core.types import GatewayStatus
 from wgmap_agent.gateway.pair_filter import remove_tables
 from wgmap_agent.gateway.runner import Runner, Surroundings
@@ -86,6 +86,10 @@ class GatewayService:
             is_running=self._runner is not None,
             buffer_error=self._runner.buffer_error if self._runner else None,
         )
+
+    def notes(self) -> list[Note]:
+        """Return the running gateway's notes on its devices."""
+        return self._runner.core.notes(now()) if self._runner else []
 
     def silence(self) -> tuple[Problem, ...]:
         """Return a problem if the map servers have not answered the running gateway for long."""

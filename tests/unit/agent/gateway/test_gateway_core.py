@@ -492,3 +492,19 @@ def test_the_tables_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -
     assert len(world.holder.peers) == 2
     assert world.holder.counters["queries_refused"] == 2
     assert world.holder.counters["refused_full"] == 1
+
+
+def test_a_file_on_two_devices_is_named_but_a_roaming_device_is_not(world: World) -> None:
+    key = world.enrol(10)
+    world.connect(key)
+
+    def notes_after(*endpoints: Endpoint) -> list[str]:
+        for endpoint in endpoints:
+            world.holder.change(key.public, endpoint=endpoint)
+            world.run(1.1)
+        return [note.what for note in world.holder.core.notes(world.now)]
+
+    assert not notes_after(ELSEWHERE, HOME)
+    [note] = notes_after(ELSEWHERE)
+    assert f"{name_of(key.public)} alternates between {HOME} and {ELSEWHERE}" in note
+    assert not world.holder.core.notes(world.now + core.FLAP_S)
