@@ -223,11 +223,12 @@ def without_chain(host: Namespace, chain: str, table_suffix: str = "") -> Iterat
     table = main_table(host) + table_suffix
     name = f"chain inet {table} {chain}"
     pid = wait_until(lambda: idle_agent(host), "the agent has written its rules")
+    lines = host.run("nft", f"list {name}").count("\n")
     with paused(pid):
         host.run("nft", f"flush {name}")
         empty_twin_chain(host, pid, table, chain)
         yield
-    wait_until(lambda: "drop" in host.run("nft", f"list {name}"), f"{name} is back")
+    wait_until(lambda: host.run("nft", f"list {name}").count("\n") >= lines, f"{name} is back")
 
 
 def test_the_commands_choose_show_and_leave_an_exit(running_site: Site) -> None:

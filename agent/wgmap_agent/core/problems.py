@@ -1,5 +1,6 @@
 """The current problems of this host, which ``wgmap-agent status`` shows with their remedies."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -38,6 +39,7 @@ class Problems:
 
     def __init__(self) -> None:
         self._entries = BoundedDict[object, _Entry](MAX_PROBLEMS)
+        self._findings: dict[object, list[Note]] = {}  # the last ones of each check
 
     def add(self, now: float, key: object, what: str, fix: str, lasts_s: float = NEVER) -> None:
         """Report a problem, which lasts until it is removed or ``lasts_s`` has passed.
@@ -47,6 +49,16 @@ class Problems:
         previous = self._entries.get(key)
         started_at = previous.started_at if previous and now < previous.expires_at else now
         self._entries[key] = _Entry(started_at, now + lasts_s, what, fix)
+
+    def replace(self, now: float, check: object, findings: Iterable[Note]) -> None:
+        """Report all that a check has found, and remove what it no longer finds."""
+        former = self._findings.get(check, [])
+        current = list(findings)
+        self._findings[check] = current
+        for finding in set(former).difference(current):
+            self.remove(finding)
+        for finding in current:
+            self.add(now, finding, finding.what, finding.fix)
 
     def remove(self, key: object) -> None:
         """Remove a problem, if it was reported."""

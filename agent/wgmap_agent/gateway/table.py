@@ -33,8 +33,8 @@ from wgmap.net.nftables.syntax import (
 from wgmap.net.nftables.text_rules import Rules, twinned
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.gateway.settings import Settings
-from wgmap_agent.host.firewall import connections
-from wgmap_agent.host.firewall.chains import LAST_PRIORITY, TO_AGENT_MARK
+from wgmap_agent.host.firewall import connections, drops
+from wgmap_agent.host.firewall.chains import FIRST_PRIORITY, LAST_PRIORITY, TO_AGENT_MARK
 
 MODULES = (
     "nf_tables, nft_ct, nft_connlimit, nft_limit, nft_numgen, nft_reject_inet"
@@ -81,7 +81,8 @@ def arrival_chains(settings: Settings) -> str:
     the resolver there is only for devices.
     """
     tunnels = interfaces(settings.interface, settings.data_interface, "lo")
-    beyond_overlay = address_rules("daddr", NON_PUBLIC, "drop") if settings.is_exit else ["drop"]
+    refuse = drops.NOT_SERVED.verdict
+    beyond_overlay = address_rules("daddr", NON_PUBLIC, refuse) if settings.is_exit else [refuse]
     queries = (
         f"{FAMILIES[pool.version]} daddr {pool[1]} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
         for pool in settings.pools
@@ -94,7 +95,7 @@ def arrival_chains(settings: Settings) -> str:
         "raw",
         f'iifname "{settings.interface}" goto destinations',
         f"iifname {tunnels} accept",
-        *(f"{query} drop" for query in queries),
+        *(f"{query} {refuse}" for query in queries),
     )
 
 
@@ -107,28 +108,29 @@ def forward_chains(settings: Settings, local_networks: Collection[IPNetwork]) ->
     tunnels = interfaces(settings.interface, settings.data_interface)
     own = settings.own_prefixes
     closed = (*settings.overlay, *NON_PUBLIC, *local_networks)
+    refuse = drops.NOT_SERVED.verdict
     clamp_mss = "tcp flags syn / syn,rst tcp option maxseg size set rt mtu"
     return (
         chain(
             "from_devices",
-            f'oifname "{settings.control_interface}" drop',
+            f'oifname "{settings.control_interface}" {refuse}',
             f"oifname {tunnels} return",
             # This includes a published port of a container.
             *(f"ct original {rule}" for rule in address_rules("daddr", own, "return")),
             "ct direction reply return",
-            *(address_rules("daddr", closed, "drop") if settings.is_exit else ["drop"]),
+            *(address_rules("daddr", closed, refuse) if settings.is_exit else [refuse]),
         )
         + chain(
             "to_devices",
             f"iifname {tunnels} return",
             "ct state established,related return",
             *address_rules("saddr", own, "return"),
-            "drop",
+            drops.NO_REPLY.verdict,
         )
         + base_chain(
             "forward",
             "forward",
-            "filter",
+            FIRST_PRIORITY,
             f"iifname {devices} jump from_devices",
             f"oifname {devices} jump to_devices",
         )
@@ -185,7 +187,7 @@ def _sender_limits(
 def first_packet_chains(prefix_sets: Collection[PrefixSet]) -> str:
     """Return the chains that limit the packets which each prefix of a device sends to the agent."""
     too_fast = over_rate(FIRST_PACKETS_PER_S, FIRST_PACKET_BURST)
-    limits = _sender_limits(prefix_sets, "senders", too_fast, "drop")
+    limits = _sender_limits(prefix_sets, "senders", too_fast, drops.TOO_MANY_CONTACTS.verdict)
     return (
         meters("senders", timeout_s=FIRST_PACKET_BURST // FIRST_PACKETS_PER_S)
         + chain("first_packets", *limits)
@@ -253,7 +255,7 @@ def input_chains(settings: Settings) -> str:
             *([unlimited_queries] if settings.names_port else []),
             *address_rules("daddr", settings.own_prefixes, "accept"),
             "ct status dnat accept",
-            "drop",
+            drops.NOT_SERVED.verdict,
         )
         + base_chain("input", "input", "filter", f"udp dport {port} goto port")
         + base_chain("host", "input", "filter", f'iifname "{settings.interface}" goto for_host')
@@ -357,7 +359,8 @@ class Table:
         """Return the rules that the table should have."""
         limits = connections.read_limits(connections.FOR_DEVICES, settings.connections_per_prefix)
         return (
-            arrival_chains(settings)
+            drops.chains(drops.NOT_SERVED, drops.NO_REPLY, drops.TOO_MANY_CONTACTS)
+            + arrival_chains(settings)
             + presence_chains(settings, self._prefix_sets)
             + first_packet_chains(self._prefix_sets)
             + name_chains(settings, self._prefix_sets)

@@ -47,7 +47,15 @@ from wgmap_agent.core.types import (
     State,
 )
 from wgmap_agent.host import membership, overlaps, routing
-from wgmap_agent.host.firewall import border, chains, connections, exit_guard, masquerade, shares
+from wgmap_agent.host.firewall import (
+    border,
+    chains,
+    connections,
+    exit_guard,
+    masquerade,
+    shares,
+    transit,
+)
 from wgmap_agent.host.firewall.control import CONTROL_CHAINS, control_chains
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.kernel import Kernel
@@ -284,7 +292,7 @@ async def base_state(
         + chains.message_chains(kernel.names, config.data.port, config.tun.mtu)
         + _connection_chains(config, agent, saved, kernel.firewall)
         + shares.share_chains(config.data.interface)
-        + _twin(agent)
+        + _role_chains(config, agent)
     )
     if name_chains:
         state[Kind.FIREWALL, kernel.firewall.name_service.name] = name_chains
@@ -292,13 +300,15 @@ async def base_state(
     return underlay, state
 
 
-def _twin(agent: Identity) -> str:
-    """Ask for an owned twin on a router, a gateway, an exit and its client.
+def _role_chains(config: AgentConfig, agent: Identity) -> str:
+    """Watch forwarding, and ask for an owned twin: on a router, a gateway, an exit and its client.
 
     Other hosts do without, because an owned table breaks tools that save or list the ruleset.
     """
-    has_role = agent.networks or agent.is_exit or agent.exit_node
-    return twinned(*border.BASE_CHAINS, *CONTROL_CHAINS) if has_role else ""
+    if not (agent.networks or agent.is_exit or agent.exit_node):
+        return ""
+    tunnels = config.data.interface, config.gateway.interface
+    return transit.chains(tunnels) + twinned(*border.BASE_CHAINS, *CONTROL_CHAINS)
 
 
 def _border(config: AgentConfig, agent: Identity, underlay: Underlay) -> border.Border:

@@ -52,6 +52,7 @@ from wgmap_agent.core.types import (
 from wgmap_agent.host import control_port, desired, lisp_port, membership, overlaps
 from wgmap_agent.host.batches import Readers, read_batch
 from wgmap_agent.host.dataport import DataPort
+from wgmap_agent.host.firewall import diagnosis
 from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.inbox import Inbox, receive_from_server
@@ -273,13 +274,17 @@ class Loop:
 
     def status(self) -> Status:
         """Return the core's status, with what the kernel has dropped and the overlay hides."""
+        count, samples = self._kernel.firewall.read_drops()
+        tunnels = self._config.data.interface, self._config.gateway.interface
+        faults = diagnosis.faults(samples, self._kernel.firewall, tunnels)
+        self.problems.replace(now(), diagnosis, faults)
         status = self.agent.status(now())
-        count, drops = self._kernel.firewall.read_drops()
         status.counters["packet_denied"] = self.enforcement.count_denied()
         status.counters["packet_filtered"] = count
         lans = self.agent.identity.lans
         networks = overlaps.notes(self._config, lans, self._upkeep.underlay.networks)
         peers = overlaps.peers_inside(status.peers, lans)
+        drops = (sample.note() for sample in samples)
         return replace(status, notes=(*networks, *peers, *drops))
 
     def underlay_networks(self) -> list[IPNetwork]:

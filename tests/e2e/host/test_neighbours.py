@@ -133,7 +133,8 @@ def test_a_flush_lets_no_neighbour_pose_as_a_peer(addresses: Addresses) -> None:
         with host.entered(), closing(Table("tun", "data")) as table:
             table.write_rules(border.chains(BORDER) + twinned(*border.BASE_CHAINS))
             assert first_source() == addresses.local
-            count, [note] = table.read_drops()
+            count, [sample] = table.read_drops()
+            note = sample.note()
             assert count == 1, "the table comes before its twin, and keeps the record"
             assert f"from {addresses.peer} to {addresses.host}" in note.what
             assert f"arrive on {port}," in note.what

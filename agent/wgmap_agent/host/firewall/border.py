@@ -67,7 +67,12 @@ class Border(NamedTuple):
 def chains(border: Border) -> str:
     """Return the chains for packets that arrive, that local users send, and that leave."""
     refusals = drops.chains(
-        drops.WRONG_SOURCE, drops.NO_TUNNEL, drops.NO_ROUTE, drops.FOREIGN_SOURCE
+        drops.WRONG_SOURCE,
+        drops.NO_TUNNEL,
+        drops.NO_ROUTE,
+        drops.FOREIGN_SOURCE,
+        drops.NOT_SERVED,
+        drops.IN_THE_CLEAR,
     )
     return refusals + _arrivals(border) + _users(border) + _departures(border)
 
@@ -83,9 +88,9 @@ def _arrivals(border: Border) -> str:
     from_tunnels = chain(
         "from_tunnels",
         *address_rules("daddr", border.served, "accept"),
-        *address_rules("daddr", border.closed, "drop"),
+        *address_rules("daddr", border.closed, drops.NOT_SERVED.verdict),
         *address_rules("daddr", border.internet, "accept"),
-        "drop",
+        drops.NOT_SERVED.verdict,
     )
     return (
         from_tunnels
@@ -206,7 +211,7 @@ def _departures(border: Border) -> str:
             # Only a socket that is bound to the link gets here, as those of systemd-resolved are.
             *address_rules("daddr", border.hidden, f"{TO_DHCP_SERVER} accept"),
             *address_rules("daddr", border.hidden, f"udp dport {DNS_PORT} accept"),
-            "drop",
+            drops.IN_THE_CLEAR.verdict,
         )
         + chain(
             "to_tunnels",

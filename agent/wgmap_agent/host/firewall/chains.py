@@ -34,6 +34,8 @@ _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours
 # After NAT and the chains of other programs, so that none of them sees or changes our mark.
 LAST_PRIORITY = 10_000
+# At the forward hook, so that ``transit`` does not take our drops for those of another program.
+FIRST_PRIORITY = -10_000
 # Packets to these never leave their link, even if the overlay is a default route.
 LINK_SCOPE = tuple(
     map(

@@ -1,15 +1,17 @@
 """The chains in which the agent's tables drop packets, and their records for ``status``.
 
 A chain counts its packets, and keeps the interface and the addresses of a few. A stranger can cause
-such drops, so they are notes in the status, and no problems of the host.
+such drops, so they are notes in the status, and no problems of the host. ``diagnosis`` has the
+exceptions.
 """
 
 import errno
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from wgmap.addresses import IPAddress
 from wgmap.net.errors import suppress_errno
 from wgmap.net.netlink import Netlink
 from wgmap.net.nftables import nftsets
@@ -27,7 +29,7 @@ class Reason(NamedTuple):
     name: str  # of its chain, and with the IP version, of its sets
     interface: str  # the one to record: "iifname" or "oifname"
     why: str  # may have a field for that interface
-    fix: str
+    fix: str  # likewise
 
     @property
     def verdict(self) -> str:
@@ -71,37 +73,123 @@ TOO_MANY_CONTACTS = Reason(
     "one user or machine sends too much to addresses without a tunnel",
     "stop that scan; root has no limit",
 )
-REASONS = WRONG_SOURCE, NO_TUNNEL, NO_ROUTE, FOREIGN_SOURCE, TOO_MANY_CONNECTIONS, TOO_MANY_CONTACTS
+NOT_SERVED = Reason(
+    "not_served",
+    "iifname",
+    "this host does not offer that destination to senders on {interface}",
+    "offer its network with agent.routes; an exit leads only to public addresses beyond its links",
+)
+IN_THE_CLEAR = Reason(
+    "in_the_clear",
+    "oifname",
+    "they would leave by {interface}, and not through a tunnel",
+    "look for a rule in `ip rule` that leads there, or a program that is bound to that interface",
+)
+PAST_EXIT = Reason(
+    "past_exit",
+    "oifname",
+    "they would leave by {interface}, and not through the exit",
+    "to reach that address without the exit, name it in underlay.local_networks",
+)
+NOT_PUBLIC = Reason(
+    "not_public", "oifname", "an exit leads only to public addresses", PAST_EXIT.fix
+)
+NO_RESOLVER = Reason(
+    "no_resolver",
+    "oifname",
+    "this host's resolver has a private address, to which no exit leads",
+    "use a public resolver, or name this one in underlay.local_networks",
+)
+NO_REPLY = Reason(
+    "no_reply",
+    "iifname",
+    "they come from outside the overlay, on {interface}, and are no replies",
+    "let the peer or device open the connection, and keep it alive",
+)
+NO_NAT = Reason(
+    "no_nat",
+    "iifname",
+    "an exit forwards only valid connections of TCP, UDP and ICMP",
+    "wrap other protocols in UDP",
+)
+FIREWALL = Reason(
+    "firewall",
+    "iifname",
+    "this host's own firewall does not forward them from {interface}",
+    "if they should pass, allow them there; with ufw: ufw route allow in on {interface};"
+    " with Docker: iptables -I DOCKER-USER -i {interface} -j ACCEPT, and again with -o",
+)
+REASONS = (
+    WRONG_SOURCE,
+    NO_TUNNEL,
+    NO_ROUTE,
+    FOREIGN_SOURCE,
+    TOO_MANY_CONNECTIONS,
+    TOO_MANY_CONTACTS,
+    NOT_SERVED,
+    IN_THE_CLEAR,
+    PAST_EXIT,
+    NOT_PUBLIC,
+    NO_RESOLVER,
+    NO_REPLY,
+    NO_NAT,
+    FIREWALL,
+)
 
 
-def chains(*reasons: Reason) -> str:
+class Sample(NamedTuple):
+    """The record of a dropped packet."""
+
+    reason: Reason
+    interface: str
+    source: IPAddress
+    destination: IPAddress
+
+    def note(self) -> Note:
+        """Describe the drop and its remedy."""
+        why = self.reason.why.format(interface=self.interface)
+        what = f"packets from {self.source} to {self.destination} are dropped, because {why}"
+        return Note(what, self.reason.fix.format(interface=self.interface))
+
+
+def chains(*reasons: Reason, verdict: str = "drop") -> str:
     """Return the chain of each reason, with their sets and their counter."""
-    options = f"size {MAX_SAMPLES}; flags dynamic, timeout; timeout {SAMPLE_LIFETIME_S}s"
     text = "counter dropped {}\n"
     for reason in reasons:
-        records = []
-        for version, family in FAMILIES.items():
-            name = f"{reason.name}{version}"
-            address = f"ipv{version}_addr"
-            text += f"set {name} {{ type ifname . {address} . {address}; {options}; }}\n"
-            sample = f"{reason.interface} . {family} saddr . {family} daddr"
-            records.append(f"add @{name} {{ {sample} }}")
-        text += chain(reason.name, "counter name dropped", *records, "drop")
+        text += sets(reason)
+        text += chain(reason.name, "counter name dropped", *records("add", reason), verdict)
     return text
 
 
-def read_notes(connection: Netlink, table: str) -> Iterator[Note]:
-    """Yield a note for each recent sample. Raises NetworkError."""
-    for reason, (version, size) in itertools.product(REASONS, nftsets.ADDRESS_BYTES.items()):
+def sets(reason: Reason) -> str:
+    """Return the sets for the samples of a reason."""
+    options = f"size {MAX_SAMPLES}; flags dynamic, timeout; timeout {SAMPLE_LIFETIME_S}s"
+    text = ""
+    for version in FAMILIES:
+        address = f"ipv{version}_addr"
+        key = f"ifname . {address} . {address}"
+        text += f"set {reason.name}{version} {{ type {key}; {options}; }}\n"
+    return text
+
+
+def records(verb: str, reason: Reason) -> list[str]:
+    """Return the rules that "add" or "delete" the sample of a packet."""
+    return [
+        f"{verb} @{reason.name}{version} {{ {reason.interface} . {family} saddr . {family} daddr }}"
+        for version, family in FAMILIES.items()
+    ]
+
+
+def read_samples(connection: Netlink, table: str, reasons: Iterable[Reason]) -> Iterator[Sample]:
+    """Yield the recent samples of a table. Raises NetworkError."""
+    for reason, (version, size) in itertools.product(reasons, nftsets.ADDRESS_BYTES.items()):
         with suppress_errno(errno.ENOENT):  # No table has all reasons.
             for key in nftsets.list_keys(connection, table, f"{reason.name}{version}"):
                 if len(key) == _NAME_BYTES + 2 * size:  # Otherwise the set is not ours.
-                    yield _describe(reason, key, size)
+                    source = ip_address(key[_NAME_BYTES:-size])
+                    yield Sample(reason, interface_of(key), source, ip_address(key[-size:]))
 
 
-def _describe(reason: Reason, key: bytes, address_bytes: int) -> Note:
-    interface = key[:_NAME_BYTES].partition(b"\0")[0].decode(errors="replace")
-    source = ip_address(key[_NAME_BYTES:-address_bytes])
-    destination = ip_address(key[-address_bytes:])
-    why = reason.why.format(interface=interface)
-    return Note(f"packets from {source} to {destination} are dropped, because {why}", reason.fix)
+def interface_of(key: bytes) -> str:
+    """Return the name of the interface with which the key of an element begins."""
+    return key[:_NAME_BYTES].partition(b"\0")[0].decode(errors="replace")

@@ -8,12 +8,16 @@ They also keep the exit from opening connections in the name of the Internet.
 from collections.abc import Collection
 
 from wgmap.addresses import IPNetwork
+from wgmap.internet import NON_PUBLIC
 from wgmap.net.nftables.syntax import address_rules, base_chain, chain, interfaces
+from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.config import AgentConfig
+from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.border import NEIGHBOUR_DISCOVERY, TO_DHCP_SERVER
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
 
 CONFINING_CHAINS = "leaks", "arrivals"
+FIRST_LOGIN_USER = 1000  # UID_MIN of login.defs(5); resolvers and other services have lower numbers
 
 
 def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
@@ -26,26 +30,28 @@ def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
     own_addresses = [prefix for prefix in prefixes if prefix.num_addresses == 1]
     local = (*connected, *config.underlay.local_networks)
     return (
-        base_chain(
+        drops.chains(drops.PAST_EXIT, drops.WRONG_SOURCE, drops.NO_REPLY)
+        + _private_chains(data, overlay)
+        + base_chain(
             "leaks",
             "postrouting",
             LAST_PRIORITY,
             f"oifname {own_interfaces} accept",
             *address_rules("daddr", (*local, *prefixes, *LINK_SCOPE), "accept"),
             # With one forged packet, a neighbour could make our next connection look like a reply.
-            *address_rules("saddr", own_addresses, "drop"),
+            *address_rules("saddr", own_addresses, drops.PAST_EXIT.verdict),
             f"meta mark {mark} accept",
             "ct direction reply accept",
             f"{TO_DHCP_SERVER} accept",  # The server of a lease may be beyond the link.
             f"{NEIGHBOUR_DISCOVERY} accept",
-            "drop",
+            drops.PAST_EXIT.verdict,
         )
         + chain(
             "from_tunnels",
             *address_rules("saddr", overlay, "accept"),
-            *address_rules("saddr", local, "drop"),
+            *address_rules("saddr", local, drops.WRONG_SOURCE.verdict),
             "ct direction reply accept",
-            "drop",
+            drops.NO_REPLY.verdict,
         )
         # A connection that the Internet has opened came by the underlay, and must return by it.
         + chain("by_underlay", *address_rules("daddr", overlay, "accept"), f"meta mark set {mark}")
@@ -62,5 +68,22 @@ def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
             "filter",
             f"oifname {data} ct direction reply goto by_underlay",
             kind="route",
+        )
+    )
+
+
+def _private_chains(data: str, overlay: Collection[IPNetwork]) -> str:
+    """Return the chains that record packets to private addresses. The agent then rejects them."""
+    own_query = f"udp dport {DNS_PORT} meta skuid < {FIRST_LOGIN_USER}"
+    return (
+        drops.chains(drops.NOT_PUBLIC, drops.NO_RESOLVER, verdict="accept")
+        + chain("private", f"{own_query} {drops.NO_RESOLVER.verdict}", drops.NOT_PUBLIC.verdict)
+        + base_chain(
+            "refusals",
+            "postrouting",
+            "filter",
+            f"oifname != {data} accept",
+            *address_rules("daddr", (*overlay, *LINK_SCOPE), "accept"),
+            *address_rules("daddr", NON_PUBLIC, "goto private"),
         )
     )

@@ -15,6 +15,8 @@ from wgmap.net.nftables.syntax import (
 )
 from wgmap.net.nftables.text_rules import twinned
 from wgmap_agent.core.types import Identity
+from wgmap_agent.host.firewall import drops
+from wgmap_agent.host.firewall.chains import FIRST_PRIORITY
 
 # Masquerading keeps a client's source port if it can. With the port of a tunnel or a service of the
 # exit, a client would get the packets that were meant for that. These are ephemeral ports.
@@ -54,22 +56,23 @@ def _exit_chains(data: str, identity: Identity) -> str:
     ports = f"{EXIT_PORTS[0]}-{EXIT_PORTS[-1]}"
     with_ports = f"meta l4proto {{ tcp, udp }} masquerade to :{ports} fully-random"
     return (
-        chain("as_exit", with_ports, "masquerade")
+        drops.chains(drops.NO_REPLY, drops.NO_NAT)
+        + chain("as_exit", with_ports, "masquerade")
         + chain("to_internet", *address_rules("daddr", identity.internet, "goto as_exit"))
-        + chain("replies", "ct direction reply accept", "drop")
+        + chain("replies", "ct direction reply accept", drops.NO_REPLY.verdict)
         + chain(
             "untranslated",
             # NAT skips a packet without a connection, which would leave with its own source.
-            "ct state invalid,untracked drop",
+            f"ct state invalid,untracked {drops.NO_NAT.verdict}",
             # Without ports, NAT cannot tell a client's replies from the exit's own GRE or ESP.
-            "meta l4proto != { tcp, udp, icmp, ipv6-icmp } drop",
+            f"meta l4proto != {{ tcp, udp, icmp, ipv6-icmp }} {drops.NO_NAT.verdict}",
         )
         + chain("outbound", *address_rules("daddr", identity.internet, "goto untranslated"))
         + chain("inbound", *address_rules("saddr", identity.internet, "goto replies"))
         + base_chain(
             "forwarded",
             "forward",
-            "filter",
+            FIRST_PRIORITY,
             f'oifname "{data}" goto inbound',
             *address_rules("saddr", identity.overlay, "goto outbound"),
         )

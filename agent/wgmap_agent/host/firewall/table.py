@@ -7,13 +7,12 @@ from contextlib import ExitStack, closing, suppress
 
 from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
-from wgmap.net.nftables import nftrules, nftsets
+from wgmap.net.nftables import closed_chains, nftrules, nftsets
 from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftsets import Element, PrefixSet
 from wgmap.net.nftables.text_rules import Rules
-from wgmap_agent.core.problems import Note
 from wgmap_agent.core.types import SET_KINDS, Kind, State, StateChange
-from wgmap_agent.host.firewall import drops
+from wgmap_agent.host.firewall import drops, transit
 from wgmap_agent.host.firewall.access_filter import AccessFilter
 
 # The sets for single addresses always exist. Others are created with their first element.
@@ -75,16 +74,27 @@ class Table(Rules):
                 raise NetworkError("sets of the kernel module nf_tables", error.errno) from error
         return state
 
-    def read_drops(self) -> tuple[int, list[Note]]:
-        """Return the number of packets that we and a gateway have dropped, and notes on some."""
-        count = 0
-        notes: list[Note] = []
-        for table in (self.name, self.name + GATEWAY_SUFFIX):
+    def read_drops(self) -> tuple[int, list[drops.Sample]]:
+        """Return the number of packets that we and a gateway have dropped, and samples of drops."""
+        total = 0
+        samples: list[drops.Sample] = []
+        gateway = self.name + GATEWAY_SUFFIX
+        for table in (self.name, self.masquerade.name, self.exit_guard.name, gateway):
             # This takes the writer's socket, because a thread may be using the reader.
             with suppress(NetworkError):  # The upkeep reports a table that cannot be read.
-                count += nftrules.read_counter(self._writer, table)
-                notes += drops.read_notes(self._writer, table)
-        return count, notes
+                count = nftrules.read_counter(self._writer, table)
+                total += count
+                reasons = drops.REASONS if count else [drops.FIREWALL]  # which has no counter
+                samples += drops.read_samples(self._writer, table, reasons)
+        return total, samples
+
+    def find_closed_chain(self, interface: str) -> str | None:
+        """Return another program's chain that forwards nothing from a tunnel's interface."""
+        with suppress(NetworkError):
+            passing = nftsets.list_keys(self._writer, self.name, transit.PASSING)
+            if interface not in map(drops.interface_of, passing):
+                return closed_chains.find(self._writer, interface)
+        return None
 
     def update_elements(self, changes: Iterable[StateChange]) -> bool:
         """Apply changes of SET_KINDS; return whether that made a set that has no rule yet."""

@@ -32,12 +32,17 @@ async def lookup(name: str, mark: int) -> resolver.Addresses:
     return await resolver.lookup(name) or await asyncio.to_thread(_ask_configured, name, mark)
 
 
-def _ask_configured(name: str, mark: int) -> resolver.Addresses:
+def configured_servers() -> list[IPAddress]:
+    """Return the ``name_servers`` of this host."""
     addresses: dict[IPAddress, None] = {}
     for path in FILES:
         with suppress(OSError):
             addresses |= dict.fromkeys(name_servers(path.read_text(errors="replace")))
-    servers = [Endpoint(address, DNS_PORT) for address in addresses]
+    return list(addresses)
+
+
+def _ask_configured(name: str, mark: int) -> resolver.Addresses:
+    servers = [Endpoint(address, DNS_PORT) for address in configured_servers()]
     return ask(servers[:MAX_SERVERS], name, mark)
 
 

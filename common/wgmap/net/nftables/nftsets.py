@@ -46,10 +46,12 @@ _SET_NAME = re.compile(r"([a-z0-9]+)([46])_(\d{1,3})")
 
 
 class Family(IntEnum):
-    """The families of our tables (NFPROTO_*). Their names in lower case are those of nft."""
+    """The families of tables (NFPROTO_*). Their names in lower case are those of nft."""
 
     INET = 1
+    IP = 2
     NETDEV = 5
+    IP6 = 10
 
 
 class PrefixSet(NamedTuple):

@@ -1,0 +1,42 @@
+"""The chains that find the packets which another program's firewall does not forward.
+
+One chain precedes those of other programs at the forward hook, and takes samples. Another follows
+them, and deletes the sample of each packet that has passed. So the remaining samples were dropped.
+"""
+
+from collections.abc import Collection
+
+from wgmap.net.nftables.syntax import base_chain, chain, interfaces
+from wgmap_agent.host.firewall import drops
+from wgmap_agent.host.firewall.chains import FIRST_PRIORITY, LAST_PRIORITY
+
+PASSING = "passing"  # the set of the tunnels' interfaces from which a packet has passed lately
+PASSING_S = 10
+SAMPLES_PER_S = 10
+
+
+def chains(tunnels: Collection[str]) -> str:
+    """Return the chains for the packets from and to the interfaces ``tunnels``."""
+    names = interfaces(*tunnels)
+    options = f"size 4; flags dynamic, timeout; timeout {PASSING_S}s"
+    sample = f"limit rate {SAMPLES_PER_S}/second goto entered"
+    return (
+        drops.sets(drops.FIREWALL)
+        + f"set {PASSING} {{ type ifname; {options}; }}\n"
+        + chain("entered", *drops.records("add", drops.FIREWALL))
+        + chain("passed", *drops.records("delete", drops.FIREWALL))
+        + base_chain(
+            "before_firewall",
+            "forward",
+            FIRST_PRIORITY + 2,  # after our own chains and their twins
+            f"iifname {names} {sample}",
+            f"oifname {names} {sample}",
+        )
+        + base_chain(
+            "after_firewall",
+            "forward",
+            LAST_PRIORITY - 2,  # before the access rules of devices
+            f"iifname {names} update @{PASSING} {{ iifname }} goto passed",
+            f"oifname {names} goto passed",
+        )
+    )

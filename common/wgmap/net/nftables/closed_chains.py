@@ -1,0 +1,54 @@
+"""Finds a firewall that forwards nothing by default, and has no rule for an interface.
+
+This sees the tables of nft and of iptables-nft. The numbers are the attributes NFTA_CHAIN_* and
+NFTA_<EXPRESSION>_* of nf_tables.h.
+"""
+
+from collections import defaultdict
+
+from wgmap.net.netlink import Netlink, iter_attributes, nested
+from wgmap.net.nftables.nftrules import Hook, list_rules
+from wgmap.net.nftables.nftsets import Family, dump
+
+_GET_CHAIN = 4
+_DROP = bytes(4)  # NF_DROP
+
+
+def find(connection: Netlink, interface: str) -> str | None:
+    """Return the family, table and name of such a forward chain. Raises NetworkError."""
+    for family in (Family.INET, Family.IP, Family.IP6):
+        for reply in dump(connection, _GET_CHAIN, "", family=family):
+            if int.from_bytes(nested(reply, 4, 1)) != Hook.FORWARD:
+                continue
+            table = _text(nested(reply, 1))
+            name = _text(nested(reply, 3))
+            rules = defaultdict[str, list[bytes]](list)
+            for rule in list_rules(connection, table, family):
+                rules[rule.chain].append(rule.expressions)
+            denies = nested(reply, 5) == _DROP or any(map(_rejects_all, rules[name]))
+            if denies and not _mentions(rules, name, interface):
+                return f"{family.name.lower()} {table} {name}"
+    return None
+
+
+def _rejects_all(rule: bytes) -> bool:
+    kinds = {_text(nested(expression, 1)) for _, expression in iter_attributes(rule)}
+    return kinds - {"counter", "log"} == {"reject"}
+
+
+def _mentions(rules: defaultdict[str, list[bytes]], first_chain: str, interface: str) -> bool:
+    """Return whether a rule of a chain, or of one that it leads to, has an interface's name."""
+    chains = [first_chain]
+    for chain in chains:  # The list grows meanwhile.
+        for rule in rules[chain]:
+            if interface.encode() in rule:
+                return True
+            expressions = (expression for _, expression in iter_attributes(rule))
+            verdicts = (each for each in expressions if _text(nested(each, 1)) == "immediate")
+            targets = {_text(nested(verdict, 2, 2, 2, 2)) for verdict in verdicts}
+            chains += targets.difference(chains)
+    return False
+
+
+def _text(value: bytes) -> str:
+    return value.removesuffix(b"\0").decode(errors="replace")
