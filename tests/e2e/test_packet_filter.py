@@ -21,7 +21,7 @@ import pytest
 
 from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, open_socket
-from support.lab import COMMAND_S, Lab, program, settling_lab
+from support.lab import COMMAND_S, Lab, execute, program, settling_lab
 from support.netns import Namespace, Netbed, netbed, paused
 from support.waiting import TIME_SCALE, TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint
@@ -45,7 +45,8 @@ HOST = {
 TABLES = {
     "host": HOST,
     "exit": HOST | {("tunnel", "peer"): "self internet"},
-    "client": HOST | {("container", "container"): "self peer internet"},
+    "client": HOST
+    | {("container", "container"): "self peer internet", ("home", "home"): "internet"},
     "gateway": {
         ("tunnel", "peer"): "self device",
         ("device", "device"): "self peer",
@@ -73,6 +74,8 @@ CONTAINER = "172.17.0.2", "fd17::2"
 LANS = "10.66.50.0/24", "fd66::50:0/120"
 LAN_ROUTER = "10.66.50.1", "fd66::50:1"
 PRINTER = "10.66.50.2", "fd66::50:2"
+HOME_ROUTER = "192.168.55.1", "fd55::1"
+LAPTOP = "192.168.55.2", "fd55::2"
 OPEN_PORT = 7000
 CLOSED_PORT = 7001
 NOBODY = 65534
@@ -97,6 +100,13 @@ class Subject:
 
     def notes(self) -> str:
         return str(self.status()["notes"])
+
+    def has_problem(self, text: str) -> bool:
+        return text in str(self.status()["problems"])
+
+    def is_ready(self) -> bool:
+        path = str(load(self.config).agent.socket)
+        return execute(program("wgmap-agent"), "ready", "--socket", path).returncode == 0
 
 
 @dataclass
@@ -177,6 +187,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         phone.run("wg", "set", device.entry.interface, *everything)
 
         client = subjects["client"]
+        client.ways["home"] = attach(bed, client.host, "home", HOME_ROUTER, LAPTOP)
+        client.places["home"] = client.ways["home"], LAPTOP
+        client.host.ip("address", "add", "192.168.56.1/24", "dev", "uplink")  # as a LAN has
         client.places["internet"] = subjects["exit"].places["internet"]
         for web in WEB:
             client.ways["uplink"].ip("address", "delete", web, "dev", "lo")
@@ -192,9 +205,9 @@ def cells_of(role: str, subject: Subject) -> Iterator[Cell]:
     sources = subject.places.keys() - {"uplink"}
     for cell in itertools.product(ways, sources, subject.places):
         way, source, destination = cell
-        is_for_exit = role == "client" and destination == "internet" and source == "container"
+        is_for_exit = role == "client" and destination == "internet" and way != "user"
         is_from_side = source == "lan" or (destination == "lan" and way == source)
-        is_to_guest = destination == "container" and way not in inner
+        is_to_guest = destination in {"container", "home"} and way not in inner
         never_arrives = subject.ways.get(way) == subject.places[destination][0]
         is_ours = inner.intersection(cell) or is_for_exit or is_from_side
         if is_ours and source != destination and not (is_to_guest or never_arrives):
@@ -319,6 +332,8 @@ def test_only_the_cells_of_its_table_pass_a_host(site: Site, role: str) -> None:
             walk(site, role, family, {OPEN_PORT: table_of(role)})
     subject = site.subjects[role]
     assert "they arrive on uplink, and not through a tunnel" in subject.notes()
+    assert "does not offer that destination" in subject.notes()
+    assert "own firewall" not in subject.notes()
     assert [each for each in subject.status()["problems"] if each["peer"] is None] == []
 
 
@@ -367,8 +382,60 @@ def test_a_router_whose_network_is_down_sends_nothing_to_its_uplink(site: Site) 
             assert not pings(peer, address)
             note = f"to {address} are dropped, because this router has no route"
             wait_until(lambda text=note: text in router.notes(), "a note")  # type: ignore[misc]
+            wait_until(lambda: not router.is_ready(), "the router is not ready")
+            wait_until(partial(router.has_problem, f"no route to its network {lan}"), "a problem")
         finally:
             router.host.ip("route", "add", lan, "dev", "lan")
+    wait_until(router.is_ready, "the router is ready")
+
+
+def test_an_exit_without_a_carrier_is_not_ready(site: Site) -> None:
+    subject = site.subjects["exit"]
+    subject.host.ip("link", "add", "modem", "up", "type", "veth", "peer", "unplugged")
+    try:
+        for version in ("-4", "-6"):
+            subject.host.ip(version, "route", "replace", "default", "dev", "modem")
+        wait_until(lambda: subject.has_problem("no route to the Internet"), "a problem")
+        assert not subject.is_ready()
+    finally:
+        for gateway in NEIGHBOUR:
+            subject.host.ip("route", "replace", "default", "via", gateway)
+    wait_until(subject.is_ready, "the exit is ready")
+
+
+def test_only_a_firewall_that_ignores_the_tunnels_degrades_a_router(site: Site) -> None:
+    router = site.subjects["router"]
+    peer, _ = router.places["peer"]
+    data = load(router.config).data.interface
+    is_degraded = partial(router.has_problem, "chain ip filter FORWARD forwards nothing")
+    forward = "chain FORWARD { type filter hook forward priority 0; policy drop; jump user; }"
+    router.host.run("nft", f"table ip filter {{ chain user {{ }}; {forward}; }}")
+    try:
+        wait_until(lambda: not pings(peer, PRINTER[0]) and is_degraded(), "a problem", COMMAND_S)
+        router.host.run("nft", f'add rule ip filter user iifname "{data}" tcp dport 631 accept')
+        assert not is_degraded()
+        assert "own firewall" in router.notes()
+    finally:
+        router.host.run("nft", "delete table ip filter")
+    wait_until(partial(pings, peer, PRINTER[0]), "an answer")
+    assert "own firewall" not in router.notes()
+
+
+def test_a_gateway_assumes_the_narrowest_path_to_its_devices(site: Site) -> None:
+    gateway = site.subjects["gateway"]
+    assert " mtu 1280 " in gateway.host.ip("link", "show", load(gateway.config).gateway.interface)
+
+
+def test_only_its_own_refused_queries_degrade_the_client_of_an_exit(site: Site) -> None:
+    client = site.subjects["client"]
+    resolver = "192.168.99.53"
+    with socket_of_nobody(client.host, resolver) as sock:
+        sock.sendto(b"?", (resolver, 53))
+    assert f"to {resolver} are dropped, because an exit leads only" in client.notes()
+    assert not client.has_problem(resolver)
+    with open_socket(client.host.name, resolver, "udp") as sock:
+        sock.sendto(b"?", (resolver, 53))
+    assert client.has_problem(f"the resolver {resolver} is out of reach")
 
 
 def test_only_its_own_file_gives_a_part_of_the_overlay_to_the_link_of_a_host(site: Site) -> None:

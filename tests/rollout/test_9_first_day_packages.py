@@ -122,6 +122,7 @@ def test_the_gateway_returns_after_a_reboot(fleet: Fleet) -> None:
 
 def test_a_client_of_an_exit_is_guarded_before_its_network_is_up(fleet: Fleet) -> None:
     type_in(fleet, "ms1", "wgmap policy remove --instance acme")
+    fleet.on("a3", "ip route replace default dev eth0")  # The site has no Internet.
     type_in(fleet, "ms1", "wgmap peer set a3 --exit")
     wait_for(fleet, "a2", "wgmap-agent exit-node use a3")
     reboot(fleet, "a2")

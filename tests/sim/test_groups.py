@@ -228,3 +228,18 @@ def test_the_internet_follows_the_holder_of_an_exit() -> None:
     lab.second.set_group_address(has_address=True)
     lab.run(0.5)
     assert_exit_is(lab.second)
+
+
+def test_a_holder_that_cannot_serve_gives_way_only_to_a_member_that_can() -> None:
+    lab = Pair(has_address=False)
+    lab.second.agent.set_readiness(can_serve=False)
+    lab.first.agent.set_readiness(can_serve=False)
+    lab.run(20)
+    assert lab.writes == 0
+    lab.assert_served_by(lab.first)
+    lab.second.agent.set_readiness(can_serve=True)
+    lab.run(3)
+    lab.assert_served_by(lab.second)
+    lab.first.agent.set_readiness(can_serve=True)
+    lab.run(20)
+    assert (lab.holder, lab.writes) == ("a2", 1)

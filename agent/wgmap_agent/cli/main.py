@@ -305,6 +305,18 @@ def show_status(show_all: bool, check: bool) -> ExitCode:
     return ExitCode.FAILED if check and not is_working else ExitCode.OK
 
 
+@program.command("ready")
+def show_readiness() -> ExitCode:
+    """Check that this host can serve its networks and its group, for keepalived.
+
+    The exit code is 0 if the agent runs, IP forwarding is on, and links with a carrier lead to all
+    that the host offers. A member of a group also needs one to the map servers.
+    """
+    response = _ask_agent({"op": "ready"})
+    print_result(response, "\n".join(response["obstacles"]) or "ready")
+    return ExitCode.OK if response["ready"] else ExitCode.FAILED
+
+
 @program.command("resolve")
 @address_argument
 def resolve_address(address: str) -> ExitCode:

@@ -378,6 +378,15 @@ class Agent:
         """Tell peers from now on which IP versions this host forwards to the Internet."""
         self._tunnels.own.exit_versions = versions
 
+    def set_readiness(self, *, can_serve: bool) -> None:
+        """Tell the servers from now on whether this host could serve its group."""
+        if self._holding is not None:
+            self._holding.set_readiness(can_serve=can_serve)
+
+    def is_heard(self, now: float) -> bool:
+        """Return whether a map server answers the heartbeats for this host's group."""
+        return self._holding is not None and self._holding.is_heard(now)
+
     def set_isolated(self, now: float, *, is_isolated: bool) -> None:
         """Close all tunnels and set up none, while the host cannot enforce ``access``."""
         self._tunnels.is_isolated = is_isolated

@@ -77,8 +77,8 @@ class ControlSocket:
 
     async def _dispatch(self, request: Json) -> Json:
         match request.get("op"):
-            case "status":
-                return self._status()
+            case "status" | "ready" as op:
+                return self._status() if op == "status" else self._readiness()
             case "resolve" | "trace" | "forget" as op:
                 handlers = {"resolve": self._resolve, "trace": self._trace, "forget": self._forget}
                 return await handlers[op](await self._requested_address(request))
@@ -96,6 +96,10 @@ class ControlSocket:
         host = self._service.config.agent
         status = asdict(self._service.status())
         return {"name": host.name, "eids": host.prefixes, "version": __version__, **status}
+
+    def _readiness(self) -> Json:
+        obstacles = [obstacle.what for obstacle in self._service.running().obstacles()]
+        return {"ready": not obstacles, "obstacles": obstacles}
 
     async def _exit_node(self, request: Json) -> Json:
         chooser = self._service.exit_chooser

@@ -10,7 +10,6 @@ import socket
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
 from typing import NamedTuple
 
 from wgmap.addresses import (
@@ -46,7 +45,7 @@ from wgmap_agent.core.types import (
     Saved,
     State,
 )
-from wgmap_agent.host import membership, overlaps, routing
+from wgmap_agent.host import membership, overlaps, reach, routing
 from wgmap_agent.host.firewall import (
     border,
     chains,
@@ -60,6 +59,7 @@ from wgmap_agent.host.firewall.control import CONTROL_CHAINS, control_chains
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.kernel import Kernel
 from wgmap_agent.host.names import dns_listener
+from wgmap_agent.host.reach import Reach
 
 MAX_ADDRESSES = 8  # underlay addresses that are registered
 MAX_LINK_ROUTES = 2_048  # that are read. A neighbour's advertisements can add any number.
@@ -130,6 +130,8 @@ class Underlay(NamedTuple):
     has_floating_address: bool = False  # that of its group
     all_addresses: tuple[IPAddress, ...] = ()  # of these links, usable or not
     has_all_networks: bool = True  # It has no more than MAX_LINK_ROUTES.
+    reach: Reach = Reach()
+    downlinks: tuple[str, ...] = ()  # the names of those in ``reach``
 
     @property
     def own_networks(self) -> list[IPNetwork]:
@@ -223,13 +225,22 @@ async def read_underlay(
     floating = group.address if group else None
     underlay = choose_underlay(links, addresses, own_prefixes, sources, floating)
     # With DHCPv6, and on an unnumbered link, only a route tells of the network.
-    routes = list(islice(link_routes.read(), MAX_LINK_ROUTES + 1))
-    for prefix, index in routes:
+    routes = link_routes.read(MAX_LINK_ROUTES + 1)
+    connected = [(route.prefix, route.link) for route in routes if route.is_connected]
+    for prefix, index in connected:
         if not is_covered(prefix, (*chains.LINK_SCOPE, control_prefix)):
             with suppress(OSError):  # The link was removed meanwhile.
                 if (name := socket.if_indextoname(index)) not in tunnels:
                     underlay.networks.setdefault(prefix, name)
-    return underlay._replace(has_all_networks=len(routes) <= MAX_LINK_ROUTES)
+    servers = {endpoint.address for endpoint in endpoints}
+    networks = (prefix for prefix in own_prefixes if prefix.num_addresses > 1)
+    reached = reach.read(routes, addresses, servers, networks, config.underlay.fwmark)
+    downlinks = sorted(links[index].name for index in reached.downlinks if index in links)
+    return underlay._replace(
+        has_all_networks=len(connected) <= MAX_LINK_ROUTES,
+        reach=reached,
+        downlinks=tuple(downlinks) if len(routes) <= MAX_LINK_ROUTES else (),
+    )
 
 
 async def base_state(
@@ -365,7 +376,8 @@ def _nat_and_exit_state(
     """Return the entries of a host that masquerades, is an exit, or uses one."""
     state = State()
     masqueraded = agent.lans if config.agent.masquerade else []  # Devices need no help.
-    if nat_chains := masquerade.chains(config.data.interface, agent, masqueraded):
+    downlinks = underlay.downlinks if agent.exit_node else ()
+    if nat_chains := masquerade.chains(config.data.interface, agent, masqueraded, downlinks):
         state[Kind.FIREWALL, tables.masquerade.name] = nat_chains
     if agent.exit_node:
         rules = routing.exit_rules(config, host_rules, underlay.own_networks)

@@ -1,39 +1,49 @@
-"""IP forwarding, which a router and an exit need: its state, and switching it on.
+"""Whether a router or an exit is ready to forward, and switching IP forwarding on.
 
 The agent only reads these settings. They concern all of the host's networks, so root changes them,
 with ``wgmap-agent join`` or ``wgmap-agent enable-forwarding``.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
-from wgmap.addresses import IPAddress
-from wgmap.clock import now
 from wgmap.errors import ConfigError
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
-from wgmap_agent.core.problems import Problems
+from wgmap_agent.core.problems import Note
 from wgmap_agent.core.types import Identity
+from wgmap_agent.host.reach import Reach
 
 SETTINGS = {4: ("net", "ipv4", "ip_forward"), 6: ("net", "ipv6", "conf", "all", "forwarding")}
+_ROUTE_FIX = "check the link's carrier with `ip link`, and the route with `ip route`"
 _ROUTE_TABLES = Path("/proc/thread-self/net")
 _ACCEPT_RA_AS_HOST = "1"  # With forwarding, such an interface ignores router advertisements.
 _ACCEPT_RA_ALWAYS = 2
 
 
-def check(
-    identity: Identity, interface: str, underlay: Iterable[IPAddress], problems: Problems
-) -> frozenset[int]:
-    """Report each IP version whose forwarding is needed and off; return those that serve an exit.
+class Readiness(NamedTuple):
+    """The result of ``check``."""
 
-    ``interface`` is the data interface. An exit serves the versions that both the overlay and its
-    ``underlay`` addresses have. A member that stands by needs forwarding as its holder does.
+    obstacles: list[Note]  # A host without any is ready.
+    exit_versions: frozenset[int]  # the IP versions that it forwards to the Internet
+
+
+def check(identity: Identity, interface: str, reach: Reach) -> Readiness:
+    """Find what keeps a host from serving its networks, its group and the clients of its exit.
+
+    ``interface`` is the data interface. An exit serves the versions in which it has both an overlay
+    and a route to the Internet. A member that stands by needs all that its holder does.
     """
     overlay_versions = {prefix.version for prefix in identity.overlay}
-    uplink_versions = {address.version for address in underlay}
-    exit_versions = overlay_versions & uplink_versions if identity.is_exit else set()
-    served = set()
+    exit_versions = overlay_versions & reach.internet if identity.is_exit else set()
+    unreached = [f"its network {lan}" for lan in identity.lans if lan not in reach.networks]
+    if identity.is_exit and not exit_versions:
+        unreached.append("the Internet")
+    if identity.group and not reach.has_uplink:
+        unreached.append("the map servers")
+    obstacles = []
     for version in SETTINGS:
         targets = [str(network) for network in identity.networks if network.version == version]
         if version in exit_versions:
@@ -41,11 +51,10 @@ def check(
         if targets and not _is_on(version, interface):
             what = f"IPv{version} forwarding is off, so no peer reaches {targets[0]} from here"
             fix = f"as root: wgmap-agent enable-forwarding --ip-version {version}"
-            problems.add(now(), (check, version), what, fix)
-        else:
-            problems.remove((check, version))
-            served.add(version)
-    return frozenset(served & exit_versions)
+            obstacles.append(Note(what, fix))
+            exit_versions.discard(version)
+    obstacles += (Note(f"this host has no route to {each}", _ROUTE_FIX) for each in unreached)
+    return Readiness(obstacles, frozenset(exit_versions))
 
 
 def _is_on(version: int, interface: str) -> bool:

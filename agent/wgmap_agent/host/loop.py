@@ -39,6 +39,7 @@ from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.fair_queues import DataPortQueues, Message, ServerQueues
+from wgmap_agent.core.problems import Note
 from wgmap_agent.core.types import (
     SET_KINDS,
     Entry,
@@ -286,6 +287,10 @@ class Loop:
         peers = overlaps.peers_inside(status.peers, lans)
         drops = (sample.note() for sample in samples)
         return replace(status, notes=(*networks, *peers, *drops))
+
+    def obstacles(self) -> list[Note]:
+        """Return what keeps this host from serving its networks, its group or as an exit."""
+        return self._upkeep.check_readiness()
 
     def underlay_networks(self) -> list[IPNetwork]:
         """Return the directly connected networks, and the addresses of the map servers."""

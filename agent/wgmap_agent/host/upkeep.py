@@ -17,7 +17,7 @@ from wgmap.daemon.log import Log
 from wgmap.net.errors import NetworkError
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
-from wgmap_agent.core.problems import Problems
+from wgmap_agent.core.problems import Note, Problems
 from wgmap_agent.core.types import SET_KINDS, Entry, Kind, Saved, State, StateChange
 from wgmap_agent.host import desired, forwarding, membership, routing
 from wgmap_agent.host.firewall.enforcement import Enforcement
@@ -262,19 +262,27 @@ class Upkeep:
 
     # Problems that only an operator can solve
 
-    async def watch_forwarding(self) -> None:
-        """Report forwarding that is off. If this host has to forward, repeat that periodically."""
+    def check_readiness(self) -> list[Note]:
+        """Return what keeps this host from serving, and tell it to the status and the core."""
         agent = self._path.agent
-        interface = self._config.data.interface
+        reach = self.underlay.reach
+        if agent.is_heard(now()):  # Behind a proxy, a host needs no route to the servers.
+            reach = reach._replace(has_uplink=True)
+        obstacles, versions = forwarding.check(agent.identity, self._config.data.interface, reach)
+        if agent.identity.is_exit and not self.underlay.has_all_networks:
+            fix = "remove routes without a gateway; `ip route` and `ip -6 route` list them"
+            obstacles.append(Note(CROWDED, fix))
+        self._path.problems.replace(now(), forwarding, obstacles)
+        agent.set_exit_versions(versions)
+        agent.set_readiness(can_serve=not obstacles)
+        return obstacles
+
+    async def watch_forwarding(self) -> None:
+        """Check the readiness. If this host serves others, repeat that periodically."""
+        identity = self._path.agent.identity
         while True:
-            identity = agent.identity
-            addresses = self.underlay.addresses
-            versions = forwarding.check(identity, interface, addresses, self._path.problems)
-            if identity.is_exit and not self.underlay.has_all_networks:
-                fix = "remove routes without a gateway; `ip route` and `ip -6 route` list them"
-                self._path.problems.add(now(), CROWDED, CROWDED, fix, 2 * FORWARDING_CHECK_S)
-            agent.set_exit_versions(versions)
-            if not (identity.is_exit or identity.networks):
+            self.check_readiness()
+            if not (identity.is_exit or identity.networks or identity.group):
                 return
             await asyncio.sleep(FORWARDING_CHECK_S)
 

@@ -477,4 +477,5 @@ def _parse_address(message: Any) -> Address:
         ipaddress.ip_interface((text, message["prefixlen"])),
         message["scope"],
         is_preferred=not flags & _NOT_PREFERRED,
+        is_static=bool(flags & ifaddrmsg.IFA_F_PERMANENT),
     )

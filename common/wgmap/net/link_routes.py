@@ -1,4 +1,4 @@
-"""Reads the routes without a gateway, which lead to the directly connected networks.
+"""Reads the routes over the host's links: where they lead, and whether the link works.
 
 A host may have a million routes, and pyroute2 takes 0.2 ms for each. So the kernel leaves out those
 of routing daemons, and the others are decoded here. Constants are those of linux/rtnetlink.h.
@@ -10,39 +10,79 @@ import itertools
 import socket
 import struct
 import sys
-from collections.abc import Iterator
 from contextlib import closing
+from typing import NamedTuple
 
-from wgmap.addresses import IPNetwork
+from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.net import netlink
-from wgmap.net.errors import named_errors, suppress_errno
+from wgmap.net.errors import NetworkError, named_errors, suppress_errno
 from wgmap.net.routes import MAIN_TABLE
+from wgmap.net.udp import FAMILIES
 
 _RTM_GETROUTE = 26
 _RTN_UNICAST = 1
 _RTA_DST = 1
 _RTA_OIF = 4
+_RTA_MARK = 16
+_RTNH_F_LINKDOWN = 16
+_RTM_F_FIB_MATCH = 0x2000
 _GATEWAYS = frozenset((5, 18))  # RTA_GATEWAY, RTA_VIA
 _PROTOCOLS = 2, 3, 4, 9, 16  # kernel, boot, static, ra, dhcp
-_RTMSG = struct.Struct("=BB2xBBxB4x")  # family, prefix length, table, protocol, type
+_RTMSG = struct.Struct("=BB2xBBxBI")  # family, prefix length, table, protocol, type, flags
 
 
-def read() -> Iterator[tuple[IPNetwork, int]]:
-    """Yield the prefixes of such routes in the main table, with the indexes of their links.
+class LinkRoute(NamedTuple):
+    """A route of the host."""
 
-    A default route does not count. Raises NetworkError.
+    prefix: IPNetwork
+    link: int  # its index; 0 if the route has several
+    is_connected: bool  # It has no gateway, and is no default route.
+    has_carrier: bool
+
+
+def read(limit: int) -> list[LinkRoute]:
+    """Return up to ``limit`` routes of the main table, the connected networks first.
+
+    The routes of routing daemons are missing. Raises NetworkError.
     """
     bodies = []
     with named_errors("list routes"), closing(netlink.Netlink(socket.NETLINK_ROUTE)) as connection:
         connection.filter_dumps()
         for family, protocol in itertools.product((socket.AF_INET, socket.AF_INET6), _PROTOCOLS):
-            selector = _RTMSG.pack(family, 0, MAIN_TABLE, protocol, _RTN_UNICAST)
+            selector = _RTMSG.pack(family, 0, MAIN_TABLE, protocol, _RTN_UNICAST, 0)
             request = netlink.request(_RTM_GETROUTE, netlink.NLM_F_DUMP, selector)
             with suppress_errno(errno.ENOENT):  # A table that was never used does not exist.
                 bodies += connection.ask(request)
-    for body in bodies:
-        length = _RTMSG.unpack_from(body)[1]
-        attributes = netlink.parse_attributes(body, _RTMSG.size)
-        if length and _RTA_OIF in attributes and _GATEWAYS.isdisjoint(attributes):
-            prefix = ipaddress.ip_network((attributes[_RTA_DST], length))
-            yield prefix, int.from_bytes(attributes[_RTA_OIF], sys.byteorder)
+    bodies.sort(key=_is_connected, reverse=True)
+    return [_parse(body) for body in bodies[:limit]]
+
+
+def look_up(address: IPAddress, mark: int = 0) -> LinkRoute | None:
+    """Return the route of packets with a mark, whoever has made it, or None if they have none."""
+    body = _RTMSG.pack(FAMILIES[address.version], address.max_prefixlen, 0, 0, 0, _RTM_F_FIB_MATCH)
+    body += netlink.attribute(_RTA_DST, address.packed)
+    body += netlink.attribute(_RTA_MARK, mark.to_bytes(4, sys.byteorder))
+    with named_errors("find a route"), closing(netlink.Netlink(socket.NETLINK_ROUTE)) as connection:
+        try:
+            [reply] = connection.ask(netlink.request(_RTM_GETROUTE, netlink.NLM_F_ACK, body))
+        except NetworkError:
+            return None
+    return _parse(reply)
+
+
+def _is_connected(body: bytes) -> bool:
+    length = _RTMSG.unpack_from(body)[1]
+    attributes = netlink.parse_attributes(body, _RTMSG.size)
+    return bool(length) and _RTA_OIF in attributes and _GATEWAYS.isdisjoint(attributes)
+
+
+def _parse(body: bytes) -> LinkRoute:
+    family, length, *_, flags = _RTMSG.unpack_from(body)
+    attributes = netlink.parse_attributes(body, _RTMSG.size)
+    unspecified = bytes(4 if family == socket.AF_INET else 16)
+    return LinkRoute(
+        prefix=ipaddress.ip_network((attributes.get(_RTA_DST, unspecified), length)),
+        link=int.from_bytes(attributes.get(_RTA_OIF, b""), sys.byteorder),
+        is_connected=_is_connected(body),
+        has_carrier=not flags & _RTNH_F_LINKDOWN,
+    )

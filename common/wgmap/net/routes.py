@@ -37,6 +37,7 @@ class Address:
     interface: IPInterface
     scope: int = SCOPE_UNIVERSE
     is_preferred: bool = True  # neither tentative, duplicate nor deprecated (RFC 4862, section 2)
+    is_static: bool = True  # It has no lifetime, as those from DHCP and advertisements have.
 
 
 @dataclass(frozen=True, slots=True)

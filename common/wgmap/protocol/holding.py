@@ -36,7 +36,7 @@ class Claim(IntEnum):
 class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     """A member's sign of life."""
 
-    # It has the floating address. In a group without one: it accepts all the group's prefixes.
+    # It has the floating address. In a group without one: it can serve all the group's prefixes.
     is_ready: bool
     claim: Claim = Claim.NONE
 

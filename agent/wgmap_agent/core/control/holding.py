@@ -5,7 +5,8 @@ even without a map server. It claims them at once when the address arrives. Afte
 only free prefixes, so two members with the address do not take turns, and whichever keeps the
 address gets them in the end.
 
-Without an address, a member has the prefixes while the servers last said so.
+Without an address, a member has the prefixes while the servers last said so. One that cannot
+serve them claims none, and keeps them only until another member does.
 """
 
 from ipaddress import IPv6Address
@@ -26,8 +27,8 @@ MINORITY_SILENCE_S = 5 * SILENCE_S
 CLAIM_INTERVAL_S = 0.9 * HEARTBEAT_S  # The answers to one round of heartbeats cause one claim.
 ALIVE_S = 1.5 * HEARTBEAT_S  # A server that has answered since then has answered the last round.
 SPLIT_FIX = "let VRRP or whatever moves the address pass between the members; check its log"
-NO_ADDRESS_FIX = "give one member the address, usually by starting keepalived"
-NO_HOLDER_FIX = "see `wgmap group show`: the group may be suspended, or no member be registered"
+NO_ADDRESS_FIX = "give a working member the address: run keepalived, tracking `wgmap-agent ready`"
+NO_HOLDER_FIX = "see `wgmap group show`: the group may be suspended, or no member be ready"
 
 
 class _Answer(NamedTuple):
@@ -51,6 +52,7 @@ class Holding:
         self._is_address_new = False  # The servers have not yet given us the prefixes for it.
         self._claimed_at = -NEVER
         self._claims = 0
+        self._can_serve = True
         self._is_displaced = False  # We have the address, but another member took the prefixes.
 
     def start(self, now: float) -> None:
@@ -71,6 +73,14 @@ class Holding:
         self._set_holder(is_holder=has_address)
         self._claim(now)
         self._beat(now)
+
+    def set_readiness(self, *, can_serve: bool) -> None:
+        """Record whether the host reaches what it offers. The next heartbeat says so."""
+        self._can_serve = can_serve
+
+    def is_heard(self, now: float) -> bool:
+        """Return whether a server has answered the last heartbeats."""
+        return bool(self._recent(now))
 
     def on_message(self, now: float, source: IPv6Address, data: bytes) -> None:
         """Process a datagram that starts with ``holding.MESSAGE``."""
@@ -111,7 +121,9 @@ class Holding:
 
     @property
     def _is_ready(self) -> bool:
-        return self._address_since < NEVER if self._group.address else self._group.is_complete
+        if self._group.address:  # Both directions follow the address, so its mover has to decide.
+            return self._address_since < NEVER
+        return self._group.is_complete and self._can_serve
 
     def _addresses(self) -> list[IPv6Address]:
         return sorted(server.info.control_address for server in self._servers.all)

@@ -1,4 +1,4 @@
-"""The nftables chains that masquerade: for a LAN without a route back, and at an exit node.
+"""The chains that masquerade: for a LAN without a route back, at an exit, and at its client.
 
 They have a table of their own, so only these hosts need the kernel's modules for NAT. Which
 destinations a peer may reach is decided before, by ``border``.
@@ -23,12 +23,20 @@ from wgmap_agent.host.firewall.chains import FIRST_PRIORITY
 EXIT_PORTS = range(32768, 49152)
 
 
-def chains(data: str, identity: Identity, networks: Collection[IPNetwork]) -> str:
-    """Return the table's chains, if any. Packets to ``networks`` get the router's own address."""
-    if not (networks or identity.is_exit):
+def chains(
+    data: str, identity: Identity, networks: Collection[IPNetwork], downlinks: Collection[str]
+) -> str:
+    """Return the table's chains, if any.
+
+    Packets to ``networks`` get the router's own address there. Packets from the interfaces
+    ``downlinks`` get its overlay address, but only on their way to the Internet through an exit.
+    """
+    if not (networks or downlinks or identity.is_exit):
         return ""
+    from_downlinks = f'iifname {interfaces(*downlinks)} oifname "{data}" goto to_exit'
     return (
         (_exit_chains(data, identity) if identity.is_exit else "")
+        + (_client_chain(identity) if downlinks else "")
         + chain(
             "from_overlay",
             # Hosts of these networks need no help to reach each other.
@@ -40,6 +48,7 @@ def chains(data: str, identity: Identity, networks: Collection[IPNetwork]) -> st
             "translation",
             "postrouting",
             "srcnat",
+            *([from_downlinks] if downlinks else []),
             f"oifname {interfaces('lo', data)} accept",
             # The underlay may use the overlay's addresses.
             f"meta mark {identity.fwmark:#x} accept",
@@ -48,6 +57,16 @@ def chains(data: str, identity: Identity, networks: Collection[IPNetwork]) -> st
         )
         # A flow that began without NAT would keep its overlay source after the repair.
         + twinned("forwarded", "translation")
+    )
+
+
+def _client_chain(identity: Identity) -> str:
+    """Return the chain that takes a LAN along to the exit. ``border`` has checked its source."""
+    return chain(
+        "to_exit",
+        # A routed network keeps its addresses, and so its own rights.
+        *address_rules("saddr", identity.overlay, "accept"),
+        *address_rules("daddr", identity.internet, "masquerade"),
     )
 
 

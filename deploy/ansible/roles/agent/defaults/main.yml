@@ -47,7 +47,7 @@ agent_group_vrrp_id: 66
 # Further addresses that move with it, by interface: the router's address in each LAN.
 agent_group_lans: {}
 # While this command fails, the host gives the address to another member.
-agent_group_check: /usr/bin/systemctl is-active --quiet wgmap-agent.service
+agent_group_check: ""
 
 # The resolvers to which devices' queries for other names go. If empty, those of the host.
 agent_group_dns: []

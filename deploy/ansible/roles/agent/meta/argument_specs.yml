@@ -93,8 +93,8 @@ argument_specs:
         description: Further addresses that keepalived moves, as ADDRESS/LENGTH by interface.
       agent_group_check:
         type: str
-        default: /usr/bin/systemctl is-active --quiet wgmap-agent.service
-        description: While this command fails, the host gives the address to another member.
+        default: ""
+        description: While this command fails, the host gives the address to another member. Empty means `wgmap-agent ready`.
       agent_group_dns:
         type: list
         elements: str
