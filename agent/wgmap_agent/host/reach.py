@@ -4,7 +4,8 @@ from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.addresses import IPAddress, IPNetwork, host_prefix
+from wgmap.internet import DEFAULT_ROUTES
 from wgmap.net import link_routes
 from wgmap.net.link_routes import LinkRoute
 from wgmap.net.routes import Address
@@ -40,11 +41,13 @@ def read(
     to_servers = ways_to(servers)
     to_internet = ways_to(_PUBLIC_ADDRESSES)
     uplinks = {route.link for route in (*to_servers, *to_internet)}
+    # The route to an address of the host stays while its link is down.
+    ignored = {*DEFAULT_ROUTES, *(host_prefix(each.interface.ip) for each in addresses)}
 
     def is_reached(network: IPNetwork) -> bool:
         # A route to a part is enough. A default route counts only if its link lies in the network.
         known = (*routes, *ways_to([network[1]]))
-        prefixes = [each.prefix for each in known if each.has_carrier and each.prefix.prefixlen]
+        prefixes = {route.prefix for route in known if route.has_carrier} - ignored
         links = {each.index for each in addresses if each.interface.ip in network}
         return overlaps(network, prefixes) or not links.isdisjoint((*uplinks, _LOOPBACK))
 
