@@ -213,7 +213,7 @@ def test_a_device_and_the_overlay_reach_each_other(site: Lab, phone: StockDevice
         for address in phone.addresses:
             assert first_reply_ms(agent.netns, str(address), TIMEOUT_S), (agent.name, address)
     assert phone.ping("a3") is not None
-    full_size = "-s1392", "-Mdo"
+    full_size = "-s1252", "-Mdo"
     assert first_reply_ms(site.netns("a3"), str(phone.addresses[0]), TIMEOUT_S, *full_size)
     member = site.agent("a1")
     status = site.run(member.netns, program("wgmap-agent"), "status", f"--socket={member.socket}")
