@@ -138,6 +138,7 @@ def test_a_flush_lets_no_neighbour_pose_as_a_peer(addresses: Addresses) -> None:
             assert count == 1, "the table comes before its twin, and keeps the record"
             assert f"from {addresses.peer} to {addresses.host}" in note.what
             assert f"arrive on {port}," in note.what
+            assert "bridge-nf-call-iptables" in note.fix
             host.run("nft", "flush ruleset")
             assert first_source() == addresses.local
             table.write_rules(None)

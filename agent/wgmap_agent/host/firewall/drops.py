@@ -41,7 +41,8 @@ WRONG_SOURCE = Reason(
     "wrong_source",
     "iifname",
     "they arrive on {interface}, where that source does not belong",
-    "if the sender is genuine, add a route to it, or name its network in underlay.local_networks",
+    "if the sender is genuine, add a route to it, or name its network in underlay.local_networks;"
+    " if this host only bridges them, set net.bridge.bridge-nf-call-iptables and -ip6tables to 0",
 )
 NO_TUNNEL = Reason(
     "no_tunnel",
