@@ -213,7 +213,8 @@ class UnderlaySection(DocumentedSection):
     """After a failover, try a peer's best endpoint again after this many seconds; the interval
     doubles each time."""
     fwmark: int = Field(default=4342, gt=0, lt=1 << 32)
-    """Mark of the tunnels' own packets, which keeps them out of the overlay."""
+    """Mark of the tunnels' own packets, which keeps them out of the overlay. Only its lowest byte
+    that is not zero is compared, so other programs may use the other bytes."""
     table: int = Field(default=4342, gt=255, lt=1 << 31)
     """Routing table of the overlay."""
 

@@ -34,7 +34,7 @@ from wgmap.net.nftables.text_rules import Rules, twinned
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.host.firewall import connections, drops
-from wgmap_agent.host.firewall.chains import FIRST_PRIORITY, LAST_PRIORITY, TO_AGENT_MARK
+from wgmap_agent.host.firewall.chains import FIRST_PRIORITY, LAST_PRIORITY, TO_AGENT_MARK, mss_chain
 
 MODULES = (
     "nf_tables, nft_ct, nft_connlimit, nft_limit, nft_numgen, nft_reject_inet"
@@ -109,7 +109,6 @@ def forward_chains(settings: Settings, local_networks: Collection[IPNetwork]) ->
     own = settings.own_prefixes
     closed = (*settings.overlay, *NON_PUBLIC, *local_networks)
     refuse = drops.NOT_SERVED.verdict
-    clamp_mss = "tcp flags syn / syn,rst tcp option maxseg size set rt mtu"
     return (
         chain(
             "from_devices",
@@ -134,13 +133,7 @@ def forward_chains(settings: Settings, local_networks: Collection[IPNetwork]) ->
             f"iifname {devices} jump from_devices",
             f"oifname {devices} jump to_devices",
         )
-        + base_chain(
-            "segments",
-            "forward",
-            "filter",
-            f"iifname {devices} {clamp_mss}",
-            f"oifname {devices} {clamp_mss}",
-        )
+        + mss_chain(settings.interface)
     )
 
 

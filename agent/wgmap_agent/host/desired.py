@@ -299,6 +299,7 @@ async def base_state(
         chains.overlay_chains(config.data.interface, kernel.firewall.prefix_sets, speaks_for)
         + border.chains(host_border)
         + control_chains(config, agent.control_address, [each.control_key for each in servers])
+        + chains.mss_chain(config.data.interface)
         + chains.tunnel_chain(kernel.names, *ports)
         + chains.message_chains(kernel.names, config.data.port, config.tun.mtu)
         + _connection_chains(config, agent, saved, kernel.firewall)

@@ -20,6 +20,7 @@ from wgmap.net.iproute import Network
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, PROTOCOL, Action, Rule
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_within
+from wgmap_agent.host import marks
 from wgmap_agent.host.firewall.border import DHCP_CLIENT_PORT, Border
 from wgmap_agent.host.firewall.chains import LINK_SCOPE
 
@@ -73,7 +74,7 @@ def policy_rules(
         for network in _of_family((*behind, *border.offered), family):
             yield rule(priority=first, destination=network, table=MAIN_TABLE, suppress_prefixlen=0)
         skip = partial(rule, priority=first + 1, action=Action.GOTO, goto=first + 3)
-        yield skip(fwmark=config.underlay.fwmark)
+        yield skip(fwmark=config.underlay.fwmark, fwmask=marks.mask(config.underlay.fwmark))
         # A strict reverse path filter looks up the way back for a tunnel's packet without a mark.
         for port in (config.control.port, config.data.port):
             yield skip(input_interface="lo", udp_source_port=port)

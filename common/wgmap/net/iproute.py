@@ -419,7 +419,7 @@ def _rule_fields(rule: Rule) -> dict[str, Any]:
     if rule.destination is not None:
         fields["dst"] = str(rule.destination)
     if rule.fwmark is not None:
-        fields |= {"fwmark": rule.fwmark, "fwmask": _ALL_BITS}
+        fields |= {"fwmark": rule.fwmark, "fwmask": rule.fwmask}
     if (port := rule.udp_source_port) is not None:
         fields |= {"ip_proto": socket.IPPROTO_UDP, "sport_range": f"{port}:{port}"}
     return {name: value for name, value in fields.items() if value is not None}
@@ -436,6 +436,7 @@ def _parse_rule(message: Any) -> Rule:
         suppress_prefixlen=None if suppress_prefixlen == _ALL_BITS else suppress_prefixlen,
         goto=message.get_attr("FRA_GOTO"),
         fwmark=message.get_attr("FRA_FWMARK"),
+        fwmask=message.get_attr("FRA_FWMASK") or _ALL_BITS,
         source=_parse_prefix(message, "FRA_SRC", "src_len") if message["src_len"] else None,
         destination=_parse_prefix(message, "FRA_DST", "dst_len") if message["dst_len"] else None,
         input_interface=message.get_attr("FRA_IIFNAME"),

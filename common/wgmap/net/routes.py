@@ -81,6 +81,7 @@ class Rule:
     suppress_prefixlen: int | None = None  # LOOKUP ignores routes of this length or shorter
     goto: int | None = None  # the priority at which GOTO continues
     fwmark: int | None = None
+    fwmask: int = 0xFFFF_FFFF  # the bits of the mark that are compared
     source: IPNetwork | None = None
     destination: IPNetwork | None = None
     input_interface: str | None = None  # "lo" selects the packets of this host

@@ -42,7 +42,7 @@ OVERLAY6 = ipaddress.ip_network("fd66::/64")
 NARROW_MTU = 1290
 RULES = (
     Rule(family=4, priority=10, table=MAIN_TABLE, destination=EID4, suppress_prefixlen=31),
-    Rule(family=4, priority=11, action=Action.GOTO, goto=13, fwmark=7),
+    Rule(family=4, priority=11, action=Action.GOTO, goto=13, fwmark=4342, fwmask=0xFF),
     Rule(family=6, priority=11, action=Action.GOTO, goto=13, destination=EID6),
     Rule(family=6, priority=11, table=MAIN_TABLE, input_interface="lo", udp_source_port=51820),
     Rule(family=4, priority=12, table=TABLE),

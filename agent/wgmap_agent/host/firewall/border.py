@@ -22,6 +22,7 @@ from wgmap.net.nftables.syntax import (
     quoted_rules,
 )
 from wgmap.protocol.dns import DNS_PORT
+from wgmap_agent.host import marks
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
 
@@ -205,7 +206,7 @@ def _departures(border: Border) -> str:
     return (
         chain(
             "to_links",
-            f"meta mark {border.fwmark:#x} accept",
+            f"{marks.match(border.fwmark)} accept",
             *address_rules("daddr", (*border.on_links, *LINK_SCOPE), "accept"),
             f"{NEIGHBOUR_DISCOVERY} accept",
             # Only a socket that is bound to the link gets here, as those of systemd-resolved are.

@@ -78,6 +78,16 @@ def overlay_chains(
     )
 
 
+def mss_chain(interface: str) -> str:
+    """Return the chain that fits the segments of forwarded TCP connections to a tunnel's MTU.
+
+    Their ends know only their own links, and many never get the ICMP error that would tell them.
+    """
+    clamp = "tcp flags syn / syn,rst tcp option maxseg size set rt mtu"
+    rules = f'iifname "{interface}" {clamp}', f'oifname "{interface}" {clamp}'
+    return base_chain("segments", "forward", "filter", *rules)
+
+
 def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: int) -> str:
     """Return the chain that keeps the tunnels' own packets out of the overlay.
 

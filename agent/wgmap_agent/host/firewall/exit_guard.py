@@ -12,6 +12,7 @@ from wgmap.internet import NON_PUBLIC
 from wgmap.net.nftables.syntax import address_rules, base_chain, chain, interfaces
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.config import AgentConfig
+from wgmap_agent.host import marks
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.border import NEIGHBOUR_DISCOVERY, TO_DHCP_SERVER
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
@@ -40,7 +41,7 @@ def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
             *address_rules("daddr", (*local, *prefixes, *LINK_SCOPE), "accept"),
             # With one forged packet, a neighbour could make our next connection look like a reply.
             *address_rules("saddr", own_addresses, drops.PAST_EXIT.verdict),
-            f"meta mark {mark} accept",
+            f"{marks.match(config.underlay.fwmark)} accept",
             "ct direction reply accept",
             f"{TO_DHCP_SERVER} accept",  # The server of a lease may be beyond the link.
             f"{NEIGHBOUR_DISCOVERY} accept",

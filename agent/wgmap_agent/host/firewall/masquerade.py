@@ -15,6 +15,7 @@ from wgmap.net.nftables.syntax import (
 )
 from wgmap.net.nftables.text_rules import twinned
 from wgmap_agent.core.types import Identity
+from wgmap_agent.host import marks
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.chains import FIRST_PRIORITY
 
@@ -51,7 +52,7 @@ def chains(
             *([from_downlinks] if downlinks else []),
             f"oifname {interfaces('lo', data)} accept",
             # The underlay may use the overlay's addresses.
-            f"meta mark {identity.fwmark:#x} accept",
+            f"{marks.match(identity.fwmark)} accept",
             *address_rules("saddr", identity.overlay, "goto from_overlay"),
             kind="nat",
         )
