@@ -410,3 +410,22 @@ async def test_a_user_without_rights_is_told_so(tmp_path: Path, shared_etcd: Etc
         assert "the right to read and write below /other/" in cluster.problems("ms1")
     finally:
         await cluster.stop()
+
+
+async def test_a_write_that_meets_a_change_of_etcds_users_is_repeated(
+    two: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The race is rare, so its error is injected."""
+    transact = Connection.transact
+    errors = ["etcdserver: revision of auth store is old"]
+
+    async def overtaken(
+        connection: Connection, request: rpc.TxnRequest, timeout_s: float
+    ) -> rpc.TxnResponse:
+        if errors and "overtaken" in str(request):
+            raise EtcdError(connection.endpoint, Status.INVALID_ARGUMENT, errors.pop())
+        return await transact(connection, request, timeout_s)
+
+    monkeypatch.setattr(Connection, "transact", overtaken)
+    proposal = await two.logs["ms1"].propose(b"overtaken", 10.0)
+    assert (proposal.outcome, errors) == (Outcome.APPLIED, [])

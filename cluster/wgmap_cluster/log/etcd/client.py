@@ -75,7 +75,12 @@ class EtcdError(Exception):
     @property
     def is_refusal(self) -> bool:
         """Whether etcd works and has refused the request, so that another member would not help."""
-        return self.status in _REFUSALS
+        return self.status in _REFUSALS and not self.is_overtaken
+
+    @property
+    def is_overtaken(self) -> bool:
+        """Whether any of etcd's users or roles changed during the call, which can be repeated."""
+        return "revision of auth store is old" in self.detail
 
 
 class Connection:
@@ -205,7 +210,7 @@ class Client:
         self._failures += 1
         if error.status is Status.DEADLINE_EXCEEDED:
             self._set_timeout(TIMEOUT_GROWTH * self._timeout_s)
-        if not error.is_refusal:
+        if not (error.is_refusal or error.is_overtaken):
             self.failovers += 1
             self._endpoints.rotate(-1)
             await self.close()
