@@ -6,9 +6,11 @@ have a deadline in wall time (``state.invitations``).
 
 A new leader restarts every peer's grace period, because a server that died may have received
 renewals that it never replicated. So does a leader that was suspended or stopped: it received no
-renewals meanwhile, and perhaps no other server did.
+renewals meanwhile, and perhaps no other server did. And so does every tick at which no server hears
+any host, because then the fault is likely the servers' own.
 """
 
+from array import array
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
@@ -21,13 +23,20 @@ from wgmap_cluster.state.life_cycle import is_abandoned
 from wgmap_cluster.state.registration import expires_at
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.messages import Presence
 
 TICK_S = 5.0
+DEAF_AFTER_S = 60.0  # Agents send a keepalive every 25 s.
 # A longer gap between ticks counts as a suspension. The shortest grace period is far longer: 180 s.
 MAX_TICK_GAP_S = 3 * TICK_S
 MAX_CHECKED = 10_000  # peers per tick, a few milliseconds; later ticks check the rest
 MAX_EXPIRED = 100  # peers in one Expire command
 MAX_EXPIRED_MAPPINGS = 512  # of those peers together
+
+
+def hears_hosts(presence: Presence, now: float) -> bool:
+    """Return whether any host has lately reached the server with this fresh ``presence``."""
+    return any(now - heard_at < DEAF_AFTER_S for heard_at in array("d", presence.heard_at))
 
 
 class LeaderClock:
@@ -41,12 +50,18 @@ class LeaderClock:
         self.abandoned = list[Peer]()
         self._term: int | None = None  # the term that this server leads
         self._last_tick = 0.0  # local time
-        self._local_base = 0.0  # the local time at which the grace periods restarted
+        self._local_base = 0.0  # the local time at which this leader began or resumed
         self._replicated_base = 0.0  # the replicated clock at that moment
+        self._grace_since = 0.0  # replicated clock; earlier silence does not count
         self._unchecked: Iterator[int] = iter(())  # the remaining peers of the current pass
 
-    def tick(self, now: float, term: int | None, state: State) -> Expire | None:
-        """Return the command to propose now. ``term`` is None while this is not the leader."""
+    def tick(
+        self, now: float, term: int | None, state: State, *, is_deaf: bool = False
+    ) -> Expire | None:
+        """Return the command to propose now. ``term`` is None while this is not the leader.
+
+        ``is_deaf`` says that no server hears any host.
+        """
         self.abandoned = []
         if term is None or not state.cluster.id:
             self._term = None
@@ -55,11 +70,14 @@ class LeaderClock:
             self._term = term
             self._local_base = now
             self._replicated_base = state.cluster.clock
+            self._grace_since = state.cluster.clock
         self._last_tick = now
         clock = max(state.cluster.clock, self._replicated_base + now - self._local_base)
+        if is_deaf:
+            self._grace_since = clock
         numbers = self._next_numbers(state)
         peers = filter(None, map(state.peers.get, numbers))
-        since = self._replicated_base
+        since = self._grace_since
         gone = {peer.number: peer for peer in peers if is_abandoned(state, peer, clock, since)}
         self.abandoned = list(_next_batch(state, gone.values()))
         # Their deletion removes their mappings. An expiry would erase the TTL that justifies it.
@@ -81,7 +99,7 @@ class LeaderClock:
             last = state.registrations.get(peer)
             if last is None or not last.ttl_minutes or expires_at(last) > clock:
                 continue
-            if expires_at(replace(last, seen=max(last.seen, self._replicated_base))) <= clock:
+            if expires_at(replace(last, seen=max(last.seen, self._grace_since))) <= clock:
                 yield peer
 
 

@@ -19,7 +19,7 @@ from wgmap_cluster.log.interface import Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import Voters
 from wgmap_cluster.replica import memory
 from wgmap_cluster.replica.addresses import endpoints_change, observed_changes
-from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
+from wgmap_cluster.replica.expiry import TICK_S, LeaderClock, hears_hosts
 from wgmap_cluster.replica.members import MemberKeeper
 from wgmap_cluster.replica.newcomers import newcomers
 from wgmap_cluster.replica.publisher import Publisher
@@ -29,7 +29,12 @@ from wgmap_cluster.state.rows import Author
 from wgmap_cluster.state_dir import MESH_KEY, free_bytes, load_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
-from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredError
+from wgmap_cluster.stream.proposer import (
+    Proposer,
+    ServerNote,
+    UpgradeRequiredError,
+    connected_notes,
+)
 
 PUBLISH_S = 0.1
 ADDRESSES_INTERVAL_S = 1.0
@@ -78,6 +83,7 @@ class Replica:
         self.publisher = Publisher(machine, log, voters, self._proposer, self.status)
         log.on_asked(self.publisher.answer_query)
         self._reachable: int | None = None
+        self._hears_hosts = control is None  # Without tunnels there are no keepalives to miss.
         self._relay: dict[str, int] = {}
         self._caught_up = asyncio.Event()
 
@@ -98,6 +104,7 @@ class Replica:
                 responder.counters.get("subscriptions.full")
                 for responder in self.publisher.responders
             ),
+            hears_hosts=self._hears_hosts and self.publisher.count_responding() > 0,
         )
 
     def status(self) -> ReplicaStatus:
@@ -190,6 +197,7 @@ class Replica:
             began = now()
             self._reachable = await self._control.count_reachable()
             self.publisher.send_presence(self._control.presence)
+            self._hears_hosts = hears_hosts(self._control.presence, now())
             pause_s = COUNT_PAUSE_FACTOR * (now() - began)
             await asyncio.sleep(min(max(MIN_COUNT_PAUSE_S, pause_s), MAX_COUNT_PAUSE_S))
 
@@ -217,7 +225,9 @@ class Replica:
             await asyncio.sleep(TICK_S)
             status = self.log.status()
             term = status.term if status.leader == self._proposer.name else None
-            command = clock.tick(now(), term, self.machine.state)
+            notes = self.note(), *connected_notes(status).values()
+            is_deaf = not any(note.hears_hosts for note in notes)
+            command = clock.tick(now(), term, self.machine.state, is_deaf=is_deaf)
             if command is None:
                 continue
             origin = self._proposer.origin(author=Author.TENANT)

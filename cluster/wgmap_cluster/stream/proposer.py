@@ -16,7 +16,7 @@ import msgspec
 from wgmap import __version__
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
-from wgmap_cluster.log.interface import MemberStatus, OperatorsLog, Outcome, Proposal
+from wgmap_cluster.log.interface import LogStatus, MemberStatus, OperatorsLog, Outcome, Proposal
 from wgmap_cluster.state import searches
 from wgmap_cluster.state.commands import (
     VERSION,
@@ -60,6 +60,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     fsync_s: float | None = None  # LogStatus.fsync_s, rounded so that notes seldom change
     newcomers: tuple[str, ...] = ()  # servers without a vote to which it has a tunnel
     evicts_subscriptions: bool = False  # whether its responder has lately had no room for them
+    hears_hosts: bool = False  # whether any host lately reaches it, and its responder runs
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""
@@ -72,6 +73,13 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
             return msgspec.msgpack.decode(data, type=cls)
         except msgspec.DecodeError:
             return None
+
+
+def connected_notes(status: LogStatus) -> dict[str, ServerNote]:
+    """Return the notes of the other servers that are connected, by name."""
+    connected = {name: other for name, other in status.others.items() if other.connected}
+    notes = {name: ServerNote.decode(other.note) for name, other in connected.items()}
+    return {name: note for name, note in notes.items() if note is not None}
 
 
 class Proposer:

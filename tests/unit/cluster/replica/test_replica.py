@@ -48,6 +48,7 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Instance
 from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
+from wgmap_cluster.stream.proposer import ServerNote
 
 CONFIG = """
 [server]
@@ -229,11 +230,17 @@ async def test_an_operator_has_the_numbers_of_replica_log_and_responders(whole: 
         await client.close()
 
 
+def hear_hosts_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    note = ServerNote(0, True, 1, hears_hosts=True)
+    monkeypatch.setattr(module, "connected_notes", lambda _: {"ms2": note})
+
+
 async def test_the_leader_moves_the_clock_and_ends_registrations(
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
     monkeypatch.setattr("wgmap_cluster.state.registration.GRACE_TTLS", 0.005)
+    hear_hosts_elsewhere(monkeypatch)
     whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
     whole.before(register(1, 1, "10.66.1.0/24", ttl=1))
     async with whole.running():
@@ -244,7 +251,7 @@ async def test_the_leader_moves_the_clock_and_ends_registrations(
         await client.close()
 
 
-async def test_the_leader_deletes_an_ephemeral_peer_whose_mappings_expire(
+async def test_the_leader_deletes_an_ephemeral_peer_only_while_a_server_hears_hosts(
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
@@ -253,6 +260,9 @@ async def test_the_leader_deletes_an_ephemeral_peer_whose_mappings_expire(
     whole.before(bootstrap(1), commands.Enrol((commands.NewPeer("a1", 0, spec, key(1)),), ORIGIN))
     whole.before(enrol("stays", 2), register(1, 1, "10.66.1.0/24", ttl=1))
     async with whole.running():
+        await eventually(lambda: whole.machine.state.cluster.clock > 0.3)  # five grace periods
+        assert whole.machine.state.mappings
+        hear_hosts_elsewhere(monkeypatch)
         await eventually(lambda: whole.machine.state.revocations)
     assert [peer.name for peer in whole.machine.state.peers.values()] == ["stays"]
 
