@@ -1,14 +1,13 @@
 """Bearer tokens for the API over TCP: their creation and their check.
 
 A token is ``NAME.SECRET`` with 32 random bytes, which cannot be guessed, so the log holds a plain
-SHA-256 of it. Each server judges the expiry by its own wall clock.
+SHA-256 of it. All times are Unix times of ``ClusterTime``.
 """
 
 import hashlib
 import hmac
 import secrets
 from collections.abc import Mapping
-from datetime import UTC, datetime
 
 from wgmap_cluster.state.rows import Role, Token
 
@@ -18,11 +17,10 @@ _DUMMY_DIGEST = bytes(32)  # compared for unknown names, so that the timing reve
 
 
 def make(
-    name: str, role: Role, instance: int | None = None, valid_s: int | None = None
+    name: str, role: Role, instance: int | None = None, expires_at: int | None = None
 ) -> tuple[str, Token]:
     """Return the text of a new token, which is shown once, and its row."""
     text = f"{name}.{secrets.token_urlsafe(32)}"
-    expires_at = None if valid_s is None else round(_unix_time()) + valid_s
     return text, Token(name, _digest(text), role, instance, expires_at)
 
 
@@ -42,18 +40,14 @@ def find(tokens: Mapping[str, Token], text: str) -> Token | None:
     return token if is_match else None
 
 
-def is_valid(tokens: Mapping[str, Token], token: Token) -> bool:
+def is_valid(tokens: Mapping[str, Token], token: Token, unix_time: float) -> bool:
     """Return whether a token is still among ``tokens``, and has not expired."""
-    return tokens.get(token.name) == token and not has_expired(token)
+    return tokens.get(token.name) == token and not has_expired(token, unix_time)
 
 
-def has_expired(token: Token) -> bool:
+def has_expired(token: Token, unix_time: float) -> bool:
     """Return whether a token's time is over."""
-    return token.expires_at is not None and token.expires_at <= _unix_time()
-
-
-def _unix_time() -> float:
-    return datetime.now(UTC).timestamp()
+    return token.expires_at is not None and token.expires_at <= unix_time
 
 
 def _digest(text: str) -> bytes:

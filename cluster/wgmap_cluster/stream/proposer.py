@@ -7,8 +7,9 @@ version in its note, and a server without a note counts as outdated.
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
-from statistics import median_high
+from statistics import median_high, median_low
 from typing import Self
 
 import msgspec
@@ -35,6 +36,7 @@ from wgmap_cluster.state.state import State
 RETRY_DEADLINE_S = 1.5  # for all attempts at one command together
 MAX_ATTEMPTS = 3
 RETRY_S = 0.02  # between two attempts
+SAME_TIME_S = 3.0  # Clocks that differ by less agree, because a note is rounded and delayed.
 
 
 class UpgradeRequiredError(UnavailableError):
@@ -56,7 +58,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     reads: int = VERSION  # the newest version of commands that it supports
     release: str = __version__  # of the running process
     free_bytes: int | None = None  # on the file system of its state directory
-    wall_s: int | None = None  # its Unix time, for invitations and to warn of clock skew
+    wall_s: int | None = None  # its Unix time, for ``ClusterTime`` and to warn of clock skew
     fsync_s: float | None = None  # LogStatus.fsync_s, rounded so that notes seldom change
     newcomers: tuple[str, ...] = ()  # servers without a vote to which it has a tunnel
     evicts_subscriptions: bool = False  # whether its responder has lately had no room for them
@@ -82,6 +84,41 @@ def connected_notes(status: LogStatus) -> dict[str, ServerNote]:
     return {name: note for name, note in notes.items() if note is not None}
 
 
+class ClusterTime:
+    """The cluster's time of day: the median of the connected servers, which outvotes a wrong clock.
+
+    Tokens, invitations and records use no other. Of an even number of clocks the later middle one
+    counts, so that a tie can end a right early, but never extend it.
+    """
+
+    def __init__(self, log: OperatorsLog) -> None:
+        self._log = log
+        self._read_at: dict[tuple[str, int], float] = {}  # by a server and the time in its note
+
+    def unix_time(self) -> float:
+        """Return the seconds since 1970."""
+        return median_high(self._clocks())
+
+    def deadline(self, valid_s: int) -> int:
+        """Return the Unix time at which a right ends that begins now."""
+        return round(median_low(self._clocks())) + valid_s
+
+    def isoformat(self, timespec: str = "seconds") -> str:
+        """Return the time as in RFC 3339."""
+        return datetime.fromtimestamp(self.unix_time(), UTC).isoformat(timespec=timespec)
+
+    def _clocks(self) -> list[float]:
+        """Estimate each server's clock. It runs on while its note is not renewed."""
+        time = now()
+        with suppress(UnavailableError):  # While the replica restarts, the last notes hold.
+            notes = connected_notes(self._log.status())
+            readings = [(name, note.wall_s) for name, note in notes.items() if note.wall_s]
+            self._read_at = {reading: self._read_at.get(reading, time) for reading in readings}
+        own = datetime.now(UTC).timestamp()
+        others = (wall_s + (time - read_at) for (_, wall_s), read_at in self._read_at.items())
+        return [own, *(own if abs(other - own) < SAME_TIME_S else other for other in others)]
+
+
 class Proposer:
     """Proposes commands on behalf of agents, operators and the server's own housekeeping."""
 
@@ -89,11 +126,11 @@ class Proposer:
         """``name`` is this server's name."""
         self.name = name
         self._log = log
+        self._time = ClusterTime(log)
 
     def origin(self, operator: str = "wgmap", author: Author = Author.OPERATOR) -> Origin:
         """Return a command's origin for the audit trail. The default is the server itself."""
-        wall = datetime.now(UTC).isoformat(timespec="seconds")
-        return Origin(self.name, operator, wall, author=author)
+        return Origin(self.name, operator, self._time.isoformat(), author=author)
 
     async def complete(self, state: State, command: Command) -> Command:
         """Return a command with the results of its ``searches``. Other tasks run meanwhile."""
@@ -116,15 +153,8 @@ class Proposer:
 
     def _with_wall_time(self, command: Command) -> Command:
         if isinstance(command, Expire | Invite | Join | JoinServer):
-            return msgspec.structs.replace(command, wall_s=self._wall_s())
+            return msgspec.structs.replace(command, wall_s=int(self._time.unix_time()))
         return command
-
-    def _wall_s(self) -> int:
-        """Return the median Unix time of the connected servers, which outvotes a wrong clock."""
-        others = self._log.status().others.values()
-        notes = (ServerNote.decode(other.note) for other in others if other.connected)
-        clocks = [note.wall_s for note in notes if note and note.wall_s is not None]
-        return median_high([int(datetime.now(UTC).timestamp()), *clocks])
 
     async def propose_with_retry(self, command: Command) -> Proposal:
         """Propose an idempotent command, and retry if it fails, as it does when the leader dies.

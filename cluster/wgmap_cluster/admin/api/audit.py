@@ -26,7 +26,7 @@ class AuditView(TypedDict):
     """A row of ``wgmap audit``."""
 
     number: int
-    time: str  # the wall clock of the server that received the request
+    time: str  # the cluster's, when the request was received
     clock_s: float  # the replicated clock
     server: str
     operator: str

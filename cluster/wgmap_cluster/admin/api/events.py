@@ -10,7 +10,6 @@ import json
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from itertools import groupby
 from operator import attrgetter
 from typing import Annotated, NamedTuple, TypeAlias
@@ -39,6 +38,7 @@ from wgmap_cluster.state.rows import (
     table_of,
 )
 from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.proposer import ClusterTime
 from wgmap_cluster.stream.watch import follow
 
 MAX_RECENT = 1000  # events in the cluster's feed; a client that falls further behind is dropped
@@ -83,7 +83,7 @@ class Event(TypedDict):
     """One line of the stream."""
 
     index: int  # in the log; 0 if no command caused the event, and in the feed of an instance
-    time: str  # the wall clock of this server
+    time: str  # the cluster's, when this server saw the event
     event: str
     subject: str
     detail: str
@@ -139,6 +139,7 @@ class EventHub:
         """Start with empty feeds, which ``run`` fills."""
         self._machine = machine
         self._log = log
+        self._time = ClusterTime(log)
         self._feeds: dict[int | None, Feed] = defaultdict(Feed, {None: Feed(MAX_RECENT)})
         self.recent = self._feeds[None].recent
         self.followers = Counter[str]()  # open streams, by caller
@@ -258,7 +259,7 @@ class EventHub:
     def _publish(self, index: int, change: _Change) -> None:
         event = Event(
             index=index,
-            time=datetime.now(UTC).isoformat(timespec="milliseconds"),
+            time=self._time.isoformat(timespec="milliseconds"),
             event=change.event,
             subject=change.subject,
             detail=change.detail,

@@ -3,7 +3,6 @@
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
-from datetime import UTC, datetime
 from typing import NoReturn
 
 from typing_extensions import TypedDict
@@ -14,6 +13,7 @@ from wgmap_cluster.admin.api.fields import Number
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.messages import CountersView, no_counters, sum_counters
+from wgmap_cluster.stream.proposer import ClusterTime
 
 SAMPLE_S = 5.0  # between two samples
 MAX_SAMPLES = 720  # one hour
@@ -39,9 +39,10 @@ class Sample(TypedDict):
 class History:
     """Computes samples from the increase of the counters, and handles /v1/history."""
 
-    def __init__(self, counters: Callable[[], CountersView]) -> None:
+    def __init__(self, counters: Callable[[], CountersView], time: ClusterTime) -> None:
         """``counters`` returns the current counters of the server's processes."""
         self._counters = counters
+        self._time = time
         self._samples: deque[Sample] = deque(maxlen=MAX_SAMPLES)
         self._previous = no_counters()
         self._sampled_at = now()
@@ -98,7 +99,7 @@ class History:
         self._samples.append(
             {
                 "number": round(sampled_at * 1000),
-                "time": datetime.now(UTC).isoformat(timespec="seconds"),
+                "time": self._time.isoformat(),
                 "lookups_per_s": rate(counts.get("lookup.received", 0)),
                 "lookup_p50_s": quantile(histograms.get("lookup"), 0.5),
                 "lookup_p99_s": quantile(histograms.get("lookup"), 0.99),

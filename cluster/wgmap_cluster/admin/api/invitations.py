@@ -1,7 +1,6 @@
 """Invitations, with which hosts enrol themselves: create, list and withdraw them."""
 
 import secrets
-import time
 from collections.abc import Iterator
 from typing import Annotated
 
@@ -25,6 +24,7 @@ from wgmap_cluster.state.invitations import end_reason, instance_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Role
+from wgmap_cluster.stream.proposer import ClusterTime
 
 MAX_VALID_DAYS = 366
 MAX_USES = 1 << 20
@@ -78,6 +78,7 @@ class Invitations:
     def __init__(self, machine: Machine, log: OperatorsLog, execute: Execute) -> None:
         self._machine = machine
         self._log = log
+        self._time = ClusterTime(log)
         self._execute = execute
 
     def routes(self) -> list[Route]:
@@ -119,7 +120,7 @@ class Invitations:
         servers.sort(key=lambda row: row.retiring or row.name not in connected)
         chosen = servers[: joining.MAX_SERVERS]
         secret = secrets.token_bytes(16)
-        wall_s = int(time.clock_gettime(time.CLOCK_REALTIME))
+        wall_s = int(self._time.unix_time())
         valid_s = body.valid_s
         token = state.token(origin.token) if origin.token else None
         if token is not None and token.expires_at is not None:

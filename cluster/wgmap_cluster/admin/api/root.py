@@ -34,7 +34,7 @@ from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.messages import NO_PRESENCE, CountersView, Presence, no_counters
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.proposer import ClusterTime, ServerNote
 
 
 class AdminApi:
@@ -63,6 +63,7 @@ class AdminApi:
         self.machine = machine
         self.counters = Counter[str]()  # of this process; see ``metrics.ADMIN``
         self._log = log
+        self.time = ClusterTime(log)
         self._note = note
         self._lease_until = lease_until
         self.meter = Meter()
@@ -86,7 +87,7 @@ class AdminApi:
         self.audit_trail = AuditTrail(machine)
         self.contacts = Contacts(self.name, machine, log)
         self.events = EventHub(machine, log)
-        self.history = History(counters)
+        self.history = History(counters, self.time)
         self.test_alert = TestAlert(has_metrics=config.metrics.listen is not None)
 
     async def is_current(self) -> bool:

@@ -24,6 +24,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role, Token
+from wgmap_cluster.stream.proposer import ClusterTime
 
 MAX_VALID_DAYS = 3660
 _NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9_-]{0,62}"  # A dot ends the name in the token's text.
@@ -83,6 +84,7 @@ class Tokens:
     ) -> None:
         self._machine = machine
         self._log = log
+        self._time = ClusterTime(log)
         self._execute = execute
         self._confirmations = confirmations
 
@@ -106,7 +108,8 @@ class Tokens:
     async def create_token(self, body: NewToken, origin: Origin) -> CreatedTokenView:
         """Create a token. The response is the only copy of its secret; a repetition gets 409."""
         instance = ROOT.select_instance(self._machine.state, body.instance)
-        secret, token = tokens.make(body.name, tokens.ROLES[body.role], instance, body.valid_s)
+        expires_at = None if body.valid_s is None else self._time.deadline(body.valid_s)
+        secret, token = tokens.make(body.name, tokens.ROLES[body.role], instance, expires_at)
         command = CreateToken(token, origin)
         result = await self._confirmations.execute(command, token.name, for_agents=False)
         return {**self._view(token), "token": secret, "unconfirmed": result["unconfirmed"]}
@@ -144,5 +147,5 @@ class Tokens:
         return {
             **self._rights_view(token.name, token.role, token.instance),
             "expires": datetime.fromtimestamp(expires_at, UTC).isoformat() if expires_at else None,
-            "expired": tokens.has_expired(token),
+            "expired": tokens.has_expired(token, self._time.unix_time()),
         }

@@ -24,6 +24,7 @@ from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.rate_limit import SourceLimiter, source_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
+from wgmap_cluster.stream.proposer import ClusterTime
 
 REQUESTS = (50.0, 200)  # per second and burst, for each token
 TENANT_REQUESTS = (100.0, 400)  # likewise for all tokens of one tenant
@@ -47,6 +48,7 @@ class Guard:
         is_current: Callable[[], Awaitable[bool]],
         counters: Counter[str],
         meter: Meter,
+        time: ClusterTime,
     ) -> None:
         """``is_current`` returns whether a quorum confirms this server's copy of the state."""
         self._machine = machine
@@ -55,6 +57,7 @@ class Guard:
         self._requests = RateLimiter(*REQUESTS)
         self._tenant_requests = RateLimiter(*TENANT_REQUESTS)
         self._meter = meter
+        self._time = time
         self._failures = RateLimiter(*FAILURES)
         self._logged_failures = SourceLimiter(*LOGGED_FAILURES)
         self._counters = counters
@@ -67,8 +70,11 @@ class Guard:
         holder = tokens.find(self._machine.state.tokens, tokens.bearer_token(request.headers))
         if holder is None:
             return self._unauthorized(request, "needs a valid bearer token")
-        if tokens.has_expired(holder):
-            return self._unauthorized(request, "the token has expired; ask for a new one")
+        if tokens.has_expired(holder, self._time.unix_time()):
+            answer = self._unauthorized(request, "the token has expired; ask for a new one")
+            if answer.status == HTTPStatus.UNAUTHORIZED:  # Its source is within the rate limit.
+                await self._require_quorum()  # A lone server has only its own clock.
+            return answer
         if refusal := self._check_limits(request, holder):
             return _too_many(refusal)
         request[TOKEN] = holder
@@ -95,12 +101,16 @@ class Guard:
 
     async def _authorize(self, holder: Token, path: str) -> None:
         """Check the token again once the whole request is here, which its sender can delay."""
-        if path not in DIAGNOSTIC_PATHS and not await self._is_current():
+        if path not in DIAGNOSTIC_PATHS:
+            await self._require_quorum()
+        if not tokens.is_valid(self._machine.state.tokens, holder, self._time.unix_time()):
+            raise ForbiddenError("the token has just been revoked, or has expired")
+
+    async def _require_quorum(self) -> None:
+        if not await self._is_current():
             raise UnavailableError(
                 "not done: this server has no quorum, so it cannot check the token; ask another"
             )
-        if not tokens.is_valid(self._machine.state.tokens, holder):
-            raise ForbiddenError("the token has just been revoked, or has expired")
 
     def _unauthorized(self, request: web.Request, detail: str) -> web.Response:
         self._report_wrong_token(request)

@@ -29,6 +29,7 @@ from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.rate_limit import ProcessorBudget, source_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
+from wgmap_cluster.stream.proposer import ClusterTime
 
 MAX_ANONYMOUS = 256  # each takes a TLS buffer of 256 KB
 MAX_PER_TOKEN = 16  # a browser opens six
@@ -111,7 +112,8 @@ class _MeteredProtocol(asyncio.Protocol):
 class Connections:
     """Accepts TLS connections, and closes those that exceed a limit or lack a valid token."""
 
-    def __init__(self, machine: Machine, meter: Meter) -> None:
+    def __init__(self, machine: Machine, meter: Meter, time: ClusterTime) -> None:
+        self._time = time
         self._meter = meter
         self._machine = machine
         self._open: dict[asyncio.BaseProtocol, Connection] = {}  # the oldest first
@@ -257,11 +259,13 @@ class Connections:
         while True:
             await asyncio.sleep(SWEEP_S)
             self._forget_finished()
+            issued = self._machine.state.tokens
+            unix_time = self._time.unix_time()
             for protocol, connection in list(self._open.items()):
                 if connection.holder is None:
                     may_stay = now() - connection.accepted_at < AUTH_TIMEOUT_S
                 else:
-                    may_stay = tokens.is_valid(self._machine.state.tokens, connection.holder)
+                    may_stay = tokens.is_valid(issued, connection.holder, unix_time)
                 if not may_stay:
                     self._close(protocol)
 

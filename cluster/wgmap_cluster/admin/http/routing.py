@@ -10,7 +10,6 @@ import pwd
 import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing
-from datetime import UTC, datetime
 from http import HTTPStatus
 from itertools import islice
 from typing import Any
@@ -33,6 +32,7 @@ from wgmap_cluster.admin.api.route import Pieces, Route, parse
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.rows import Author, Token
+from wgmap_cluster.stream.proposer import ClusterTime
 
 ROWS_PER_PIECE = 200  # of a long array; other requests are served between the pieces
 PIECE_BYTES = 32 * 1024  # A piece also ends at this size, because a tenant can make its rows long.
@@ -45,6 +45,7 @@ CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler run
 # The last check of a token, just before the handler runs.
 AUTHORIZE: web.RequestKey[Callable[[], Awaitable[None]]] = web.RequestKey("authorize")
 SERVER = web.AppKey("server", str)  # the name of this server
+TIME = web.AppKey("time", ClusterTime)
 REFUSALS = web.AppKey("refusals", RateLimiter)  # limits their lines in the journal, by instance
 _LOG = Log("admin")
 
@@ -122,7 +123,7 @@ def _origin(request: web.Request) -> Origin:
     return Origin(
         server=request.app[SERVER],
         operator=_caller_name(request),
-        wall=datetime.now(UTC).isoformat(timespec="seconds"),
+        wall=request.app[TIME].isoformat(),
         address=request.remote or "",
         author=Author.TENANT if request[CALLER].is_tenant else Author.OPERATOR,
         token=request[TOKEN].id if TOKEN in request else None,

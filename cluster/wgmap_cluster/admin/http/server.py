@@ -25,10 +25,11 @@ from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.auth import Guard, close_unless_admitted
 from wgmap_cluster.admin.http.connections import Connections
-from wgmap_cluster.admin.http.routing import CALLER, REFUSALS, SERVER, make_handler, problems
+from wgmap_cluster.admin.http.routing import CALLER, REFUSALS, SERVER, TIME, make_handler, problems
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
 from wgmap_cluster.config import AdminSection
+from wgmap_cluster.stream.proposer import ClusterTime
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
@@ -91,7 +92,7 @@ class AdminServer:
     async def _open_tcp(self, cleanup: AsyncExitStack, context: SSLContext, port: Port) -> None:
         cleanup.callback(port.close)
         self._api.status.watch(port)
-        connections = Connections(self._api.machine, self._api.meter)
+        connections = Connections(self._api.machine, self._api.meter, self._api.time)
         cleanup.callback(connections.close_waiting)
         guard = Guard(
             self._api.machine,
@@ -99,6 +100,7 @@ class AdminServer:
             self._api.is_current,
             self._api.counters,
             self._api.meter,
+            self._api.time,
         )
         runner = await self._start_runner(cleanup, guard)
 
@@ -113,7 +115,7 @@ class AdminServer:
 
     async def _start_runner(self, cleanup: AsyncExitStack, guard: Guard | None) -> web.AppRunner:
         runner = web.AppRunner(
-            make_app(self._routes, self._api.name, guard),
+            make_app(self._routes, self._api.name, self._api.time, guard),
             access_log=None,
             logger=_HTTP_LOG,
             auto_decompress=False,  # A small compressed body could cause much work.
@@ -125,11 +127,14 @@ class AdminServer:
         return runner
 
 
-def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> web.Application:
+def make_app(
+    routes: Iterable[Route], name: str, time: ClusterTime, guard: Guard | None = None
+) -> web.Application:
     """Create the application for one listener of server ``name``. TCP needs a ``guard``."""
     authenticate = _socket_role if guard is None else guard.authenticate
     app = web.Application(middlewares=[problems, authenticate])
     app[SERVER] = name
+    app[TIME] = time
     app[REFUSALS] = RateLimiter(*LOGGED_REFUSALS)
     # Unlike add_get and add_routes, add_route adds no HEAD: only the listed routes are served.
     for route in routes:

@@ -123,7 +123,8 @@ async def test_an_invitation_ends_with_its_token(opened: Opened, keep: bool) -> 
 
 
 async def test_an_invitation_expires_with_its_token(opened: Opened) -> None:
-    opened.tokens["tenant"], token = tokens.make("brief", Role.OPERATE, TENANT, 3600)
+    deadline = opened.cluster.api.time.deadline(3600)
+    opened.tokens["tenant"], token = tokens.make("brief", Role.OPERATE, TENANT, deadline)
     assert token.expires_at is not None
     await opened.cluster.apply(CreateToken(token, ORIGIN))
     _, invited = await post(opened, "/v1/invitations", valid_s=366 * 86400, uses=2)
@@ -136,7 +137,8 @@ async def test_an_invitation_expires_with_its_token(opened: Opened) -> None:
 
 async def test_a_proposer_cannot_make_an_invitation_outlive_its_token(opened: Opened) -> None:
     """The API shortens the validity, but the state machine does not rely on that."""
-    opened.tokens["tenant"], token = tokens.make("brief", Role.OPERATE, TENANT, 3600)
+    deadline = opened.cluster.api.time.deadline(3600)
+    opened.tokens["tenant"], token = tokens.make("brief", Role.OPERATE, TENANT, deadline)
     assert token.expires_at is not None
     await opened.cluster.apply(CreateToken(token, ORIGIN))
     await post(opened, "/v1/invitations")

@@ -5,11 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from support.fakes.log import MemoryLog
 from wgmap.daemon.metrics.histogram import Histogram
 from wgmap_cluster.admin.api.history import MAX_SAMPLES, History
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.log.interface import LogStatus
+from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.messages import CountersView, ReplicaStatus, no_counters
+from wgmap_cluster.stream.proposer import ClusterTime
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +37,7 @@ class Counting:
 
 def test_peer_notifications_are_those_since_the_last_sample() -> None:
     counting = Counting()
-    history = History(counting)
+    history = History(counting, ClusterTime(MemoryLog(Machine())))
     for seconds in (0.004, 0.015, 0.016, 0.04):
         counting.took.observe(seconds)
     counting.values["peer_notification.timed_out"] = 3
@@ -51,7 +54,7 @@ def test_peer_notifications_are_those_since_the_last_sample() -> None:
 
 def test_a_responder_that_was_restarted_counts_from_nothing() -> None:
     counting = Counting()
-    history = History(counting)
+    history = History(counting, ClusterTime(MemoryLog(Machine())))
     counting.values = {"lookup.received": 1000}
     history.take_sample()
     counting.values = {"lookup.received": 10}
@@ -62,7 +65,7 @@ def test_a_responder_that_was_restarted_counts_from_nothing() -> None:
 def test_a_responder_is_not_counted_again_with_each_replica() -> None:
     """A new replica knows nothing about the responder until its first report, a second later."""
     replica = Replica(Path("none"))
-    history = History(replica.counters)
+    history = History(replica.counters, ClusterTime(MemoryLog(Machine())))
     reports: list[list[dict[str, int]]]
     reports = [[{"lookup.received": 1000}], [], [{}], [{"lookup.received": 1010}]]
     for reported in reports:

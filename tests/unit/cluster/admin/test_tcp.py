@@ -22,7 +22,7 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin import ports, tokens
+from wgmap_cluster.admin import ports
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http import server, ui_files
 from wgmap_cluster.admin.http.auth import FAILURES, REQUESTS
@@ -30,6 +30,7 @@ from wgmap_cluster.admin.http.connections import Connections
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.config import AdminSection
 from wgmap_cluster.state.commands import RevokeToken
+from wgmap_cluster.stream.proposer import ClusterTime
 
 A1 = {
     "name": "a1",
@@ -112,7 +113,7 @@ async def test_an_expired_token_is_refused_and_its_stream_ends(
     ):
         assert stream.status == 200
         expiry = datetime.fromisoformat(created["expires"]).timestamp()
-        monkeypatch.setattr(tokens, "_unix_time", lambda: expiry)
+        monkeypatch.setattr(ClusterTime, "unix_time", lambda _: expiry)
         with pytest.raises(aiohttp.ClientPayloadError):
             await asyncio.wait_for(stream.read(), TIMEOUT_S)
     status, problem = await opened.ask("GET", "/v1/peers", created["token"])
