@@ -14,6 +14,7 @@ from datetime import UTC, datetime, timedelta
 
 import tomli_w
 
+from support.builders import tls
 from support.lab import Lab
 from support.processes.ansible import REPOSITORY
 from support.processes.monitoring import VARIABLES
@@ -23,6 +24,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.faults import disks, processes, releases, wallclock
 from wgmap_chaos.lab import environment, removal, shell, topology
 from wgmap_cluster.cli.client import Client
+from wgmap_cluster.supervisor.supervisor import reload
 
 TIMEOUT_S = 120.0
 # Sends 1,000 datagrams of 1,000 bytes per second to the addresses of a prefix, in turn.
@@ -206,6 +208,17 @@ def low_pool(lab: Lab) -> Iterator[None]:
     lab.wgmap("peer", "add", "last", "--instance=8", "--prefix=10.66.8.1", f"--control-key={key}")
     yield
     lab.wgmap("instance", "set", "8", "--pool", "10.66.8.0/30", "--pool", "10.66.9.0/24")
+
+
+@contextmanager
+def old_api_certificate(lab: Lab) -> Iterator[None]:
+    """Open the API of ms3 with a certificate that expires in an hour, and then renew that."""
+    files = tls.make(lab.directory)
+    config = lab.file.server("ms3").config
+    config.write_text(config.read_text() + files.admin_section(8443))
+    reload(config)
+    yield
+    tls.make(lab.directory, hours=365 * 24)
 
 
 @contextmanager

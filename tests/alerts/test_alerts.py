@@ -72,6 +72,7 @@ CASES = {
         lambda lab: faults.sending(lab, "a3", "10.66.4.1/32"), {"WgmapRelayBusy": "ms"}, {}
     ),
     "pool low": Case(faults.low_pool, {"WgmapPoolAlmostEmpty": "instance 8"}, {}),
+    "certificate old": Case(faults.old_api_certificate, {"WgmapCertificateExpiring": "ms3"}, {}),
     "group unheld": Case(
         faults.unheld_group,
         {"WgmapGroupUnheld": "instance 0"},

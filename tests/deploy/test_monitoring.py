@@ -61,6 +61,9 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
     "WgmapEtcdMemberSilent": {S + "etcd_members_silent": ("1", "0")},
     "WgmapEtcdSlow": slow(S + "etcd_transaction", 0.1, 900),
     "WgmapEtcdCertificateExpiring": {EXPIRY: (str(14 * DAY_S), str(15 * DAY_S))},
+    "WgmapCertificateExpiring": {
+        S + "certificate_expiry_timestamp_seconds": (str(14 * DAY_S), str(15 * DAY_S))
+    },
     "WgmapNeedsUpgrade": {
         S + 'build_info{instance="ms1", version="1"}': ("1", "_"),
         S + 'build_info{instance="ms2", version="2"}': ("1", "1"),

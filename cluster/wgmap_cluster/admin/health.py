@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from ipaddress import ip_address
 from typing import NamedTuple, NoReturn
 
@@ -10,6 +11,7 @@ from typing_extensions import TypedDict
 
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
+from wgmap_cluster import certificates
 from wgmap_cluster.log.interface import Cause, Problem, Refusal
 from wgmap_cluster.log.raft.settings import MIB, Settings
 from wgmap_cluster.state.rows import Peer
@@ -67,6 +69,7 @@ class ClusterFacts(NamedTuple):
     log_problems: Sequence[Problem] = ()
     port_problems: Sequence[Problem] = ()
     group_problems: Sequence[Problem] = ()
+    unix_time: float = 0.0  # of the cluster
 
 
 class HealthMonitor:
@@ -120,6 +123,21 @@ def disk_problem(name: str, free_bytes: int | None) -> Problem | None:
         return None
     level = f"almost full ({free_bytes // MIB} MiB free)" if free_bytes >= MIB else "full"
     return Problem(f"the disk of {name} is {level}", f"free disk space on {name}")
+
+
+def certificate_problems(cluster: ClusterFacts, within_s: float = 0.0) -> Iterator[Problem]:
+    """Describe the listeners' certificates that are invalid now, or will be in ``within_s``."""
+    for name, note in cluster.notes.items():
+        for setting, expiry in note.certificates.items() if note else ():
+            subject = f"{setting} of {name}"
+            if expiry == certificates.UNUSABLE:
+                fix = f"check that {subject} fits its key, and that the server's user can read both"
+                yield Problem(f"{subject} cannot be loaded", fix)
+            elif expiry <= cluster.unix_time + within_s:
+                verb = "expired" if expiry <= cluster.unix_time else "expires"
+                date = f"{datetime.fromtimestamp(expiry, UTC):%Y-%m-%d at %H:%M} UTC"
+                fix = f"renew the files of {subject} and its key; no reload is needed"
+                yield Problem(f"{subject} {verb} on {date}", fix)
 
 
 def unheld_problem(state: State, group: Peer) -> Problem:
@@ -190,6 +208,7 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
         description = "a backup is being restored, so agents cannot register"
         yield Problem(description, "wait; if wgmap restore was interrupted, run it again")
     yield from cluster.port_problems
+    yield from certificate_problems(cluster)
     yield from cluster.group_problems
     current_notes = {name: note for name, note in notes.items() if name not in unreachable}
     yield from _clock_problems(current_notes)

@@ -280,6 +280,12 @@ def families(
         replica.note().reachable_agents if last_status else None,
     )
     yield gauge(
+        f"{PREFIX}_certificate_expiry_timestamp_seconds",
+        "Unix time at which a listener's certificate expires; 0 if it cannot be loaded.",
+        replica.note().certificates if last_status else {},
+        "setting",
+    )
+    yield gauge(
         f"{PREFIX}_responders",
         "Responders that are up to date.",
         last_status.responding if last_status else 0,

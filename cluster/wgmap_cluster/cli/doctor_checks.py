@@ -24,7 +24,7 @@ from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import unix
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg import keyfile
-from wgmap_cluster import membership_file
+from wgmap_cluster import certificates, membership_file
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.config import EtcdSection, ServerConfig
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
 EARLIEST_VALID_TIME = datetime(2026, 1, 1, tzinfo=UTC)  # before this program was written
 STA_UNSYNC = 0x40  # linux/timex.h
-CERTIFICATE_WARNING = timedelta(days=14)  # before it expires
 
 
 def check_host() -> Iterator[Finding]:
@@ -124,8 +123,8 @@ def check_server(config_path: Path) -> Iterator[Finding]:
         yield _check_etcd_settings(config.etcd)
     port = control.insecure_listen.port if control.insecure_listen else LISP_PORT
     yield _check_map_service(network, port)
-    if config.admin.certificate is not None:
-        yield _check_certificate(config.admin.certificate)
+    for path in filter(None, (config.admin.certificate, control.tls_certificate)):
+        yield _check_certificate(path)
 
 
 def _check_state_dir(path: Path) -> Finding:
@@ -255,12 +254,12 @@ def _check_certificate(path: Path) -> Finding:
     try:
         expiry = x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc
     except (OSError, ValueError) as error:
-        return failed("certificate", f"{path}: {error}", "see admin.certificate")
+        return failed("certificate", f"{path}: {error}", "put a certificate in PEM format there")
     detail = f"{path}, until {expiry:%Y-%m-%d}"
-    advice = "renew it, then wgmap-server reload"
+    advice = "renew it; no reload is needed"
     if expiry < datetime.now(UTC):
         return failed("certificate", detail, advice)
-    if expiry < datetime.now(UTC) + CERTIFICATE_WARNING:
+    if expiry < datetime.now(UTC) + timedelta(seconds=certificates.WARNING_S):
         return warned("certificate", detail, advice)
     return passed("certificate", detail)
 

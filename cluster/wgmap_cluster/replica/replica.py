@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.protocol.cluster_key import ClusterKey
+from wgmap_cluster.certificates import read_expiries
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
@@ -39,6 +40,7 @@ from wgmap_cluster.stream.proposer import (
 PUBLISH_S = 0.1
 ADDRESSES_INTERVAL_S = 1.0
 KEY_CHECK_S = 0.2
+CERTIFICATES_S = 0.5
 RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
 RENEWALS = 8  # per lease duration
 # Counting the reachable agents dumps the interface, which takes longer with more peers. So the
@@ -84,6 +86,7 @@ class Replica:
         log.on_asked(self.publisher.answer_query)
         self._reachable: int | None = None
         self._hears_hosts = control is None  # Without tunnels there are no keepalives to miss.
+        self._certificates: dict[str, int] = {}
         self._relay: dict[str, int] = {}
         self._caught_up = asyncio.Event()
 
@@ -105,6 +108,7 @@ class Replica:
                 for responder in self.publisher.responders
             ),
             hears_hosts=self._hears_hosts and self.publisher.count_responding() > 0,
+            certificates=self._certificates,
         )
 
     def status(self) -> ReplicaStatus:
@@ -141,6 +145,7 @@ class Replica:
             self._publish_status,
             self._count_reachable,
             self._count_relayed,
+            self._read_certificates,
             self._keep_tunnels,
             self._keep_clock,
             self._keep_addresses,
@@ -208,6 +213,12 @@ class Replica:
             with suppress(FirewallError):  # The supervisor logs this, and repairs the rules.
                 self._relay = (await read_relay_counters())._asdict()
             await asyncio.sleep(RELAY_S)
+
+    async def _read_certificates(self) -> None:
+        """Keep the expiries in the note current, so that every server's status can warn."""
+        while expiries := await asyncio.to_thread(read_expiries, self._config):
+            self._certificates = expiries
+            await asyncio.sleep(CERTIFICATES_S)
 
     async def _keep_tunnels(self) -> None:
         """Keep the control tunnels in line with the state, once this server has caught up.

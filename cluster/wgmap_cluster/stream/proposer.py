@@ -63,6 +63,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     newcomers: tuple[str, ...] = ()  # servers without a vote to which it has a tunnel
     evicts_subscriptions: bool = False  # whether its responder has lately had no room for them
     hears_hosts: bool = False  # whether any host lately reaches it, and its responder runs
+    certificates: dict[str, int] = {}  # ``certificates.read_expiries``
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""

@@ -1,7 +1,7 @@
 """The commands ``wgmap-server run`` and ``wgmap-server reload``.
 
 ``run`` opens the sockets and supervises the child processes. ``reload`` sends SIGHUP to a
-running supervisor, which restarts its children if their files have changed, and writes the result
+running supervisor, which restarts its children if their file has changed, and writes the result
 to the state directory.
 """
 
@@ -25,6 +25,7 @@ from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ConfigError, WgmapError, first_error
 from wgmap.net.iproute import Network
 from wgmap_cluster import state_dir
+from wgmap_cluster.certificates import Certificate
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.firewall import Firewall
 from wgmap_cluster.interfaces.setup import TunnelSpec, control_tunnel, mesh_tunnel
@@ -44,6 +45,7 @@ RELOAD_RESULT_FILE = "reload.txt"  # in the state directory; an error message, o
 RELOADED = "reloaded"
 UNCHANGED = "unchanged"
 RELOAD_TIMEOUT_S = 60.0
+CERTIFICATE_CHECK_S = 1.0
 SETTINGS_THAT_NEED_RESTART = (
     "server.name",
     "server.state_dir",
@@ -113,7 +115,7 @@ class Supervisor:
         """
         self._path = path
         self._config = config
-        self._digests = _file_digests(path, config)  # of the files that the children have read
+        self._digest = _file_digest(path)  # of the file that the children have read
         self._state_dir = config.server.state_dir
         arguments = ["--config", str(path)]
         descriptors = [sock.fileno() for sock in sockets]
@@ -143,6 +145,7 @@ class Supervisor:
                 tasks.create_task(self._report_ready())
                 tasks.create_task(self._feed_systemd_watchdog())
                 tasks.create_task(self._reload_on_signal())
+                tasks.create_task(self._follow_tls_certificate())
                 for coroutine in background:
                     tasks.create_task(coroutine)
         finally:
@@ -170,6 +173,20 @@ class Supervisor:
         finally:
             systemd.notify("STOPPING=1")
 
+    async def _follow_tls_certificate(self) -> None:
+        """Restart the TLS listener for a renewed certificate, which its sandbox hides from it."""
+        control = self._config.control
+        if self._tls is None or control.tls_certificate is None:
+            return
+        files = Certificate(control.tls_certificate, lambda: certificate.make_context(control))
+        served = files.context()
+        while True:
+            await asyncio.sleep(CERTIFICATE_CHECK_S)
+            if (newest := files.context()) is not served:
+                served = newest
+                _LOG.info("certificate renewed", path=control.tls_certificate)
+                await self._tls.restart()
+
     async def _reload_on_signal(self) -> None:
         requested = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, requested.set)
@@ -193,37 +210,32 @@ class Supervisor:
         the replica restarts. An invalid configuration changes nothing.
         """
         try:
-            digests = _file_digests(self._path, check_reload(self._path, self._config))
-            if digests == self._digests:
+            check_reload(self._path, self._config)
+            digest = _file_digest(self._path)
+            if digest == self._digest:
                 _LOG.info("nothing to reload")
                 return UNCHANGED
-            self._digests = []  # After a timeout, the children may have read different files.
+            self._digest = b""  # After a timeout, the children may have read different files.
             async with asyncio.timeout(RELOAD_TIMEOUT_S):
                 await self._responder.restart()
                 await self._replica.stop()
                 # The admin process is ready only once it has the new replica's state.
                 await self._admin.restart()
-                # A restart interrupts relayed traffic, and only a certificate can have changed.
-                if self._tls and self._config.control.tls_certificate:
-                    await self._tls.restart()
         except (WgmapError, TimeoutError) as error:
             failure = str(error) or "the new processes are not ready in time: see the server's log"
             _LOG.error("reload failed", reason=failure)
             return failure
-        self._digests = digests
+        self._digest = digest
         _LOG.info("reloaded")
         return RELOADED
 
 
-def _file_digests(path: Path, config: ServerConfig) -> list[bytes]:
-    """Hash the files that the children read only at their start. Unreadable files are left out."""
-    digests = []
-    admin_files = config.admin.certificate, config.admin.key
-    tls_files = config.control.tls_certificate, config.control.tls_key
-    for file in filter(None, (path, *admin_files, *tls_files)):
-        with contextlib.suppress(OSError):  # The child that needs the file reports this.
-            digests.append(hashlib.sha256(file.read_bytes()).digest())
-    return digests
+def _file_digest(path: Path) -> bytes:
+    """Hash the configuration file. Raises ConfigError."""
+    try:
+        return hashlib.sha256(path.read_bytes()).digest()
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from error
 
 
 def check_reload(path: Path, running: ServerConfig) -> ServerConfig:
@@ -251,7 +263,7 @@ def check_reload(path: Path, running: ServerConfig) -> ServerConfig:
 def reload(path: Path) -> bool:
     """Make the running server reload the configuration at ``path``, and wait for the result.
 
-    Returns False if the file, the certificate and its key are unchanged, so nothing was restarted.
+    Returns False if the file is unchanged, so nothing was restarted.
     Raises ConfigError if the configuration is invalid or requires a restart, and WgmapError if no
     server runs or the reload times out.
     """

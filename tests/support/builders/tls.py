@@ -1,4 +1,4 @@
-"""A self-signed certificate for loopback, valid for one hour."""
+"""A self-signed certificate for loopback, by default valid for one hour."""
 
 import datetime
 import ipaddress
@@ -18,12 +18,17 @@ class Files(NamedTuple):
     certificate: Path
     key: Path
 
+    def admin_section(self, port: int) -> str:
+        """Return the part of a server's file that opens the API on loopback."""
+        paths = f'certificate = "{self.certificate}"\nkey = "{self.key}"\n'
+        return f'\n[admin]\nlisten = "127.0.0.1:{port}"\n{paths}'
+
     def trusting(self) -> ssl.SSLContext:
         """Return a client context that trusts only this certificate."""
         return ssl.create_default_context(cafile=str(self.certificate))
 
 
-def make(folder: Path, *addresses: str) -> Files:
+def make(folder: Path, *addresses: str, hours: int = 1) -> Files:
     """Write a certificate for localhost, 127.0.0.1 and these addresses, and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "wgmap test")])
@@ -39,7 +44,7 @@ def make(folder: Path, *addresses: str) -> Files:
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(begin)
-        .not_valid_after(begin + datetime.timedelta(hours=1))
+        .not_valid_after(begin + datetime.timedelta(hours=hours))
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)

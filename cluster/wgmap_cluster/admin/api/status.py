@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from typing_extensions import TypedDict
 
+from wgmap_cluster import certificates
 from wgmap_cluster.admin.api.fleet import FleetSummary, WarningView
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.health import (
@@ -13,6 +14,7 @@ from wgmap_cluster.admin.health import (
     HealthView,
     ProblemView,
     ServerView,
+    certificate_problems,
     summarize,
 )
 from wgmap_cluster.admin.ports import Port
@@ -21,7 +23,7 @@ from wgmap_cluster.log.voters import OperatorsVoters, voter_names
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.messages import CountersView
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.proposer import ClusterTime, ServerNote
 
 
 class StatusView(TypedDict):
@@ -34,7 +36,7 @@ class StatusView(TypedDict):
     term: int | None  # Raft's; null on etcd
     cluster_id: str | None
     servers: list[ServerView]
-    warnings: list[WarningView]  # They do not affect the health, because a tenant can cause them.
+    warnings: list[WarningView]  # What is yet to fail, or is a tenant's, leaves the health alone.
     peers: int
     online: int
     devices: int
@@ -70,6 +72,7 @@ class Status:
         self._name = server_name
         self._machine = machine
         self._log = log
+        self._time = ClusterTime(log)
         self._voters = voters
         self._note = note
         self._counters = counters
@@ -98,6 +101,9 @@ class Status:
         state = self._machine.state
         counts = state.counts()
         fleet = self._fleet.summarize()
+        expiring = certificate_problems(facts, certificates.WARNING_S)
+        warnings = [WarningView(instance=0, what=what, fix=fix) for what, fix in expiring]
+        warnings += fleet["warnings"]
         reported = {problem["what"] for problem in problems}
         return {
             "health": summarize(facts, problems),
@@ -107,7 +113,7 @@ class Status:
             "term": log_status.term if self._voters else None,
             "cluster_id": state.cluster.id.hex() or None,
             "servers": facts.servers,
-            "warnings": [row for row in fleet["warnings"] if row["what"] not in reported],
+            "warnings": [row for row in warnings if row["what"] not in reported],
             "peers": counts.peers,
             "online": fleet["online"],
             "devices": fleet["devices"],
@@ -167,6 +173,7 @@ class Status:
             log_problems=log_status.problems,
             port_problems=[port.problem for port in self._ports if port.problem],
             group_problems=self._fleet.group_problems(),
+            unix_time=self._time.unix_time(),
         )
 
     def _server_view(self, name: str, note: ServerNote | None, log_status: LogStatus) -> ServerView:

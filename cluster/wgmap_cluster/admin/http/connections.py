@@ -26,6 +26,7 @@ from wgmap.daemon.log import Log
 from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.certificates import Certificate
 from wgmap_cluster.rate_limit import ProcessorBudget, source_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
@@ -125,7 +126,7 @@ class Connections:
         self._full_collections = ProcessorBudget(*FULL_COLLECTIONS)
 
     async def serve(
-        self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: SSLContext
+        self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: Certificate
     ) -> NoReturn:
         """Accept connections until cancelled; ``factory`` makes the HTTP protocol of each."""
         loop = asyncio.get_running_loop()
@@ -147,7 +148,7 @@ class Connections:
                 # sock_accept does not yield while clients wait, so a flood would stop the loop.
                 await asyncio.sleep(0)
 
-    async def _start_handshakes(self, tasks: asyncio.TaskGroup, tls: SSLContext) -> NoReturn:
+    async def _start_handshakes(self, tasks: asyncio.TaskGroup, tls: Certificate) -> NoReturn:
         """Start the handshakes of waiting connections, at most one in each turn of the loop."""
         while True:
             await self._has_waiting.wait()
@@ -159,7 +160,7 @@ class Connections:
                 connection = self._open[protocol]
                 connection.is_waiting = False
                 metered = _MeteredProtocol(protocol, connection, self._meter)
-                tasks.create_task(_start_tls(connection.client, metered, tls))
+                tasks.create_task(_start_tls(connection.client, metered, tls.context()))
                 await asyncio.sleep(0)
             else:
                 await asyncio.sleep(self._handshakes.interval_s)

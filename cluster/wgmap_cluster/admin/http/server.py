@@ -8,7 +8,6 @@ import logging
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from pathlib import Path
-from ssl import SSLContext
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
@@ -28,6 +27,7 @@ from wgmap_cluster.admin.http.connections import Connections
 from wgmap_cluster.admin.http.routing import CALLER, REFUSALS, SERVER, TIME, make_handler, problems
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
+from wgmap_cluster.certificates import Certificate
 from wgmap_cluster.config import AdminSection
 from wgmap_cluster.stream.proposer import ClusterTime
 
@@ -58,9 +58,9 @@ class AdminServer:
         self._api = api
         self._routes = api.routes()
         self._path = path
-        self._tcp: tuple[SSLContext, Port] | None = None
-        if tcp is not None and tcp.listen is not None:
-            self._tcp = tcp.tls(), Port("admin.listen", tcp.listen)
+        self._tcp: tuple[Certificate, Port] | None = None
+        if tcp is not None and tcp.listen is not None and tcp.certificate is not None:
+            self._tcp = Certificate(tcp.certificate, tcp.tls), Port("admin.listen", tcp.listen)
         self._cleanup = AsyncExitStack()  # stops everything in the reverse order of starting
 
     async def start(self) -> None:
@@ -89,7 +89,7 @@ class AdminServer:
         """Stop, and wait up to SHUTDOWN_S for each listener's running requests. Idempotent."""
         await self._cleanup.aclose()
 
-    async def _open_tcp(self, cleanup: AsyncExitStack, context: SSLContext, port: Port) -> None:
+    async def _open_tcp(self, cleanup: AsyncExitStack, tls: Certificate, port: Port) -> None:
         cleanup.callback(port.close)
         self._api.status.watch(port)
         connections = Connections(self._api.machine, self._api.meter, self._api.time)
@@ -108,7 +108,7 @@ class AdminServer:
             listener = await port.listen()
             _LOG.info("admin API over TLS", listen=port.endpoint)
             assert runner.server is not None, "it is set up"
-            await connections.serve(listener, runner.server, context)
+            await connections.serve(listener, runner.server, tls)
 
         cleanup.callback(asyncio.create_task(serve()).cancel)
         await asyncio.sleep(0)  # A port that is free listens before the server reports ready.

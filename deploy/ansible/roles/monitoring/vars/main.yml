@@ -105,6 +105,12 @@ monitoring_rules:
     severity: warning
     summary: The certificate of <instance> for etcd expires within 14 days.
     impact: Once it has expired, the server cannot connect to etcd.
+  WgmapCertificateExpiring:
+    expr: min by (instance) (wgmap_server_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
+    for: 1m
+    severity: warning
+    summary: A certificate of <instance> expires within 14 days, or cannot be loaded.
+    impact: Once it has expired, clients refuse the server's API, or firewalls its TLS port.
   WgmapNeedsUpgrade:
     expr: count(count by (version) (wgmap_server_build_info)) > 1
     for: 1h
