@@ -198,7 +198,8 @@ API = """\
 HTTP with JSON, on the admin socket or [over TLS](../servers.md#open-the-api-to-other-machines)
 with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9457.
 
-- **Paging.** The header `Total-Count` gives the number of results, and `Link` the next page.
+- **Paging.** The header `Total-Count` gives the number of results, and `Link` the next page,
+  relative to the URL of the request.
 - **Conditional changes.** Send a peer's or instance's `ETag` as `If-Match`. If it has changed
   since, the status is 412.
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client that falls behind is dropped.

@@ -51,7 +51,7 @@ install_wgmap() { # LOCK
     cp pyproject.toml .venv/pyproject.toml
 }
 
-# Installing a resolver or a firewall would start it on this machine, so these are only unpacked.
+# Installing a resolver, a proxy or a firewall would start it on this machine, so these are only unpacked.
 unpack() { # DIRECTORY PACKAGE...
     [[ -d $1 ]] && return 0
     echo "unpacking: ${*:2}"
@@ -92,6 +92,7 @@ for profile in "$@"; do
     browser)
         # Ubuntu's Chromium is a snap. There the tests of the web UI are skipped, and say so.
         if grep -qx ID=debian /etc/os-release; then apt_install chromium chromium-driver; fi
+        unpack .venv/nginx nginx
         ;;
     resolved)
         apt_install dbus-daemon libsystemd-shared

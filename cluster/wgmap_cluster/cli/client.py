@@ -37,6 +37,9 @@ _ERRORS_BY_STATUS: dict[int, type[WgmapError]] = {
     ChangedError.http_status: ChangedError,
     UnavailableError.http_status: UnavailableError,
     HTTPStatus.REQUEST_ENTITY_TOO_LARGE: ConfigError,
+    # A reverse proxy answers with these for a server that is down.
+    HTTPStatus.BAD_GATEWAY: UnavailableError,
+    HTTPStatus.GATEWAY_TIMEOUT: UnavailableError,
 }
 Values: TypeAlias = Mapping[str, Any]
 Headers: TypeAlias = dict[str, str]
@@ -71,9 +74,11 @@ class UrlTarget(NamedTuple):
     host: str
     port: int
     tls: ssl.SSLContext
+    base: str = ""  # the path below which a reverse proxy serves it
 
     def __str__(self) -> str:
-        return f"https://{f'[{self.host}]' if ':' in self.host else self.host}:{self.port}"
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"https://{host}:{self.port}{self.base}"
 
     def connect(self, timeout_s: float) -> http.client.HTTPConnection:
         """Open a connection. Raises OSError."""
@@ -89,7 +94,7 @@ Target: TypeAlias = SocketTarget | UrlTarget
 
 
 def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
-    """Parse ``https://HOST[:PORT]``. ``ca`` replaces the system's CAs. Raises ConfigError."""
+    """Parse ``https://HOST[:PORT][/PATH]``, or raise ConfigError. ``ca`` replaces other CAs."""
     try:
         tls = ssl.create_default_context(cafile=ca)
     except OSError as error:
@@ -101,10 +106,11 @@ def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
             parts = urlsplit(url)
             port = parts.port or http.client.HTTPS_PORT
         except ValueError as error:
-            raise ConfigError(f"--server {url}: must be https://HOST:PORT") from error
-        if parts.scheme != "https" or not parts.hostname or parts.path not in ("", "/"):
-            raise ConfigError(f"--server {url}: must be https://HOST:PORT")
-        targets.append(UrlTarget(parts.hostname, port, tls))
+            raise ConfigError(f"--server {url}: must be https://HOST:PORT[/PATH]") from error
+        if parts.scheme != "https" or not parts.hostname or parts.query:
+            raise ConfigError(f"--server {url}: must be https://HOST:PORT[/PATH]")
+        base = quote(parts.path.rstrip("/"), safe="/%")
+        targets.append(UrlTarget(parts.hostname, port, tls, base))
     return targets
 
 
@@ -174,7 +180,7 @@ class Client:
             has_yielded = False
             try:
                 with _exchange(self.targets[0], timeout_s, method, path, body, headers) as response:
-                    if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
+                    if _ERRORS_BY_STATUS.get(response.status) is UnavailableError:
                         _read_json(response)  # raises the error
                     has_yielded = True
                     yield response
@@ -201,6 +207,8 @@ def _exchange(
     target: Target, timeout_s: float, method: str, path: str, body: Body, headers: Headers
 ) -> Iterator[http.client.HTTPResponse]:
     """Send a request to one server, and wait if the token is over its rate limit there."""
+    if isinstance(target, UrlTarget):
+        path = target.base + path
     try:
         connection = target.connect(timeout_s)
     except OSError as error:
@@ -285,6 +293,9 @@ def _read_json(response: http.client.HTTPResponse) -> Any:
     try:
         body = json.loads(response.read(MAX_RESPONSE_BYTES))
     except ValueError as error:
+        if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            advice = "raise its limit (client_max_body_size in nginx), or run this on a server"
+            raise ConfigError(f"the request is too large for a reverse proxy; {advice}") from error
         raise UnavailableError(f"the server answered {response.status} without JSON") from error
     if response.status < HTTPStatus.BAD_REQUEST:
         return body

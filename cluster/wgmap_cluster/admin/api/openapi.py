@@ -67,7 +67,7 @@ def document(routes: Iterable[Route]) -> Json:
             "summary": "Operate a wgmap cluster through any of its servers.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
-        "servers": [{"url": "/"}],
+        "servers": [{"url": ".."}],  # relative to this document, wherever a proxy serves it
         "security": [{"token": []}],
         "paths": paths,
         "components": {

@@ -148,7 +148,8 @@ def _caller_name(request: web.Request) -> str:
 
 
 def _parse_if_match(header: str) -> int | None:
-    number = header.strip().strip('"')
+    # A proxy that compresses a response marks its ETag as weak.
+    number = header.strip().removeprefix("W/").strip('"')
     if number == "*":
         return None
     if not (number.isascii() and number.isdigit() and len(number) <= MAX_ETAG_DIGITS):
@@ -206,6 +207,7 @@ async def _stream_response(
     """Send pieces as fast as the client reads, and yield to the event loop between them."""
     response = web.StreamResponse(headers=headers)
     response.content_type = media
+    response.headers["X-Accel-Buffering"] = "no"  # Otherwise nginx holds events back.
     async with aclosing(pieces):
         # The headers wait for the first piece, so that an early error still gets its status.
         piece = await anext(pieces, None)
@@ -233,7 +235,8 @@ def _page_headers(request: web.Request, page: Page[Any]) -> dict[str, str]:
     if page.after is not None:
         query = [(name, value) for name, value in request.query.items() if name != "after"]
         query.append(("after", page.after))
-        headers["Link"] = f'<{request.path}?{urlencode(query)}>; rel="next"'
+        # The link is relative, because a reverse proxy may serve the API below any path.
+        headers["Link"] = f'<{request.rel_url.raw_name}?{urlencode(query)}>; rel="next"'
     return headers
 
 

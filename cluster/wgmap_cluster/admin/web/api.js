@@ -28,7 +28,7 @@ export function hasCode() {
 export async function exchangeCode() {
   const headers = { Authorization: `Bearer ${location.hash.slice(CODE.length)}` };
   history.replaceState(null, "", location.pathname);
-  const response = await fetch("/session", { method: "POST", headers }).catch(() => null);
+  const response = await fetch("./session", { method: "POST", headers }).catch(() => null);
   if (response?.ok) keep((await response.json()).token);
 }
 
@@ -39,7 +39,8 @@ async function ask(path, options = {}) {
   if (token) headers.Authorization = `Bearer ${token.replace(/[^!-~]/g, "?")}`;
   let response;
   try {
-    response = await fetch(path, { ...options, headers, cache: "no-store" });
+    // The URL is relative, because a reverse proxy may serve the page below any path.
+    response = await fetch(`.${path}`, { ...options, headers, cache: "no-store" });
   } catch (error) {
     if (error.name === "AbortError") throw error;
     throw new Problem(0, "this server does not answer");
@@ -84,7 +85,7 @@ export async function page(path, options) {
   return {
     rows: await response.json(),
     total: Number(response.headers.get("Total-Count")),
-    next: link ? link[1] : null,
+    next: link ? path.split("?")[0] + new URL(link[1], response.url).search : null,
   };
 }
 

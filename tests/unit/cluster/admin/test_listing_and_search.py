@@ -5,6 +5,7 @@ import json
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin
 
 import aiohttp
 import pytest
@@ -45,7 +46,7 @@ async def get(cluster: Cluster, path: str) -> tuple[Any, aiohttp.ClientResponse]
 
 def next_of(response: aiohttp.ClientResponse) -> str:
     link = response.headers.get("Link", "")
-    return link.partition(">")[0].removeprefix("<")
+    return link and urljoin(response.url.path, link.partition(">")[0].removeprefix("<"))
 
 
 async def names(cluster: Cluster, query: str) -> list[str]:

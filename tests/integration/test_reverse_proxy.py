@@ -1,0 +1,109 @@
+"""The API, the command and the web UI below a path of a real nginx with its default settings."""
+
+import asyncio
+import socket
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import urljoin
+
+import pytest
+
+from support.builders.admin_cluster import wgmap
+from support.builders.state_machine import enrol
+from support.builders.tls_api import Opened, free_port, opening
+from support.processes.browser import browser, needs_browser
+from support.waiting import TIMEOUT_S, eventually
+from wgmap.errors import ConfigError
+from wgmap_cluster.cli.client import Client, url_targets
+
+NGINX = Path(sys.prefix, "nginx/usr/sbin/nginx")
+CONFIG = """
+daemon off; master_process off; pid nginx.pid; events {{}}
+http {{
+    access_log off; client_body_temp_path temp; proxy_temp_path temp;
+    fastcgi_temp_path temp; uwsgi_temp_path temp; scgi_temp_path temp;
+    server {{
+        listen 127.0.0.1:{port} ssl; ssl_certificate tls.crt; ssl_certificate_key tls.key;
+        location /wgmap/ {{ proxy_pass {url}/; }}
+        location /down/ {{ proxy_pass https://unix:/nonexistent:/; }}
+    }}
+}}
+"""
+SECOND_PAGE = """
+return import("./api.js").then(async (api) => {
+  api.keep(arguments[0]);
+  const first = await api.page("/v1/peers?limit=1");
+  return (await api.page(first.next)).rows[0].name;
+});
+"""
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not NGINX.exists(), reason="needs nginx: scripts/setup.sh browser"),
+]
+
+
+def listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.fixture
+async def proxy(tmp_path: Path) -> AsyncIterator[Opened]:
+    async with opening(tmp_path) as opened:
+        for number in (1, 2):
+            await opened.cluster.apply(enrol(f"a{number}", number, f"10.66.1.{number}/32"))
+        port = free_port()
+        (tmp_path / "nginx.conf").write_text(CONFIG.format(port=port, url=opened.url))
+        options = "-p", str(tmp_path), "-e", "stderr", "-c", "nginx.conf"
+        nginx = await asyncio.create_subprocess_exec(NGINX, *options)
+        try:
+            await eventually(lambda: listens(port))
+            yield replace(opened, url=f"https://127.0.0.1:{port}")
+        finally:
+            nginx.kill()
+            await nginx.wait()
+
+
+async def test_a_single_event_arrives(proxy: Opened) -> None:
+    async with (
+        asyncio.timeout(TIMEOUT_S),
+        proxy.session(proxy.tokens["read"]) as session,
+        session.get("/wgmap/v1/events?follow=1") as stream,
+    ):
+        await proxy.cluster.apply(enrol("late", 3, "10.66.1.3/32"))
+        assert (await stream.content.readuntil(b"late")).endswith(b"late")
+
+
+async def test_links_stay_below_the_path(proxy: Opened) -> None:
+    async with proxy.session(proxy.tokens["read"]) as session:
+        async with session.get("/wgmap/v1/peers?limit=1") as page:
+            assert str(page.links["next"]["url"]).startswith(f"{proxy.url}/wgmap/v1/peers?")
+        async with session.get("/wgmap/v1/openapi.json") as document:
+            [server] = (await document.json())["servers"]
+            assert urljoin(document.url.path, server["url"]) == "/wgmap/"
+
+
+async def test_the_command_passes_over_a_server_that_is_down(proxy: Opened, tmp_path: Path) -> None:
+    options = f"--server={proxy.url}/down,{proxy.url}/wgmap/", f"--ca={tmp_path}/tls.crt"
+    ended = await wgmap(None, *options, "peer", "list", WGMAP_TOKEN=proxy.tokens["read"])
+    assert "a2" in ended.out, ended.err
+
+
+async def test_the_proxys_limit_on_requests_is_named(proxy: Opened, tmp_path: Path) -> None:
+    client = Client(url_targets([f"{proxy.url}/wgmap"], tmp_path / "tls.crt"))
+    with pytest.raises(ConfigError, match="client_max_body_size"):
+        await asyncio.to_thread(client.change, "PUT", "/v1/policy", {"text": "#" * (1 << 20)})
+
+
+@needs_browser
+async def test_the_web_ui_starts_and_turns_pages(proxy: Opened) -> None:
+    def second_peer() -> object:
+        with browser(1280, 900, "--ignore-certificate-errors") as window:
+            window.open(f"{proxy.url}/wgmap/")
+            window.wait_for("#token")
+            return window.run(SECOND_PAGE, proxy.tokens["read"])
+
+    assert await asyncio.to_thread(second_peer) == "a2"
