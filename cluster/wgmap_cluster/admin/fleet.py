@@ -48,7 +48,7 @@ ONLINE = "online"
 OFFLINE = "offline"  # Only a host that is not revoked is either.
 DEVICES = "devices"  # those that are not revoked
 GATEWAY = "gateway"  # a group with a gateway key that is not revoked
-UNHELD = "unheld"  # an active group with members, of which none holds its prefixes
+UNHELD = "unheld"  # an active group whose prefixes no member holds
 # Groups and devices never register, so they are "active" in place of the first two.
 PeerState: TypeAlias = Literal["registered", "enrolled", "active", "suspended", "revoked"]
 _ListKey: TypeAlias = tuple[str, int | None]  # a facet, and an instance or None for the cluster
@@ -293,11 +293,7 @@ class Fleet:
             yield DEVICES
         if peer.spec.pools:
             yield GATEWAY
-        if (
-            state.is_active(peer)
-            and state.groups.members(peer.number)
-            and state.holder(peer) is None
-        ):
+        if peer.spec.as_group and state.is_active(peer) and state.holder(peer) is None:
             yield UNHELD
 
     def _count_used(self, peer: Peer) -> tuple[_PoolKey, int]:

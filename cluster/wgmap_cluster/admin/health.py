@@ -141,14 +141,32 @@ def certificate_problems(cluster: ClusterFacts, within_s: float = 0.0) -> Iterat
 
 
 def unheld_problem(state: State, group: Peer) -> Problem:
-    """Describe a group with members, of which none holds its prefixes."""
+    """Describe a group whose prefixes no member holds."""
     label = f" of instance {state.instance_label(group.instance)}" if group.instance else ""
-    numbers = state.groups.members(group.number)
-    members = " or ".join(sorted(state.peers[number].name for number in numbers))
+    members = " or ".join(_active_members(state, group))
+    if not members:
+        losers = "its devices get" if state.groups.devices(group.number) else "it gets"
+        return Problem(
+            f"the group {group.name}{label} has no active member, so {losers} no traffic",
+            f"add one (wgmap peer set HOST --group {group.name}), or resume one",
+        )
     fix = f"check wgmap-agent status on {members}"
     if group.spec.as_group and group.spec.as_group.address:
         fix += f", and that the address {ip_address(group.spec.as_group.address)} is there"
     return Problem(f"no member holds the group {group.name}{label}, so it gets no traffic", fix)
+
+
+def group_warnings(state: State, *numbers: int) -> list[str]:
+    """Warn of those among these groups that cannot work, for the response to a change."""
+    peers = filter(None, map(state.peers.get, dict.fromkeys(numbers)))
+    groups = (peer for peer in peers if peer.spec.as_group and state.is_active(peer))
+    empty = (group for group in groups if not _active_members(state, group))
+    return ["; ".join(unheld_problem(state, group)) for group in empty]
+
+
+def _active_members(state: State, group: Peer) -> list[str]:
+    members = (state.peers[number] for number in state.groups.members(group.number))
+    return sorted(member.name for member in members if member.is_active)
 
 
 def _unreachable(cluster: ClusterFacts) -> list[str]:

@@ -317,7 +317,7 @@ def _fleet_families(fleet: Fleet) -> Iterator[Metric]:
         yield gauge(f"{PREFIX}_{name}", text, fleet.count(facet))
     yield gauge(
         f"{PREFIX}_groups_unheld",
-        "Groups with members, of which none holds the prefixes. Absent for a tenant without any.",
+        "Groups whose prefixes no member holds. Absent for a tenant without any.",
         _unheld_groups(fleet),
         "instance_id",
     )

@@ -8,7 +8,7 @@ import functools
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -66,6 +66,7 @@ class Report(NamedTuple):
     text: str  # printed without --json
     exit_code: ExitCode = ExitCode.OK
     notice: str = ""  # printed on standard error in both cases
+    warnings: Sequence[str] = ()  # likewise
 
 
 def with_client(command: Callable[..., Report | None]) -> Callable[..., ExitCode]:
@@ -84,12 +85,19 @@ def with_client(command: Callable[..., Report | None]) -> Callable[..., ExitCode
                 raise ConfigError(_name_options(str(error))) from error
         if report is None:
             return ExitCode.OK
+        print_warnings(report.warnings)
         if report.notice:
             click.echo(f"wgmap: {report.notice}", err=True)
         print_result(report.value, report.text, indent=2)
         return report.exit_code
 
     return run_command
+
+
+def print_warnings(warnings: Sequence[str]) -> None:
+    """Print a server's warnings about a change that it has accepted, on standard error."""
+    for warning in warnings:
+        click.echo(f"wgmap: warning: {warning}", err=True)
 
 
 def _make_client(progress: Progress) -> Client:
@@ -138,10 +146,11 @@ def confirmed_report(result: Mapping[str, Any], participle: str) -> Report:
     confirmed = ", ".join(result["confirmed"]) or "none"
     duration_s = result["duration_s"]
     text = f"{result['name']} is {participle}; confirmed after {duration_s:.2f} s by: {confirmed}"
+    warnings = result.get("warnings", ())
     if not result["unconfirmed"]:
-        return Report(result, text)
+        return Report(result, text, warnings=warnings)
     notice = f"not yet confirmed by: {', '.join(result['unconfirmed'])}"
-    return Report(result, text, ExitCode.UNCONFIRMED, notice)
+    return Report(result, text, ExitCode.UNCONFIRMED, notice, warnings)
 
 
 def combine(*decorators: Decorator) -> Decorator:

@@ -21,6 +21,7 @@ from wgmap_cluster.cli.command import (
     confirm,
     given,
     instance_option,
+    print_warnings,
     with_client,
     yes_option,
 )
@@ -155,7 +156,9 @@ def list_devices(client: Client, limit: int | None, **filters: Any) -> Report:
 def show_device(client: Client, name: str, **query: Any) -> Report:
     """Print the file of a device again, without its private key."""
     view = _fetch_device(client, name, query)
-    return Report(view, view["config"].rstrip("\n"), notice=NO_PRIVATE_KEY)
+    return Report(
+        view, view["config"].rstrip("\n"), notice=NO_PRIVATE_KEY, warnings=view["warnings"]
+    )
 
 
 def _fetch_device(client: Client, name: str, query: dict[str, Any]) -> "DeviceView":
@@ -196,6 +199,7 @@ def _issue_file(
         view = enrol(str(public_key))
         client.progress.stop()
         click.echo(f"wgmap: {NO_PRIVATE_KEY}", err=True)
+        print_warnings(view["warnings"])
         print_result(view, view["config"].rstrip("\n"), indent=2)
         return
     if sys.stdout is None:
@@ -209,6 +213,7 @@ def _issue_file(
             section, _, rest = view["config"].partition("\n")
             config = f"{section}\nPrivateKey = {private_key.encode()}\n{rest}"
             client.progress.stop()
+            print_warnings(view["warnings"])
             print_result({**view, "config": config}, config.rstrip("\n"), indent=2)
         except UnavailableError as error:
             raise UnavailableError(f"{error}; {advice}") from error

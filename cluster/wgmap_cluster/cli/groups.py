@@ -109,7 +109,7 @@ def add_group(client: Client, **options: Any) -> Report:
     Hosts become its members with `wgmap peer set HOST --group NAME`.
     """
     view: ChangedGroupView = client.change("POST", "/v1/groups", given(options))
-    return Report(view, _format_group(view))
+    return Report(view, _format_group(view), warnings=view["warnings"])
 
 
 @group.command("set")
@@ -144,7 +144,7 @@ def set_group(
     view: ChangedGroupView = client.change(
         "PATCH", _path(current_name, instance), changes, revision
     )
-    return Report(view, _format_group(view))
+    return Report(view, _format_group(view), warnings=view["warnings"])
 
 
 @group.command("list")

@@ -231,7 +231,8 @@ def set_peer(
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
     result: SetView = client.change("PATCH", path, changes, revision)
-    return Report({**result["peer"], "changed": result["changed"]}, _format_peer(result["peer"]))
+    value = {**result["peer"], "changed": result["changed"]}
+    return Report(value, _format_peer(result["peer"]), warnings=result["warnings"])
 
 
 # `peer list` and `device list` take these:

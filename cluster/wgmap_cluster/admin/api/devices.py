@@ -17,6 +17,7 @@ from wgmap_cluster.admin.api.fields import InstanceRef, Prefixes, pack_prefixes
 from wgmap_cluster.admin.api.peers import Peers, PeerView, Tags, find_group
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import GATEWAY, Fleet
+from wgmap_cluster.admin.health import group_warnings
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import NewPeer, Origin, Reason
 from wgmap_cluster.state.machine import Machine
@@ -46,6 +47,7 @@ class DeviceView(PeerView):
 
     config: str  # its file for wg-quick. The line with the private key belongs after the first.
     file: device_config.FileView  # the values in ``config``
+    warnings: list[str]  # why the file cannot work
 
 
 class AddedDeviceView(DeviceView):
@@ -105,6 +107,7 @@ class Devices:
             **self._peers.view(device),
             "config": device_config.render(device, state, endpoint),
             "file": device_config.values(device, state, endpoint),
+            "warnings": group_warnings(state, device.spec.group),
         }
 
     async def _choose_group(self, name: str | None, instance: int) -> Peer:

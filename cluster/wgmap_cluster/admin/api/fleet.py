@@ -7,7 +7,7 @@ from typing_extensions import TypedDict
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import InstanceRef
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.fleet import DEVICES, OFFLINE, ONLINE, UNHELD, Fleet
+from wgmap_cluster.admin.fleet import DEVICES, OFFLINE, ONLINE, UNHELD, Fleet, group_facet
 from wgmap_cluster.admin.health import unheld_problem
 from wgmap_cluster.log.interface import Problem
 from wgmap_cluster.rate_limit import in_turns
@@ -57,10 +57,11 @@ class FleetSummary:
         return self.summarize(caller.select_instance(self._machine.state, instance))
 
     def group_problems(self) -> list[Problem]:
-        """Describe the groups that nobody holds. Tenants' groups are left to the warnings."""
+        """Describe the groups that nobody holds. Tenants' and empty ones are only warnings."""
         self._fleet.step(0)
         groups = self._fleet.first(UNHELD, 0, MAX_WARNINGS)
-        return [unheld_problem(self._machine.state, group) for group in groups]
+        used = (group for group in groups if self._fleet.count(group_facet(group.number)))
+        return [unheld_problem(self._machine.state, group) for group in used]
 
     def summarize(self, instance: int | None = None) -> FleetView:
         """Return the figures without waiting. Just after a start they may be incomplete."""

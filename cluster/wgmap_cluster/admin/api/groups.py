@@ -19,6 +19,7 @@ from wgmap_cluster.admin.api.fields import InstanceRef, format_key, format_prefi
 from wgmap_cluster.admin.api.peers import OwnPrefixes, Peers, Tags
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import Fleet, PeerState, peer_state
+from wgmap_cluster.admin.health import group_warnings
 from wgmap_cluster.state.commands import NewPeer, Origin, SetPeer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
@@ -92,6 +93,7 @@ class ChangedGroupView(GroupView):
     """The result of ``wgmap group add`` and ``wgmap group set``."""
 
     changed: bool  # false if the group already had these values
+    warnings: list[str]  # what was accepted, but cannot work
 
 
 class Groups:
@@ -139,7 +141,13 @@ class Groups:
         instance = caller.find_instance(self._machine.state, body.instance)
         new = NewPeer(body.name, instance, body.merge_into(PeerSpec()))
         changed = await self._peers.enrol(new, origin)
-        return {**await self.show_group(body.name, instance, caller), "changed": changed}
+        state = self._machine.state
+        warnings = group_warnings(state, caller.find_peer(state, body.name, instance).number)
+        return {
+            **await self.show_group(body.name, instance, caller),
+            "changed": changed,
+            "warnings": warnings,
+        }
 
     async def set_group(
         self,
@@ -159,8 +167,12 @@ class Groups:
             spec = body.merge_into(group.spec)
             return SetPeer(group.number, body.name or group.name, b"", spec, origin, group.revision)
 
-        new_name, home, changed = await self._peers.change(find, command, revision)
-        return {**await self.show_group(new_name, home, caller), "changed": changed}
+        new_name, home, changed, warnings = await self._peers.change(find, command, revision)
+        return {
+            **await self.show_group(new_name, home, caller),
+            "changed": changed,
+            "warnings": warnings,
+        }
 
     def _view(self, group: Peer) -> GroupView:
         state = self._machine.state

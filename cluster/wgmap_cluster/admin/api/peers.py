@@ -50,6 +50,7 @@ from wgmap_cluster.admin.fleet import (
     peer_state,
     tag_facet,
 )
+from wgmap_cluster.admin.health import group_warnings
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, NewPeer, Origin, Reason, SetPeer
@@ -355,6 +356,7 @@ class AddedView(TypedDict):
     peer: PeerView
     config: str  # the agent's configuration file, or a device's without its private key
     changed: bool  # false if the peer was already enrolled with these values
+    warnings: list[str]  # what was accepted, but cannot work
 
 
 class SetView(TypedDict):
@@ -362,6 +364,7 @@ class SetView(TypedDict):
 
     peer: PeerDetailView
     changed: bool  # false if the peer already had these values
+    warnings: list[str]  # what was accepted, but cannot work
 
 
 class ImportedView(TypedDict):
@@ -543,7 +546,12 @@ class Peers:
         state = self._machine.state
         peer = caller.find_peer(state, new.name, new.instance)
         render = device_config.render if peer.spec.is_device else agent_config.render
-        return {"peer": self.view(peer), "config": render(peer, state), "changed": changed}
+        return {
+            "peer": self.view(peer),
+            "config": render(peer, state),
+            "changed": changed,
+            "warnings": group_warnings(state, peer.spec.group),
+        }
 
     async def import_peers(
         self, body: Import, origin: Origin, caller: Caller = ROOT
@@ -574,12 +582,16 @@ class Peers:
         mappings.
         """
         body.check_rights(caller)
-        new_name, home, changed = await self.change(
+        new_name, home, changed, warnings = await self.change(
             lambda: caller.find_peer(self._machine.state, name, instance),
             lambda peer: body.command(self._machine.state, peer, origin),
             revision,
         )
-        return {"peer": self.show_peer(new_name, home, caller), "changed": changed}
+        return {
+            "peer": self.show_peer(new_name, home, caller),
+            "changed": changed,
+            "warnings": warnings,
+        }
 
     def _new_peer(self, enrolment: Enrolment, caller: Caller) -> NewPeer:
         enrolment.check_rights(caller)
@@ -600,11 +612,11 @@ class Peers:
 
     async def change(
         self, find: Callable[[], Peer], merge: Callable[[Peer], SetPeer], revision: int | None
-    ) -> tuple[str, int, bool]:
+    ) -> tuple[str, int, bool, list[str]]:
         """Read a peer and apply the merged command, again if another request came in between.
 
-        Returns the peer's new name and instance, and whether it has changed. Raises ChangedError
-        if ``revision`` is given, and is not the peer's.
+        Returns the peer's new name and instance, whether it has changed, and warnings. Raises
+        ChangedError if ``revision`` is given, and is not the peer's.
         """
         for _ in range(MAX_MERGE_ATTEMPTS):
             await catch_up(self._machine, self._log)
@@ -617,7 +629,8 @@ class Peers:
             except ChangedError:
                 continue  # Another request changed the peer after it was read here.
             home = peer.instance if command.move_to is None else command.move_to
-            return command.name, home, done.count > 0
+            groups = peer.number, peer.spec.group, command.spec.group
+            return command.name, home, done.count > 0, group_warnings(self._machine.state, *groups)
         raise UnavailableError(f"not done: other requests keep changing {find().name}; try again")
 
     def view(self, peer: Peer) -> PeerView:

@@ -16,8 +16,9 @@ from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import catch_up
 from wgmap_cluster.admin.api.fields import InstanceRef, Number, format_key, format_prefixes
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.health import group_warnings
 from wgmap_cluster.log.interface import OperatorsLog
-from wgmap_cluster.state.commands import DeletePeer, Origin, Revoke, SetSuspended
+from wgmap_cluster.state.commands import Command, DeletePeer, Origin, Revoke, SetSuspended
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Peer, Revocation, Role
 
@@ -48,6 +49,12 @@ class RevocationsView(TypedDict):
     revocations: list[RevocationView]
 
 
+class AccessView(ConfirmedView):
+    """The result of suspending, resuming, revoking or deleting a peer."""
+
+    warnings: list[str]  # what was accepted, but cannot work
+
+
 class Revocations:
     """The handlers that end a peer's access or restore it, and that of /v1/revocations."""
 
@@ -74,11 +81,11 @@ class Revocations:
         revision: int | None = None,
         instance: InstanceRef | None = None,
         caller: Caller = ROOT,
-    ) -> ConfirmedView:
+    ) -> AccessView:
         """Cut a peer off until it is resumed. It keeps its name, its addresses and its key."""
         peer = await self._find(caller, name, instance)
         command = SetSuspended(peer.name, peer.instance, True, origin, revision)
-        return await self._confirmations.execute(command, peer.name, for_agents=True)
+        return await self._execute(command, peer)
 
     async def resume_peer(
         self,
@@ -87,11 +94,11 @@ class Revocations:
         revision: int | None = None,
         instance: InstanceRef | None = None,
         caller: Caller = ROOT,
-    ) -> ConfirmedView:
+    ) -> AccessView:
         """Let a suspended peer take part again."""
         peer = await self._find(caller, name, instance)
         command = SetSuspended(peer.name, peer.instance, False, origin, revision)
-        return await self._confirmations.execute(command, peer.name, for_agents=True)
+        return await self._execute(command, peer)
 
     async def revoke_peer(
         self,
@@ -100,7 +107,7 @@ class Revocations:
         revision: int | None = None,
         instance: InstanceRef | None = None,
         caller: Caller = ROOT,
-    ) -> ConfirmedView:
+    ) -> AccessView:
         """Bar a peer's key permanently, and list the servers that have applied the revocation.
 
         The request ends when all servers have applied it, or after twice the staleness limit. By
@@ -108,7 +115,7 @@ class Revocations:
         """
         peer = await self._find(caller, name, instance)
         command = Revoke(peer.name, origin, revision, peer.instance)
-        return await self._confirmations.execute(command, peer.name, for_agents=True)
+        return await self._execute(command, peer)
 
     async def delete_peer(
         self,
@@ -117,11 +124,16 @@ class Revocations:
         revision: int | None = None,
         instance: InstanceRef | None = None,
         caller: Caller = ROOT,
-    ) -> ConfirmedView:
+    ) -> AccessView:
         """Cut a peer off, and free its name and addresses. A repetition gets the status 404."""
         peer = await self._find(caller, name, instance)
         command = DeletePeer(peer.name, peer.instance, origin, revision)
-        return await self._confirmations.execute(command, peer.name, for_agents=True)
+        return await self._execute(command, peer)
+
+    async def _execute(self, command: Command, peer: Peer) -> AccessView:
+        result = await self._confirmations.execute(command, peer.name, for_agents=True)
+        warnings = group_warnings(self._machine.state, peer.number, peer.spec.group)
+        return {**result, "warnings": warnings}
 
     async def _find(self, caller: Caller, name: str, instance: int | str | None) -> Peer:
         """Charge a tenant for a request, and return the peer that it names."""

@@ -154,7 +154,6 @@ async def test_a_group_that_nobody_holds_is_a_problem(cluster: Cluster) -> None:
         "no member holds the group access, so it gets no traffic; check wgmap-agent status on gw1,"
         " and that the address 192.0.2.100 is there"
     ]
-    assert await problems() == []
     await run(cluster, "peer set gw1 --group access")
     assert await problems() == unheld
     await hold(cluster)
@@ -165,8 +164,24 @@ async def test_a_group_that_nobody_holds_is_a_problem(cluster: Cluster) -> None:
     assert await problems() == []
     await run(cluster, "peer resume access")
     assert await problems() == unheld
-    await run(cluster, "peer delete gw1")
-    assert await problems() == []
+
+
+@pytest.mark.parametrize("change", ["delete", "revoke", "suspend", "set --no-group"])
+async def test_the_loss_of_a_gateways_last_member_is_named(cluster: Cluster, change: str) -> None:
+    what = "the group access has no active member, so its devices get no traffic"
+    await hold(cluster)
+    assert "warning" not in (await wgmap(cluster, "device", "add", "phone")).err
+    for command in (f"peer {change} gw1", "device add tablet", "group set access --exit"):
+        ended = await wgmap(cluster, *command.split())
+        assert (ended.code, f"warning: {what}" in ended.err) == (0, True)
+    health = (await json_of(cluster, "status"))["health"]
+    assert (health["state"], health["text"]) == ("degraded", what)
+
+
+async def test_a_group_that_never_had_a_member_is_a_warning(cluster: Cluster) -> None:
+    assert "has no active member" in (await wgmap(cluster, *ADD_GROUP.split())).err
+    assert "has no active member" in await run(cluster, "status --check")
+    assert metrics._unheld_groups(cluster.api.fleet) == {"0": 1}
 
 
 async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Cluster) -> None:
