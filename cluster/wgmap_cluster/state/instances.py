@@ -33,8 +33,9 @@ ETAG_BYTES = 6  # so that a JavaScript number holds the value exactly
 
 
 def etag(row: Instance) -> int:
-    """Return the ETag of an instance: a hash of its settings."""
-    digest = sha256(msgspec.msgpack.encode([getattr(row, name) for name in _SETTINGS])).digest()
+    """Return the ETag of an instance: a hash of its identity and its settings."""
+    settings = [getattr(row, name) for name in _SETTINGS]
+    digest = sha256(msgspec.msgpack.encode([row.number, row.first_audit, settings])).digest()
     return int.from_bytes(digest[:ETAG_BYTES])
 
 

@@ -88,6 +88,7 @@ def new_row(state: State, requested: commands.NewPeer, number: int) -> Peer:
         control_address,
         requested.instance,
         groups.with_gateway_addresses(requested.spec),
+        revision=first_revision(state.cluster.id, number),
         id=peer_id(state.cluster.id, number),
         enrolled_at=state.cluster.clock,
     )
@@ -148,6 +149,15 @@ def peer_id(cluster_id: bytes, number: int, revision: int = 1) -> int:
     """
     digest = sha256(cluster_id + number.to_bytes(8) + revision.to_bytes(8)).digest()
     return int.from_bytes(digest[:8]) >> 1
+
+
+def first_revision(cluster_id: bytes, number: int) -> int:
+    """Return a new peer's revision: nine digits of its ID, and then 001.
+
+    The revision is the ETag. If all began at 1, that of a deleted or renamed peer would fit the
+    next peer of that name.
+    """
+    return peer_id(cluster_id, number) % 10**9 * 1000 + 1
 
 
 def with_new_id(state: State, peer: Peer) -> Peer:

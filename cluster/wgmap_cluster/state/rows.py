@@ -119,7 +119,7 @@ class Peer(Base, frozen=True, tag=2):
     instance: Word
     spec: PeerSpec
     revoked: bool = False
-    revision: Long = 1  # rises with every change by an operator
+    revision: Long = 1  # rises from ``peers.first_revision`` with every change by an operator
     id: Long = 0  # identifies it to agents; unlike its number, it is unique among all clusters
     suspended: bool = False  # It keeps its name and addresses, but has no mappings.
     enrolled_at: float = 0.0  # replicated clock; set again by resuming, moving and a new key

@@ -28,6 +28,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.peers import first_revision
 from wgmap_cluster.state.registration import Effect, classify, find_peer, sorted_mappings
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Row, Server, ServerEndpoint
 from wgmap_cluster.state.state import State
@@ -98,6 +99,11 @@ def enrol(name: str, number: int, *prefixes: str, instance: int = 0) -> Enrol:
 
 def new(name: str, number: int, *prefixes: str, instance: int = 0) -> NewPeer:
     return NewPeer(name, instance, PeerSpec(tuple(map(prefix, prefixes))), key(number))
+
+
+def revision(count: int, peer: int = 1) -> int:
+    """Return the first, second or a later revision of the peer with this number."""
+    return first_revision(CLUSTER_ID, peer) + count - 1
 
 
 def set_peer(

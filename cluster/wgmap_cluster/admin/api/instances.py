@@ -11,9 +11,10 @@ from typing_extensions import TypedDict
 
 from wgmap.clock import now
 from wgmap.config import Section, explained
+from wgmap.errors import ChangedError
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
-from wgmap_cluster.admin.api.executor import Execute
+from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import (
     INSTANCE_NAME_PATTERN,
     InstanceRef,
@@ -24,7 +25,14 @@ from wgmap_cluster.admin.api.fields import (
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import ONLINE, PEERS_PER_TURN, Fleet
 from wgmap_cluster.agent_config import is_outdated
-from wgmap_cluster.state.commands import DeleteInstance, Origin, SetInstance, SuspendInstance
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.commands import (
+    DeleteInstance,
+    Origin,
+    Reason,
+    SetInstance,
+    SuspendInstance,
+)
 from wgmap_cluster.state.instances import etag
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.quota import byte_limit, peer_limit
@@ -123,7 +131,7 @@ class InstanceView(TypedDict):
     pool: list[str]  # the addresses for hosts that join; if empty, the overlay
     pool_size: int  # the number of hosts that fit
     pool_free: int
-    etag: int  # a hash of its settings
+    etag: int  # a hash of its identity and its settings
 
 
 class AddedInstanceView(InstanceView):
@@ -142,9 +150,15 @@ class Instances:
     """The handlers of /v1/instances."""
 
     def __init__(
-        self, machine: Machine, execute: Execute, confirmations: Confirmations, fleet: Fleet
+        self,
+        machine: Machine,
+        log: OperatorsLog,
+        execute: Execute,
+        confirmations: Confirmations,
+        fleet: Fleet,
     ) -> None:
         self._machine = machine
+        self._log = log
         self._execute = execute
         self._confirmations = confirmations
         self._fleet = fleet
@@ -169,7 +183,7 @@ class Instances:
         return (self._view(row) for row in rows if caller.sees(row.number))
 
     async def show_instance(self, instance: InstanceRef, caller: Caller = ROOT) -> InstanceView:
-        """Show an instance. The ETag is a hash of its settings."""
+        """Show an instance. The ETag is a hash of its identity and its settings."""
         await self._fleet.settle(caller.select_instance(self._machine.state, instance))
         state = self._machine.state
         row = state.instance(caller.find_instance(state, instance))
@@ -194,33 +208,51 @@ class Instances:
         await self._execute(body.command(instance, origin, revision))
         return await self.show_instance(instance)
 
-    async def suspend_instance(self, instance: InstanceRef, origin: Origin) -> ConfirmedView:
+    async def suspend_instance(
+        self, instance: InstanceRef, origin: Origin, revision: int | None = None
+    ) -> ConfirmedView:
         """Cut all peers of an instance off until it is resumed. Its tokens can then only read."""
-        return await self._set_suspended(instance, origin, suspended=True)
+        number = await self._find(instance, revision)
+        return await self._set_suspended(number, origin, suspended=True)
 
-    async def resume_instance(self, instance: InstanceRef, origin: Origin) -> ConfirmedView:
+    async def resume_instance(
+        self, instance: InstanceRef, origin: Origin, revision: int | None = None
+    ) -> ConfirmedView:
         """Let a suspended instance work again. Peers that are suspended themselves stay so."""
-        return await self._set_suspended(instance, origin, suspended=False)
+        number = await self._find(instance, revision)
+        return await self._set_suspended(number, origin, suspended=False)
+
+    async def _find(self, instance: int | str, revision: int | None) -> int:
+        """Return an instance's number. Raises ChangedError if ``revision`` is not its ETag."""
+        await catch_up(self._machine, self._log)  # The name may just have changed hands.
+        state = self._machine.state
+        row = state.instance(ROOT.find_instance(state, instance))
+        assert row is not None, "it was found"
+        if revision not in (None, etag(row)):
+            raise ChangedError(f"{Reason.CHANGED}: instance {row.label} is at tag {etag(row)}")
+        return row.number
 
     async def _set_suspended(
-        self, instance: int | str, origin: Origin, *, suspended: bool
+        self, number: int, origin: Origin, *, suspended: bool
     ) -> ConfirmedView:
-        state = self._machine.state
-        number = ROOT.find_instance(state, instance)
         command = SuspendInstance(number, suspended, origin)
-        name = state.instance_label(number)
+        name = self._machine.state.instance_label(number)
         return await self._confirmations.execute(command, name, for_agents=True)
 
     async def delete_instance(
-        self, instance: InstanceRef, origin: Origin, with_peers: bool = False
+        self,
+        instance: InstanceRef,
+        origin: Origin,
+        with_peers: bool = False,
+        revision: int | None = None,
     ) -> DeletedInstanceView:
         """Delete an instance with its invitations and tokens; 409 while it has peers.
 
         With `with_peers` it is suspended first, and its peers go too. Repeat a request that was
         interrupted.
         """
-        view = await self.show_instance(instance)
-        number = view["instance"]
+        number = await self._find(instance, revision)
+        view = await self.show_instance(number)
         unconfirmed = 0
         if with_peers and number != DEFAULT_INSTANCE.number:
             await self._execute(SuspendInstance(number, True, origin))

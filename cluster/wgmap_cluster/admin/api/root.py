@@ -78,7 +78,7 @@ class AdminApi:
         self.devices = Devices(machine, log, self.peers, self.fleet)
         self.revocations = Revocations(machine, log, confirmations)
         self.mappings = Mappings(machine, log, staleness_s)
-        self.instances = Instances(machine, execute, confirmations, self.fleet)
+        self.instances = Instances(machine, log, execute, confirmations, self.fleet)
         self.policies = Policies(machine, log, execute, confirmations, self.meter)
         self.tokens = Tokens(machine, log, execute, confirmations)
         self.invitations = Invitations(machine, log, execute)

@@ -209,7 +209,9 @@ def test_who_was_revoked_since_does_not_come_back() -> None:
     state = driver.machine.state
     (converter, table) = restored(driver, "a2", "a3", "a9")
     assert converter.revoked_names == {"a2", "a3"}
-    assert table[Peer, 2] == replace(state.peers[2], revoked=True, revision=2)
+    assert table[Peer, 2] == replace(
+        state.peers[2], revoked=True, revision=state.peers[2].revision + 1
+    )
     assert (Mapping, (0, prefix("10.66.2.2/32"))) not in table
     assert (Registration, 2) not in table
     assert table[VersionFloor, (0, prefix("10.66.2.2/32"))] == VersionFloor(

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
+from support.builders.state_machine import revision
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.events import MAX_RECENT
@@ -40,14 +41,37 @@ async def http(cluster: Cluster) -> AsyncIterator[Http]:
 async def test_etag_and_if_match(http: Http) -> None:
     async with http.get("/v1/peers/a1") as response:
         tag = response.headers["ETag"]
-    assert tag == '"1"'
-    for status, wanted in ((200, '"2"'), (412, None)):
+    assert tag == f'"{revision(1)}"'
+    for status, wanted in ((200, f'"{revision(2)}"'), (412, None)):
         async with http.patch(
             "/v1/peers/a1", json={"limit": 7}, headers={"If-Match": tag}
         ) as response:
             assert (response.status, response.headers.get("ETag")) == (status, wanted)
     async with http.patch("/v1/peers/a1", json={}, headers={"If-Match": "*"}) as response:
         assert (await response.json())["changed"] is False
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [("peers", {"prefixes": ["10.66.2.1/32"], "control_address": "127.0.0.2"}), ("instances", {})],
+)
+async def test_an_etag_does_not_fit_the_next_owner_of_the_name(
+    http: Http, kind: str, settings: dict[str, object]
+) -> None:
+    async def send(method: str, path: str, body: object = None, tag: str = "*") -> int:
+        async with http.request(method, path, json=body, headers={"If-Match": tag}) as response:
+            return response.status
+
+    path = f"/v1/{kind}/shop"
+    assert await send("POST", f"/v1/{kind}", {"name": "shop", **settings}) == 201
+    async with http.get(path) as shown:
+        old = shown.headers["ETag"]
+    assert await send("DELETE", path, tag=old) == 200
+    assert await send("POST", f"/v1/{kind}", {"name": "shop", **settings}) == 201
+    assert await send("PATCH", path, {"name": "other"}, old) == 412
+    assert await send("POST", f"{path}/suspend", tag=old) == 412
+    assert await send("DELETE", path, tag=old) == 412
+    assert await send("DELETE", path, tag=f"W/{old}") == 412, "as a proxy may have changed it"
 
 
 def interleave(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *commands: Command) -> None:
@@ -63,7 +87,9 @@ def interleave(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *commands: Com
     monkeypatch.setattr(cluster.log, "propose", propose_late)
 
 
-@pytest.mark.parametrize(("if_match", "status", "endpoints"), [("*", 200, 1), ('"1"', 412, 0)])
+@pytest.mark.parametrize(
+    ("if_match", "status", "endpoints"), [("*", 200, 1), (f'"{revision(1)}"', 412, 0)]
+)
 async def test_a_change_never_undoes_a_concurrent_change(
     cluster: Cluster,
     http: Http,
@@ -116,16 +142,16 @@ async def test_an_instance_is_changed_where_its_values_are_those_that_were_seen(
 
 async def test_of_two_who_revoke_one_revision_the_one_that_was_changed_stays(http: Http) -> None:
     path = "/v1/peers/a1/revoke"
-    tag = {"If-Match": '"1"'}
+    tag = {"If-Match": f'"{revision(1)}"'}
     async with http.patch("/v1/peers/a1", json={"limit": 7}) as response:
         assert response.status == 200
     async with http.post(path, headers=tag) as response:
         assert response.status == 412
-        assert (await response.json())["detail"].endswith("a1 is at revision 2")
+        assert (await response.json())["detail"].endswith(f"a1 is at revision {revision(2)}")
     async with http.get("/v1/peers/a1") as response:
         assert (await response.json())["revoked"] is False
     for _ in range(2):  # repeating the request is harmless
-        async with http.post(path, headers={"If-Match": '"2"'}) as response:
+        async with http.post(path, headers={"If-Match": f'"{revision(2)}"'}) as response:
             assert response.status == 200
 
 

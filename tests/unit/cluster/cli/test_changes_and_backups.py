@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from support.builders import state_machine
 from support.builders.admin_cluster import WGMAP, Cluster, Ended, serving, wgmap
+from support.builders.state_machine import revision
 from support.waiting import TIMEOUT_S
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
@@ -63,12 +64,14 @@ async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> N
         "192.0.2.0/24",
     )
     assert (view["name"], view["prefixes"], view["limit"]) == ("b1", ["fd66::1/128"], 4)
-    assert (view["revision"], view["changed"]) == (2, True)
+    assert (view["revision"], view["changed"]) == (revision(2), True)
     assert [each["prefix"] for each in view["mappings"]] == ["fd66::1/128"]
-    again = await good(cluster, "peer", "set", "b1", "--no-allowed-endpoints", "--if-match", "2")
+    again = await good(
+        cluster, "peer", "set", "b1", "--no-allowed-endpoints", f"--if-match={revision(2)}"
+    )
     assert (again["allowed_endpoints"], again["control_key"]) == ([], KEY)
-    ended = await wgmap(cluster, "peer", "set", "b1", "--limit", "9", "--if-match", "2")
-    check_refused(ended, 1, "revision 3")
+    ended = await wgmap(cluster, "peer", "set", "b1", "--limit", "9", f"--if-match={revision(2)}")
+    check_refused(ended, 1, f"revision {revision(3)}")
 
 
 @pytest.mark.parametrize(
@@ -82,7 +85,7 @@ async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> N
         (("a1", "--prefix", "224.0.0.0/8"), 2, "not unicast"),
         (("a1", "--control-key", "x"), 2, "--control-key: "),
         (("a1", "--limit", "1"), 1, "limit is 1"),
-        (("a1", "--limit", "5", "--if-match", "0"), 1, "revision 1"),
+        (("a1", "--limit", "5", "--if-match", "0"), 1, f"revision {revision(1)}"),
         (("a9", "--limit", "1"), 1, "a9"),
     ],
 )
@@ -90,7 +93,7 @@ async def test_a_bad_change(
     cluster: Cluster, arguments: tuple[str, ...], code: int, text: str
 ) -> None:
     check_refused(await wgmap(cluster, "peer", "set", *arguments), code, text)
-    assert cluster.machine.state.peers[1].revision == 1
+    assert cluster.machine.state.peers[1].revision == revision(1)
 
 
 # --------------------------------------------------------------------------------- peer import
@@ -236,10 +239,10 @@ async def test_audit_since_a_time_and_of_one_instance(cluster: Cluster) -> None:
 
 async def test_revoking_one_revision_only(cluster: Cluster) -> None:
     await wgmap(cluster, "peer", "set", "a1", "--limit", "5")
-    ended = await wgmap(cluster, "peer", "revoke", "a1", "--if-match", "1")
-    check_refused(ended, 1, "a1 is at revision 2")
+    ended = await wgmap(cluster, "peer", "revoke", "a1", f"--if-match={revision(1)}")
+    check_refused(ended, 1, f"a1 is at revision {revision(2)}")
     assert (await good(cluster, "peer", "show", "a1"))["revoked"] is False
-    revoked = await good(cluster, "peer", "revoke", "a1", "--if-match", "2")
+    revoked = await good(cluster, "peer", "revoke", "a1", f"--if-match={revision(2)}")
     assert revoked["confirmed"] == ["ms1", "ms2", "ms3"]
 
 
@@ -352,7 +355,7 @@ async def test_a_backup_comes_back_in_an_empty_cluster(cluster: Cluster, tmp_pat
         state = other.machine.state
         old = cluster.machine.state
         assert state.peers[1] == replace(
-            old.peers[1], spec=replace(old.peers[1].spec, limit=0), revision=1
+            old.peers[1], spec=replace(old.peers[1].spec, limit=0), revision=revision(1)
         )
         assert state.registrations[1].nonce == 1
         assert {row.version for row in state.mappings.values()} == {1025}

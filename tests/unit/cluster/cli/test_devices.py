@@ -15,6 +15,7 @@ import pytest
 from support import qr_codes
 from support.builders import groups, state_machine
 from support.builders.admin_cluster import WGMAP, Cluster, serving, wgmap
+from support.builders.state_machine import revision
 from support.processes.terminal import terminal
 from wgmap.errors import UnavailableError
 from wgmap.protocol.devices import DEVICE_PORT
@@ -110,7 +111,7 @@ async def test_a_group_is_changed_shown_and_deleted(cluster: Cluster) -> None:
             "pools": ["10.66.128.0/24", "fd66::1:0:0/96"],
             "pool_size": 254,
             "pool_free": 254 - 1 - 1 - 16,
-            "revision": 2,
+            "revision": revision(2),
         }
     ]
     assert re.search(r"free addresses: +236 of 254", await run(cluster, "group show access"))
@@ -286,7 +287,7 @@ async def test_each_refusal_names_its_cause(cluster: Cluster) -> None:
         "group set access --address nowhere": "--address: ",
         "group set access --address 224.0.0.1": "is not unicast",
         "group set access --address 192.0.2.1 --no-address": "cannot be combined",
-        "group set access --exit --if-match 9": "access is at revision 1",
+        "group set access --exit --if-match 9": f"access is at revision {revision(1)}",
         "group add g": "--prefix: ",
         "peer set gw1 --group phone1": "has no group named 'phone1'",
         "peer set phone1 --no-group": "a device needs a group",

@@ -14,6 +14,7 @@ import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import STALENESS_S, WGMAP, Cluster, serving, wgmap
+from support.builders.state_machine import revision
 from wgmap import __version__
 from wgmap.config import parse
 from wgmap.wg.keys import PublicKey
@@ -325,7 +326,7 @@ async def test_the_way_of_authentication_of_a_peer_without_a_secret(cluster: Clu
     refused = await wgmap(cluster, "peer", "set", "a1", "--lisp-auth", "sha1")
     assert (refused.code, refused.out) == (2, "")
     assert "no LISP key" in refused.err
-    assert cluster.machine.state.peers[1].revision == 1
+    assert cluster.machine.state.peers[1].revision == revision(1)
 
 
 async def test_a_peer_that_gets_a_secret_later_is_shown(cluster: Cluster) -> None:

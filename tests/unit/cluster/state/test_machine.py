@@ -17,6 +17,7 @@ from support.builders.state_machine import (
     locator,
     prefix,
     register,
+    revision,
     server,
     set_instance,
     set_peer,
@@ -181,11 +182,11 @@ def test_revocation_removes_and_reserves(driver: Driver) -> None:
 
 def test_a_revocation_on_condition_is_decided_where_it_is_applied(driver: Driver) -> None:
     driver.done(set_peer(driver.machine, "a1", limit=3))  # another client was faster
-    assert driver.refused(Revoke("a1", ORIGIN, if_match=1)) is Reason.CHANGED
+    assert driver.refused(Revoke("a1", ORIGIN, if_match=revision(1))) is Reason.CHANGED
     assert not driver.machine.state.revocations
-    assert driver.done(Revoke("a1", ORIGIN, if_match=2)).count
-    for revision in (2, 3, 9):  # a repeat succeeds, since the peer is already revoked
-        assert not driver.done(Revoke("a1", ORIGIN, if_match=revision)).count
+    assert driver.done(Revoke("a1", ORIGIN, if_match=revision(2))).count
+    for count in (2, 3, 9):  # a repeat succeeds, since the peer is already revoked
+        assert not driver.done(Revoke("a1", ORIGIN, if_match=revision(count))).count
 
 
 # Registration.

@@ -14,6 +14,7 @@ from support.builders.state_machine import (
     new,
     prefix,
     register,
+    revision,
     server,
     set_instance,
     set_peer,
@@ -65,11 +66,11 @@ def driver() -> Driver:
 
 
 def test_a_change_takes_effect_on_the_revision_that_was_looked_at(driver: Driver) -> None:
-    change = set_peer(driver.machine, "a1", prefixes=(prefix("fd66::1/128"),), if_match=1)
+    change = set_peer(driver.machine, "a1", prefixes=(prefix("fd66::1/128"),), if_match=revision(1))
     driver.done(change)
     assert driver.refused(change) is Reason.CHANGED
-    assert not driver.done(replace(change, if_match=2)).count
-    assert driver.machine.state.peers[1].revision == 2, "what changes nothing is no revision"
+    assert not driver.done(replace(change, if_match=revision(2))).count
+    assert driver.machine.state.peers[1].revision == revision(2), "the repetition is none"
 
 
 def test_enrolling_again_asks_for_the_values_not_the_revision(driver: Driver) -> None:

@@ -28,6 +28,7 @@ from support.builders.state_machine import (
     new,
     prefix,
     register,
+    revision,
     server,
     set_instance,
     set_peer,
@@ -136,7 +137,9 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.just(bootstrap()),
     st.builds(lambda n, p: enrol(f"p{n}", n, *p), PEERS, SOME_PREFIXES),
     st.builds(
-        lambda n, revision: Revoke(f"p{n}", ORIGIN, revision), PEERS, st.none() | st.integers(1, 3)
+        lambda n, count: Revoke(f"p{n}", ORIGIN, count and revision(count, n)),
+        PEERS,
+        st.none() | st.integers(1, 3),
     ),
     st.builds(lambda n, spec: SetPeer(n, f"p{n}", key(n), spec, ORIGIN), PEERS, SPECS),
     st.builds(
@@ -146,7 +149,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         control_key=PEERS.map(key),
         spec=SPECS,
         origin=st.just(ORIGIN),
-        if_match=st.none() | st.integers(1, 3),
+        if_match=st.none() | st.builds(revision, st.integers(1, 3), PEERS),
     ),
     st.builds(
         lambda ns, p: Enrol(tuple(new(f"p{n}", n, *p) for n in ns), ORIGIN),
