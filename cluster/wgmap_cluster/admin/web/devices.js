@@ -118,7 +118,7 @@ async function generateKeyPair() {
 
 // Return a device's name, and its file as device_file.py renders it. The server's own text is not used, because wg-quick
 // would run a line PostUp in it as root.
-function withOwnFile({ name, file }) {
+function withOwnFile({ name, warnings, file }) {
   const lines = [
     "[Interface]",
     `Address = ${listOfWords(...file.addresses)}`,
@@ -131,7 +131,7 @@ function withOwnFile({ name, file }) {
     `AllowedIPs = ${listOfWords(...file.allowed_ips)}`,
     `PersistentKeepalive = ${KEEPALIVE_S}`,
   ];
-  return { name, config: `${lines.join("\n")}\n` };
+  return { name, warnings, config: `${lines.join("\n")}\n` };
 }
 
 function listOfWords(...values) {
@@ -139,7 +139,7 @@ function listOfWords(...values) {
   throw new Error("No file is shown, because the server's answer is invalid. Examine the server for a break-in.");
 }
 
-function reveal({ name, config }, privateKey) {
+function reveal({ name, config, warnings }, privateKey) {
   const file = privateKey === null ? config : config.replace("\n", `\nPrivateKey = ${privateKey}\n`);
   const text = make("textarea", { id: "file", class: "mono", rows: 4, wrap: "off", readonly: true, "aria-label": "The file for wg-quick" }, file);
   // The apps name the tunnel after the file, and an interface's name has 15 characters at most.
@@ -148,14 +148,15 @@ function reveal({ name, config }, privateKey) {
   const href = URL.createObjectURL(new Blob([file], { type: "application/octet-stream" }));
   closed().then(() => URL.revokeObjectURL(href));
   const link = make("a", { id: "download", download, href }, `Save as ${download}`);
+  const notices = warnings.map((notice) => outcome("warn", notice));
   if (privateKey === null) {
     text.rows = 10;
-    tell(name, link, text, make("p", { class: "soft" }, "The file lacks the line PrivateKey, which only the device has."));
+    tell(name, ...notices, link, text, make("p", { class: "soft" }, "The file lacks the line PrivateKey, which only the device has."));
     return;
   }
   const warning = outcome("warn", "The private key is shown only this once. Whoever has the file or the code can connect.");
   const code = file.length <= MAX_QR_BYTES ? qrCode(file) : make("p", {}, "The file is too long for a QR code, so save it.");
-  tell(name, warning, code, link, text);
+  tell(name, warning, ...notices, code, link, text);
 }
 
 function qrCode(text) {

@@ -3,7 +3,7 @@
 // The texts follow the table in state/life_cycle.py.
 
 import { change, peerPath } from "./api.js";
-import { ask, close, confirmations, field, tell, textInput } from "./dialogs.js";
+import { ask, close, confirmations, field, outcome, tell, textInput } from "./dialogs.js";
 import { make, splitWords } from "./dom.js";
 import * as session from "./session.js";
 
@@ -76,7 +76,7 @@ export function confirm(action, peer, done) {
     confirmation: isFinal ? peer.name : null,
     submit: async () => {
       const answer = await change(method, path, {}, peer.revision);
-      tell(`${peer.name} is ${past}`, confirmations(answer));
+      tell(`${peer.name} is ${past}`, confirmations(answer), ...answer.warnings.map((text) => outcome("warn", text)));
       done();
     },
   });
