@@ -186,6 +186,7 @@ async def test_a_group_that_never_had_a_member_is_a_warning(cluster: Cluster) ->
 
 
 async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Cluster) -> None:
+    await hold(cluster)
     await cluster.set_instance(7, name="acme")
     await run(cluster, "group add lan --prefix 10.66.7.0/24 --instance acme")
     member = f"--prefix 10.66.1.1/32 --control-key {key(2)} --group lan --instance acme"
@@ -201,6 +202,7 @@ async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Clus
 
 
 async def test_the_file_is_printed_once_with_its_private_key(cluster: Cluster) -> None:
+    await hold(cluster)
     ended = await wgmap(cluster, "device", "add", "phone1")
     secret = private_key(ended.out)
     assert ended.out == FILE.replace("\n", f"\nPrivateKey = {secret.encode()}\n", 1)
@@ -345,6 +347,7 @@ async def test_a_closed_pipe_does_not_lose_the_key_silently(cluster: Cluster) ->
 async def test_a_decoder_reads_the_printed_file_from_both_codes(
     cluster: Cluster, tmp_path: Path
 ) -> None:
+    await hold(cluster)
     image = tmp_path / "phone1.png"
     image.touch(mode=0o644)
     command = "--socket", str(cluster.socket), "device", "add", "phone1", "--qr", str(image)

@@ -229,6 +229,7 @@ async def test_revoke_not_confirmed_by_all_ends_with_3(cluster: Cluster) -> None
         "changed": True,
         "confirmed": ["ms1", "ms2"],
         "unconfirmed": ["ms3"],
+        "warnings": [],
     }
     assert "ms3" in ended.err
 

@@ -244,7 +244,7 @@ def test_an_instance_has_its_overlay_or_the_clusters(driver: Driver) -> None:
     assert driver.refused(SetInstance(7, ORIGIN, (), if_match=here + 1)) is Reason.CHANGED
     driver.done(SetInstance(7, ORIGIN, (), if_match=here))
     assert driver.refused(SetInstance(7, ORIGIN, max_mappings=1, if_match=here)) is Reason.CHANGED
-    assert not driver.done(SetInstance(7, ORIGIN, (), if_match=etag(Instance(7)))).count
+    assert not driver.done(SetInstance(7, ORIGIN, (), if_match=etag(state.instances[7]))).count
     assert state.overlay(7) == state.cluster.overlay
 
 
