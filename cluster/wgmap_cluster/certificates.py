@@ -3,14 +3,17 @@
 A renewed file takes effect by itself. Until it fits its key, the previous certificate is served.
 """
 
+import asyncio
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
 from wgmap.errors import ConfigError
 from wgmap_cluster.config import ServerConfig
 
+CHECK_S = 3.0
 UNUSABLE = 0  # in place of the expiry of a certificate that cannot be loaded with its key
 WARNING_S = 14 * 86400  # before the expiry
 
@@ -23,16 +26,28 @@ class Certificate:
         self._path = path
         self._load = load
         self._loaded = _read(path)
-        self._context = load()
+        self.context = load()
 
-    def context(self) -> ssl.SSLContext:
-        """Return the context of the newest usable certificate. Only a renewal makes a new one."""
-        content = _read(self._path)
-        if content != self._loaded:
-            with suppress(ConfigError):  # The status reports it, from ``read_expiries``.
-                self._context = self._load()
-                self._loaded = content
-        return self._context
+    async def wait_for_renewal(self) -> None:
+        """Wait until a new certificate is usable, and replace ``context``.
+
+        Two readings must agree, because a chain that is half written may load too.
+        """
+        previous = self._loaded
+        while True:
+            await asyncio.sleep(CHECK_S)
+            content = _read(self._path)
+            if content == previous and content != self._loaded:
+                with suppress(ConfigError):  # The status reports it, from ``read_expiries``.
+                    self.context = self._load()
+                    self._loaded = content
+                    return
+            previous = content
+
+    async def run(self) -> NoReturn:
+        """Keep ``context`` current until cancelled."""
+        while True:
+            await self.wait_for_renewal()
 
 
 def read_expiries(config: ServerConfig) -> dict[str, int]:

@@ -45,7 +45,6 @@ RELOAD_RESULT_FILE = "reload.txt"  # in the state directory; an error message, o
 RELOADED = "reloaded"
 UNCHANGED = "unchanged"
 RELOAD_TIMEOUT_S = 60.0
-CERTIFICATE_CHECK_S = 1.0
 SETTINGS_THAT_NEED_RESTART = (
     "server.name",
     "server.state_dir",
@@ -179,13 +178,10 @@ class Supervisor:
         if self._tls is None or control.tls_certificate is None:
             return
         files = Certificate(control.tls_certificate, lambda: certificate.make_context(control))
-        served = files.context()
         while True:
-            await asyncio.sleep(CERTIFICATE_CHECK_S)
-            if (newest := files.context()) is not served:
-                served = newest
-                _LOG.info("certificate renewed", path=control.tls_certificate)
-                await self._tls.restart()
+            await files.wait_for_renewal()
+            _LOG.info("certificate renewed", path=control.tls_certificate)
+            await self._tls.restart()
 
     async def _reload_on_signal(self) -> None:
         requested = asyncio.Event()

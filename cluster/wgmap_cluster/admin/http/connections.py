@@ -132,6 +132,7 @@ class Connections:
         loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._sweep())
+            tasks.create_task(tls.run())
             tasks.create_task(self._start_handshakes(tasks, tls))
             while True:
                 try:
@@ -160,7 +161,7 @@ class Connections:
                 connection = self._open[protocol]
                 connection.is_waiting = False
                 metered = _MeteredProtocol(protocol, connection, self._meter)
-                tasks.create_task(_start_tls(connection.client, metered, tls.context()))
+                tasks.create_task(_start_tls(connection.client, metered, tls.context))
                 await asyncio.sleep(0)
             else:
                 await asyncio.sleep(self._handshakes.interval_s)

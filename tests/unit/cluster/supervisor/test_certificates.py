@@ -13,6 +13,7 @@ from support.builders import tls
 from support.builders.tls_api import free_port
 from support.processes.supervisor import Server
 from support.waiting import eventually, wait_until
+from wgmap_cluster import certificates
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.config import ControlSection, ServerConfig, ServerSection
 from wgmap_cluster.supervisor import supervisor
@@ -46,7 +47,7 @@ def test_a_certificate_is_renewed_without_a_restart_and_its_end_is_announced(
         tls.make(tmp_path, hours=0)
         wait_until(lambda: "expired on" in reported("problems"), "the expiry is named")
         tls.make(tmp_path, hours=365 * 24)
-        assert served() == files.certificate.read_text()
+        wait_until(lambda: served() == files.certificate.read_text(), "the new one is served")
         wait_until(lambda: not reported("problems") + reported("warnings"), "all is well")
         reload(server.config)
         assert server.pids() == pids
@@ -60,7 +61,7 @@ async def test_only_the_tls_listener_restarts_for_its_renewed_certificate(
     async def restart(child: Child) -> None:
         restarted.append(child.name)
 
-    monkeypatch.setattr(supervisor, "CERTIFICATE_CHECK_S", 0.01)
+    monkeypatch.setattr(certificates, "CHECK_S", 0.01)
     monkeypatch.setattr(supervisor, "open_tls_socket", Mock())
     monkeypatch.setattr(Child, "supervise", supervise := AsyncMock())
     monkeypatch.setattr(Child, "restart", restart)
