@@ -240,12 +240,12 @@ async def test_the_leader_moves_the_clock_and_ends_registrations(
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
     monkeypatch.setattr("wgmap_cluster.state.registration.GRACE_TTLS", 0.005)
-    hear_hosts_elsewhere(monkeypatch)
     whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
     whole.before(register(1, 1, "10.66.1.0/24", ttl=1))
     async with whole.running():
         client = await Client.attach(whole.directory / SOCKET_NAME)
         await client.until(lambda: client.state.mappings)
+        hear_hosts_elsewhere(monkeypatch)
         await client.until(lambda: not client.state.mappings)
         assert 0.3 <= whole.machine.state.cluster.clock < 30
         await client.close()
