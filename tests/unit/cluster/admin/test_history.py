@@ -79,14 +79,14 @@ def test_a_responder_is_not_counted_again_with_each_replica() -> None:
 
 
 def test_it_keeps_an_hour() -> None:
-    history = History(Counting())
+    history = History(Counting(), ClusterTime(MemoryLog(Machine())))
     for _ in range(MAX_SAMPLES + 1):
         history.take_sample()
     assert len(history.list_samples()) == MAX_SAMPLES
 
 
 def test_only_what_came_since_is_reported() -> None:
-    history = History(Counting())
+    history = History(Counting(), ClusterTime(MemoryLog(Machine())))
     assert history.list_samples(7) == []
     for _ in range(3):
         history.take_sample()
