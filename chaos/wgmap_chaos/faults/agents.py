@@ -23,7 +23,7 @@ from wgmap_agent.core.settings import Settings
 from wgmap_agent.daemon.service import CLOCK_S
 from wgmap_agent.host.control_client import request
 from wgmap_agent.host.store import DATA_KEY, NEXT_KEY, STATE
-from wgmap_chaos.faults import processes, victims, wallclock
+from wgmap_chaos.faults import cuts, processes, victims, wallclock
 from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against
 from wgmap_chaos.faults.servers import killed
 from wgmap_chaos.lab import observation, shell
@@ -247,12 +247,16 @@ async def _reports_problem(agent: AgentEntry, word: str) -> bool:
 
 @asynccontextmanager
 async def suspend(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Pause an agent and its WireGuard processes, as a sleeping laptop does."""
+    """Pause an agent and silence its host, as in a sleeping laptop.
+
+    The kernel's WireGuard cannot be paused, so the host's uplink drops all packets meanwhile.
+    """
     agent = lab.agent(name)
     pids = [_pid(agent), *wireguard_pids(agent.interfaces)]
     await processes.stop(pids)
     try:
-        yield Effect((agent.name,), data=True)
+        async with cuts.dead_link(agent.netns, agent.underlay_port):
+            yield Effect((agent.name,), data=True)
     finally:
         await processes.resume(pids)
 
@@ -298,10 +302,7 @@ async def _power_off(lab: Lab, name: str) -> None:
     agent = lab.agent(name)
     await _kill(agent)
     await processes.kill(wireguard_pids(agent.interfaces))
-    await asyncio.to_thread(
-        shell.run, ["ip", "-n", agent.netns, "link", "delete", "dev", agent.tun]
-    )
-    await lab.wait_until_deleted(agent.netns, (*agent.interfaces, agent.tun))
+    await lab.delete_interfaces(agent.netns, (*agent.interfaces, agent.tun))
 
 
 async def _kill(agent: AgentEntry) -> None:

@@ -2,8 +2,8 @@
 
 import asyncio
 import json
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from wgmap_chaos.lab import shell
@@ -20,6 +20,22 @@ async def deafen(netns: str, table: str, blocked: Mapping[str, Iterable[object]]
 async def silence(netns: str, table: str, targets: Mapping[str, Iterable[object]]) -> None:
     """Drop packets to these hosts (name -> addresses); {} removes the rules. Raises LabError."""
     await _drop(netns, table, ("output", "daddr"), targets)
+
+
+@asynccontextmanager
+async def dead_link(netns: str, link: str) -> AsyncIterator[None]:
+    """Drop all IP packets on a link during the block, although it stays up. Raises LabError."""
+    table = f"table {FAMILY} dead_link"
+    # These chains run after those of partitions, which must count the packets that they drop.
+    script = f"""{table} {{
+        chain input {{ type filter hook input priority 200; iifname "{link}" drop; }}
+        chain output {{ type filter hook postrouting priority 200; oifname "{link}" drop; }}
+    }}"""
+    await nft(netns, script)
+    try:
+        yield
+    finally:
+        await nft(netns, f"delete {table}")
 
 
 async def _drop(

@@ -111,7 +111,7 @@ async def power_off(lab: Lab, name: str) -> None:
     server = lab.server(name)
     interfaces = (server.control_interface, server.mesh_interface)
     await processes.kill([*lab.pids(name), *wireguard_pids(interfaces)])
-    await lab.wait_until_deleted(server.netns, interfaces)
+    await lab.delete_interfaces(server.netns, interfaces)
 
 
 async def terminate(lab: Lab, name: str) -> None:

@@ -479,9 +479,12 @@ class Lab:
             lambda: self.role_pid(name, role) not in (None, old_pid), f"{name}: a new {role}"
         )
 
-    async def wait_until_deleted(self, netns: str, interfaces: Iterable[str]) -> None:
-        """Wait until these interfaces no longer exist."""
+    async def delete_interfaces(self, netns: str, interfaces: Iterable[str]) -> None:
+        """Delete those of these interfaces that exist, and wait until all are gone."""
         names = set(interfaces)
+        script = "".join(f"link delete dev {name}\n" for name in names)
+        delete = "ip", "-force", "-batch", "-"
+        await asyncio.to_thread(Namespace(netns).run, *delete, text=script, check=False)
 
         async def are_deleted() -> bool:
             links = await asyncio.to_thread(Namespace(netns).ip, "-json", "link", "show")
