@@ -113,6 +113,7 @@ class PackageTree:
         self._render("hardening.conf.j2", f"{UNITS}/{name}.service.d/10-hardening.conf")
         self._render("wireguard-go.conf", f"{UNITS}/{name}-wg@.service.d/20-package.conf")
         self._render("sysusers.conf.j2", f"usr/lib/sysusers.d/{name}.conf")
+        self._render("networkd.conf.j2", f"usr/lib/systemd/networkd.conf.d/{name}.conf")
         if self._package.role == "agent":
             self._render("daemon.conf.j2", f"{UNITS}/{name}.service.d/20-package.conf")
             self._render("guard.service.j2", f"{UNITS}/{name}-guard.service")

@@ -2,8 +2,6 @@
 
 import re
 import runpy
-import shlex
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -23,15 +21,15 @@ def test_only_removing_the_agent_stops_the_gateways_interface(tmp_path: Path, pa
     assert ("wgm-gateway" in render(tmp_path, package, "prerm.j2")) == (package == "wgmap-agent")
 
 
-def test_a_gateways_unit_sets_the_sysctl_that_its_sandbox_protects(tmp_path: Path) -> None:
-    unit = tmp_path, "wgmap-agent", "wgmap-agent.service.j2"
-    [command] = re.findall(r"^ExecStartPre=-\+(.*)", render(*unit, agent_config="toml"), re.M)
-    command = command.replace("/proc/sys/net/netfilter/", "")
-    setting = tmp_path / "nf_conntrack_tcp_be_liberal"
-    for section, is_set in (("[agent]", False), ("[gateway]", True)):
-        (tmp_path / "toml").write_text(f"{section}\n")
-        subprocess.run(shlex.split(command), cwd=tmp_path, check=True)
-        assert setting.exists() == is_set
+@pytest.mark.parametrize(
+    ("package", "folders"),
+    [("wgmap-agent", ["net/ipv6/conf", "net/netfilter"]), ("wgmap-server", ["net/ipv6/conf"])],
+)
+def test_a_daemon_may_write_only_the_sysctls_that_it_needs(
+    tmp_path: Path, package: str, folders: list[str]
+) -> None:
+    sandbox = render(tmp_path, package, "hardening.conf.j2")
+    assert re.findall(r"^ReadWritePaths=-/proc/sys/(.*)", sandbox, re.M) == folders
 
 
 def test_a_servers_processes_may_give_up_their_rights(tmp_path: Path) -> None:

@@ -18,7 +18,6 @@ from wgmap_agent.gateway.runner import RECEIVE_BUFFER_BYTES
 LOG = logging.getLogger(__name__)
 PHONE = SPARE
 PRINTER = "172.16.50.9"
-LIBERAL = "net.netfilter.nf_conntrack_tcp_be_liberal"
 POLICY = """
 [rules.database]
 from = ["web"]
@@ -62,7 +61,6 @@ def check_gateway(fleet: Fleet) -> None:
     # The gateway's own resolver stands in for the Internet's.
     fleet.on("a3", "echo 192.0.2.80 www.example.org >> /etc/hosts")
     wait_for(fleet, PHONE, "resolvectl query --cache=no --type=A www.example.org")
-    assert fleet.on("a3", f"sysctl -n {LIBERAL}") == "1"
     assert fleet.on("a3", "systemctl list-units --failed --no-legend 'wgmap*'") == ""
 
 

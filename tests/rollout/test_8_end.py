@@ -40,7 +40,7 @@ def test_nothing_is_left(fleet: Fleet) -> None:
             name,
             "ls -d /opt/wgmap /etc/wgmap /var/lib/wgmap* /etc/systemd/system/wgmap*"
             " /usr/local/bin/wgmap* /usr/local/share/*/*/*wgmap*"
-            " /usr/share/polkit-1/rules.d/*wgmap*;"
+            " /usr/share/polkit-1/rules.d/*wgmap* /etc/systemd/networkd.conf.d/wgmap*;"
             " ip -br link | grep wgm; ip route show table all | grep wgm;"
             " ip rule | grep 'lookup 4342';"
             " getent passwd | grep wgmap; getent group | grep wgmap; nft list tables | grep wgmap;"

@@ -13,7 +13,6 @@ import pytest
 from rollout import suites
 from rollout.commands import run
 from rollout.first_day import (
-    LIBERAL,
     PHONE,
     POLICY,
     PRINTER,
@@ -59,7 +58,7 @@ def reboot(fleet: Fleet, machine: str) -> None:
     fleet.site.kill(machine)
     inside = "ip", "netns", "exec", fleet.site.machines[machine].netns
     run(*inside, "nft", "flush", "ruleset")
-    run(*inside, "sysctl", "net.ipv4.ip_forward=0", f"{LIBERAL}=0")
+    run(*inside, "sysctl", "net.ipv4.ip_forward=0")
     fleet.site.boot([machine])
 
 

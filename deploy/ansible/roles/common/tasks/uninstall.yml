@@ -11,6 +11,7 @@
     - /etc/systemd/system/{{ common_service }}.service.d
     - /etc/systemd/system/{{ common_service }}-wg@.service
     - /etc/systemd/system/{{ common_service }}-guard.service
+    - /etc/systemd/networkd.conf.d/{{ common_service }}.conf
     - "{{ common_config }}"
     - "{{ common_state_dir }}"
 

@@ -15,13 +15,25 @@
     mode: "0644"
   when: common_userspace
 
-- name: Make the directory of the service's settings
+- name: Make the directories of the service's settings
   ansible.builtin.file:
-    path: "/etc/systemd/system/{{ common_service }}.service.d"
+    path: "{{ item }}"
     state: directory
     owner: root
     group: root
     mode: "0755"
+  loop:
+    - /etc/systemd/system/{{ common_service }}.service.d
+    - /etc/systemd/networkd.conf.d
+
+# networkd reads this at its next start. A restart now could interrupt the host's network.
+- name: Keep systemd-networkd from deleting the service's policy rules
+  ansible.builtin.template:
+    src: networkd.conf.j2
+    dest: /etc/systemd/networkd.conf.d/{{ common_service }}.conf
+    owner: root
+    group: root
+    mode: "0644"
 
 - name: Write the service's hardening settings
   ansible.builtin.template:
