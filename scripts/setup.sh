@@ -3,7 +3,7 @@
 # Debian packages are installed through sudo; Python packages come from the locks in requirements/.
 #
 #   scripts/setup.sh PROFILE...     demo, dev, etcd, browser, resolved, rollout, machines, packages,
-#                                   firewalls, roots, image, fuzz or bench
+#                                   firewalls, roots, guest, qemu, linux, image, fuzz or bench
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -116,6 +116,15 @@ for profile in "$@"; do
         ;;
     roots)
         apt_install mmdebstrap debian-archive-keyring
+        ;;
+    guest)
+        apt_install systemd busybox-static cpio kmod debian-archive-keyring
+        ;;
+    qemu)
+        apt_install qemu-system-x86
+        ;;
+    linux)
+        apt_install gcc libc6-dev make flex bison bc xz-utils
         ;;
     image)
         apt_install buildah crun podman

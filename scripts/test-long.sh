@@ -14,7 +14,8 @@ usage: make test-long SUITE=NAME [ARGS=...]
   simulation     the random scenario, seed after seed; ARGS='--minutes 10 --seed 1'
   handshakes     the handshake model, and first contacts; ARGS is their number (1000)
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
-  kernel         the kernel's WireGuard, in a virtual machine (20 min)
+  packaged       the packages under systemd, on the kernel's WireGuard (10 min); ARGS=-kNAME selects
+  kernel         the packet filters and WireGuard's interface on Linux 6.1, in QEMU (20 min); ARGS selects files
   alerts         the fault of each alert, with Prometheus and Alertmanager
   rollout        playbooks and packages on booted containers (50 min); ARGS selects files
   release        packages from the apt repository, and pipx, on each distribution; ARGS=-kNAME selects one
@@ -29,6 +30,17 @@ END
 
 pytest_verbosely() {
     .venv/bin/pytest --log-cli-level=INFO --durations=0 "$@"
+}
+
+# A guest is slow, and its RAM disk keeps no bytecode. So this machine compiles the tests first.
+pytest_in_guest() { # KERNEL TIME_SCALE ARGUMENT...; the logs stay in build/guest/SUITE
+    local kernel
+    local pytest=(env PYTHONPYCACHEPREFIX="$PWD/build/pycache" WGMAP_GUEST=1 WGMAP_TIME_SCALE="$2"
+        PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 .venv/bin/pytest -p asyncio -p timeout "${@:3}")
+    kernel=$(tests/guest/kernel.sh "$1")
+    "${pytest[@]}" --collect-only -qq
+    mkdir -p "build/guest/$suite"
+    scripts/as-root tests/guest/boot.sh "$kernel" "build/guest/$suite" "${pytest[@]}" -v --durations=10
 }
 
 fuzz() { # SECONDS TARGET SEED_CORPUS [OPTION...]; findings stay in .fuzz
@@ -85,8 +97,21 @@ fuzz)
     fuzz "$seconds" hostile hostile -max_len=256 -len_control=0
     WGMAP_API_SECONDS=$seconds WGMAP_API_SEED=$(date +%s) .venv/bin/pytest tests/integration/test_api.py
     ;;
+packaged)
+    scripts/setup.sh guest packages
+    rm -rf build/guest/packages
+    wheelhouse=$(PYTHON=/usr/bin/python3 scripts/wheelhouse.sh build/guest/packages | tail -n 1)
+    /usr/bin/python3 scripts/package.py "$wheelhouse" build/guest/packages
+    [[ -d build/guest/networkd ]] || tests/guest/unpack.sh trixie build/guest/networkd \
+        systemd lib{systemd-shared,c6,ssl3t64,mount1,blkid1,selinux1,cap2}
+    pytest_in_guest user-mode 2 tests/e2e/agent/test_backends.py tests/packaged "$@"
+    ;;
 kernel)
-    tests/kernel/test.sh
+    scripts/setup.sh guest qemu
+    (($#)) || set -- tests/e2e/{wg,interfaces} \
+        tests/e2e/host/test_{wireguard,connection_shares,sender_shares,neighbours,access_filter}.py \
+        -k '(kernel or access_filter or shares or neighbours or inner_interfaces) and not thorough'
+    pytest_in_guest debian12 10 "$@"
     ;;
 alerts)
     scripts/setup.sh rollout

@@ -76,7 +76,7 @@ def _stop_processor_clock() -> Iterator[None]:
 FAILURES = Path(__file__).parent.parent / "build/failures.txt"
 
 # With these variables, tests use a lab, booted machines or mirrors outside the run's namespaces.
-OUTSIDE = {"WGMAP_LAB", "WGMAP_RELEASE", "WGMAP_ROLLOUT"}
+OUTSIDE = {"WGMAP_GUEST", "WGMAP_LAB", "WGMAP_RELEASE", "WGMAP_ROLLOUT"}
 
 # Tests run in three processes. Real-time tests form two groups, each of which runs serially: one
 # group shares a lab, and the other creates its own hosts. All other tests have a lower priority.

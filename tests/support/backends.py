@@ -20,7 +20,7 @@ BACKENDS = [
         id="kernel",
         marks=pytest.mark.skipif(
             not _kernel_has_wireguard(),
-            reason="this kernel has no WireGuard (make test-long SUITE=kernel has one)",
+            reason="this kernel has no WireGuard (the guests of `make test-long` have one)",
         ),
     ),
 ]

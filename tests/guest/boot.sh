@@ -1,0 +1,56 @@
+#!/usr/bin/env bash
+# boot.sh KERNEL OUT COMMAND...: boots systemd on a folder from kernel.sh, runs a command there as
+# root in the present directory, prints its output and returns its exit code.
+#
+# The guest has no network interface, and sees this machine's files under a RAM disk. It can write
+# only to the folder OUT, which gets its log, journal and console. No KVM is needed: the user-mode
+# kernel is about three times slower than this machine, and any other runs in QEMU, ten times slower.
+set -euo pipefail
+here=$(dirname "$(realpath "$0")")
+kernel=$(realpath "$1") out=$(realpath -m "$2")
+shift 2
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+mkdir -p "$out"
+rm -f "$out"/{log,journal,console,status}
+touch "$out/log"
+
+mkdir -p "$work"/initrd/{bin,modules}
+cp "$here/init.sh" "$work/initrd/init"
+cp "$(command -v busybox)" "$work/initrd/bin"
+cat >"$work/initrd/command" <<END
+journalctl --follow --no-tail --output=short-monotonic >/run/guest/out/journal &
+cd ${PWD@Q} && ${*@Q} >/run/guest/out/log 2>&1
+echo \$? >/run/guest/out/status
+sync
+busybox poweroff -f
+END
+
+options=("KERNEL=$kernel" "OUT=$out" panic=-1 quiet)
+if [[ -x $kernel/linux ]]; then
+    guest=(env TMPDIR=/dev/shm "$kernel/linux" mem=3G seccomp=on "initrd=$work/initrd.cpio"
+        "uml_dir=$work" con=null "con0=null,fd:1" "${options[@]}")
+else
+    # The numbers keep the modules in the order in which they must be loaded.
+    /sbin/modprobe --dirname "$kernel" --set-version "$(<"$kernel/version")" --show-depends \
+        --all virtio_pci 9pnet_virtio 9p overlay |
+        awk '/^insmod/ && !seen[$2]++ { print $2, 100 + NR }' |
+        while read -r module number; do cp "$module" "$work/initrd/modules/$number.ko"; done
+    guest=(qemu-system-x86_64 -M q35 -accel "tcg,thread=multi" -smp 2 -m 3G -nodefaults
+        -no-user-config -display none -no-reboot -serial stdio
+        -virtfs "local,mount_tag=root,path=/,security_model=none,readonly=on,multidevs=remap"
+        -virtfs "local,mount_tag=out,path=$out,security_model=none"
+        -kernel "$kernel/vmlinuz" -initrd "$work/initrd.cpio"
+        -append "console=ttyS0 mitigations=off nokaslr tsc=reliable nowatchdog ${options[*]}")
+fi
+(cd "$work/initrd" && find . | cpio --create --format=newc --quiet) >"$work/initrd.cpio"
+
+timeout --kill-after=5 2h "${guest[@]}" </dev/null >"$out/console" 2>&1 &
+machine=$!
+trap 'kill "$machine" 2>/dev/null || true; rm -rf "$work"' EXIT
+tail -n +1 --follow --pid="$machine" "$out/log"
+if [[ ! -s $out/status ]]; then
+    echo "$0: the guest ended before its command did; see $out/console" >&2
+    exit 2
+fi
+exit "$(<"$out/status")"

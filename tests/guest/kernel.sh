@@ -1,0 +1,62 @@
+#!/usr/bin/env bash
+# kernel.sh NAME: prints the folder of a kernel for boot.sh. The kernel is made once, and kept in
+# build/guest. Remove its folder to get a newer one.
+#
+#   debian12   Debian 12's own kernel, the oldest that wgmap supports
+#   user-mode  a recent Linux as a program, compiled from Debian's source. Debian's package
+#              user-mode-linux has no WireGuard, and versions before 6.16 are four times slower.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+options=$PWD/tests/guest/user-mode.config
+
+# Pinned versions vanish from the archive, so a metapackage names the present one.
+unpack_dependencies() { # SUITE METAPACKAGE FOLDER
+    tests/guest/unpack.sh "$1" "$3" "?reverse-depends(?exact-name($2))?name(^linux-)"
+}
+
+debian12() { # FOLDER
+    unpack_dependencies bookworm linux-image-amd64 "$1"
+    local newest
+    newest=$(printf '%s\n' "$1"/boot/vmlinuz-* | sort -V | tail -n 1)
+    mv "$newest" "$1/vmlinuz"
+    echo "${newest##*/vmlinuz-}" >"$1/version"
+}
+
+user-mode() { # FOLDER
+    local source=$work/source newest
+    local make=(make --silent --jobs="$(nproc)" --directory="$source" ARCH=um)
+    scripts/setup.sh linux
+    unpack_dependencies trixie-backports linux-source "$source"
+    newest=$(printf '%s\n' "$source"/usr/src/linux-source-*.tar.xz | sort -V | tail -n 1)
+    tar --extract --file="$newest" --directory="$source" --strip-components=1
+    "${make[@]}" KCONFIG_ALLCONFIG="$options" allnoconfig
+    if grep ^CONFIG "$options" | grep -vxFf "$source/.config"; then
+        echo "$0: ${newest##*/} refuses the options above; adapt $options"
+        exit 1
+    fi
+    "${make[@]}" linux modules
+    "${make[@]}" INSTALL_MOD_PATH="$1" modules_install
+    cp "$source/linux" "$1/linux"
+    cp "$source/include/config/kernel.release" "$1/version"
+}
+
+case ${1:-} in
+debian12) folder=$PWD/build/guest/$1 ;;
+user-mode) folder=$PWD/build/guest/$1-$(grep ^CONFIG "$options" | sha256sum | head -c 12) ;;
+*)
+    echo "$0: there is no kernel '${1:-}'; the top of this file lists them" >&2
+    exit 2
+    ;;
+esac
+
+# The folder gets its name when it is complete, so an interrupted run leaves nothing that looks usable.
+if [[ ! -d $folder ]]; then
+    echo "making: $folder" >&2
+    mkdir -p build/guest
+    work=$(mktemp -d "$folder.XXXXXX")
+    trap 'rm -rf "$work"' EXIT
+    "$1" "$work/kernel" >&2
+    /sbin/depmod --basedir "$work/kernel" "$(<"$work/kernel/version")"
+    mv -T "$work/kernel" "$folder"
+fi
+echo "$folder"

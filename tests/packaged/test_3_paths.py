@@ -1,0 +1,80 @@
+"""The kernel's WireGuard carries a user's traffic on every kind of path."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+import tomli_w
+
+from packaged.site import Host, Machine, Site
+from packaged.traffic import connected, lost_during, megabyte_arrives
+from support.waiting import wait_until
+from wgmap_agent.host.control_client import request
+
+pytestmark = pytest.mark.netns
+SERVER_CONFIG = Path("/etc/wgmap/server.toml")
+PUBLIC_ADDRESS = "203.0.113.7"
+
+
+async def test_the_relay_carries_traffic_also_while_the_agent_restarts(site: Site) -> None:
+    web1 = site.web1
+    with site.web2.dropping(f"ip saddr {web1.address}", f"ip daddr {web1.address}"):
+        site.renew_tunnel("relay")
+        assert megabyte_arrives(site)
+        assert await lost_during(site, lambda: web1.run("systemctl restart wgmap-agent")) == []
+
+
+def rotate_keys(*hosts: Host) -> None:
+    """Let hosts change their data keys at the same time, and wait until they use the new ones."""
+
+    def keys() -> set[str]:
+        return {host.run("wg show wgm-data public-key") for host in hosts}
+
+    old_keys = keys()
+    for host in hosts:
+        request(host.socket, {"op": "rotate"})
+    wait_until(lambda: keys().isdisjoint(old_keys), "new keys")
+    wait_until(lambda: all(host.status()["settled"] for host in hosts), "the rotation has ended")
+
+
+async def test_key_rotations_lose_no_packet(site: Site) -> None:
+    assert await lost_during(site, lambda: rotate_keys(site.web1)) == []
+    assert await lost_during(site, lambda: rotate_keys(site.web2)) == []
+    assert await lost_during(site, lambda: rotate_keys(site.web1, site.web2)) == []
+
+
+def test_a_path_that_silently_drops_long_packets_is_measured(site: Site) -> None:
+    with site.web2.dropping("meta length > 1400", "meta length > 1400"):
+        site.renew_tunnel("direct")
+        assert megabyte_arrives(site)
+        assert " mtu " in site.web1.run(f"ip route get {site.web2.overlay_address}")
+
+
+def test_a_user_reaches_the_internet_through_an_exit(site: Site) -> None:
+    internet = Machine("internet", "192.0.2.254")
+    internet.plug_in()
+    internet.run(f"ip address add {PUBLIC_ADDRESS} dev lo")
+    for host in (site.web1, site.web2):
+        host.run(f"ip route add default via {internet.address}")
+
+    def source_address() -> str:
+        with connected(site.web1, internet, PUBLIC_ADDRESS) as connection:
+            return str(connection.server.getpeername()[0])
+
+    site.wgmap("peer set web2 --exit")
+    with site.web1.changed("wgmap-agent exit-node use web2", "wgmap-agent exit-node off"):
+        assert source_address() == site.web2.address
+    assert source_address() == site.web1.address
+
+
+def test_a_host_that_boots_without_udp_uses_tls(site: Site) -> None:
+    settings = tomllib.loads(SERVER_CONFIG.read_text())
+    settings.setdefault("control", {})["tls_port"] = 443
+    SERVER_CONFIG.write_text(tomli_w.dumps(settings))
+    with site.web1.dropping("meta l4proto udp", "meta l4proto udp"):
+        with site.web1.rebooting():
+            site.ms1.run("systemctl restart wgmap-server")
+        site.renew_tunnel("relay")
+        assert megabyte_arrives(site)
+    with site.web1.rebooting():
+        pass  # The next test need not wait until the agent tries UDP again.
