@@ -14,7 +14,7 @@ usage: make test-long SUITE=NAME [ARGS=...]
   simulation     the random scenario, seed after seed; ARGS='--minutes 10 --seed 1'
   handshakes     the handshake model, and first contacts; ARGS is their number (1000)
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
-  packaged       the packages under systemd, on the kernel's WireGuard (10 min); ARGS=-kNAME selects
+  packaged       the packages under systemd, on the kernel's WireGuard (6 min); ARGS=-kNAME selects
   kernel         the packet filters and WireGuard's interface on Linux 6.1, in QEMU (20 min); ARGS selects files
   alerts         the fault of each alert, with Prometheus and Alertmanager
   rollout        playbooks and packages on booted containers (50 min); ARGS selects files
@@ -109,8 +109,8 @@ packaged)
 kernel)
     scripts/setup.sh guest qemu
     (($#)) || set -- tests/e2e/{wg,interfaces} \
-        tests/e2e/host/test_{wireguard,connection_shares,sender_shares,neighbours,access_filter}.py \
-        -k '(kernel or access_filter or shares or neighbours or inner_interfaces) and not thorough'
+        tests/e2e/host/test_{wireguard,connection_shares,sender_shares,neighbours,{access,pair}_filter}.py \
+        -k '(kernel or _filter or shares or neighbours or inner_interfaces) and not thorough'
     pytest_in_guest debian12 10 "$@"
     ;;
 alerts)

@@ -305,7 +305,9 @@ def test_packets_to_devices_never_follow_another_route(site: Lab) -> None:
     route = str(RESOLVERS[0] + 998), "via", str(site.addresses("a3")[0])
     member.ip("route", "add", *route)
     with counting(member.name, "postrouting", PROBES, "drop") as leaked:
-        assert_stopped_by(site, ["agent/to_links"], lambda: send(site.netns("a3"), route[0]), leaked)
+        assert_stopped_by(
+            site, ["agent/to_links"], lambda: send(site.netns("a3"), route[0]), leaked
+        )
     member.ip("route", "delete", *route)
 
 
