@@ -45,6 +45,7 @@ from wgmap.net.udp import FAMILIES
 
 DUMP_RETRY_DELAYS_S = (0.01, 0.03, 0.1, 0.3)
 RULE_PRIORITY = 4342
+_ANY_SCOPE = 255  # RT_SCOPE_NOWHERE; in a deletion it matches every route
 _IPV6_DEFAULT_METRIC = 1024
 _SIOCGIFINDEX = 0x8933
 _IFREQ = struct.Struct("=16si20x")  # name, index
@@ -354,7 +355,8 @@ class Network:
     async def delete_route(self, route: Route) -> None:
         """Delete a route if it exists and is ours."""
         with _network_errors(f"route {route.prefix}", _ALREADY_GONE):
-            await self._netlink.route("del", **self._route_fields(route))
+            fields = self._route_fields(route) | {"scope": _ANY_SCOPE}
+            await self._netlink.route("del", **fields)
 
     async def interface_to(self, address: IPAddress) -> str | None:
         """Return the interface through which an address is routed, or None without a route."""
