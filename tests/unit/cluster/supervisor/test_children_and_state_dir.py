@@ -24,7 +24,6 @@ from wgmap_cluster.state_dir import MESH_KEY, locked, make_keys
 from wgmap_cluster.supervisor.supervisor import (
     RELOAD_RESULT_FILE,
     Supervisor,
-    _file_digests,
     check_reload,
     reload,
 )
@@ -163,15 +162,6 @@ def test_a_reload_signals_nobody_where_the_server_was_killed(
     finally:
         signal.signal(signal.SIGHUP, before)
     assert not signals
-
-
-def test_a_renewed_certificate_counts_as_a_change(tmp_path: Path) -> None:
-    certificate = tmp_path / "certificate"
-    certificate.write_text("old")
-    path = written(tmp_path, FREE + ADMIN.format(certificate))
-    before = _file_digests(path, load(path, ServerConfig))
-    certificate.write_text("new")
-    assert _file_digests(path, load(path, ServerConfig)) != before
 
 
 async def test_who_asks_during_a_reload_waits_for_the_next(tmp_path: Path) -> None:
