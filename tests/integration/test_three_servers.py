@@ -201,10 +201,12 @@ async def test_two_who_restore_the_same_at_once(trio: Trio, other: Trio) -> None
 
 async def test_changes_on_condition_from_two_servers(trio: Trio) -> None:
     await imported(trio, await trio.leader(), 1)
+    leader = trio.apis[await trio.leader()]
+    revision = leader.peers.show_peer("p0").revision
 
     async def change(name: str, limit: int) -> bool:
         try:
-            await trio.apis[name].peers.set_peer("p0", PeerChange(limit=limit), WHO, 1)
+            await trio.apis[name].peers.set_peer("p0", PeerChange(limit=limit), WHO, revision)
         except ChangedError:
             return False
         return True

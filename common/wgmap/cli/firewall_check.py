@@ -8,14 +8,15 @@ commands of docs/firewalls.md.
 import asyncio
 from collections.abc import Container, Iterable, Sequence
 from ipaddress import ip_address
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.cli.checks import Finding, failed, passed, warned
 from wgmap.errors import WgmapError
-from wgmap.net import arrivals
-from wgmap.net.iproute import Network
 from wgmap.net.udp import source_towards
+
+if TYPE_CHECKING:
+    from wgmap.net.iproute import Network
 
 CHECK = "firewall"
 STRANGERS = ip_address("203.0.113.254"), ip_address("2001:db8:ffff::1")  # RFC 5737 and 3849
@@ -60,13 +61,17 @@ def check(openings: Iterable[Opening], tunnels: Container[str] = ()) -> list[Fin
 async def _probe_all(
     openings: Iterable[Opening], tunnels: Container[str]
 ) -> list[tuple[Opening, bool]]:
+    from wgmap.net.iproute import Network  # noqa: PLC0415  # `wgmap` loads without Linux too.
+
     async with Network() as network:
         results = [(opening, await _probe(network, opening, tunnels)) for opening in openings]
     return [(opening, is_open) for opening, is_open in results if is_open is not None]
 
 
-async def _probe(network: Network, opening: Opening, tunnels: Container[str]) -> bool | None:
+async def _probe(network: "Network", opening: Opening, tunnels: Container[str]) -> bool | None:
     """Return whether the packets are admitted, or None if no sender's packet could arrive."""
+    from wgmap.net import arrivals  # noqa: PLC0415  # as above
+
     for sender in opening.senders:
         interface = await network.interface_to(sender)
         own = source_towards(Endpoint(sender, opening.port))

@@ -15,7 +15,7 @@ def test_every_command_of_a_guide_is_run(name: str) -> None:
     text = pages.read(name)
     languages = re.findall(r"^ *```(.*)", text, re.MULTILINE)[::2]
     assert "console" in languages
-    assert set(languages) <= {"console", "toml", "yaml"}
+    assert set(languages) <= {"console", "nginx", "toml", "yaml"}
     typed = "\n".join(
         step.command for document in FOLLOWED for step in pages.steps(pages.read(document))
     )
