@@ -202,7 +202,7 @@ async def test_two_who_restore_the_same_at_once(trio: Trio, other: Trio) -> None
 async def test_changes_on_condition_from_two_servers(trio: Trio) -> None:
     await imported(trio, await trio.leader(), 1)
     leader = trio.apis[await trio.leader()]
-    revision = leader.peers.show_peer("p0").revision
+    revision = leader.peers.show_peer("p0")["revision"]
 
     async def change(name: str, limit: int) -> bool:
         try:
