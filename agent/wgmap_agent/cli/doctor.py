@@ -255,7 +255,7 @@ def _captured_packets(capture: socket.socket) -> Iterator[bytes]:
 
 
 def _check_firewall(config: AgentConfig, servers: Sequence[ServerInfo]) -> list[Finding]:
-    """Test what this host's own firewall admits, if the agent runs."""
+    """Test the openings of this host's own firewall, if the agent runs."""
     try:
         status = control_client.request(config.agent.socket, {"op": "status"})
         with closing(Table(config.tun.interface, config.data.interface)) as tables:

@@ -1,4 +1,4 @@
-"""What ``join`` and ``doctor`` find out about networks that overlap with the overlay."""
+"""The findings of ``join`` and ``doctor`` about networks that overlap with the overlay."""
 
 import asyncio
 import struct
@@ -18,7 +18,7 @@ _ESTABLISHED = "01"  # a state in /proc/net/tcp
 
 
 def read_notes(config: AgentConfig) -> list[Note]:
-    """Name what is hidden on this host, whether the agent runs or not. Raises NetworkError."""
+    """Name this host's hidden networks, whether the agent runs or not. Raises NetworkError."""
     underlay = asyncio.run(_read_underlay(config))
     return list(overlaps.notes(config, _lans(config), underlay.networks))
 

@@ -1,4 +1,4 @@
-"""What a host's own firewall should admit. ``wgmap-agent doctor`` tests these openings."""
+"""The openings that a host's own firewall needs. ``wgmap-agent doctor`` tests them."""
 
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_network

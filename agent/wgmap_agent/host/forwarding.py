@@ -31,7 +31,7 @@ class Readiness(NamedTuple):
 
 
 def check(identity: Identity, interface: str, reach: Reach) -> Readiness:
-    """Find what keeps a host from serving its networks, its group and the clients of its exit.
+    """Find a host's obstacles to serving its networks, its group and the clients of its exit.
 
     ``interface`` is the data interface. An exit serves the versions in which it has both an overlay
     and a route to the Internet. A member that stands by needs all that its holder does.

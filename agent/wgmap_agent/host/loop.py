@@ -219,14 +219,17 @@ class Loop:
                 jobs = (self._work(), upkeep.run(), upkeep.watch_forwarding(), self._resolver.run())
                 workers = [tasks.create_task(job) for job in jobs]
                 self.flush()
-                if await self._end is End.RELOADED:
+                end = await self._end
+                if end is End.STOPPED:
+                    await upkeep.repair_before_stop()
+                elif end is End.RELOADED:
                     readers.remove(self.tun)
                     await self._drain_queued_packets()
                 await upkeep.apply_everything()  # This includes packets just read from the TUN.
                 self._store.save(self._saved)
                 for worker in workers:
                     worker.cancel()
-            return self._end.result()
+            return end
         finally:
             loop.set_exception_handler(tcp_listener.on_loop_exception)
             readers.close()
@@ -274,7 +277,7 @@ class Loop:
         self.flush()
 
     def status(self) -> Status:
-        """Return the core's status, with what the kernel has dropped and the overlay hides."""
+        """Return the core's status, with notes on dropped packets and hidden networks."""
         count, samples = self._kernel.firewall.read_drops()
         tunnels = self._config.data.interface, self._config.gateway.interface
         faults = diagnosis.faults(samples, self._kernel.firewall, tunnels)
@@ -289,7 +292,7 @@ class Loop:
         return replace(status, notes=(*networks, *peers, *drops))
 
     def obstacles(self) -> list[Note]:
-        """Return what keeps this host from serving its networks, its group or as an exit."""
+        """Return this host's obstacles to serving its networks, its group or as an exit."""
         return self._upkeep.check_readiness()
 
     def underlay_networks(self) -> list[IPNetwork]:

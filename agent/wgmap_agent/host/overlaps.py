@@ -1,4 +1,4 @@
-"""Decides who gets the addresses that both the overlay and a link of this host use.
+"""Divides the addresses that both the overlay and a link of this host use between the two.
 
 The overlay does, unless the host's own file names them. DHCP and router advertisements have no say:
 any neighbour can send those, and would then get the packets for a peer in the clear.

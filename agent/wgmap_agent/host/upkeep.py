@@ -148,6 +148,16 @@ class Upkeep:
             await self._apply_changes()
             await self._apply_tunnel_routes(len(self._tunnel_routes))
 
+    async def repair_before_stop(self) -> None:
+        """Scan at once if another program has changed our state. ``apply_everything`` must follow.
+
+        The owned twins end with the process, so a flushed table must be back before that.
+        """
+        async with self._lock:
+            self.on_kernel_event()
+            if self._changed is Changed.STATE:
+                await self._scan()
+
     async def _apply_changes(self) -> None:
         while self._changes:
             await self._apply_oldest(self._changes)
@@ -263,7 +273,7 @@ class Upkeep:
     # Problems that only an operator can solve
 
     def check_readiness(self) -> list[Note]:
-        """Return what keeps this host from serving, and tell it to the status and the core."""
+        """Return this host's obstacles to serving, and tell them to the status and the core."""
         agent = self._path.agent
         reach = self.underlay.reach
         if agent.is_heard(now()):  # Behind a proxy, a host needs no route to the servers.

@@ -139,8 +139,8 @@ async def test_a_peer_reaches_no_other_network_behind_a_router(tmp_path: Path) -
             with paused(router.process.pid):
                 router.namespace.run("nft", "flush", "ruleset")
                 assert await first_to_arrive() == public, "no flush removes the owned twin"
-            await eventually(lambda: "chain overlay" in router.namespace.run("nft", "list chains"))
-            await asyncio.to_thread(router.terminate)
+                router.process.terminate()  # The agent finds the flush and this signal together.
+            await asyncio.to_thread(router.process.wait, TIMEOUT_S)
             assert await first_to_arrive() == public, "the rules outlast the agent"
             router.namespace.run("nft", "flush", "ruleset")
             assert await first_to_arrive() == private, "only the router's rules were in the way"
