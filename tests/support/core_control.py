@@ -159,6 +159,7 @@ class Control:
         self.attachment = self._agent.attachment
         self.records = self._agent._records
         self.servers = self._agent._servers
+        self.schedule = self._agent.schedule
         self.known_peers = self._agent._known_peers
         self.lookups = self._agent._lookups
         self.subscriptions = self._agent._subscriptions

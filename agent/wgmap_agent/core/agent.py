@@ -28,9 +28,11 @@ from wgmap_agent.core.control.holding import Holding
 from wgmap_agent.core.control.known_peers import KnownPeers
 from wgmap_agent.core.control.lookups import Lookup, LookupFinished, Lookups, ServerListReceived
 from wgmap_agent.core.control.map_requests import RequestEncoder
+from wgmap_agent.core.control.name_queries import NameQueries
 from wgmap_agent.core.control.records import MappingUpdate, RecordReader, is_confirmed
 from wgmap_agent.core.control.registration import Registration
 from wgmap_agent.core.control.reports import Reports
+from wgmap_agent.core.control.retries import RetrySchedule
 from wgmap_agent.core.control.server_search import ServerSearch
 from wgmap_agent.core.control.servers import (
     ProbeAnswered,
@@ -108,7 +110,9 @@ class Agent:
         self._servers = Servers(context, identity, saved, attachment, self._records)
         encoder = RequestEncoder(identity)
         self._known_peers = KnownPeers(context, saved)
-        self._lookups = Lookups(context, self._servers, encoder, self._records, self._known_peers)
+        self.schedule = RetrySchedule(context, self._servers)
+        self.names = NameQueries(context.timers, lambda: self.schedule)
+        self._lookups = Lookups(context, self.schedule, encoder, self._records, self._known_peers)
         self._subscriptions = Subscriptions(
             context, self._servers, self._lookups, self._known_peers
         )

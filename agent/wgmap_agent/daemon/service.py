@@ -160,6 +160,7 @@ class Service:
         loop = self.running()
         surroundings = Surroundings(
             servers=loop.control_addresses,
+            schedule=lambda: loop.agent.schedule,
             local_networks=loop.underlay_networks,
             mapping_at=loop.agent.mapping_at,
             has_policy=lambda: loop.agent.access.is_enforced,

@@ -28,6 +28,8 @@ from wgmap.wg import probe
 from wgmap.wg.interface import InterfaceConfig, InterfaceState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.userspace import UserspaceInterface
+from wgmap_agent.core.control.name_queries import NameQueries
+from wgmap_agent.core.control.retries import RetrySchedule
 from wgmap_agent.core.prefixes import first_addresses
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import NEVER, Timers
@@ -55,6 +57,7 @@ class Surroundings(NamedTuple):
     """The current knowledge of the agent's loop."""
 
     servers: Callable[[], Sequence[IPv6Address]]  # their control addresses, the best first
+    schedule: Callable[[], RetrySchedule]
     local_networks: Callable[[], Collection[IPNetwork]]  # of the underlay
     mapping_at: Callable[[IPAddress], Mapping | None]  # of a peer that has a tunnel
     has_policy: Callable[[], bool]
@@ -104,6 +107,7 @@ class Runner:
         self.core = Gateway(self._secret, self._servers, self._make_filter, self._counters, rng)
         stack.callback(self._cancel_timer)
         stack.callback(self.filter.close)
+        self._forwarder = stack.enter_context(closing(self._make_forwarder()))
         await self.filter.start(self._network, has_policy=self._surroundings.has_policy())
         self.core.start(now(), settings.pools, state.peers.values(), is_holder=settings.is_holder)
         await self._repair_table()
@@ -144,6 +148,9 @@ class Runner:
     def _servers(self) -> Sequence[IPv6Address]:
         return self._surroundings.servers()
 
+    def _schedule(self) -> RetrySchedule:
+        return self._surroundings.schedule()
+
     def _make_filter(self, client: ServerClient, timers: Timers) -> PairFilter:
         settings = self.settings
         pairs = Pairs(client, timers, self._counters, settings.overlay, self._host_at)
@@ -151,20 +158,23 @@ class Runner:
         self.filter = PairFilter(layout, pairs, self._problems, self._counters, self.flush)
         return self.filter
 
-    def _make_resolvers(self, stack: AsyncExitStack) -> None:
+    def _make_forwarder(self) -> Forwarder:
         settings = self.settings
-        forwarder = Forwarder(
+        return Forwarder(
             settings.domain,
             settings.overlay,
             settings.pools,
             settings.control_interface,
-            self._servers,
+            queries=NameQueries(self.core.timers, self._schedule),
+            flush=self.flush,
         )
-        stack.callback(forwarder.close)
+
+    def _make_resolvers(self, stack: AsyncExitStack) -> None:
+        settings = self.settings
         stack.callback(self._problems.remove, NO_NAMES)
         limit = QueryLimit()
         self._resolvers = [
-            Resolver(endpoint, settings.interface, forwarder, limit, self._device_at)
+            Resolver(endpoint, settings.interface, self._forwarder, limit, self._device_at)
             for endpoint in settings.resolvers
         ]
         for resolver in self._resolvers:
@@ -184,6 +194,7 @@ class Runner:
         self.filter.apply()
         for address, data in self.core.client.take_datagrams():
             self._control.send(data, (str(address), LISP_PORT))
+        self._forwarder.send_queries()
         if self.core.has_effects():
             self._effects_due.set()
         deadline = self.core.timers.deadline()

@@ -43,7 +43,7 @@ class GatewayService:
     def __init__(self, config: AgentConfig, problems: Problems) -> None:
         """Nothing is changed before the first call of ``follow``."""
         self._config = config  # Only the names are used, which a reload cannot change.
-        self._surroundings = Surroundings(tuple, tuple, lambda _: None, bool)
+        self._surroundings: Surroundings  # from ``follow``
         self._problems = problems
         self._settings: Settings | None = None
         self._restart_due = asyncio.Event()

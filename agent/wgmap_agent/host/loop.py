@@ -104,6 +104,7 @@ class Loop:
         self.problems = store.problems
         self.tun = tun
         self.is_applied = False  # The kernel has got the state with which this loop began.
+        self._is_running = False
         self._end: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._timer: asyncio.TimerHandle | None = None
         self._work_due = asyncio.Event()  # wakes ``_work``
@@ -156,10 +157,16 @@ class Loop:
         addresses = upkeep.underlay.addresses
         self.agent.start(now(), kernel_state, dumps, addresses, key_since, grants)
         upkeep.follow_floating_address()
+        self.names = Names(
+            config,
+            identity.control_address,
+            self.agent.names,
+            self._flush_if_running,
+            store.problems,
+        )
+        stack.push_async_callback(self.names.close)
         if (next_key := store.next_key()) is not None:
             self.rotate(next_key)
-        self.names = Names(config, identity.control_address, self.control_addresses, store.problems)
-        stack.push_async_callback(self.names.close)
 
     async def _open_interfaces(self, stack: AsyncExitStack, nftables: Table) -> None:
         """Adopt or create the interfaces. This may change ``control.port`` in the configuration."""
@@ -202,6 +209,7 @@ class Loop:
         await upkeep.apply_everything()  # The first replies need the control tunnel.
         upkeep.tell_role()
         self.is_applied = True
+        self._is_running = True
         readers = Readers(upkeep.is_busy)  # A move or a failover waits for that work.
         read_remote = partial(self._read, is_remote=True)
         readers.add(self.tun, partial(self._read, self.tun.take, agent.on_packet))
@@ -231,6 +239,7 @@ class Loop:
                     worker.cancel()
             return end
         finally:
+            self._is_running = False
             loop.set_exception_handler(tcp_listener.on_loop_exception)
             readers.close()
             await self._tls_links.close()
@@ -360,6 +369,12 @@ class Loop:
         """Send the core's replies now, and schedule its effects. Call this after each event."""
         self._set_timer(EFFECTS_DELAY_S if self._send(self.agent.take_replies(now())) else 0.0)
 
+    def _flush_if_running(self) -> None:
+        """Flush for the name service, whose sockets are open before and after ``run``."""
+        if self._is_running:
+            self._send(self.agent.take_replies(now()))
+            self._set_timer(EFFECTS_DELAY_S)
+
     def follow_deadline(self) -> None:
         """Have the core's timer run at the core's deadline, at the latest."""
         self._set_timer(self.agent.deadline() - now())
@@ -392,6 +407,7 @@ class Loop:
             self._send_early(endpoint, message())
         for address, data in replies.datagrams:
             self._send_to_server(address, data)
+        self.names.forwarder.send_queries()
         for address in replies.openers:
             lisp_port.send_opener(self._control, address)
         for nat_probe in replies.probes:

@@ -1,14 +1,6 @@
-"""Hedged lookups of mappings at the map servers (ADR 9).
+"""Lookups of mappings at the map servers, on the schedule of ``retries``.
 
-A lookup goes to the preferred server first, and to one more after two round trips without a reply.
-So a server that has just died costs milliseconds. Repeats follow with exponential backoff, each to
-three servers. Only the fourth goes to all that are left, in case most of a large cluster has died.
-
-Copies help against a dead server, and harm an overloaded one. If even the first reply to a lookup
-was slow, the servers count as *overloaded* until a lookup is answered quickly again. Meanwhile each
-timeout is at least twice as long as that reply took, and causes a single request.
-
-The first of these ends the lookup, with a ``LookupFinished`` event:
+The first of these ends a lookup, with a ``LookupFinished`` event:
 
 - An authoritative reply arrives.
 - Only non-authoritative replies have arrived, and the other servers had time to send a better one.
@@ -16,7 +8,6 @@ The first of these ends the lookup, with a ``LookupFinished`` event:
 - ``Settings.lookup_timeout_s`` has passed.
 """
 
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
@@ -27,19 +18,16 @@ from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.known_peers import KnownPeers
 from wgmap_agent.core.control.map_requests import RequestEncoder
 from wgmap_agent.core.control.records import MappingUpdate, RecordReader, is_confirmed
-from wgmap_agent.core.control.servers import Server, Servers
+from wgmap_agent.core.control.retries import Attempts, RetrySchedule
+from wgmap_agent.core.control.servers import Server
 from wgmap_agent.core.events import CoreEvent
 from wgmap_agent.core.nonces import SEQUENCE_BITS, Purpose, purpose_of
-from wgmap_agent.core.schedule import NEVER, BoundedDict, backoff
+from wgmap_agent.core.schedule import NEVER, BoundedDict
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Mapping, Refusal
 
-MAX_HEDGE_DELAY_S = 0.5  # The estimate of a round trip may be far too high.
-REPEAT_SERVERS = 3  # that get one repeat: all of a usual cluster
-REPEAT_TO_ALL = 4  # the number of the repeat that goes to all servers that were not asked yet
 # For a second opinion: after a non-authoritative reply, or if the peer may not have been notified.
 MAX_CONSULTED_SERVERS = 5
-MAX_BACKOFF_FACTOR = 20  # the longest interval between retries, in ``Settings.lookup_retry_s``
 KNOWN_PEER_DELAY_S = 1.5  # Then a known peer is used, although a server may still answer.
 RESERVE = 1 / 16  # of the limits, for the peers that have a tunnel: no scan can use it
 MAX_NEGATIVE_ENTRIES = 4096
@@ -54,10 +42,7 @@ class Lookup:
     nonce: int
     started_at: float
     request: bytes
-    repeats: int = 0  # The hedge is not one of them.
-    requests: Counter[Server] = field(default_factory=Counter)  # how often each server was asked
-    asked_at: dict[Server, float] = field(default_factory=dict)  # the first request to each server
-    last_asked_at: dict[Server, float] = field(default_factory=dict)
+    attempts: Attempts
     replied: set[Server] = field(default_factory=set)
     records: tuple[Record, ...] = ()  # of the best reply so far
     server: Server | None = None  # the sender of ``records``, which has subscribed us to the peer
@@ -93,7 +78,7 @@ class Lookups:
     def __init__(
         self,
         context: Context,
-        servers: Servers,
+        schedule: RetrySchedule,
         encoder: RequestEncoder,
         reader: RecordReader,
         known_peers: KnownPeers,
@@ -102,7 +87,8 @@ class Lookups:
         self._settings = context.settings
         self._counters = context.counters
         self._timers = context.timers
-        self._servers = servers
+        self._schedule = schedule
+        self._servers = schedule.servers
         self._encoder = encoder
         self._reader = reader
         self._known_peers = known_peers
@@ -111,7 +97,6 @@ class Lookups:
         # Any local program can cause CONTACT lookups, for example by a scan, so they are paced.
         self._contact_limit = RateLimiter(self._settings.lookups_per_s, self._settings.max_lookups)
         self._negative_cache = BoundedDict[IPAddress, Refusal](MAX_NEGATIVE_ENTRIES)
-        self._overload_delay_s = 0.0  # of the last lookup's first reply; 0 unless that was slow
         self.authoritative_at = -NEVER  # the time of the last authoritative reply
 
     def __len__(self) -> int:
@@ -133,7 +118,7 @@ class Lookups:
             self._counters["lookup_limit_reached"] += 1
             return False
         servers = self._servers.order(now)
-        others = servers[1:] if ask_many and not self._overload_delay_s else []
+        others = servers[1:] if ask_many and not self._schedule.is_overloaded else []
         if len(others) >= MAX_CONSULTED_SERVERS:  # Each attempt tries other ones.
             others = self._context.rng.sample(others, MAX_CONSULTED_SERVERS - 1)
         self._add(now, prefix, nonce, [servers[0], *others])
@@ -187,10 +172,8 @@ class Lookups:
         if lookup is None or not reply.records:
             self._counters["reply_unsolicited"] += 1
             return
-        # A revalidation waits for the other servers, so its delay says nothing about this one.
-        if not lookup.replied and purpose_of(lookup.nonce) is not Purpose.REVALIDATE:
-            self._detect_overload(now - lookup.last_asked_at.get(server, now))
-        delay_s = now - lookup.asked_at.get(server, now)
+        self._schedule.detect_overload(now, lookup.attempts, server)
+        delay_s = now - lookup.attempts.asked_at.get(server, now)
         if is_authoritative(reply, delay_s, self._settings):
             self.authoritative_at = now
             lookup.records = reply.records
@@ -198,17 +181,6 @@ class Lookups:
             self._finish(now, lookup)
         else:
             self._on_unconfirmed_reply(now, lookup, server, reply.records)
-
-    def _detect_overload(self, delay_s: float) -> None:
-        """Judge the delay of a lookup's first reply.
-
-        It counts from the last request to that server, so that a lost packet is no overload.
-        """
-        usual_s = self._settings.hedge_rtts * self._servers.shortest_rtt()
-        if all(server.rtt is None for server in self._servers.all):
-            usual_s = MAX_HEDGE_DELAY_S  # The request may have waited for a handshake.
-        is_slow = delay_s > usual_s + self._settings.lookup_retry_s / 2
-        self._overload_delay_s = delay_s if is_slow else 0.0
 
     def _on_unconfirmed_reply(
         self, now: float, lookup: Lookup, server: Server, records: tuple[Record, ...]
@@ -220,12 +192,11 @@ class Lookups:
             lookup.records = tuple(replace(record, authoritative=False) for record in records)
             lookup.server = server
         responsive = self._servers.responsive(now)
-        max_servers = 2 if self._overload_delay_s else MAX_CONSULTED_SERVERS
-        room = max(0, max_servers - len(lookup.asked_at))
-        self._send(
-            now, lookup, [other for other in responsive if not lookup.requests[other]][:room]
-        )
-        if lookup.replied.issuperset(other for other in responsive if lookup.requests[other]):
+        max_servers = 2 if self._schedule.is_overloaded else MAX_CONSULTED_SERVERS
+        copies = lookup.attempts.copies
+        room = max(0, max_servers - len(copies))
+        self._send(now, lookup, [other for other in responsive if not copies[other]][:room])
+        if lookup.replied.issuperset(other for other in responsive if copies[other]):
             self._finish(now, lookup)
             return
         self._timers.call_at(now + self._settings.lookup_retry_s, self._on_timeout, lookup)
@@ -253,37 +224,15 @@ class Lookups:
 
     def _retry(self, now: float, lookup: Lookup) -> None:
         """Hedge the lookup or, if that was done, repeat it."""
-        servers = self._servers.order(now)
-        if self._may_hedge(lookup):
-            self._counters["lookup_hedged"] += 1
-            self._send(
-                now, lookup, [server for server in servers if not lookup.requests[server]][:1]
-            )
-        else:
-            lookup.repeats += 1
-            # A repeat can wait for its next turn and a first packet cannot, so repeats get only
-            # half of the burst. The first one is free: it may be the first to find a live server.
-            reserve = self._settings.max_lookups // 2
-            if lookup.repeats == 1 or self._admit(now, lookup.nonce, reserve):
-                self._counters["lookup_retried"] += 1
-                self._send(now, lookup, self._choose_for_repeat(lookup, servers))
+        servers = self._schedule.retry(now, lookup.attempts)
+        repeats = lookup.attempts.repeats
+        # A repeat can wait for its next turn and a first packet cannot, so repeats get only half of
+        # the burst. The first one is free: it may be the first to find a live server.
+        reserve = self._settings.max_lookups // 2
+        if repeats <= 1 or self._admit(now, lookup.nonce, reserve):
+            self._counters["lookup_retried" if repeats else "lookup_hedged"] += 1
+            self._send(now, lookup, servers)
         self._set_timeout(now, lookup)
-
-    def _may_hedge(self, lookup: Lookup) -> bool:
-        return len(lookup.asked_at) == 1 and len(self._servers.all) > 1
-
-    def _choose_for_repeat(self, lookup: Lookup, servers: list[Server]) -> list[Server]:
-        """Return the recipients of a repeat. ``servers`` has all, the preferred one first."""
-        in_turn = sorted(servers, key=lambda server: (server.unresponsive, lookup.requests[server]))
-        if self._overload_delay_s:
-            return in_turn[:1]
-        chosen = in_turn[:REPEAT_SERVERS]
-        unasked = [server for server in in_turn if not lookup.requests[server]]
-        if lookup.repeats == 1 and chosen[0] in unasked:
-            return unasked[:REPEAT_SERVERS]  # The others may still answer.
-        if lookup.repeats == REPEAT_TO_ALL:
-            return list(dict.fromkeys((*chosen, *unasked)))
-        return chosen
 
     def _admit(self, now: float, nonce: int, reserve: int = 0) -> bool:
         is_paced = purpose_of(nonce) is Purpose.CONTACT
@@ -291,12 +240,11 @@ class Lookups:
 
     def _add(self, now: float, prefix: IPNetwork, nonce: int, servers: list[Server]) -> None:
         self._counters["lookup_sent"] += 1
-        lookup = Lookup(prefix, nonce, now, self._encoder.encode(prefix, nonce))
+        attempts = Attempts(needs_leader=purpose_of(nonce) is Purpose.REVALIDATE)
+        lookup = Lookup(prefix, nonce, now, self._encoder.encode(prefix, nonce), attempts)
         self._by_prefix[prefix] = lookup
         self._by_nonce[nonce] = lookup
-        if servers[0].rtt is None and not self._overload_delay_s:
-            servers = self._servers.order(now)  # The first lookup measures all round trips.
-        self._send(now, lookup, servers)
+        self._send(now, lookup, self._schedule.first(now, servers))
         self._set_timeout(now, lookup)
 
     def _remove(self, lookup: Lookup) -> None:
@@ -306,26 +254,12 @@ class Lookups:
 
     def _send(self, now: float, lookup: Lookup, servers: Iterable[Server]) -> None:
         for server in servers:
-            lookup.requests[server] += 1
-            lookup.asked_at.setdefault(server, now)
-            lookup.last_asked_at[server] = now
+            lookup.attempts.add(now, server)
             self._servers.ask(now, server, lookup.request, lookup.nonce)
 
     def _set_timeout(self, now: float, lookup: Lookup) -> None:
-        """Wait for the hedging delay, or back off if the lookup was hedged already."""
-        settings = self._settings
-        first_server = next(iter(lookup.asked_at))
-        delay_s = settings.hedge_rtts * (first_server.rtt or 0.0)
-        if purpose_of(lookup.nonce) is Purpose.REVALIDATE:
-            delay_s *= 2  # The server consults the leader before it answers.
-        delay_s = min(max(delay_s, settings.hedge_min_s), MAX_HEDGE_DELAY_S)
-        # A server drops a request that has waited for the staleness limit.
-        delay_s = max(delay_s, min(2 * self._overload_delay_s, settings.staleness_s))
-        if not self._may_hedge(lookup):
-            initial_s = max(delay_s, settings.lookup_retry_s)
-            max_s = MAX_BACKOFF_FACTOR * settings.lookup_retry_s
-            delay_s = backoff(initial_s, max_s, lookup.repeats, self._context.rng)
-        self._timers.call_at(now + delay_s, self._on_timeout, lookup)
+        deadline = self._schedule.deadline(now, lookup.attempts)
+        self._timers.call_at(deadline, self._on_timeout, lookup)
 
     def _finish(self, now: float, lookup: Lookup) -> None:
         """End a lookup with the best records that it got, which may be none."""

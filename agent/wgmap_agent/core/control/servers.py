@@ -124,6 +124,7 @@ class Server:
     heard_at: float | None = None  # its last LISP message
     last_handshake: float | None = None  # as the interface reports it
     unanswered_since: float = NEVER  # when its oldest unanswered request was sent
+    is_overtaken: bool = False  # A server that was asked later has answered first.
     unresponsive: bool = False
     resets: int = 0  # of its control tunnel
     incarnation: bytes = UNKNOWN  # of its responder
@@ -238,8 +239,12 @@ class Servers:
             self._on_heard(now, server)
         return server, message
 
+    def at(self, address: IPv6Address) -> Server | None:
+        """Return the server with a control address, if there is one."""
+        return next((known for known in self.all if known.info.control_address == address), None)
+
     def _sender(self, source: IPv6Address) -> Server | None:
-        server = next((known for known in self.all if known.info.control_address == source), None)
+        server = self.at(source)
         if server is None:
             self._counters["datagram_unknown_source"] += 1
         return server
@@ -288,9 +293,16 @@ class Servers:
         def rank(server: Server) -> tuple[float, ...]:
             rtt = server.rtt or 0.0
             is_late = now - server.unanswered_since > max(self._settings.hedge_min_s, 2 * rtt)
+            is_late |= server.is_overtaken
             return server.unresponsive, server.rtt is None, is_late, rtt > far_s, server.tiebreak
 
         return sorted(self.all, key=rank)
+
+    def prefer(self, server: Server, overtaken: list[Server]) -> None:
+        """Rank the servers that ``server`` has overtaken as late, until they are heard again."""
+        server.is_overtaken = False
+        for other in overtaken:
+            other.is_overtaken = True
 
     def shortest_rtt(self) -> float:
         """Return the shortest round trip to any server in seconds, or 0 if none was measured."""
@@ -322,6 +334,10 @@ class Servers:
         if server.timed_nonce != nonce or sample < 0:
             return
         server.timed_since = NEVER
+        self.add_rtt_sample(server, sample)
+
+    def add_rtt_sample(self, server: Server, sample: float) -> None:
+        """Update a server's smoothed round trip with a sample in seconds."""
         if server.heard_at is None or sample > self._settings.staleness_s:
             return  # The request has waited for a handshake, or for the server's start.
         if server.rtt is None or not server.rtt / 2 < sample < 2 * server.rtt:
@@ -395,6 +411,7 @@ class Servers:
         self._context.problems.remove(BLOCKED)
         self._shut_out_until = -NEVER
         server.heard_at = now
+        server.is_overtaken = False
         server.unresponsive = False
         self.is_alone = False
         self._expect_nothing(server)

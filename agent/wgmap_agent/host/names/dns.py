@@ -1,13 +1,10 @@
 """The agent's DNS forwarder, which resolves the names of peers and nothing else.
 
-A query goes to the preferred map server, and shortly afterwards to the next, so a server that is
-down causes hardly any delay. Addresses outside the overlay are removed from the answers.
+``NameQueries`` asks the map servers. Addresses outside the overlay are removed from the answers.
 """
 
 import asyncio
-import itertools
-from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Collection
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple, TypeAlias
 
@@ -16,7 +13,6 @@ import dns.name
 import dns.rcode
 import dns.reversename
 import dns.rrset
-from dns.edns import ECSOption
 from dns.exception import DNSException
 from dns.message import Message
 from dns.name import Name
@@ -24,17 +20,16 @@ from dns.rdataclass import IN
 from dns.rdatatype import AAAA, PTR, A, RdataType
 
 from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap.net import udp
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.control.name_queries import TIMEOUT_S, NameQueries, Question
 from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.schedule import BoundedDict
 
 LISTEN = IPv4Address("127.0.0.66")  # where the host's programs ask
-HEDGE_S = 0.05  # until the next server is asked as well, doubled in each round
-ROUNDS = 4  # after that the client gets SERVFAIL
-SERVERS_PER_ROUND = 3  # In a larger cluster, each round asks the next ones.
 # Cached answers are used only while no server answers. Each device has a cache of its own, so it
 # can evict no answer of another.
 MAX_CACHED = 4096  # answers for this host
@@ -60,16 +55,17 @@ class Forwarder:
         overlay: Collection[IPNetwork],
         client_prefixes: Collection[IPNetwork],
         control_interface: str,
-        servers: Callable[[], Iterable[IPv6Address]],
+        *,
+        queries: NameQueries,
+        flush: Callable[[], None],
     ) -> None:
-        """``servers`` returns control addresses, the preferred first. Raises NetworkError."""
+        """``flush`` tells the runner of ``queries`` of an event. Raises NetworkError."""
         self._domain = dns.name.from_text(domain)
         # Programs would prefer a peer's IPv6 address even on a host that has none to send from.
         families = {prefix.version for prefix in client_prefixes}
         self._overlay = [prefix for prefix in overlay if prefix.version in families]
-        self._servers = servers
-        self._query_ids = itertools.count()  # They may be predictable: the tunnel authenticates.
-        self._pending: dict[int, asyncio.Future[Message]] = {}
+        self._queries = queries
+        self._flush = flush
         self._own_cache = Cache(MAX_CACHED)
         self._device_caches = BoundedDict[PublicKey, Cache](MAX_CACHES)
         upstream = udp.open_socket(IPv6Address("::"), 0, control_interface, BUFFER_BYTES)
@@ -79,6 +75,11 @@ class Forwarder:
     def close(self) -> None:
         """Close the socket."""
         self._upstream.close()
+
+    def send_queries(self) -> None:
+        """Send the datagrams of ``queries``. Their runner calls this after each event."""
+        for server, datagram in self._queries.take_datagrams():
+            self._upstream.send(datagram, (str(server), DNS_PORT))
 
     async def address(self, name: str) -> IPAddress | None:
         """Resolve a peer's name; return None if it has no address. Raises UnavailableError."""
@@ -130,27 +131,16 @@ class Forwarder:
         self, name: Name, kind: RdataType, asker: Asker | None
     ) -> Message | None:
         """Return the first response of any map server, or else the cached one, or None."""
-        query = dns.message.make_query(name, kind, id=next(self._query_ids) & 0xFFFF)
-        if asker is not None:
-            query.use_edns(options=[ECSOption(str(asker.address), asker.address.max_prefixlen)])
-        answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
-        self._pending[query.id] = answer
         cache = self._cache_of(asker)
-        servers = list(self._servers())
-        in_turn = itertools.cycle(servers)
-        try:
-            for attempt in range(ROUNDS):
-                for server in itertools.islice(in_turn, min(len(servers), SERVERS_PER_ROUND)):
-                    self._upstream.send(query.to_wire(), (str(server), DNS_PORT))
-                    completed, _ = await asyncio.wait((answer,), timeout=HEDGE_S * 2**attempt)
-                    if completed:
-                        cache[name, kind] = answer.result()
-                        return answer.result()
-                if (name, kind) in cache:
-                    return cache[name, kind]
-            return None
-        finally:
-            del self._pending[query.id]
+        question = Question(name, kind, asker.address if asker else None)
+        result: asyncio.Future[Message | None] = asyncio.get_running_loop().create_future()
+        self._queries.ask(now(), question, result.set_result, cache.get((name, kind)))
+        self._flush()
+        await asyncio.wait([result], timeout=2 * TIMEOUT_S)  # A reload ends the core's timers.
+        response = result.result() if result.done() else None
+        if response is not None:
+            cache[name, kind] = response
+        return response
 
     def _cache_of(self, asker: Asker | None) -> Cache:
         if asker is None:
@@ -164,10 +154,8 @@ class Forwarder:
 
         Other programs on a map server's host share its address, but cannot send from that port.
         """
-        pending = self._pending.get(int.from_bytes(data[:2]))  # by its ID
-        if source[1] == DNS_PORT and pending is not None and not pending.done():
-            with suppress(DNSException, ValueError):
-                pending.set_result(dns.message.from_wire(data))
+        if source[1] == DNS_PORT:
+            self._queries.on_datagram(now(), IPv6Address(source[0]), data)
 
     def _is_overlay_reverse_name(self, name: Name) -> bool:
         """Return whether a name is the reverse name (``in-addr.arpa``) of an overlay address."""

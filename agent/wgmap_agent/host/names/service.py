@@ -7,8 +7,7 @@ systemd-resolved and a reverted interface are all the same difference. The nftab
 
 import asyncio
 import errno
-from collections.abc import Callable, Iterable
-from ipaddress import IPv6Address
+from collections.abc import Callable
 from typing import NoReturn
 
 from wgmap.addresses import IPAddress
@@ -16,6 +15,7 @@ from wgmap.clock import now
 from wgmap.errors import WgmapError
 from wgmap.net.errors import NetworkError
 from wgmap_agent.config import AgentConfig
+from wgmap_agent.core.control.name_queries import NameQueries
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.host.names.dns import Forwarder
 from wgmap_agent.host.names.dns_listener import Listener, listen_addresses
@@ -42,20 +42,22 @@ class Names:
         self,
         config: AgentConfig,
         control_address: IPAddress,
-        servers: Callable[[], Iterable[IPv6Address]],
+        queries: NameQueries,
+        flush: Callable[[], None],
         problems: Problems,
     ) -> None:
-        """``servers`` returns control addresses, the preferred first. Raises NetworkError."""
+        """``queries`` and ``flush`` are for the ``Forwarder``. Raises NetworkError."""
         self._problems = problems
-        self._forwarder = Forwarder(
+        self.forwarder = Forwarder(
             config.names.domain,
             config.agent.overlay,
             config.agent.prefixes,
             config.control.interface,
-            servers,
+            queries=queries,
+            flush=flush,
         )
         self._listeners = [
-            Listener(address, config.names.port, self._forwarder.answer)
+            Listener(address, config.names.port, self.forwarder.answer)
             for address in listen_addresses(config)
         ]
         self._resolved = Resolved(config, control_address) if config.names.resolved else None
@@ -64,7 +66,7 @@ class Names:
 
     async def address(self, name: str) -> IPAddress | None:
         """Resolve a peer's name; return None if it has no address. Raises UnavailableError."""
-        return await self._forwarder.address(name)
+        return await self.forwarder.address(name)
 
     async def close(self) -> None:
         """Stop comparing, close the sockets and withdraw the problems."""
@@ -74,7 +76,7 @@ class Names:
             await listener.close()
         if self._resolved is not None:
             await self._resolved.close()
-        self._forwarder.close()
+        self.forwarder.close()
         self._problems.remove(Listener)
         self._problems.remove(Resolved)
 

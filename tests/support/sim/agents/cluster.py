@@ -19,6 +19,7 @@ from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.lisp.sync_token import CLONED, OF_REGISTRATION, SYNC_TOKEN_BYTES, SyncToken
 from wgmap.protocol.devices import GATEWAY_PORT
+from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.outbox import XTR_ID_BIT
@@ -107,6 +108,14 @@ class Responder(ServerHost):
 
     def on_gateway_message(self, member: IPv6Address, message: bytes, /) -> None:
         self._serve(message, (str(member), GATEWAY_PORT))
+
+    def on_dns(self, agent: IPv6Address, query: bytes, /) -> None:
+        names = self.service.names
+        if not names.admit(query, str(agent), self.world.now):
+            return
+        if response := names.answer(query, str(agent), self.world.now):
+            payload = Payload(self.info.control_address, agent, response, "address", DNS_PORT)
+            self.wireguard.send(payload)
 
     def _serve(self, message: bytes, sender: Source) -> None:
         if self.service.admit(message, sender, self.world.now):

@@ -8,6 +8,10 @@ from math import inf
 from pathlib import Path
 from typing import TypeVarTuple
 
+import dns.name
+from dns.message import Message
+from dns.rdatatype import A, RdataType
+
 from support.sim.agents import kernel
 from support.sim.agents.application import Application
 from support.sim.agents.keys import control_key_of, key_of
@@ -18,10 +22,12 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_to_bytes, rel
 from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, parts, search
 from wgmap.protocol.cluster_key import ClusterKey
+from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import Files
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
+from wgmap_agent.core.control.name_queries import Question
 from wgmap_agent.core.fair_queues import DataPortQueues
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.settings import Settings
@@ -197,6 +203,13 @@ class Host(Machine):
         assert self._loop is not None
         self._loop.call(method, *arguments)
 
+    def resolve(self, name: str, kind: RdataType = A) -> list[Message | None]:
+        """Ask for a peer's name. The returned list gets the response, or None after a timeout."""
+        responses: list[Message | None] = []
+        question = Question(dns.name.from_text(name, DOMAIN), kind)
+        self.call(self.agent.names.ask, question, responses.append)
+        return responses
+
     def on_role(self, role: Role) -> None:
         """Take the agent's first or changed role. Only a ``Member`` acts on it."""
 
@@ -331,6 +344,10 @@ class Host(Machine):
         for datagram in parts.split(message):
             self.control.send(Payload(self.control_address, server, datagram, label))
 
+    def send_dns(self, server: IPv6Address, query: bytes) -> None:
+        """Send a DNS query through the control tunnel."""
+        self.control.send(Payload(self.control_address, server, query, "name", DNS_PORT))
+
     def track(self, server: IPv6Address) -> None:
         """Show the firewall a datagram to a server."""
         self._tracked_at[server] = self.world.now
@@ -415,6 +432,9 @@ class Host(Machine):
     def _on_control_packet(self, payload: Payload) -> None:
         if isinstance(payload.content, Datagram):
             self.receive(payload.content)
+        elif self._loop is not None and payload.host_port == DNS_PORT:
+            assert isinstance(payload.source, IPv6Address)
+            self.call(self.agent.names.on_datagram, payload.source, payload.content)
         elif self._loop is not None and self._is_admitted(payload.source):
             assert isinstance(payload.source, IPv6Address)
             self._loop.on_control_datagram(payload.source, payload.content)

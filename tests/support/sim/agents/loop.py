@@ -135,6 +135,8 @@ class Loop:
             self._world.after(0.0, host.deliver, packet)
         for address, datagram in replies.datagrams:
             host.send_lisp(address, datagram)
+        for address, datagram in self.agent.names.take_datagrams():
+            host.send_dns(address, datagram)
         for address in replies.openers:
             host.track(address)
         host.app.errors += len(replies.errors)

@@ -16,6 +16,7 @@ from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify, Record
 from wgmap.protocol import parts, search
 from wgmap.protocol.devices import GATEWAY_PORT
+from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.interface import PeerConfig
 from wgmap_agent.core.types import ServerInfo
 
@@ -100,6 +101,10 @@ class ServerHost(Machine):
         """Handle a message from the gateway at a control address."""
         self.world.log(self.name, "ignores the gateway at", member)
 
+    def on_dns(self, agent: IPv6Address, _query: bytes, /) -> None:
+        """Handle a DNS query from a control address."""
+        self.world.log(self.name, "ignores a DNS query of", agent)
+
     def receive(self, datagram: Datagram) -> None:
         if datagram.destination.port != CONTROL_PORT or self.is_dead:
             return
@@ -123,6 +128,8 @@ class ServerHost(Machine):
             assert isinstance(payload.source, IPv6Address)
             if payload.host_port == GATEWAY_PORT:
                 self.on_gateway_message(payload.source, payload.content)
+            elif payload.host_port == DNS_PORT:
+                self.on_dns(payload.source, payload.content)
             elif message := self._reassemble(payload.source, payload.content):
                 self.on_lisp(payload.source, message)
         elif payload.content.size <= TUNNEL_MTU:  # It drops fragments.

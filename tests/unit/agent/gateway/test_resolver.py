@@ -8,9 +8,12 @@ import dns.message
 import pytest
 from dns.rcode import NOERROR, SERVFAIL, Rcode
 
+from support.core_control import SERVERS, Control
 from wgmap.net import udp
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.keys import PrivateKey
+from wgmap_agent.core.control.name_queries import NameQueries
+from wgmap_agent.core.schedule import NEVER, Timers
 from wgmap_agent.gateway.resolver import (
     ALL_QUERIES,
     DEVICE_BURST,
@@ -53,7 +56,7 @@ def test_many_busy_devices_leave_room_for_a_quiet_one() -> None:
 @pytest.fixture
 def servers() -> list[IPv6Address]:
     """The map servers that answer."""
-    return [IPv6Address("fd77::1")]
+    return [server.control_address for server in SERVERS]
 
 
 @pytest.fixture
@@ -62,13 +65,23 @@ async def forwarder(
 ) -> AsyncIterator[Forwarder]:
     def answer(_: udp.UdpEndpoint, data: bytes, server: udp.SocketAddress) -> None:
         response = dns.message.make_response(dns.message.from_wire(data))
-        made._on_response(response.to_wire(), (server[0], DNS_PORT))
+        if IPv6Address(server[0]) in servers:
+            made._on_response(response.to_wire(), (server[0], DNS_PORT))
+
+    def flush() -> None:
+        made.send_queries()
+        while timers.deadline() != NEVER:
+            timers.run_next(timers.deadline())
+            made.send_queries()
 
     monkeypatch.setattr(udp, "open_socket", lambda *_: socket.socket(type=socket.SOCK_DGRAM))
     monkeypatch.setattr(udp.UdpEndpoint, "send", answer)
     monkeypatch.setattr("wgmap_agent.host.names.dns.MAX_CACHED", MAX_CACHED)
     monkeypatch.setattr("wgmap_agent.host.names.dns.MAX_CACHES", MAX_CACHED)
-    made = Forwarder("wgmap", [OVERLAY], [OVERLAY], "control", lambda: servers)
+    timers = Timers()
+    schedule = Control().schedule
+    queries = NameQueries(timers, lambda: schedule)
+    made = Forwarder("wgmap", [OVERLAY], [OVERLAY], "control", queries=queries, flush=flush)
     yield made
     made.close()
 

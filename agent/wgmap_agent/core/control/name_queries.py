@@ -1,0 +1,105 @@
+"""DNS queries to the map servers, on the schedule of ``retries``.
+
+The agent has one ``NameQueries`` for its host, and a gateway has one for its devices. The socket,
+the cache and the replies to clients are in ``host.names.dns``.
+"""
+
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from ipaddress import IPv6Address
+from typing import NamedTuple, TypeAlias
+
+import dns.message
+from dns.edns import ECSOption
+from dns.exception import DNSException
+from dns.message import Message
+from dns.name import Name
+from dns.rdatatype import RdataType
+
+from wgmap.addresses import IPAddress
+from wgmap_agent.core.control.retries import Attempts, RetrySchedule
+from wgmap_agent.core.schedule import Timers
+
+TIMEOUT_S = 2.0  # shorter than the timeouts of stub resolvers
+OnResponse: TypeAlias = Callable[[Message | None], object]  # None: no server has answered
+
+
+class Question(NamedTuple):
+    """The content of a query."""
+
+    name: Name  # in the servers' domain, or a reverse name
+    kind: RdataType
+    device: IPAddress | None = None  # on whose behalf a gateway asks
+
+
+@dataclass(slots=True)
+class _Query:
+    datagram: bytes
+    on_response: OnResponse
+    cached: Message | None
+    expires_at: float
+    attempts: Attempts = field(default_factory=Attempts)
+
+
+class NameQueries:
+    """The pending queries. The owner runs the timers, and takes the datagrams after each event."""
+
+    def __init__(self, timers: Timers, schedule: Callable[[], RetrySchedule]) -> None:
+        """``schedule`` returns that of the current agent, because a gateway outlives a reload."""
+        self._timers = timers
+        self._schedule = schedule
+        self._ids = itertools.count()  # They may be predictable: the tunnel authenticates.
+        self._pending: dict[int, _Query] = {}
+        self._datagrams: list[tuple[IPv6Address, bytes]] = []
+
+    def ask(
+        self, now: float, question: Question, on_response: OnResponse, cached: Message | None = None
+    ) -> None:
+        """Send a query, and call ``on_response`` once.
+
+        ``cached`` is an earlier response. It is used if the first repeat stays unanswered too.
+        """
+        query_id = next(self._ids) & 0xFFFF
+        if query_id in self._pending:  # The IDs have wrapped around.
+            self._finish(query_id, None)
+        message = dns.message.make_query(question.name, question.kind, id=query_id)
+        if (device := question.device) is not None:
+            message.use_edns(options=[ECSOption(str(device), device.max_prefixlen)])
+        self._pending[query_id] = _Query(message.to_wire(), on_response, cached, now + TIMEOUT_S)
+        self._attempt(now, query_id)
+
+    def on_datagram(self, now: float, source: IPv6Address, datagram: bytes) -> None:
+        """Handle a datagram from a DNS port in the control tunnel."""
+        query_id = int.from_bytes(datagram[:2])
+        query = self._pending.get(query_id)
+        schedule = self._schedule()
+        if query is None or schedule.servers.at(source) is None:
+            return
+        try:
+            response = dns.message.from_wire(datagram)
+        except (DNSException, ValueError):
+            return
+        schedule.on_answer(now, query.attempts, source)
+        self._finish(query_id, response)
+
+    def take_datagrams(self) -> list[tuple[IPv6Address, bytes]]:
+        """Return and clear the datagrams for the servers' DNS port."""
+        datagrams = self._datagrams
+        self._datagrams = []
+        return datagrams
+
+    def _attempt(self, now: float, query_id: int) -> None:
+        query = self._pending[query_id]
+        if now >= query.expires_at or (query.cached is not None and query.attempts.repeats):
+            self._finish(query_id, query.cached)
+            return
+        schedule = self._schedule()
+        for address in schedule.attempt(now, query.attempts):
+            self._datagrams.append((address, query.datagram))
+        deadline = min(schedule.deadline(now, query.attempts), query.expires_at)
+        self._timers.call_at(deadline, self._attempt, query_id)
+
+    def _finish(self, query_id: int, response: Message | None) -> None:
+        self._timers.cancel(self._attempt, query_id)
+        self._pending.pop(query_id).on_response(response)
