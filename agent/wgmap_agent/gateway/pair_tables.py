@@ -31,7 +31,7 @@ from typing import NamedTuple
 from wgmap.addresses import IPNetwork, host_prefix
 from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.nftables import nftrules
-from wgmap.net.nftables.nftmaps import AddressMap, ChainMap, Meter
+from wgmap.net.nftables.nftmaps import AddressMap, ChainMap, Meter, PortSet
 from wgmap.net.nftables.nftrules import (
     ACCEPT,
     DROP,
@@ -46,11 +46,12 @@ from wgmap.net.nftables.nftrules import (
 from wgmap.net.nftables.nftsets import ADDRESS_BYTES, Message
 from wgmap.net.nftables.twin_tables import COUNT_DENIED, TwinTables
 from wgmap.protocol.dns import DNS_PORT
-from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, MAX_PORT, Grant, parse_grants
+from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, MAX_PORT
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway.pairs import PACKET_BURST, PACKETS_PER_S, Pair
 from wgmap_agent.host.firewall.access_filter import BEFORE_DNAT, PICKED_UP, routed_chain, verdict_of
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY
+from wgmap_agent.host.firewall.grant_groups import Scope, create_sets, group_grants, record_grants
 
 # The lowest port that Linux and Android give to clients. Apple and Windows begin at 49152.
 FIRST_EPHEMERAL_PORT = 32_768
@@ -201,15 +202,18 @@ class PairTables(TwinTables):
         number = len(self._chains) + 1
         self._chains[text] = number
         chain = _chain_name(number)
+        groups = group_grants(chain, text)
+        yield from create_sets(groups.values())
         yield new_chain(chain)
         yield new_rule(chain, nftrules.CLEAR_PRIORITY)
         for orientation in (_STRAIGHT, _BACKWARDS):
-            for grant in parse_grants(text):
-                verdict = verdict_of(grant, f"{orientation.name}_routed")
-                for match in _matches(grant, orientation):
-                    yield new_rule(chain, match + verdict, comment=str(grant))
+            for scope, ports in groups.items():
+                verdict = verdict_of(scope, f"{orientation.name}_routed")
+                for match in _matches(scope, ports, orientation):
+                    yield new_rule(chain, match + verdict)
         for match in _IS_ERROR if text else ():
             yield new_rule(chain, match + ACCEPT)
+        yield from record_grants(chain, text)
         yield from _CHAINS.add(number, chain)
 
     def _muting(self) -> Iterator[Message]:
@@ -326,19 +330,16 @@ def _lookups(maps: Mapping[int, AddressMap], *ends: End) -> Iterator[bytes]:
         yield nftrules.load_ends(version, ends) + address_map.look_up() + goto("known")
 
 
-def _matches(grant: Grant, orientation: _Orientation) -> Iterator[bytes]:
-    """Yield the expressions that match a grant's connections."""
-    service = grant.service
-    can_be_turned = service.protocol in (ANY_PROTOCOL, socket.IPPROTO_TCP)
-    if grant.is_reply or (orientation is _BACKWARDS and not can_be_turned):
+def _matches(scope: Scope, ports: PortSet, orientation: _Orientation) -> Iterator[bytes]:
+    """Yield the expressions that match a group's connections."""
+    can_be_turned = scope.protocol in (ANY_PROTOCOL, socket.IPPROTO_TCP)
+    if scope.is_reply or (orientation is _BACKWARDS and not can_be_turned):
         return
     match = orientation.match
-    if grant.source:
-        match += nftrules.end_is_in(orientation.client, grant.source)
-    if grant.destination:
-        match += nftrules.end_is_in(orientation.server, grant.destination)
-    ports = b""
-    if service.has_ports:
-        ports = nftrules.end_has_port(orientation.server, service.low, service.high)
-    for protocol in (ICMP, ICMPV6) if service.protocol == ICMP else (service.protocol,):
-        yield match if protocol == ANY_PROTOCOL else match + nftrules.has_protocol(protocol) + ports
+    if scope.source:
+        match += nftrules.end_is_in(orientation.client, scope.source)
+    if scope.destination:
+        match += nftrules.end_is_in(orientation.server, scope.destination)
+    port = ports.match(nftrules.load_port(orientation.server))
+    for protocol in (ICMP, ICMPV6) if scope.protocol == ICMP else (scope.protocol,):
+        yield match if protocol == ANY_PROTOCOL else match + nftrules.has_protocol(protocol) + port

@@ -1,5 +1,6 @@
 """The filter in a real kernel, with a veth in place of the data interface."""
 
+import re
 import select
 import socket
 import struct
@@ -22,6 +23,7 @@ from support.netns import Namespace, netbed
 from support.properties.policy import ModelPeer, ModelPolicy, random_peer, random_policy
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.protocol.grants import MAX_GRANTS
 from wgmap_agent.host.firewall.access_filter import ANSWERS_PER_S, MAX_UNUSED_SETS, AccessFilter
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
@@ -149,6 +151,40 @@ def test_random_policies_against_the_model(link: Link, seeds: range) -> None:
         assert link.tables.is_intact()
         sizes[bool(expected)] += 1
     assert sizes[True] > len(seeds) / 3
+
+
+def test_more_ports_add_no_rule_to_the_way_of_a_packet(link: Link) -> None:
+    rules = []
+    for count in (4, MAX_GRANTS):
+        words = [f"udp/{53 + 2 * n}{suffix}" for n in range(count) for suffix in ("", ",reply")]
+        grants = {SOURCE: " ".join(sorted(words))}
+        link.tables.write(grants, OWN_PREFIXES)
+        assert_arrivals(link, {"10.66.0.2 10.66.0.1 53", "10.66.0.2 10.66.0.1 55"})
+        assert link.tables.read_grants() == grants
+        assert link.tables.is_intact()
+        rules.append(link.host.run("nft", "list ruleset").count(" accept"))
+    assert rules[0] == rules[1]
+
+
+def test_a_set_has_exactly_the_ports_of_its_grants(link: Link) -> None:
+    for grants, ports in {
+        "udp/1-52 udp/55-65535": [52, 55],
+        "udp/9 udp/53 udp/54": [53, 54],
+        "udp/9 udp/40-54 udp/41-42 udp/50-52": [52, 53, 54],
+        "udp/* udp/53": [52, 53, 54, 55],
+        "tcp/52 udp/53 udp/99 udp/54,reply udp/55,from=10.66.0.3/32": [53],
+    }.items():
+        link.tables.write({SOURCE: grants}, OWN_PREFIXES)
+        assert_arrivals(link, {f"10.66.0.2 10.66.0.1 {port}" for port in ports}, grants)
+
+
+def test_no_program_can_change_a_set_of_ports(link: Link) -> None:
+    """``is_intact`` relies on this, and reads no ports."""
+    link.tables.write({SOURCE: "udp/53 udp/55"}, OWN_PREFIXES)
+    table = "inet wgmap_test_access"
+    (name,) = set(re.findall(r"proto-dst @(\w+)", link.host.run("nft", f"list table {table}")))
+    for change in (f"add element {table} {name} {{ 22 }}", f"flush set {table} {name}"):
+        assert "busy" in link.host.run("sh", "-c", f"LC_ALL=C nft '{change}' 2>&1 || true")
 
 
 def test_only_the_longest_prefix_counts(link: Link) -> None:
@@ -308,7 +344,7 @@ def test_a_packet_from_another_interface_opens_no_port_of_a_router(link: Link) -
 @pytest.mark.parametrize("family", [0, 1])
 def test_a_reply_needs_a_grant_for_its_port(link: Link, family: int) -> None:
     peer = SENDERS[0].own[family]
-    link.tables.write({ip_network(peer): "udp/53,reply"}, OWN_PREFIXES)
+    link.tables.write({ip_network(peer): "udp/51,reply udp/53,reply"}, OWN_PREFIXES)
     with open_socket(link.host.name, str(peer), "udp") as client:
         client.bind((str(RECEIVER.own[family]), 0))
         for port in (52, 53):

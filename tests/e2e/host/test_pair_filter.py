@@ -600,6 +600,15 @@ def test_the_kernel_shields_the_agent_from_a_scan(site: Site, sources: int) -> N
         assert count_handed_over() == before + 1
 
 
+def test_the_ports_of_a_pair_share_one_rule(site: Site) -> None:
+    site.allow(site.tablet, site.host, " ".join(f"udp/{port}" for port in range(80, 200, 2)))
+    assert arrivals(site.tablet, site.host, 198) == [198]
+    assert arrivals(site.tablet, site.host, 79, 80, 81, 82) == [80, 82]
+    listing = site.nft("list table inet", pairs_map(site)[1])
+    (chain,) = (each for each in listing.split("\tchain ") if '"udp/198"' in each)
+    assert chain.count("proto-dst") == 1
+
+
 def test_the_tables_hold_many_pairs_and_drop_unused_chains(site: Site) -> None:
     site.agent.stop()
     name = pairs_map(site)[1]

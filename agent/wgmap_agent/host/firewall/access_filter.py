@@ -21,8 +21,8 @@ Replies need grants because a peer can turn a connection around. Conntrack forge
 timeout, or a reset that we have dropped, and takes our server's next packet for a new one of ours.
 For the same reason only a SYN opens a TCP connection of ours.
 
-The rules are in ``TwinTables``. Each has its grant as a comment, from which the next run learns the
-grants of the peers it adopts.
+The rules are in ``TwinTables``. A chain ends with its grants as comments, from which the next run
+learns the grants of the peers it adopts.
 """
 
 import errno
@@ -36,13 +36,14 @@ from wgmap.addresses import IPNetwork
 from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.nflog import PacketLog, group_of
 from wgmap.net.nftables import nftrules, nftsets
-from wgmap.net.nftables.nftmaps import Meter
+from wgmap.net.nftables.nftmaps import Meter, PortSet
 from wgmap.net.nftables.nftrules import ACCEPT, DROP, End, Hook, State, new_rule
 from wgmap.net.nftables.nftsets import Element, Message, PrefixSet
 from wgmap.net.nftables.twin_tables import COUNT_DENIED, TwinTables
-from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, Grant, Service, parse_grants
+from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6
 from wgmap_agent.core.packet import IPV6_HEADER_BYTES, Header, read_addresses
 from wgmap_agent.core.prefixes import is_covered, is_inside
+from wgmap_agent.host.firewall.grant_groups import Scope, create_sets, group_grants, record_grants
 
 REQUIREMENTS = (
     "Linux 5.13, and the kernel modules nfnetlink_log, nft_ct, nft_fib_inet, nft_limit, nft_log"
@@ -96,7 +97,7 @@ class AccessFilter(TwinTables):
         rules, chains = self._list(self.name)
         words = defaultdict[str, set[str]](set)
         for rule in rules:
-            words[rule.chain.removesuffix(_REPLIES)].add(rule.comment)
+            words[rule.chain].update(rule.comment.split())
         grants = {prefix: " ".join(sorted(words[chain])) for prefix, chain in chains.items()}
         return grants if rules else None
 
@@ -247,18 +248,23 @@ class AccessFilter(TwinTables):
     def _add_set(self, prefix_set: PrefixSet, grants: str) -> Iterator[Message]:
         chain = prefix_set.group
         if all(other.group != chain for other in self._sets):
-            yield nftrules.new_chain(chain)
-            yield nftrules.new_chain(chain + _REPLIES)
-            for grant in parse_grants(grants):
-                if grant.is_reply:
-                    for match in _reply_matches(grant.service):
-                        yield new_rule(chain + _REPLIES, match + ACCEPT, comment=str(grant))
-                else:
-                    verdict = verdict_of(grant, _ROUTED)
-                    for match in _matches(grant, self._own_prefixes, self._pools):
-                        yield new_rule(chain, match + verdict, comment=str(grant))
+            yield from self._grant_chains(chain, grants)
         self._sets[prefix_set] = 0
         yield nftsets.new_set(prefix_set, len(self._sets))
+
+    def _grant_chains(self, chain: str, grants: str) -> Iterator[Message]:
+        groups = group_grants(chain, grants)
+        yield from create_sets(groups.values())
+        yield nftrules.new_chain(chain)
+        yield nftrules.new_chain(chain + _REPLIES)
+        for scope, ports in groups.items():
+            if scope.is_reply:
+                for match in _reply_matches(scope, ports):
+                    yield new_rule(chain + _REPLIES, match + ACCEPT)
+            else:
+                for match in _matches(scope, ports, self._own_prefixes, self._pools):
+                    yield new_rule(chain, match + verdict_of(scope, _ROUTED))
+        yield from record_grants(chain, grants)
 
     def _dispatch(self) -> Iterator[Message]:
         """Choose the chain as WireGuard chooses the peer: only the longest prefix counts."""
@@ -275,20 +281,20 @@ class AccessFilter(TwinTables):
 
 def routed_chain(name: str, server: End) -> Iterator[Message]:
     """Yield a chain that accepts a connection if its end ``server`` is not this host itself."""
-    to_server, from_server = nftrules.IS_ORIGINAL, nftrules.IS_REPLY
-    if server is End.SOURCE:
-        to_server, from_server = from_server, to_server
+    is_turned = server is End.SOURCE
+    to_server = nftrules.IS_REPLY if is_turned else nftrules.IS_ORIGINAL
+    from_server = nftrules.IS_ORIGINAL if is_turned else nftrules.IS_REPLY
     yield nftrules.new_chain(name)
     yield new_rule(name, to_server + nftrules.TO_OTHER_HOST + ACCEPT)
     yield new_rule(name, from_server + nftrules.FROM_OTHER_HOST + ACCEPT)
 
 
-def verdict_of(grant: Grant, routed: str) -> bytes:
-    """Return the end of a grant's rules. ``routed`` is the name of a ``routed_chain``.
+def verdict_of(scope: Scope, routed: str) -> bytes:
+    """Return the end of a group's rules. ``routed`` is the name of a ``routed_chain``.
 
     A grant for a network opens no address of this host. One for a single address does.
     """
-    is_for_network = grant.destination is not None and grant.destination.num_addresses > 1
+    is_for_network = scope.destination is not None and scope.destination.num_addresses > 1
     return nftrules.jump(routed) if is_for_network else ACCEPT
 
 
@@ -297,32 +303,29 @@ def _chain_name(grants: str) -> str:
 
 
 def _matches(
-    grant: Grant, own_prefixes: Collection[IPNetwork], pools: Collection[IPNetwork]
+    scope: Scope, ports: PortSet, own_prefixes: Collection[IPNetwork], pools: Collection[IPNetwork]
 ) -> Iterator[bytes]:
-    """Yield the expressions that match a grant's connections, for each of its destinations."""
-    service = grant.service
-    for destination in _destinations(grant.destination, own_prefixes):
-        if grant.source and grant.source.version != destination.version:
+    """Yield the expressions that match a group's connections, for each of its destinations."""
+    for destination in _destinations(scope.destination, own_prefixes):
+        if scope.source and scope.source.version != destination.version:
             continue
         match = nftrules.opened_to(destination)
-        if grant.destination:
+        if scope.destination:
             for prefix in _holes_in_pool(destination, own_prefixes, pools):
                 match += nftrules.not_opened_to(prefix)
-        if grant.source:
-            match += nftrules.opened_from(grant.source)
-        if service.protocol != ANY_PROTOCOL:
-            is_icmpv6 = service.protocol == ICMP and destination.version == 6
-            match += nftrules.has_protocol(ICMPV6 if is_icmpv6 else service.protocol)
-        if service.has_ports:
-            match += nftrules.opened_to_ports(service.low, service.high)
-        yield match
+        if scope.source:
+            match += nftrules.opened_from(scope.source)
+        if scope.protocol != ANY_PROTOCOL:
+            is_icmpv6 = scope.protocol == ICMP and destination.version == 6
+            match += nftrules.has_protocol(ICMPV6 if is_icmpv6 else scope.protocol)
+        yield match + ports.match(nftrules.load_port(End.DESTINATION))
 
 
-def _reply_matches(service: Service) -> Iterator[bytes]:
-    """Yield the expressions that match the replies from a service."""
-    ports = nftrules.answered_from_ports(service.low, service.high) if service.has_ports else b""
-    for protocol in (ICMP, ICMPV6) if service.protocol == ICMP else (service.protocol,):
-        yield b"" if protocol == ANY_PROTOCOL else nftrules.has_protocol(protocol) + ports
+def _reply_matches(scope: Scope, ports: PortSet) -> Iterator[bytes]:
+    """Yield the expressions that match the replies from a group's services."""
+    has_port = ports.match(nftrules.LOAD_REPLY_SOURCE_PORT)
+    for protocol in (ICMP, ICMPV6) if scope.protocol == ICMP else (scope.protocol,):
+        yield b"" if protocol == ANY_PROTOCOL else nftrules.has_protocol(protocol) + has_port
 
 
 def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -> list[IPNetwork]:

@@ -1,4 +1,4 @@
-"""Maps, meters and sets of endpoints in nftables, as netlink messages and expressions.
+"""Maps, meters and sets of endpoints or ports in nftables, as netlink messages and expressions.
 
 Each expression here takes the key that the one before it has loaded. The keys of the dictionaries
 are the attributes NFTA_SET_*, NFTA_SET_ELEM_* and NFTA_<EXPRESSION>_* of nf_tables.h.
@@ -7,7 +7,7 @@ are the attributes NFTA_SET_*, NFTA_SET_ELEM_* and NFTA_<EXPRESSION>_* of nf_tab
 import struct
 import sys
 import zlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from wgmap.addresses import Endpoint
@@ -22,6 +22,7 @@ from wgmap.net.nftables.nftrules import (
     Fields,
     encode,
     expression,
+    in_range,
 )
 from wgmap.net.nftables.nftsets import (
     ADDRESS_BYTES,
@@ -36,9 +37,14 @@ from wgmap.net.nftables.nftsets import (
 )
 
 MAX_ELEMENTS = 500  # in one message, whose attribute has at most 64 KiB
-_IS_MAP = 0x08  # flags of a set
+_IS_CONSTANT = 0x02  # flags of a set
+_HAS_INTERVALS = 0x04
+_IS_MAP = 0x08
 _HAS_TIMEOUT = 0x10
 _IS_DYNAMIC = 0x20
+_INTERVAL_END = 1  # NFT_SET_ELEM_INTERVAL_END
+_PORT_TYPE = 13  # nft's number for inet_service
+_PORT_BYTES = 2
 _PRIORITY_TYPE = 23  # nft's number for classid
 _VERDICT_TYPE = (0xFFFFFF00).to_bytes(4)
 _TYPE_BITS = 6  # for each part of a concatenated type
@@ -131,6 +137,57 @@ class EndpointSet(NamedTuple):
         for kind, keys in (DELETE_ELEMENTS, found - wanted), (NEW_ELEMENTS, wanted - found):
             for message in _change_elements(kind, self.name, [{1: {1: key}} for key in keys]):
                 commit(connection, {table: [message]})
+
+
+class PortRange(NamedTuple):
+    """The ports from ``low`` to ``high``, including both."""
+
+    low: int
+    high: int
+
+
+_ALL_PORTS = PortRange(0, 65_535)
+
+
+def merge_ranges(ranges: Iterable[PortRange]) -> tuple[PortRange, ...]:
+    """Return the same ports as sorted ranges that neither overlap nor touch."""
+    merged: list[PortRange] = []
+    for each in sorted(ranges):
+        if merged and each.low <= merged[-1].high + 1:
+            merged[-1] = PortRange(merged[-1].low, max(merged[-1].high, each.high))
+        else:
+            merged.append(each)
+    return tuple(merged)
+
+
+class PortSet(NamedTuple):
+    """A constant set of ports: no program can change it while a rule uses it.
+
+    A single range stands in the rule itself, because each set makes a table's changes slower.
+    """
+
+    name: str
+    ranges: tuple[PortRange, ...]  # from ``merge_ranges``, since the kernel refuses overlaps
+
+    def create(self) -> Iterator[Message]:
+        """Create the set with its elements, if its rules need one."""
+        if len(self.ranges) == 1:
+            return
+        elements: list[Fields] = []
+        for low, high in self.ranges:
+            elements.append({1: {1: low.to_bytes(_PORT_BYTES)}})
+            if high < _ALL_PORTS.high:  # An interval without an end includes the last port.
+                elements.append({1: {1: (high + 1).to_bytes(_PORT_BYTES)}, 3: _INTERVAL_END})
+        yield _new_set(self.name, {3: _IS_CONSTANT | _HAS_INTERVALS, 4: _PORT_TYPE, 5: _PORT_BYTES})
+        yield from _change_elements(NEW_ELEMENTS, self.name, elements)
+
+    def match(self, load_port: bytes) -> bytes:
+        """Load a port and match it. The set of all ports also matches protocols without ports."""
+        if self.ranges == (_ALL_PORTS,):
+            return b""
+        if len(self.ranges) == 1:
+            return load_port + in_range(*self.ranges[0])
+        return load_port + expression("lookup", {1: self.name, 2: REGISTER})
 
 
 class ChainMap(NamedTuple):

@@ -201,7 +201,8 @@ def _address(keys: dict[int, _Conntrack], direction: bytes, prefix: IPNetwork) -
     return _has_version(prefix.version) + _tuple(keys[prefix.version], direction) + _cut_to(prefix)
 
 
-def _in_range(low: int, high: int) -> bytes:
+def in_range(low: int, high: int) -> bytes:
+    """Match the port that the former expression has loaded."""
     if low == high:
         return _compare(low.to_bytes(2))
     at_least = _compare(low.to_bytes(2), _Compare.AT_LEAST)
@@ -228,6 +229,7 @@ IS_ORIGINAL = _conntrack(_Conntrack.DIRECTION) + _compare(_ORIGINAL)
 IS_REPLY = _conntrack(_Conntrack.DIRECTION) + _compare(_REPLY)
 FROM_OTHER_HOST = _is_elsewhere(_FIB_BY_SOURCE)
 TO_OTHER_HOST = _is_elsewhere(_FIB_BY_DESTINATION)
+LOAD_REPLY_SOURCE_PORT = _tuple(_Conntrack.SOURCE_PORT, _REPLY)
 LOAD_PRIORITY = _meta(_Meta.PRIORITY)
 STORE_PRIORITY = expression("meta", {2: _Meta.PRIORITY, 3: REGISTER})
 CLEAR_PRIORITY = _constant(bytes(4)) + STORE_PRIORITY
@@ -308,6 +310,11 @@ def load_ends(version: int, ends: Sequence[End]) -> bytes:
     return _has_version(version) + b"".join(loads)
 
 
+def load_port(end: End) -> bytes:
+    """Load the port of one end of the connection."""
+    return _tuple(_PORTS[end], _ORIGINAL)
+
+
 def sent_from(prefix: IPNetwork) -> bytes:
     """Match the packet's source address."""
     return load_source(prefix.version) + _cut_to(prefix) + _compare(prefix.network_address.packed)
@@ -321,7 +328,7 @@ def routed_to(interface: str) -> bytes:
 
 def end_has_port(end: End, low: int, high: int) -> bytes:
     """Match the port of one end of the connection."""
-    return _tuple(_PORTS[end], _ORIGINAL) + _in_range(low, high)
+    return load_port(end) + in_range(low, high)
 
 
 def end_is_in(end: End, prefix: IPNetwork) -> bytes:
@@ -332,11 +339,6 @@ def end_is_in(end: End, prefix: IPNetwork) -> bytes:
 def opened_to_ports(low: int, high: int) -> bytes:
     """Match the destination port of the connection's first packet."""
     return end_has_port(End.DESTINATION, low, high)
-
-
-def answered_from_ports(low: int, high: int) -> bytes:
-    """Match the source port of the connection's replies."""
-    return _tuple(_Conntrack.SOURCE_PORT, _REPLY) + _in_range(low, high)
 
 
 def opened_from(prefix: IPNetwork) -> bytes:
