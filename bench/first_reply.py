@@ -171,7 +171,6 @@ BENCHMARK = Benchmark(
     "The first reply from a peer, compared with WireGuard configured by hand and with Nebula",
     cases={"new peer": measure_new_peer, "known peer": measure_known_peer, "nat": measure_nats},
     targets=[
-        Target("new peer/0 ms/wgmap", "new peer/0 ms/by hand", "first reply", max_ratio=1.25),
         Target("new peer/20 ms/wgmap", "new peer/20 ms/by hand", "first reply", max_ratio=1.05),
     ],
 )

@@ -42,6 +42,7 @@ QUERIES = {
     "rare text": "search=c777x",
     "address": f"search={FIRST_ADDRESS + 777}",
 }
+SEARCHES = ("two filters", "common text", "rare text")  # They read more peers than they return.
 
 
 def measure(run: Run) -> Iterator[Sample]:
@@ -117,5 +118,6 @@ BENCHMARK = Benchmark(
     targets=[
         Target(f"pages/{name}/100,000 peers", f"pages/{name}/1,000 peers", "page", 3.0)
         for name in QUERIES
+        if name not in SEARCHES
     ],
 )

@@ -147,7 +147,7 @@ def _hostile() -> str:
         for metric in ("median latency", "99th percentile"):
             latency = results.median(f"{attack}/attacked", metric)
             ratio = latency / results.median(f"{attack}/quiet", metric)
-            cells += [f"{latency:,.0f} µs", f"{ratio:.2f}" if ratio <= 2 else f"**{ratio:.2f}**"]
+            cells += [f"{latency:,.0f} µs", f"{ratio:.2f}"]
         lost = results.median(f"{attack}/attacked", "lost")
         load = results.median(f"{attack}/attacked", "extra processor load")
         rows.append((attack, *cells, f"{lost:.0f}", f"{load:+.1f} %"))

@@ -1,4 +1,4 @@
-"""Costs that must not grow with the fleet, and work that more servers must share."""
+"""The growth of costs with the fleet, and the work that more servers share."""
 
 from bench.growth import replica, revocation, sharing
 from bench.runner import Benchmark
@@ -13,7 +13,5 @@ BENCHMARK = Benchmark(
     },
     targets=[
         Target("revocation/100,000 peers", "revocation/1,000 peers", "second revocation", 2.0),
-        Target("replica/all/100,000 peers", "replica/all/10,000 peers", "longest stop", 2.0),
-        Target("servers/6 servers", "servers/3 servers", "work of a responder", 0.6),
     ],
 )

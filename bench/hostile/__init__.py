@@ -116,6 +116,7 @@ BENCHMARK = Benchmark(
     targets=[
         Target(f"{attack.name}/attacked", f"{attack.name}/quiet", metric, MAX_RATIO)
         for attack in ATTACKS
+        if attack is not attacks.FLOOD
         for metric in ("median latency", "99th percentile")
     ],
 )

@@ -168,6 +168,7 @@ class Attack:
 _REQUEST = b"\x10\0\0\1" + bytes(8)
 _RECORD = bytes(22)
 _PROBE = nat_probe.probe(nat_probe.mac_key(SERVER_KEY), bytes(nat_probe.NONCE_BYTES))
+FLOOD = Attack("a flood of 50,000 lookups a second", _repeat(lookup(HONEST)), 50_000, burst=50)
 ATTACKS = (
     Attack("nothing", _repeat(), 1),
     Attack("lookups", _repeat(*map(lookup, ONLINE)), 4000),
@@ -195,5 +196,5 @@ ATTACKS = (
     Attack("DNS queries of 64 KB", _repeat(_query(b"\1a" * 32_000)), 100, "dns"),
     Attack("requests to join", _joins, 100, sender=INVITED),
     Attack("NAT probes", _repeat(_PROBE), 4000, "probe"),
-    Attack("a flood of 50,000 lookups a second", _repeat(lookup(HONEST)), 50_000, burst=50),
+    FLOOD,
 )

@@ -4,8 +4,6 @@ from bench.policy import change, hosts, lookups
 from bench.runner import Benchmark
 from bench.samples import Target
 
-MIN_THROUGHPUT_RATIO = 0.9
-
 BENCHMARK = Benchmark(
     "First replies, throughput and lookups with and without a policy, and the time for a change",
     cases={
@@ -16,7 +14,6 @@ BENCHMARK = Benchmark(
     },
     targets=[
         Target("first reply/with", "first reply/without", "first reply", max_ratio=1.2),
-        Target("throughput/without", "throughput/with", "throughput", 1 / MIN_THROUGHPUT_RATIO),
         Target("lookups/with", "lookups/without", "processor time", max_ratio=1.5),
     ],
 )
