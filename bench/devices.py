@@ -11,11 +11,11 @@ from contextlib import AbstractContextManager
 from bench.first_reply import transit_s
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target, first_reply_sample
-from bench.support.by_hand import TunnelByHand
 from wgmap.addresses import host_prefix
 from wgmap.clock import now
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.faults.gateways import unplugged
+from wgmap_chaos.lab.by_hand import TunnelByHand
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace

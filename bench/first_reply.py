@@ -16,19 +16,22 @@ from pyroute2.conntrack import Conntrack
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target, first_reply_sample
 from bench.support import nebula
-from bench.support.by_hand import TunnelByHand
 from wgmap_chaos.faults import processes
 from wgmap_chaos.lab import removal
+from wgmap_chaos.lab.by_hand import NamesByHand, TunnelByHand
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab, forget
 from wgmap_chaos.lab.namespace import Namespace
+from wgmap_chaos.lab.ping import discover_neighbour
 from wgmap_chaos.lab.topology import Nat
 from wgmap_chaos.lab.waiting import Deadline
-from wgmap_chaos.workloads import nat_paths
+from wgmap_chaos.workloads import by_name, nat_paths
 from wgmap_cluster.config import CONTROL_PORT
 
 DELAYS_MS = (0, 20)  # one way
 NAT_DELAY_MS = 20
+NAME_DELAY_MS = 20
+STRANGERS = 8  # agents
 WARM_UP_TURNS = 4
 IDLE_TIMEOUT_S = 300.0  # An unused tunnel becomes idle after 170 s.
 Pair = tuple[AgentEntry, AgentEntry]
@@ -40,7 +43,7 @@ def transit_s(delay_ms: float) -> float:
 
 
 def measure_new_peer(run: Run) -> Iterator[Sample]:
-    """Ping between two hosts that know nothing of each other, in alternating directions."""
+    """Ping between two hosts that forget each other before each turn, in alternating directions."""
     with run.lab(agents=2) as lab, ExitStack() as stack:
         by_hand = TunnelByHand(lab)
         run.prioritize(pids=by_hand.pids)
@@ -80,6 +83,38 @@ def ping_by_hand(lab: Lab, by_hand: TunnelByHand, delay_ms: float) -> Sample:
     time.sleep(transit_s(delay_ms))
     reply_ms = lab.ping(source, target, by_hand.address(target))
     return first_reply_sample(f"{delay_ms} ms/by hand", reply_ms)
+
+
+def measure_strangers(run: Run) -> Iterator[Sample]:
+    """Ping once between every two agents of a new lab, so that the costs of a first use count."""
+    for delay_ms in DELAYS_MS:
+        with run.lab(agents=run.size(STRANGERS, short=2), delay_ms=delay_ms) as lab:
+            by_hand = TunnelByHand(lab)
+            run.prioritize(pids=by_hand.pids)
+            lab.settle()
+            for source, target in itertools.combinations(lab.file.agents, 2):
+                discover_neighbour(source.netns, target.underlay[0])
+                yield ping_by_hand(lab, by_hand, delay_ms)
+                time.sleep(transit_s(delay_ms))
+                yield first_reply_sample(f"{delay_ms} ms/wgmap", lab.ping(source, target))
+
+
+def measure_names(run: Run) -> Iterator[Sample]:
+    """Resolve a name and ping its address, once between every two agents of a new lab."""
+    run.require("dnsmasq")
+    with run.lab(agents=run.size(STRANGERS, short=2), delay_ms=NAME_DELAY_MS) as lab:
+        tunnel = TunnelByHand(lab)
+        names = NamesByHand(lab, tunnel)
+        run.prioritize(pids=[*tunnel.pids, names.pid])
+        lab.settle()
+        agents = lab.file.agents
+        for source, target in itertools.combinations(agents, 2):
+            tunnel.reset()
+            time.sleep(transit_s(NAME_DELAY_MS))
+            reply_ms = by_name.by_hand_ms(names, agents[0], agents[1])
+            yield first_reply_sample(f"{NAME_DELAY_MS} ms/by hand", reply_ms)
+            reply_ms = by_name.through_wgmap_ms(source, target)
+            yield first_reply_sample(f"{NAME_DELAY_MS} ms/wgmap", reply_ms)
 
 
 def measure_known_peer(run: Run) -> Iterator[Sample]:
@@ -130,8 +165,7 @@ def ping_pairs(
         with lab.underlay(delay_ms=delay_ms):
             for source, target in pairs[number :: len(DELAYS_MS)]:
                 yield ping_by_hand(lab, by_hand, delay_ms)
-                # The ARP entry has expired too, and only in the lab does ARP take a round trip.
-                lab.ping(source, target, target.underlay[0])
+                discover_neighbour(source.netns, target.underlay[0])
                 yield first_reply_sample(f"{delay_ms} ms/{system}", lab.ping(source, target))
 
 
@@ -169,8 +203,16 @@ def wait_for_path(source: AgentEntry, target: AgentEntry) -> str:
 
 BENCHMARK = Benchmark(
     "The first reply from a peer, compared with WireGuard configured by hand and with Nebula",
-    cases={"new peer": measure_new_peer, "known peer": measure_known_peer, "nat": measure_nats},
+    cases={
+        "new peer": measure_new_peer,
+        "strangers": measure_strangers,
+        "name": measure_names,
+        "known peer": measure_known_peer,
+        "nat": measure_nats,
+    },
     targets=[
         Target("new peer/20 ms/wgmap", "new peer/20 ms/by hand", "first reply", max_ratio=1.05),
+        Target("strangers/20 ms/wgmap", "strangers/20 ms/by hand", "first reply", max_ratio=1.05),
+        Target("name/20 ms/wgmap", "name/20 ms/by hand", "first reply", max_ratio=0.75),
     ],
 )

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from bench.runner import Benchmark, Run
 from bench.samples import LOST, Sample, Target
-from bench.support.by_hand import TunnelByHand
 from wgmap_chaos.faults import nats, servers
+from wgmap_chaos.lab.by_hand import TunnelByHand
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab, forget
 from wgmap_chaos.lab.topology import Nat

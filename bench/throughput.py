@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target
-from bench.support.by_hand import TunnelByHand
 from bench.support.processes import spawned, wait_for_line
 from wgmap.addresses import IPAddress
 from wgmap_chaos.faults.reconfigure import reconfigure
 from wgmap_chaos.lab import shell
+from wgmap_chaos.lab.by_hand import TunnelByHand
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace

@@ -2,8 +2,11 @@
 
 import asyncio
 import json
+import math
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, closing
 from functools import partial
+from statistics import median
 
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
@@ -12,14 +15,18 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.demo.connection import connected
 from wgmap_chaos.demo.timeline import FirstContact, Timeline
 from wgmap_chaos.faults import etcd, gateways, servers
+from wgmap_chaos.lab import commands
+from wgmap_chaos.lab.by_hand import NamesByHand, TunnelByHand
 from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until, until_true
+from wgmap_chaos.workloads import by_name
 from wgmap_chaos.workloads.flow import Flow, FlowRecord
 from wgmap_chaos.workloads.policies import apply_everywhere, rule
 
 CONTACT_LIMIT_MS = 1000.0
+NAME_DELAY_MS = 20  # one way
 MOVE_LIMIT_S = 2.0
 CUT_LIMIT_S = 2.0
 ELECTION_LIMIT_S = 10.0
@@ -50,6 +57,10 @@ class Demo:
     async def run(self) -> None:
         """Run every step; one that raises an error counts as failed."""
         a1, a2 = self._agents[:2]
+        await self._step(
+            f"From a name to a stranger's first reply, at {NAME_DELAY_MS} ms one way",
+            partial(asyncio.to_thread, self._meet_by_name),
+        )
         self._report("\nFirst contacts of a1, one packet each")
         await self._meet(a1, a2, family=0)
         async with self._flow:
@@ -77,6 +88,38 @@ class Demo:
             await step()
         except (WgmapError, OSError) as error:
             self.check(f"{title}: {error}", held=False)
+
+    def _meet_by_name(self) -> None:
+        """Compare the contacts of a1 with DNS and WireGuard by hand, and leave no tunnel behind."""
+        lab = self._lab
+        source, *strangers = self._agents
+        by_hand_ms = []
+        wgmap_ms = []
+        with ExitStack() as stack:
+            previous = commands.set_quality(lab.directory)
+            stack.callback(commands.set_quality, lab.directory, previous.delay_ms)
+            commands.set_quality(lab.directory, NAME_DELAY_MS)
+            tunnel = stack.enter_context(closing(TunnelByHand(lab)))
+            names = NamesByHand(lab, tunnel)
+            lab.settle()  # To an agent, the new interface is a change of its addresses.
+            for target in strangers:
+                tunnel.reset()
+                by_hand_ms.append(by_name.by_hand_ms(names, source, strangers[0]) or math.inf)
+                wgmap_ms.append(by_name.through_wgmap_ms(source, target) or math.inf)
+            lab.settle()
+            for target in strangers:
+                lab.forget(source, target)
+        lab.settle()
+        self.check(
+            f"dnsmasq and WireGuard configured by hand: {median(by_hand_ms):.1f} ms"
+            f" (median of {len(strangers)})",
+            held=max(by_hand_ms) < CONTACT_LIMIT_MS,
+        )
+        ratio = median(wgmap_ms) / median(by_hand_ms)
+        self.check(
+            f"wgmap: {median(wgmap_ms):.1f} ms, {ratio:.2f} times as long",
+            held=max(wgmap_ms) < CONTACT_LIMIT_MS,
+        )
 
     async def _meet(self, source: AgentEntry, target: AgentEntry, family: int) -> None:
         """Ping an unknown peer in one address family (0: IPv4), then in the other."""

@@ -5,6 +5,7 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
+from wgmap.addresses import IPAddress
 from wgmap_chaos.lab import shell
 
 REPLY = re.compile(r"icmp_seq=(?P<sequence>\d+) .*time=(?P<ms>[\d.]+) ms")
@@ -34,3 +35,8 @@ def first_reply_ms(
     with ping(netns, destination, "-c", "1", "-W", str(wait_s), *options) as lines:
         reply = REPLY.search("".join(lines))
     return float(reply["ms"]) if reply else None
+
+
+def discover_neighbour(netns: str, address: IPAddress) -> None:
+    """Fill the ARP caches before a measurement: only in the lab does ARP take a round trip."""
+    first_reply_ms(netns, str(address))

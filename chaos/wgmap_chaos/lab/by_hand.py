@@ -1,17 +1,20 @@
-"""The baseline of several benchmarks: WireGuard configured by hand between two agents' hosts."""
+"""The baseline of benchmarks and the demo: WireGuard and DNS, configured by hand."""
 
 import asyncio
 import ipaddress
+import os
 from dataclasses import dataclass, field
 
-from wgmap.addresses import IPAddress
+from wgmap.addresses import Endpoint, IPAddress
 from wgmap.wg.keys import PrivateKey
 from wgmap.wg.process import UserspaceBackend
+from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
 
 PORT = 51999
+RESOLVER_PORT = 5300  # The map server has port 53.
 MTU = 1420
 
 
@@ -58,6 +61,35 @@ class TunnelByHand:
             command = ["wg", "set", end.interface, "peer", str(peer.key.public)]
             end.namespace.run(*command, "remove")
             end.namespace.run(*command, "endpoint", endpoint, "allowed-ips", f"{peer.address}/32")
+
+    def close(self) -> None:
+        """Delete both interfaces before the lab ends, which also ends their processes."""
+        for end in self._ends.values():
+            end.namespace.ip("link", "delete", end.interface)
+
+
+class NamesByHand:
+    """dnsmasq on the first server's host, with the names of a tunnel's ends. It ends with the lab.
+
+    ``resolver`` is its endpoint on the underlay, one round trip from every agent.
+    """
+
+    def __init__(self, lab: Lab, tunnel: TunnelByHand) -> None:
+        """Return once dnsmasq listens. Raises LabError."""
+        server = lab.file.servers[0]
+        ends = lab.file.agents[:2]
+        pid_file = lab.directory / "dnsmasq.pid"
+        self.resolver = Endpoint(server.underlay, RESOLVER_PORT)
+        Namespace(server.netns).run(
+            "dnsmasq",
+            f"--conf-file={os.devnull}",
+            f"--pid-file={pid_file}",
+            "--no-hosts",
+            "--no-resolv",
+            f"--port={RESOLVER_PORT}",
+            *(f"--host-record={end.name}.{DOMAIN},{tunnel.address(end)}" for end in ends),
+        )
+        self.pid = int(pid_file.read_text())
 
 
 async def _start_wireguard(interface: str) -> int:
