@@ -5,11 +5,14 @@ import socket
 from collections import Counter
 from contextlib import closing
 from functools import partial
+from ipaddress import IPv6Address
+from unittest.mock import Mock
 
 import pytest
 
 from support.waiting import TIMEOUT_S
 from wgmap.protocol.parts import Reassembly, split
+from wgmap_agent.core import fair_queues
 from wgmap_agent.core.fair_queues import Message, ServerQueues
 from wgmap_agent.host import inbox
 from wgmap_agent.host.inbox import Inbox, receive_from_server
@@ -48,3 +51,29 @@ def test_the_inbox_is_readable_until_the_servers_messages_are_taken(
                 taken.append(message.data)
         assert taken == [b"first", long]
         assert not is_readable(source)
+
+
+def test_only_messages_that_compete_for_a_turn_are_classified(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    read_subject = Mock(return_value=1)
+    monkeypatch.setattr(fair_queues, "read_subject", read_subject)
+
+    def receive(sock: socket.socket) -> Message:
+        return Message(IPv6Address(LOOPBACK), sock.recv(100))
+
+    def exchange(*datagrams: bytes) -> bytes | None:
+        for datagram in datagrams:
+            server.send(datagram)
+        message = source.take()
+        return message.data if message else None
+
+    control, server = socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    with control, server, closing(Inbox(control, receive, ServerQueues(Counter()))) as source:
+        assert exchange(b"alone") == b"alone"
+        assert read_subject.call_count == 0
+        assert exchange(b"first", b"second") == b"first"
+        assert exchange(b"third") == b"second"  # A single message overtakes no queued one.
+        assert exchange() == b"third"
+        assert exchange(b"alone again") == b"alone again"
+        assert read_subject.call_count == 3
