@@ -16,6 +16,7 @@ from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.daemon.control_socket import ControlSocket
 from wgmap_agent.daemon.service import RETRY_S, Service
+from wgmap_agent.daemon.warm_up import warm_up
 from wgmap_agent.gateway import service as gateway
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.kernel import open_kernel
@@ -29,6 +30,7 @@ async def run(path: Path) -> None:
 
     Raises ConfigError, or ConflictError if another agent is running.
     """
+    warm_up()
     service = Service(path)
     async with AsyncExitStack() as stack:
         control_socket = ControlSocket(service)

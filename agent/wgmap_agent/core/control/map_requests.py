@@ -4,18 +4,20 @@ A first packet waits for its request, and the general encoder is slow. So it enc
 for each kind of request, and later requests only fill in the nonce and the EID's address.
 """
 
+from ipaddress import ip_network
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork, host_prefix
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import UNKNOWN, SyncToken
-from wgmap_agent.core.nonces import Purpose, purpose_of
+from wgmap_agent.core.nonces import SEQUENCE_BITS, Purpose, purpose_of
 from wgmap_agent.core.types import Identity
 
 _NONCE_OFFSET = 4
 _NONCE_BYTES = 8
 _BLANK_TOKEN = SyncToken(UNKNOWN, 0)
+_EXAMPLE_HOSTS = (ip_network("192.0.2.1/32"), ip_network("2001:db8::1/128"))
 
 
 class _Template(NamedTuple):
@@ -32,6 +34,8 @@ class RequestEncoder:
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
         self._templates: dict[tuple[int, int, Purpose], _Template] = {}
+        for host in _EXAMPLE_HOSTS:  # The first contact must not wait for its template either.
+            self.encode(host, Purpose.CONTACT << SEQUENCE_BITS)
 
     def encode(self, prefix: IPNetwork, nonce: int) -> bytes:
         """Return the datagram of ``build``'s message."""

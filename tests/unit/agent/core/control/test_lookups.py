@@ -52,6 +52,14 @@ def test_a_request_names_its_sender_its_destination_and_its_purpose() -> None:
         assert request.smr_invoked == (nonce >> 62 == 0b10)
 
 
+@pytest.mark.parametrize("host", ["10.66.2.1/32", "fd66::2/128"])
+def test_the_first_contact_finds_its_template(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    encoder = RequestEncoder(IDENTITY)
+    expected = codec.encode(encoder.build(net(host), NONCE))
+    monkeypatch.delattr(codec, "encode")
+    assert encoder.encode(net(host), NONCE) == expected
+
+
 ADDRESSES = st.ip_addresses().map(lambda address: address.packed)
 REQUESTS = st.tuples(ADDRESSES, st.sampled_from([0, 24, 128]), st.integers(0, 2**64 - 1))
 
