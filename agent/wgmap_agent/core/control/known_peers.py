@@ -7,27 +7,35 @@ restarted agent which peers it had. An entry is never authoritative, and expires
 An entry has grants only while its peer has a tunnel, because only then do we hear of their change.
 """
 
-from collections.abc import Callable
+from collections.abc import Iterable
 from dataclasses import replace
+from typing import TypeAlias
 
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.records import MappingUpdate
-from wgmap_agent.core.types import Mapping, Saved
+from wgmap_agent.core.types import Mapping, PeerId, Saved
+
+_Identifier: TypeAlias = PublicKey | PeerId | IPNetwork  # Each belongs to at most one entry.
 
 
 class KnownPeers:
     """The only writer of ``Saved.peers``, which lists the newest entry first.
 
     Saved entries expire at a wall time, because they outlive the process. All arguments and
-    results use the core's clock. Each method takes time in proportion to the number of entries.
+    results use the core's clock. A change finds its entries by an index, and only copies the
+    references to the others into ``Saved.peers``.
     """
 
     def __init__(self, context: Context, saved: Saved) -> None:
         self._settings = context.settings
         self._epoch = context.epoch
         self._saved = saved
+        self._entries: dict[PublicKey, Mapping] = {}  # oldest first
+        self._index: dict[_Identifier, PublicKey] = {}
+        for entry in reversed(saved.peers):
+            self._insert(entry)
 
     def all(self, now: float) -> list[Mapping]:
         """Return the entries that have not expired."""
@@ -63,52 +71,68 @@ class KnownPeers:
             expires=self._epoch + mapping.confirmed + self._settings.unconfirmed_s,
             confirmed=None,
         )
-        identifiers: set[object] = {mapping.key, *mapping.prefixes}
-        if mapping.peer_id:
-            identifiers.add(mapping.peer_id)
-        self._remove(
-            lambda peer: not identifiers.isdisjoint((peer.peer_id, peer.key, *peer.prefixes))
-        )
-        self._saved.peers = (entry, *self._saved.peers)[: self._settings.max_known_peers]
+        self._insert(entry)
+        while len(self._entries) > self._settings.max_known_peers:
+            self._delete(next(iter(self._entries)))
+        self._save()
 
     def set_rights(self, held: Mapping, new: Mapping) -> None:
         """Replace grants and role of a mapping's peer, whose entry may have a former key."""
-        self._saved.peers = tuple(
-            replace(peer, grants=new.grants, is_exit=new.is_exit)
-            if peer.key == held.key or (held.peer_id and peer.peer_id == held.peer_id)
-            else peer
-            for peer in self._saved.peers
-        )
+        for key in self._find([held.key, held.peer_id]):
+            self._entries[key] = replace(self._entries[key], grants=new.grants, is_exit=new.is_exit)
+            self._save()
 
     def clear(self) -> None:
         """Remove all peers."""
-        self._saved.peers = ()
+        self._entries.clear()
+        self._index.clear()
+        self._save()
 
     def remove_key(self, key: PublicKey) -> None:
         """Remove the peer with a data key."""
-        self._remove(lambda peer: peer.key == key)
+        self._remove([key])
 
     def remove_prefix(self, prefix: IPNetwork) -> None:
         """Remove the peer that has exactly this prefix."""
-        self._remove(lambda peer: prefix in peer.prefixes)
+        self._remove([prefix])
 
     def remove_ended(self, update: MappingUpdate) -> None:
         """Remove the peers that a message revokes, denies or withdraws."""
         withdrawn = {withdrawal.peer_id for withdrawal in update.withdrawals}
-        peer_ids = update.revoked | update.denied | withdrawn
-        self._remove(lambda peer: peer.peer_id in peer_ids)
+        self._remove(update.revoked | update.denied | withdrawn)
 
     def remove_outdated(self, mapping: Mapping) -> None:
         """Remove the entry of a mapping's peer if it has a prefix that the peer has lost."""
-        prefixes = mapping.prefixes.keys()
-        self._remove(
-            lambda peer: peer.peer_id == mapping.peer_id and not peer.prefixes.keys() <= prefixes
-        )
+        for key in self._find([mapping.key, mapping.peer_id]):
+            if not self._entries[key].prefixes.keys() <= mapping.prefixes.keys():
+                self._remove([key])
 
-    def _remove(self, matches: Callable[[Mapping], bool]) -> None:
-        kept = [peer for peer in self._saved.peers if not matches(peer)]
-        if len(kept) < len(self._saved.peers):
-            self._saved.peers = tuple(kept)
+    def _find(self, identifiers: Iterable[_Identifier]) -> set[PublicKey]:
+        """Return the keys of the entries that have any of the identifiers."""
+        return {self._index[identifier] for identifier in identifiers if identifier in self._index}
+
+    def _remove(self, identifiers: Iterable[_Identifier]) -> None:
+        """Delete the entries that have any of the identifiers, and save the others."""
+        keys = self._find(identifiers)
+        for key in keys:
+            self._delete(key)
+        if keys:
+            self._save()
+
+    def _insert(self, entry: Mapping) -> None:
+        identifiers = _identifiers(entry)
+        for key in self._find(identifiers):
+            self._delete(key)
+        self._entries[entry.key] = entry
+        self._index.update(dict.fromkeys(identifiers, entry.key))
+
+    def _delete(self, key: PublicKey) -> None:
+        entry = self._entries.pop(key)
+        for identifier in _identifiers(entry):
+            del self._index[identifier]
+
+    def _save(self) -> None:
+        self._saved.peers = tuple(reversed(self._entries.values()))
 
     def _is_valid(self, now: float, peer: Mapping) -> bool:
         return now < peer.expires - self._epoch
@@ -117,3 +141,11 @@ class KnownPeers:
         # A peer that was met before the first policy has no rights under it.
         grants = {} if peer.grants is None and self._saved.has_policy else peer.grants
         return replace(peer, expires=peer.expires - self._epoch, grants=grants)
+
+
+def _identifiers(entry: Mapping) -> list[_Identifier]:
+    """Return an entry's key, its prefixes, and its peer ID if that is known."""
+    identifiers: list[_Identifier] = [entry.key, *entry.prefixes]
+    if entry.peer_id:
+        identifiers.append(entry.peer_id)
+    return identifiers

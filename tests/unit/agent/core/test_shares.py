@@ -1,14 +1,12 @@
 """A hostile peer that runs its own program can make an agent do only a limited share of work."""
 
-import cProfile
 import itertools
-import pstats
-from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
 
+from support.calls import count_calls
 from support.sim.agents.application import NUMBER_BYTES, ONE_WAY, ip_packet
 from support.sim.agents.host import DATA_PORT
 from support.sim.agents.keys import key_of
@@ -175,13 +173,6 @@ def test_a_contact_with_the_same_id_displaces_no_other() -> None:
     attack.send(attack.seal_for(nonce).seal(MessageType.PACKET, 1, attack.packet(7777)))
     assert attack.has_arrived(7777)
     attack.assert_honest_peer_is_served_early()
-
-
-def count_calls(function: Callable[[], object]) -> int:
-    """Count function calls, which measures work independently of the machine."""
-    profile = cProfile.Profile()
-    profile.runcall(function)
-    return pstats.Stats(profile).total_calls  # type: ignore[attr-defined, no-any-return]
 
 
 def cost_of_notification(other_peers: int) -> int:

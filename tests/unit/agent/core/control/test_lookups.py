@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from support.calls import count_calls
 from support.core_control import (
     CONTACT,
     DOUBT,
@@ -343,6 +344,42 @@ def test_a_known_peer_that_lost_a_prefix_is_forgotten() -> None:
     assert len(control.saved.peers) == 1
     control.known_peers.remove_outdated(known(LOW_KEY, "10.66.3.1/32"))
     assert list(control.saved.peers) == []
+
+
+def numbered_peer(number: int) -> Mapping:
+    address = ipaddress.ip_address("10.66.100.0") + number
+    return replace(known(number.to_bytes(32), f"{address}/32"), peer_id=number)
+
+
+def test_a_known_peer_replaces_those_with_its_key_its_id_or_its_prefix() -> None:
+    peers = tuple(map(numbered_peer, (1, 2, 3, 4)))
+    control = Control(saved=Saved(peers=peers))
+    control.known_peers.add(replace(peers[0], peer_id=2, prefixes=peers[2].prefixes))
+    assert [peer.peer_id for peer in control.saved.peers] == [2, 4]
+    # The former prefix and the former ID of that key are free again.
+    control.known_peers.add(replace(peers[0], key=HIGH_KEY))
+    assert [peer.peer_id for peer in control.saved.peers] == [1, 2, 4]
+
+
+def cost_of_changes(size: int) -> int:
+    """Return the calls that it takes to add, change and remove a peer in a full cache."""
+    saved = Saved(peers=tuple(map(numbered_peer, range(1, size + 1))))
+    cache = Control(Settings(max_known_peers=size), saved=saved).known_peers
+    peer = known()
+
+    def change() -> None:
+        cache.add(peer)
+        cache.set_rights(peer, peer)
+        cache.remove_outdated(peer)
+        cache.remove_prefix(TARGET)
+
+    calls = count_calls(change)
+    assert len(saved.peers) == size - 1
+    return calls
+
+
+def test_changing_a_known_peer_reads_no_others() -> None:
+    assert cost_of_changes(1000) < 1.5 * cost_of_changes(10)
 
 
 # ----------------------------------------------------------------------------------------- traces

@@ -1,0 +1,12 @@
+"""A measure of work for tests, which assert no times."""
+
+import cProfile
+import pstats
+from collections.abc import Callable
+
+
+def count_calls(function: Callable[[], object]) -> int:
+    """Count function calls, which measures work independently of the machine."""
+    profile = cProfile.Profile()
+    profile.runcall(function)
+    return pstats.Stats(profile).total_calls  # type: ignore[attr-defined, no-any-return]
