@@ -77,8 +77,7 @@ def run_agents() -> None:
     udp.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
     reassembly = parts.Reassembly()
     while True:
-        datagram, [(_, _, packet_info)], _, _ = udp.recvmsg(MAX_DATAGRAM, 64)
-        destination = packet_info[8:12]  # ipi_addr, see ip(7)
+        datagram, destination = receive_at(udp)
         data = None if destination in offline else reassembly.add(datagram, destination)
         if data and data[0] >> 4 == TYPE_MAP_NOTIFY:
             send_from(udp, destination, acknowledgement(data))
@@ -96,8 +95,14 @@ def run_attacker(attack: Attack) -> None:
     signal.pause()
 
 
-def send_from(udp: socket.socket, source: bytes, data: bytes) -> None:
-    """Send to the attacked responder from any packed loopback address."""
+def receive_at(udp: socket.socket) -> tuple[bytes, bytes]:
+    """Return a datagram and its packed destination address. The socket needs IP_PKTINFO."""
+    datagram, [(_, _, packet_info)], _, _ = udp.recvmsg(MAX_DATAGRAM, 64)
+    return datagram, packet_info[8:12]  # ipi_addr, see ip(7)
+
+
+def send_from(udp: socket.socket, source: bytes, data: bytes, server: str = ATTACKED) -> None:
+    """Send to a responder from any packed loopback address."""
     packet_info = (socket.IPPROTO_IP, IP_PKTINFO, bytes(4) + source + bytes(4))
     for datagram in parts.split(data):
-        udp.sendmsg([datagram], [packet_info], 0, (ATTACKED, PORTS["lisp"]))
+        udp.sendmsg([datagram], [packet_info], 0, (server, PORTS["lisp"]))

@@ -1,9 +1,11 @@
-"""Lookups: the responder's rate compared with C, and LISP's latency compared with gRPC and HTTP."""
+"""Lookups: the responder's rate, its cost for a contact, and LISP compared with gRPC and HTTP."""
 
-from bench.lookups import protocols, rate
+from bench.lookups import contacts, protocols, rate
 from bench.runner import Benchmark
+from bench.samples import Target
 
 BENCHMARK = Benchmark(
     "Lookups, compared with a server in C and with other protocols",
-    cases={"rate": rate.measure, "protocols": protocols.measure},
+    cases={"rate": rate.measure, "contacts": contacts.measure, "protocols": protocols.measure},
+    targets=[Target("contacts/100,000 peers", "contacts/1,000 peers", "processor time", 1.3)],
 )
