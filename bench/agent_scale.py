@@ -25,12 +25,9 @@ def measure(run: Run) -> Iterator[Sample]:
         closing(Application(lab.file.agents[0].netns)) as application,
     ):
         [agent] = lab.file.agents
-        [server] = lab.file.servers
         groups = {
             "agent": [agent.pids["agent"]],
             "agent's wireguard-go": [agent.wireguard[agent.data_interface]],
-            "responder": [server.pids["responder"]],
-            "server's wireguard-go": list(server.wireguard.values()),
         }
         fleet.add(max(sizes))
         eids = [Member(number).eid for number in range(fleet.size)]
@@ -53,7 +50,7 @@ def measure(run: Run) -> Iterator[Sample]:
             meter = Meter(groups)
             lost = application.exchange(eids[:size], PERIOD_S, seconds)
             yield Sample(case, "lost", lost, "packets")
-            for name in ("agent", "agent's wireguard-go"):
+            for name in groups:
                 yield Sample(case, f"{name} load", meter.cpu_percent(name), "% of a core")
                 yield Sample(case, f"{name} memory", meter.memory_mb(name), "MB")
 

@@ -3,8 +3,8 @@
 Every agent has a control tunnel to every server, so an idle agent costs each server about the same,
 however many servers there are. Those costs are extended along a straight line through the smallest
 and the largest fleet with tunnels in the published run of ``server_scale``. First contacts are
-shared out among the servers, and cost as much as in ``agent_scale``. A changed endpoint costs every
-replica as much as in ``registrations``.
+shared out among the servers, and cost a responder as much as in the case ``contacts`` of
+``lookups``. A changed endpoint costs every replica as much as in ``registrations``.
 
 The one server of that run also got all renewals and registrations, which a cluster shares out. The
 line probably overestimates processor time for larger fleets for another reason too: a busy process
@@ -26,6 +26,7 @@ REPLICAS_MEASURED = 3  # in ``registrations``
 # mappings an hour, each for half the cost of a first contact.
 CONTACTS_PER_HOUR = 20 + 20 / 2
 MOVES_PER_DAY = 2
+WIREGUARD_PER_CONTACT = 1.0  # its assumed time for the four datagrams, relative to the responder's
 HEADROOM = 2  # for subscriptions, which idle agents lack, and for a crowd after an outage
 MIN_CORES = 2
 MIN_MEMORY_GB = 2
@@ -35,6 +36,7 @@ class Needs(NamedTuple):
     """The resources that each server of a cluster uses, and the time for all agents to return."""
 
     cores: float
+    responder_share: float  # of the one core that the responder can use; part of ``cores``
     memory_gb: float
     outgoing_mbit_per_s: float
     return_s: float
@@ -49,7 +51,7 @@ class Needs(NamedTuple):
 def estimate(agents: int, servers: int) -> Needs:
     """Return the needs of each of these servers with this many agents."""
     scale = group(read_published("server_scale"))
-    contacts = group(read_published("agent_scale"))
+    contacts = group(read_published("lookups"))
     commits = group(read_published("registrations"))
 
     def extrapolate(metric: str) -> float:
@@ -57,21 +59,29 @@ def estimate(agents: int, servers: int) -> Needs:
         large = median(scale[f"tunnels/idle/{LARGE_RUN:,} agents", metric])
         return large + (large - small) / (LARGE_RUN - SMALL_RUN) * (agents - LARGE_RUN)
 
-    contact_us = sum(
-        median(contacts["tunnels/first contacts/up to 5,000", f"{process} time"])
-        for process in ("responder", "server's wireguard-go")
-    )
+    contact_us = median(contacts["contacts/100,000 peers", "processor time"])
     replicas_us = median(commits["committed/64 in flight/leader", "time of all replicas"])
     commit_us = replicas_us / REPLICAS_MEASURED
     contacts_per_s = agents * CONTACTS_PER_HOUR / 3600 / servers
     moves_per_s = agents * MOVES_PER_DAY / 86_400
     idle_cores = sum(extrapolate(f"{process} load") for process in PROCESSES) / 100
+    contact_cores = contacts_per_s * contact_us / 1e6
+    move_cores = moves_per_s * commit_us / 1e6
     return Needs(
-        cores=idle_cores + (contacts_per_s * contact_us + moves_per_s * commit_us) / 1e6,
+        cores=idle_cores + (1 + WIREGUARD_PER_CONTACT) * contact_cores + move_cores,
+        responder_share=extrapolate("responder load") / 100 + contact_cores,
         memory_gb=sum(extrapolate(f"{process} memory") for process in PROCESSES) / 1000,
         outgoing_mbit_per_s=extrapolate("outgoing traffic"),
         return_s=return_s(agents, median(scale["tunnels/queue", "rate"])),
     )
+
+
+def max_agents(servers: int) -> int:
+    """Return the number of agents that fill each responder's core, rounded down to 10,000."""
+    base = estimate(0, servers).responder_share
+    per_agent = estimate(1, servers).responder_share - base
+    agents = int((1 - base) / per_agent)
+    return agents - agents % 10_000
 
 
 def return_s(agents: int, rate: float) -> float:

@@ -130,6 +130,16 @@ def _lookups() -> str:
     return results.table(("mappings", "wgmap", "C", "ratio"), rows)
 
 
+def _contacts() -> str:
+    results = _Results("lookups", "contacts/")
+    baseline = results.median(results.cases[0], "processor time")
+    rows = []
+    for case in results.cases:
+        time_us = results.median(case, "processor time")
+        rows.append((case, f"{time_us:,.0f} µs", f"{time_us / baseline:.2f}"))
+    return results.table(("a contact among", "median", "ratio"), rows)
+
+
 def _protocols() -> str:
     results = _Results("lookups", "protocols/")
     rows = []
@@ -348,7 +358,8 @@ def _paper() -> str:
 
 def _sizing() -> str:
     rows = []
-    for agents, servers in ((1000, 3), (10_000, 3), (50_000, 3), (100_000, 3), (1_000_000, 6)):
+    servers = 3
+    for agents in (1000, 10_000, 50_000, 100_000, sizing.max_agents(servers)):
         needs = sizing.estimate(agents, servers)
         cores, memory_gb = needs.machine
         basis = "interpolated" if agents < sizing.LARGE_RUN else "**extrapolated**"
@@ -357,14 +368,15 @@ def _sizing() -> str:
                 f"{agents:,}",
                 f"{servers}, with {cores} cores and {memory_gb} GB each",
                 f"{needs.cores:.1f}",
+                f"{100 * needs.responder_share:.0f} %",
                 f"{needs.memory_gb:.1f} GB",
                 f"{needs.outgoing_mbit_per_s:.1f} Mbit/s",
                 f"{math.ceil(needs.return_s / 60)} min",
                 "measured" if agents in (sizing.SMALL_RUN, sizing.LARGE_RUN) else basis,
             )
         )
-    head = ("agents", "servers to buy", "busy cores", "memory", "outgoing", "all return in")
-    return table((*head, "idle cost is"), rows)
+    head = ("agents", "servers to buy", "busy cores", "responder's core", "memory", "outgoing")
+    return table((*head, "all return in", "idle cost is"), rows)
 
 
 def _returns() -> str:
@@ -449,6 +461,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "moves": _moves,
     "nat-changes": _nat_changes,
     "lookups": _lookups,
+    "contacts": _contacts,
     "protocols": _protocols,
     "hostile": _hostile,
     "growth": _growth,
