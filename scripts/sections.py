@@ -287,16 +287,22 @@ def _throughput(prefix: str) -> str:
 
 
 def _headline() -> str:
-    replies = _Results("first_reply", "new peer/20 ms/")
-    ratio = replies.median("wgmap", "first reply") / replies.median("by hand", "first reply")
+    def ratio(case: str) -> float:
+        replies = _Results("first_reply", f"{case}/20 ms/")
+        return replies.median("wgmap", "first reply") / replies.median("by hand", "first reply")
+
     pauses = _Results("failover", "pauses/")
     victims = ("a follower", "the leader")
     pause_ms = max(max(pauses.values(victim, "pause in lookups")) for victim in victims)
     move_s = _Results("roaming", "moves/").median("both move at once/wgmap", "pause")
     rows = (
         (
-            "median first reply from a new peer",
-            f"**{ratio:.2f} times** that of WireGuard configured by hand",
+            "median time from a name to a stranger's first reply",
+            f"**{ratio('name'):.2f} times** that of DNS and WireGuard configured by hand",
+        ),
+        (
+            "median time from an address to a stranger's first reply",
+            f"**{ratio('strangers'):.2f} times** that of WireGuard configured by hand",
         ),
         ("longest pause in lookups when a server is killed", f"**{pause_ms:,.0f} ms**"),
         (
@@ -455,6 +461,8 @@ def _decisions() -> str:
 
 SECTIONS: dict[str, Callable[[], str]] = {
     "new-peer": partial(_first_reply, "new peer/"),
+    "strangers": partial(_first_reply, "strangers/"),
+    "by-name": partial(_first_reply, "name/"),
     "known-peer": partial(_first_reply, "known peer/"),
     "nat-pairs": _nat_pairs,
     "failures": _failures,
