@@ -3,6 +3,8 @@
 import ipaddress
 import random
 from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
 from ipaddress import IPv6Address
 from typing import NamedTuple, TypeAlias
 
@@ -25,6 +27,7 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.lookups import LookupFinished
+from wgmap_agent.core.control.retries import RetrySchedule
 from wgmap_agent.core.control.servers import Server
 from wgmap_agent.core.control.subscriptions import MappingExpired
 from wgmap_agent.core.events import CoreEvent
@@ -37,6 +40,7 @@ LOW_KEY = PublicKey(b"a" * 32)
 HIGH_KEY = PublicKey(b"z" * 32)
 _SECRET = PrivateKey.generate()  # Only messages to peers would need the one of OWN_KEY.
 UNDERLAY = (ipaddress.ip_address("192.0.2.11"),)
+SCHEDULE_RTT_S = 0.05  # of the servers of ``schedule_for``
 EPOCH = 1_700_000_000.0
 # The two highest bits of a nonce encode its purpose: a contact, or a revalidation.
 CONTACT = 0b11 << 62
@@ -281,6 +285,19 @@ class Control:
     def server(self, name: str) -> Server:
         """Return a server by its name."""
         return next(server for server in self.servers.order(0.0) if server.info.name == name)
+
+
+def schedule_for(*addresses: IPv6Address) -> Callable[[], RetrySchedule]:
+    """Return a gateway's source of a schedule, whose servers are preferred in the given order."""
+    infos = tuple(
+        replace(info(number), control_address=address)
+        for number, address in enumerate(addresses, 1)
+    )
+    control = Control(identity=replace(IDENTITY, servers=infos))
+    for rank, server in enumerate(control.servers.all):
+        server.tiebreak = rank
+        server.rtt = SCHEDULE_RTT_S
+    return lambda: control.schedule
 
 
 def handshakes(at: float, *servers: ServerInfo) -> InterfaceState:

@@ -123,7 +123,7 @@ class Agent:
         self._registration = Registration(
             context, identity, saved, attachment, self._servers, self._discovery
         )
-        self._reports = Reports(context, self._servers)
+        self._reports = Reports(context, self.schedule)
         self._holding: Holding | None = None
         if identity.group is not None:
             self._holding = Holding(context, identity.group, saved, attachment, self._servers)

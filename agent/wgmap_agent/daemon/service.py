@@ -159,7 +159,6 @@ class Service:
         self._is_holder = role.is_holder
         loop = self.running()
         surroundings = Surroundings(
-            servers=loop.control_addresses,
             schedule=lambda: loop.agent.schedule,
             local_networks=loop.underlay_networks,
             mapping_at=loop.agent.mapping_at,

@@ -9,8 +9,8 @@ I/O.
 
 import random
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from ipaddress import IPv6Address
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
@@ -28,12 +28,11 @@ from wgmap.protocol.devices import (
     encode,
 )
 from wgmap.protocol.parts import Reassembly
+from wgmap_agent.core.control.retries import Attempts, RetrySchedule
 from wgmap_agent.core.schedule import Timers
 
 POLL_INTERVAL_S = 0.5  # from one answer about changes to the next query
-HEDGE_S = 0.1  # until the next server is asked too; it doubles with each attempt
-MAX_RETRY_S = 0.5
-MAX_ATTEMPTS = 8  # They take about 3 s.
+QUERY_TIMEOUT_S = 3.0
 MAX_PENDING = 2_048  # queries of each type, so that a flood of one type leaves room for the other
 # Refreshes go out at 1,000 a second, which is a third of what a server allows a peer.
 REFRESH_BATCH = 20
@@ -71,7 +70,8 @@ class Listener(Protocol):
 class _Pending:
     on_answer: OnAnswer
     is_refresh: bool
-    attempts: int = 0
+    expires_at: float
+    attempts: Attempts = field(default_factory=Attempts)
 
 
 class _Unconfirmed(NamedTuple):
@@ -80,19 +80,19 @@ class _Unconfirmed(NamedTuple):
 
 
 class ServerClient:
-    """Asks the server that answered the last poll, and after a moment the others in turn."""
+    """Sends queries and polls on the agent's ``RetrySchedule``."""
 
     def __init__(
         self,
         timers: Timers,
-        servers: Callable[[], Sequence[IPv6Address]],
+        schedule: Callable[[], RetrySchedule],
         listener: Listener,
         counters: Counter[str],
         rng: random.Random,
     ) -> None:
-        """``servers`` returns their control addresses, the best first. The caller runs timers."""
+        """``schedule`` returns that of the current agent. The caller runs timers."""
         self._timers = timers
-        self._servers = servers
+        self._schedule = schedule
         self._listener = listener
         self._counters = counters
         self._rng = rng
@@ -103,9 +103,9 @@ class ServerClient:
         self._pending_refreshes = 0
         self._unconfirmed: OrderedDict[Query, _Unconfirmed] = OrderedDict()  # the oldest first
         self._answered_polls = 0
-        self._preferred: IPv6Address | None = None
+        self._feed_server: IPv6Address | None = None  # It has answered the last poll.
         self._poll: ChangeQuery | None = None  # while it is unanswered
-        self._poll_attempts = 0
+        self._poll_attempts = Attempts()
         self._last_changes: Changes | None = None
         self.answered_at: float | None = None  # the time of the last answer to a poll
 
@@ -124,7 +124,7 @@ class ServerClient:
         if len(pending) >= MAX_PENDING:
             self._counters["queries_refused"] += 1
             return False
-        pending[query] = _Pending(on_answer, is_refresh=False)
+        pending[query] = _Pending(on_answer, is_refresh=False, expires_at=now + QUERY_TIMEOUT_S)
         self._send_query(now, query)
         return True
 
@@ -150,8 +150,9 @@ class ServerClient:
         self._finish(query)
 
     def send_hint(self, hint: Hint) -> None:
-        """Send a hint once. Nothing acknowledges it."""
-        self._send(encode(hint), attempt=0)
+        """Send a hint once, to a server that had a lease just now. Nothing acknowledges it."""
+        server = self._feed_server or self._schedule().servers.all[0].info.control_address
+        self._datagrams.append((server, encode(hint)))
 
     def take_datagrams(self) -> list[tuple[IPv6Address, bytes]]:
         """Return and clear the datagrams for the servers' LISP port."""
@@ -161,7 +162,7 @@ class ServerClient:
 
     def on_datagram(self, now: float, source: IPv6Address, datagram: bytes) -> None:
         """Handle a datagram from a LISP port in the control tunnel."""
-        if source not in self._servers():
+        if self._schedule().servers.at(source) is None:
             self._counters["messages_invalid"] += 1
             return
         data = self._reassembly.add(datagram, source)
@@ -176,31 +177,34 @@ class ServerClient:
             case Changes():
                 self._on_changes(now, source, message)
             case DeviceAnswer():
-                self._on_answer(now, DeviceQuery(message.key), message)
+                self._on_answer(now, source, DeviceQuery(message.key), message)
             case PairAnswer():
-                self._on_answer(now, PairQuery(message.source, message.destination), message)
+                self._on_answer(
+                    now, source, PairQuery(message.source, message.destination), message
+                )
             case Hinted() if self._is_current(message.index):
                 self._listener.on_hinted(now, message)
             case Hinted():
                 self._listener.on_outdated_hint(now, message)
 
-    def _send(self, data: bytes, attempt: int) -> None:
-        servers = self._servers()
-        if servers:
-            first = servers.index(self._preferred) if self._preferred in servers else 0
-            self._datagrams.append((servers[(first + attempt) % len(servers)], data))
+    def _attempt(self, now: float, query: Query | ChangeQuery, attempts: Attempts) -> float:
+        """Send a query to its next servers, and return the time of the following attempt."""
+        schedule = self._schedule()
+        datagram = encode(query)
+        for address in schedule.attempt(now, attempts):
+            self._datagrams.append((address, datagram))
+        return schedule.deadline(now, attempts)
 
     # Queries
 
     def _send_query(self, now: float, query: Query) -> None:
         pending = self._pending[type(query)][query]
-        if pending.attempts == MAX_ATTEMPTS:
+        if now >= pending.expires_at:
             self._give_up(now, query, pending)
             return
         self._counters["queries"] += 1
-        self._send(encode(query), pending.attempts)
-        self._timers.call_at(now + _retry_delay_s(pending.attempts), self._send_query, query)
-        pending.attempts += 1
+        deadline = self._attempt(now, query, pending.attempts)
+        self._timers.call_at(min(deadline, pending.expires_at), self._send_query, query)
 
     def _give_up(self, now: float, query: Query, pending: _Pending) -> None:
         self._counters["queries_unanswered"] += 1
@@ -215,16 +219,21 @@ class ServerClient:
         for _ in range(min(room, len(self._refreshes))):
             query, on_answer = self._refreshes.popitem(last=False)
             self._finish(query)  # A pending one would not be repeated for ever.
-            self._pending[type(query)][query] = _Pending(on_answer, is_refresh=True)
+            self._pending[type(query)][query] = _Pending(
+                on_answer, is_refresh=True, expires_at=now + QUERY_TIMEOUT_S
+            )
             self._pending_refreshes += 1
             self._send_query(now, query)
         if self._refreshes:
             self._timers.call_at(now + REFRESH_INTERVAL_S, self._send_refreshes)
 
-    def _on_answer(self, now: float, query: Query, answer: DeviceAnswer | PairAnswer) -> None:
+    def _on_answer(
+        self, now: float, source: IPv6Address, query: Query, answer: DeviceAnswer | PairAnswer
+    ) -> None:
         if not self._is_current(answer.index):
             self._counters["answers_outdated"] += 1  # The query's timer repeats it.
         elif pending := self._finish(query):
+            self._schedule().on_answer(now, pending.attempts, source)
             self._unconfirmed.pop(query, None)
             pending.on_answer(now, query, answer)
 
@@ -256,17 +265,17 @@ class ServerClient:
             self._poll = (
                 ChangeQuery(nonce, last.cluster, last.position) if last else ChangeQuery(nonce)
             )
-            self._poll_attempts = 0
-        self._send(encode(self._poll), self._poll_attempts)
-        self._timers.call_at(now + _retry_delay_s(self._poll_attempts), self._send_poll)
-        self._poll_attempts += 1
+            self._poll_attempts = Attempts(has_priority=True)
+        deadline = self._attempt(now, self._poll, self._poll_attempts)
+        self._timers.call_at(deadline, self._send_poll)
 
     def _on_changes(self, now: float, source: IPv6Address, changes: Changes) -> None:
         if self._poll is None or changes.nonce != self._poll.nonce:
             return
         is_continuation = changes.cluster == self._poll.cluster
         self._poll = None
-        self._preferred = source
+        self._schedule().on_answer(now, self._poll_attempts, source)
+        self._feed_server = source
         self._last_changes = changes
         self.answered_at = now
         self._timers.call_at(now + POLL_INTERVAL_S, self._send_poll)
@@ -274,10 +283,6 @@ class ServerClient:
         self._listener.on_changes(now, ChangeSet(changes.has_policy, prefixes))
         self._answered_polls += 1
         self._fail_overdue_refreshes(now)
-
-
-def _retry_delay_s(attempt: int) -> float:
-    return min(MAX_RETRY_S, HEDGE_S * (1 << min(attempt, MAX_ATTEMPTS)))
 
 
 def _parse_prefixes(prefixes: tuple[bytes, ...] | None) -> tuple[IPNetwork, ...] | None:

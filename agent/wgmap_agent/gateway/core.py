@@ -8,9 +8,9 @@ all its devices. Nothing here does I/O.
 
 import random
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from ipaddress import IPv6Address, ip_address
+from ipaddress import ip_address
 from math import inf
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_from_bytes
 from wgmap.protocol.devices import Device, DeviceAnswer, DeviceQuery, Hint, Hinted
 from wgmap.wg.interface import TRIGGER_KEEPALIVE_S, PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.core.control.retries import RetrySchedule
 from wgmap_agent.core.packet import is_unicast
 from wgmap_agent.core.prefixes import PrefixTable, is_covered
 from wgmap_agent.core.problems import Note
@@ -96,14 +97,14 @@ class Gateway:
     def __init__(
         self,
         secret: PrivateKey,
-        servers: Callable[[], Sequence[IPv6Address]],
+        schedule: Callable[[], RetrySchedule],
         make_filter: Callable[[ServerClient, Timers], DeviceFilter],
         counters: Counter[str],
         rng: random.Random,
     ) -> None:
-        """``secret`` is the group's key, and ``servers`` returns control addresses."""
+        """``secret`` is the group's key, and ``schedule`` returns that of the current agent."""
         self.timers = Timers()
-        self.client = ServerClient(self.timers, servers, self, counters, rng)
+        self.client = ServerClient(self.timers, schedule, self, counters, rng)
         self.peers: dict[PublicKey, Peer] = {}
         self.owners = PrefixTable[Peer]()
         self.is_holder = False

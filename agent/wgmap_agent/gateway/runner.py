@@ -9,7 +9,7 @@ import asyncio
 import errno
 import random
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace
 from ipaddress import IPv6Address
@@ -56,7 +56,6 @@ NO_NAMES = "devices do not find peers by their names"
 class Surroundings(NamedTuple):
     """The current knowledge of the agent's loop."""
 
-    servers: Callable[[], Sequence[IPv6Address]]  # their control addresses, the best first
     schedule: Callable[[], RetrySchedule]
     local_networks: Callable[[], Collection[IPNetwork]]  # of the underlay
     mapping_at: Callable[[IPAddress], Mapping | None]  # of a peer that has a tunnel
@@ -104,7 +103,7 @@ class Runner:
         # The port comes before the rules, which would disturb another program that has it.
         await self._repair_interface(state)
         rng = random.SystemRandom()
-        self.core = Gateway(self._secret, self._servers, self._make_filter, self._counters, rng)
+        self.core = Gateway(self._secret, self._schedule, self._make_filter, self._counters, rng)
         stack.callback(self._cancel_timer)
         stack.callback(self.filter.close)
         self._forwarder = stack.enter_context(closing(self._make_forwarder()))
@@ -144,9 +143,6 @@ class Runner:
         self.core.set_role(now(), is_holder=settings.is_holder, has_regained=has_regained)
         self._effects_due.set()
         self.flush()
-
-    def _servers(self) -> Sequence[IPv6Address]:
-        return self._surroundings.servers()
 
     def _schedule(self) -> RetrySchedule:
         return self._surroundings.schedule()

@@ -316,10 +316,6 @@ class Loop:
         """Whether the servers last allowed this host to be an exit. It must also offer that."""
         return self._saved.is_exit
 
-    def control_addresses(self) -> list[IPv6Address]:
-        """Return the control addresses of the map servers, the preferred one first."""
-        return [server.info.control_address for server in self.agent.ordered_servers(now())]
-
     def _read(
         self,
         receive: Callable[[], T | None],

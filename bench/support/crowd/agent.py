@@ -27,7 +27,7 @@ from wgmap.lisp.sync_token import (
 )
 from wgmap.protocol import parts
 from wgmap.protocol.nat_probe import Proof
-from wgmap_agent.core.control import discovery, lookups, registration, servers, subscriptions
+from wgmap_agent.core.control import discovery, registration, servers, subscriptions
 from wgmap_agent.core.nonces import SEQUENCE_BITS
 from wgmap_agent.core.schedule import MAX_DOUBLINGS, NEVER, backoff
 from wgmap_agent.core.settings import Settings
@@ -271,7 +271,7 @@ class SimulatedAgent:
             self._lookup_nonce = None
             return
         self._ask(now, self._lookup_nonce)
-        max_s = lookups.MAX_BACKOFF_FACTOR * SETTINGS.lookup_retry_s
+        max_s = retries.MAX_BACKOFF_FACTOR * SETTINGS.lookup_retry_s
         wait_s = backoff(SETTINGS.lookup_retry_s, max_s, self._lookup_retries, self._rng)
         self._lookup_retries += 1
         self._timers.call_at(now + wait_s, self._look_up)

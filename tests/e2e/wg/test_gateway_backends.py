@@ -21,6 +21,7 @@ from support import qr_codes
 from support.builders import groups, state_machine
 from support.builders.admin_cluster import serving, wgmap
 from support.builders.tables import Network, give, sent
+from support.core_control import schedule_for
 from support.netns import Namespace, netbed
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually, wait_until
 from wgmap.lisp.messages import LISP_PORT
@@ -46,7 +47,7 @@ RESOLVERS = "10.66.128.1", "fd66::1:0:1"
 PHONE = "10.66.128.2"
 SERVER = IPv6Address("fd77:1::1")
 CONTROL = "fd77:1::2"
-SURROUNDINGS = Surroundings(lambda: [SERVER], tuple, lambda _: None, lambda: False)
+SURROUNDINGS = Surroundings(schedule_for(SERVER), tuple, lambda _: None, lambda: False)
 TAI_OFFSET_S = 10  # WireGuard adds this to the time of day in its timestamps.
 SILENCE_S = 0.5 * TIME_SCALE  # the window in which a replay must not be answered
 ONE_INITIATION = """table inet once { chain out {

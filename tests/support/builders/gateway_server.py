@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from support.builders import groups, state_machine
 from support.builders.policies import policy_commands, rule
 from support.builders.state_machine import ORIGIN, Driver, prefix
+from support.core_control import schedule_for
 from support.sim.registering import Registering, agent
 from wgmap.protocol.devices import GATEWAY_PORT, PairQuery, decode_to_server
 from wgmap_agent.core.schedule import Timers
@@ -107,7 +108,7 @@ class GatewayServer:
 
     def client(self, timers: Timers, listener: Listener) -> ServerClient:
         """Return a new client for ``serve``."""
-        return ServerClient(timers, lambda: [ADDRESS], listener, Counter(), Random(0))
+        return ServerClient(timers, schedule_for(ADDRESS), listener, Counter(), Random(0))
 
     def serve(self, now: float, client: ServerClient) -> None:
         """Answer the client of member 1 until it sends nothing more."""

@@ -2,6 +2,9 @@
 
 Each answer has the settings that the servers assign to this host. The host part decides about
 those, and gives a new report in return.
+
+A report follows the schedule of ``retries``. But each copy may cause a write, so an attempt goes to
+a single server, and no sooner than that of a registration.
 """
 
 from msgspec.structs import replace
@@ -10,7 +13,8 @@ from wgmap.protocol import following
 from wgmap.protocol.following import Answer, Notice, Report
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.registration import retry_wait_s
-from wgmap_agent.core.control.servers import Server, Servers
+from wgmap_agent.core.control.retries import Attempts, RetrySchedule
+from wgmap_agent.core.control.servers import Server
 
 _NONCE_BITS = 63
 
@@ -18,12 +22,14 @@ _NONCE_BITS = 63
 class Reports:
     """The current report, and the state of its delivery."""
 
-    def __init__(self, context: Context, servers: Servers) -> None:
+    def __init__(self, context: Context, schedule: RetrySchedule) -> None:
         self._context = context
-        self._servers = servers
+        self._schedule = schedule
+        self._servers = schedule.servers
         self._timers = context.timers
         self._report: Report | None = None
-        self._attempts = 0
+        self._sent_count = 0
+        self._attempts = Attempts()
         self._last_sender: Server | None = None  # It is alive, so it gets the next attempt.
 
     @property
@@ -38,12 +44,13 @@ class Reports:
 
     def repeat(self, now: float) -> None:
         """Send the report again, even if it was recorded."""
-        self._attempts = 0
+        self._sent_count = 0
+        self._attempts = Attempts()
         self._timers.call_at(now, self._send)
 
     def on_server_available(self, now: float) -> None:
         """End the backoff of a report that is not recorded yet."""
-        if self._attempts > 1 and self.is_pending:
+        if self._sent_count > 1 and self.is_pending:
             self.repeat(now)
 
     def on_message(self, now: float, server: Server, message: Answer | Notice) -> None:
@@ -54,6 +61,8 @@ class Reports:
                 self.repeat(now)
         elif self._report is not None and message.nonce == self._report.nonce:
             self._last_sender = server
+            self._schedule.on_answer(now, self._attempts, server.info.control_address)
+            self._attempts = Attempts(is_answered=True)  # The turns begin again at this server.
             self._context.effects.answers.append(message)
             if message.is_recorded:
                 self._timers.cancel(self._send)
@@ -61,9 +70,16 @@ class Reports:
     def _send(self, now: float) -> None:
         if self._report is None:
             return
-        servers = self._servers.order(now)
-        server = self._last_sender or servers[self._attempts % len(servers)]
+        server = self._last_sender or self._next_server(now)
         self._last_sender = None
+        self._attempts.add(now, server)
         self._servers.send(server, following.encode(self._report), since=None)
-        self._timers.call_at(now + retry_wait_s(self._attempts, self._context.rng), self._send)
-        self._attempts += 1
+        earliest = now + retry_wait_s(self._sent_count, self._context.rng)
+        deadline = self._schedule.deadline(now, self._attempts)
+        self._timers.call_at(max(earliest, deadline), self._send)
+        self._sent_count += 1
+
+    def _next_server(self, now: float) -> Server:
+        if self._attempts.copies:
+            return self._schedule.retry(now, self._attempts)[0]
+        return self._servers.order(now)[0]

@@ -31,6 +31,7 @@ class Attempts:
     """The copies of one request that were sent so far."""
 
     needs_leader: bool = False  # The server consults the leader before it answers.
+    has_priority: bool = False  # The server answers it quickly even in an overload.
     repeats: int = 0  # The hedge is not one of them.
     copies: Counter[Server] = field(default_factory=Counter)
     asked_at: dict[Server, float] = field(default_factory=dict)  # the first copy to each server
@@ -130,13 +131,13 @@ class RetrySchedule:
         self.detect_overload(now, attempts, server)
 
     def detect_overload(self, now: float, attempts: Attempts, server: Server) -> None:
-        """Judge the delay of a reply, if it is the request's first and needed no other server.
+        """Judge the delay of a reply, if it is the first to an ordinary request.
 
         The delay counts from the last copy to that server, so that a lost packet is no overload.
         """
         is_first = not attempts.is_answered
         attempts.is_answered = True
-        if not is_first or attempts.needs_leader:
+        if not is_first or attempts.needs_leader or attempts.has_priority:
             return
         delay_s = now - attempts.last_asked_at.get(server, now)
         usual_s = self._settings.hedge_rtts * self.servers.shortest_rtt()

@@ -46,7 +46,7 @@ class Names:
         flush: Callable[[], None],
         problems: Problems,
     ) -> None:
-        """``queries`` and ``flush`` are for the ``Forwarder``. Raises NetworkError."""
+        """Start the service; ``Forwarder`` explains ``flush``. Raises NetworkError."""
         self._problems = problems
         self.forwarder = Forwarder(
             config.names.domain,

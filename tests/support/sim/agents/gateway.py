@@ -12,8 +12,9 @@ from support.sim.agents.world import Timer
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_from_bytes
 from wgmap.protocol.devices import GATEWAY_PORT, Device
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.control.retries import RetrySchedule
 from wgmap_agent.core.schedule import Timers
-from wgmap_agent.gateway.client import ChangeSet, ServerClient
+from wgmap_agent.gateway.client import ChangeSet, Query, ServerClient
 from wgmap_agent.gateway.core import Effects, Gateway
 from wgmap_agent.gateway.pairs import Owner, Packet, Pairs
 from wgmap_agent.gateway.runner import MIN_SCAN_INTERVAL_S, host_at
@@ -36,7 +37,7 @@ class Runner:
         self._timer = Timer(member.world, self._on_timer)
         self._scan_timer = Timer(member.world, self._scan)
         rng = random.Random(member.world.rng.getrandbits(64))
-        self.core = Gateway(GATEWAY_SECRET, self._servers, self._make_filter, Counter(), rng)
+        self.core = Gateway(GATEWAY_SECRET, self._schedule, self._make_filter, Counter(), rng)
 
     def start(self) -> None:
         """Adopt the filter and the devices of a former run."""
@@ -58,9 +59,8 @@ class Runner:
         self.core.set_role(self._world.now, is_holder=settings.is_holder, has_regained=has_regained)
         self._flush()
 
-    def _servers(self) -> list[IPv6Address]:
-        servers = self._member.agent.ordered_servers(self._world.now)
-        return [server.info.control_address for server in servers]
+    def _schedule(self) -> RetrySchedule:
+        return self._member.agent.schedule
 
     def _make_filter(self, client: ServerClient, timers: Timers) -> "Filter":
         self._pairs = Pairs(client, timers, Counter(), self.settings.overlay, self._host_at)
@@ -75,6 +75,10 @@ class Runner:
     def on_initiation(self, datagram: Datagram) -> None:
         address = datagram.destination.address
         self.core.on_initiation(self._world.now, datagram.content, datagram.source, address)
+        self._flush()
+
+    def ask(self, query: Query) -> None:
+        self.core.client.ask(self._world.now, query, lambda *_: None)
         self._flush()
 
     def on_control_datagram(self, server: IPv6Address, datagram: bytes) -> None:

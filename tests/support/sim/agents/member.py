@@ -26,6 +26,7 @@ from wgmap.protocol.grants import NOTHING
 from wgmap_agent.config import Files
 from wgmap_agent.core.packet import read_addresses
 from wgmap_agent.core.prefixes import is_within
+from wgmap_agent.gateway.client import Query
 from wgmap_agent.gateway.core import Gateway
 from wgmap_agent.gateway.pairs import Packet, Pair
 from wgmap_agent.gateway.settings import Settings, make_settings
@@ -71,6 +72,11 @@ class Member(Host):
         if self.pairs is None:
             return None
         return set(self.pairs.get(Pair(client.packed, server.packed), NOTHING).split())
+
+    def ask(self, query: Query) -> None:
+        """Have the gateway send a query, and ignore the answer."""
+        assert self._runner is not None
+        self._runner.ask(query)
 
     def files(self) -> Files:
         files = super().files()

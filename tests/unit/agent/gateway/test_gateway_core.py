@@ -11,6 +11,7 @@ import pytest
 from support.builders import gateway_server
 from support.builders.gateway_server import GROUP, GatewayServer
 from support.builders.state_machine import prefix
+from support.core_control import SCHEDULE_RTT_S, schedule_for
 from wgmap.addresses import Endpoint
 from wgmap.protocol import devices as protocol
 from wgmap.protocol import parts
@@ -78,7 +79,9 @@ class Member:
         self.filter = Filter()
         self.counters = Counter[str]()
         rng = random.Random(1)
-        self.core = Gateway(SECRET, lambda: SERVERS, lambda *_: self.filter, self.counters, rng)
+        self.core = Gateway(
+            SECRET, schedule_for(*SERVERS), lambda *_: self.filter, self.counters, rng
+        )
         self.core.start(now, [POOL], list(self.peers.values()), is_holder=is_holder)
 
     def receive(self, now: float, message: bytes, source: Endpoint) -> None:
@@ -238,7 +241,7 @@ def test_the_first_initiation_is_answered_after_one_lookup(world: World) -> None
 def test_a_lookup_goes_on_to_the_next_server(world: World) -> None:
     world.dead = {SERVERS[0]}
     world.initiate(world.enrol(10))
-    world.run(client.HEDGE_S + 2 * TICK_S)
+    world.run(2 * SCHEDULE_RTT_S + 2 * TICK_S)
     assert world.holder.answered == [HOME]
 
 

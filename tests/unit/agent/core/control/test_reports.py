@@ -7,6 +7,7 @@ from wgmap.protocol.following import Answer, Assignment, Notice, Report, decode_
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.records import RecordReader
 from wgmap_agent.core.control.reports import Reports
+from wgmap_agent.core.control.retries import RetrySchedule
 from wgmap_agent.core.control.servers import Servers
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Attachment, Saved
@@ -20,7 +21,7 @@ def test_a_report_is_repeated_until_it_is_recorded_and_after_a_notice() -> None:
     attachment = Attachment()
     records = RecordReader(context, IDENTITY, saved, attachment)
     servers = Servers(context, IDENTITY, saved, attachment, records)
-    reports = Reports(context, servers)
+    reports = Reports(context, RetrySchedule(context, servers))
     sent = context.replies.datagrams
 
     def run(until: float) -> None:
