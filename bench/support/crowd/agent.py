@@ -27,7 +27,7 @@ from wgmap.lisp.sync_token import (
 )
 from wgmap.protocol import parts
 from wgmap.protocol.nat_probe import Proof
-from wgmap_agent.core.control import discovery, registration, servers, subscriptions
+from wgmap_agent.core.control import discovery, registration, retries, servers, subscriptions
 from wgmap_agent.core.nonces import SEQUENCE_BITS
 from wgmap_agent.core.schedule import MAX_DOUBLINGS, NEVER, backoff
 from wgmap_agent.core.settings import Settings

@@ -36,15 +36,10 @@ class Attempts:
     copies: Counter[Server] = field(default_factory=Counter)
     asked_at: dict[Server, float] = field(default_factory=dict)  # the first copy to each server
     last_asked_at: dict[Server, float] = field(default_factory=dict)
-    untimed: set[Server] = field(default_factory=set)  # Their answers measure no round trip.
     is_answered: bool = False
 
     def add(self, now: float, server: Server) -> None:
         """Record a copy to a server."""
-        is_ambiguous = server in self.asked_at and server.rtt is not None  # Karn's algorithm
-        may_await_handshake = server.heard_at is None
-        if is_ambiguous or may_await_handshake:
-            self.untimed.add(server)
         self.copies[server] += 1
         self.asked_at.setdefault(server, now)
         self.last_asked_at[server] = now
@@ -126,7 +121,9 @@ class RetrySchedule:
         asked_at = attempts.asked_at[server]
         overtaken = [other for other, at in attempts.asked_at.items() if at < asked_at]
         self.servers.prefer(server, overtaken)
-        if server not in attempts.untimed:
+        # The first sample is left to a lookup, which measures all servers at once. An answer after
+        # several copies may belong to any of them (Karn's algorithm).
+        if server.rtt is not None and attempts.copies[server] == 1:
             self.servers.add_rtt_sample(server, now - asked_at)
         self.detect_overload(now, attempts, server)
 
