@@ -230,6 +230,7 @@ class NoInterfaces(Loop):
         self._upkeep = Upkeep(self, self._config, self._kernel, Saved(), empty_host, self._on_role)
         context = Context(Settings(), random.Random(1), EPOCH)
         self.agent = Agent(context, IDENTITY, own, Saved(), State())
+        self.names = MagicMock()
         self.enforcement = Enforcement(self.agent, MagicMock(), Problems())
 
     async def apply(self) -> None:
