@@ -3,6 +3,7 @@
 Agents forward these queries through their control tunnels (see ``wgmap.protocol.dns``). Answers
 contain a peer's enrolled addresses, so a peer keeps its name while it is offline. A gateway names
 the device for which it asks in a client subnet option (RFC 7871), and gets that device's answer.
+A query with the nonce of a contact is also a lookup of the named peer (ADR 30).
 
 Messages (RFC 1035, section 4.1) are parsed and encoded here, because a DNS library takes as long
 for one message as twenty lookups take, and those lookups would have to wait.
@@ -10,6 +11,7 @@ for one message as twenty lookups take, and those lookups would have to wait.
 
 import struct
 from collections import Counter
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from dns.edns import ECS
@@ -18,13 +20,14 @@ from dns.rcode import NOERROR, NXDOMAIN
 from dns.rdataclass import IN
 from dns.rdatatype import AAAA, OPT, PTR, A
 
-from wgmap.protocol.dns import DOMAIN, MAX_ADDRESSES, MAX_BYTES
+from wgmap.protocol.dns import CONTACT_OPTION, DOMAIN, MAX_ADDRESSES, MAX_BYTES, NONCE_BYTES
 from wgmap.protocol.parts import packet_count
 from wgmap_cluster.policy.ends import peer_with
-from wgmap_cluster.responder.actions import RefusedError
+from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.devices import is_served
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import Budget
+from wgmap_cluster.responder.lookups import Lookups
 from wgmap_cluster.state.prefixes import host, is_host
 from wgmap_cluster.state.rows import Peer
 
@@ -45,6 +48,7 @@ _NOT_A_QUERY_FLAGS = int(QR) | _OPCODE_MASK
 _EDNS = struct.pack("!xHHIH", OPT, MAX_BYTES, 0, 0)  # without options (RFC 6891, section 6.1.2)
 _CLIENT_SUBNET = struct.Struct("!HH4x")  # code, length; then the family and two prefix lengths
 _SUBNET_HEAD_BYTES = 4  # of that length
+_CONTACT_HEAD = struct.pack("!HH", CONTACT_OPTION, NONCE_BYTES)  # code, length
 
 
 class Query(NamedTuple):
@@ -57,10 +61,18 @@ class Query(NamedTuple):
     record_type: int
     has_edns: bool
     client: bytes | None  # the address of the device for which a gateway asks
+    nonce: bytes | None  # of a contact with the named peer
+
+
+class Answer(NamedTuple):
+    """The result of a query. The actions go first: the response causes a packet that needs them."""
+
+    response: bytes | None  # None if the query is refused or malformed
+    actions: Sequence[Action] = ()
 
 
 def parse_query(data: bytes) -> Query:
-    """Parse the header, the question and a client subnet. Raises ValueError.
+    """Parse the header, the question and the first option. Raises ValueError.
 
     At most 306 bytes are read. The rest may be padding, with which ``wgmap-agent doctor`` tests
     the MTU.
@@ -86,7 +98,18 @@ def parse_query(data: bytes) -> Query:
     question = data[_HEADER.size : end]
     has_edns = additional > 0
     client = _parse_client(data, end + len(_EDNS)) if has_edns else None
-    return Query(query_id, flags, question, labels, record_type, has_edns, client)
+    nonce = _parse_nonce(data, end + len(_EDNS)) if has_edns else None
+    return Query(query_id, flags, question, labels, record_type, has_edns, client, nonce)
+
+
+def _parse_nonce(data: bytes, offset: int) -> bytes | None:
+    """Return the nonce if the option at ``offset`` is that of a contact. Raises ValueError."""
+    if not data.startswith(_CONTACT_HEAD, offset):
+        return None
+    start = offset + len(_CONTACT_HEAD)
+    if len(data) < start + NONCE_BYTES:
+        raise ValueError("the nonce is incomplete")
+    return data[start : start + NONCE_BYTES]
 
 
 def _parse_client(data: bytes, offset: int) -> bytes | None:
@@ -118,8 +141,11 @@ def encode_response(query: Query, rcode: int, values: list[bytes]) -> bytes:
 class DnsServer:
     """Answers queries. They wait in the backlog between ``admit`` and ``answer``, like lookups."""
 
-    def __init__(self, follower: Follower, counters: Counter[str], budget: Budget) -> None:
+    def __init__(
+        self, follower: Follower, lookups: Lookups, counters: Counter[str], budget: Budget
+    ) -> None:
         self._follower = follower
+        self._lookups = lookups
         self._counters = counters
         self._budget = budget
 
@@ -133,22 +159,22 @@ class DnsServer:
         self._counters["rejected.names_limited"] += 1
         return False
 
-    def answer(self, data: bytes, source: str, now: float) -> bytes | None:
-        """Return the response to an admitted query, or None if it is refused or malformed."""
+    def answer(self, data: bytes, source: str, now: float) -> Answer:
+        """Serve an admitted query."""
         sender = self._find_sender(source)  # It may have been revoked while its query was queued.
         if sender is None:
-            return None
+            return Answer(None)
         try:
             with self._budget.policy_time(sender, now):
-                response = self._resolve(sender, parse_query(data))
+                answer = self._resolve(sender, parse_query(data), now)
         except RefusedError as refused:
             self._counters[f"rejected.{refused.reason}"] += 1
         except ValueError:
             self._counters["rejected.malformed"] += 1
         else:
             self._counters["names.received"] += 1
-            return response
-        return None
+            return answer
+        return Answer(None)
 
     def _find_sender(self, source: str) -> Peer | None:
         if self._follower.is_removed:
@@ -159,25 +185,28 @@ class DnsServer:
             self._counters["rejected.unknown_source"] += 1
         return sender
 
-    def _resolve(self, sender: Peer, query: Query) -> bytes:
-        """Return the response. Raises ValueError unless the name is ours or a reverse name."""
+    def _resolve(self, sender: Peer, query: Query, now: float) -> Answer:
+        """Return the answer. Raises ValueError unless the name is ours or a reverse name."""
         tables = self._follower.tables
         if query.labels == [_DOMAIN]:
-            return encode_response(query, NOERROR, [])
+            return Answer(encode_response(query, NOERROR, []))
         asker = sender if query.client is None else self._device_at(query.client, sender)
         if asker is None:
-            return encode_response(query, NXDOMAIN, [])
+            return Answer(encode_response(query, NXDOMAIN, []))
+        actions: list[Action] = []
         if query.labels[-1:] == [_DOMAIN]:
             peer = tables.peer_by_dns_name(_peer_name(query.labels[:-1]), sender.instance)
             peer = self._visible(peer, asker)
             values = _host_addresses(peer, query.record_type) if peer else []
+            if peer and query.nonce:
+                actions = self._lookups.serve_named(sender, peer, query.nonce, now)
         else:
             address = _parse_reverse_name(query.labels)
             owner = peer_with(tables, (sender.instance, host(address)))
             is_own_address = owner is not None and host(address) in owner.spec.prefixes
             peer = self._visible(owner, asker) if is_own_address else None
             values = [_encode_domain_name(peer)] if peer and query.record_type == PTR else []
-        return encode_response(query, NOERROR if peer else NXDOMAIN, values)
+        return Answer(encode_response(query, NOERROR if peer else NXDOMAIN, values), actions)
 
     def _device_at(self, address: bytes, member: Peer) -> Peer | None:
         """Return the device that has an address, if it belongs to the member's group."""

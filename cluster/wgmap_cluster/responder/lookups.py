@@ -16,7 +16,7 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from wgmap.lisp.codec import decode
-from wgmap.lisp.messages import Encapsulated, MapRequest
+from wgmap.lisp.messages import LISP_PORT, Encapsulated, MapRequest
 from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
 from wgmap.protocol.parts import packet_count
@@ -29,6 +29,7 @@ from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES, Budget, decoding_p
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import Trace
 from wgmap_cluster.responder.shares import Room
+from wgmap_cluster.responder.tables import format_control_address
 from wgmap_cluster.state.prefixes import covers, host, is_host
 from wgmap_cluster.state.rows import Mapping, Peer, Place
 from wgmap_cluster.stream.messages import Barrier, Source
@@ -306,6 +307,39 @@ class Lookups:
         if peer.instance in self._follower.tables.policies:  # Other lookups skip the wrapper.
             return self._charge_policy_time(actions, peer, now)
         return actions
+
+    def serve_named(self, peer: Peer, named: Peer, nonce: bytes, now: float) -> list[Action]:
+        """Serve the lookup in a DNS query of ``peer``, whose price covers it.
+
+        Only a positive and authoritative reply is sent. Without one, the first packet causes an
+        ordinary lookup, which has retries and second opinions.
+        """
+        if named.number == peer.number or not self._follower.is_authoritative(now):
+            return []
+        eid = self._registered_address(named, peer)
+        if eid is None:
+            return []
+        self._counters["lookup.received"] += 1
+        reply_to = (format_control_address(peer), LISP_PORT)
+        request = Request(nonce, (eid,), is_refresh=False, token=b"", reply_to=reply_to)
+        try:
+            return list(self._answer(peer, request, now, authoritative=True))
+        except RefusedError as refused:  # The name is answered all the same.
+            self._counters[f"rejected.{refused.reason}"] += 1
+            return []
+
+    def _registered_address(self, peer: Peer, requester: Peer) -> Place | None:
+        """Return an address that a peer itself has registered, and that the requester may reach.
+
+        Devices and groups have none. The tunnel to their member has another name, so the requester
+        would begin a contact with each query.
+        """
+        for prefix in filter(is_host, peer.spec.prefixes):
+            eid = (peer.instance, prefix)
+            mapping = self._follower.tables.find_mapping(eid)
+            if mapping and mapping.peer == peer.number and self._verdict(mapping, eid, requester):
+                return eid
+        return None
 
     def _charge_policy_time(
         self, actions: Iterator[Action], peer: Peer, now: float

@@ -209,10 +209,13 @@ class Responder:
         data = datagram.data
         source = datagram.source
         with self._request_time.piece(datagram.instance, time_s):
-            if not (self._dns and datagram.is_dns):
+            if self._dns and datagram.is_dns:
+                answer = self._service.names.answer(data, source[0], time_s)
+                self._execute(answer.actions)
+                if answer.response:
+                    self._dns.send(answer.response, source)
+            else:
                 self._execute(self._service.serve(data, source, time_s, datagram.deadline))
-            elif response := self._service.names.answer(data, source[0], time_s):
-                self._dns.send(response, source)
 
     def _execute(self, actions: Iterable[Action]) -> None:
         for action in actions:

@@ -90,7 +90,7 @@ class Service:
             self.follower, cookies, self.counters, self.budget, gate
         )
         self.searches = Searches(self.follower, self.counters)
-        self.names = DnsServer(self.follower, self.counters, self.budget)
+        self.names = DnsServer(self.follower, self._lookups, self.counters, self.budget)
         self._joining = Joining(self.follower, self.counters, self.budget.request_time, gate)
         self._reports = Reports(self.follower, gate)
         self._devices = Devices(self.follower, self.counters, self.budget)

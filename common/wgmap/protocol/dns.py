@@ -9,6 +9,10 @@ from dns.exception import FormError
 
 DOMAIN = dns.name.from_text("wgmap.")
 DNS_PORT = 53
+# An EDNS option for local use (RFC 6891, section 9), with the nonce of a contact. It makes the
+# query a lookup of the named peer as well (ADR 30).
+CONTACT_OPTION = 65001
+NONCE_BYTES = 8
 MAX_BYTES = 512  # of a message over UDP without extensions (RFC 1035, section 4.2.1)
 MAX_ADDRESSES = 8  # of one peer in each family; this many fit into MAX_BYTES with the longest name
 _QDCOUNT = slice(4, 6)  # in the header (RFC 1035, section 4.1.1)

@@ -265,7 +265,7 @@ class Siege:
     def send(self, datagram: Datagram) -> None:
         if datagram.port != DNS_PORT:
             self.deliver(self.server.receive(HOSTILE, datagram.data))
-        elif answer := self.names.answer(datagram.data, str(control(HOSTILE)), self.now):
+        elif answer := self.names.answer(datagram.data, str(control(HOSTILE)), self.now).response:
             assert len(answer) <= MAX_BYTES
             assert not self.is_revoked, "a revoked peer learns a name"
             self.reached["name"] += 1

@@ -322,7 +322,9 @@ def test_names_of_devices_resolve_for_those_who_may_meet_them() -> None:
 
     def resolve(sender: str, name: str, kind: str) -> list[str]:
         query = dns.message.make_query(name, kind).to_wire()
-        response = dns.message.from_wire(names.answer(query, control(sender), network.now) or b"")
+        response = dns.message.from_wire(
+            names.answer(query, control(sender), network.now).response or b""
+        )
         return [str(value) for values in response.answer for value in values]
 
     assert resolve("a3", "d10.wgmap", "A") == ["10.66.128.10"]
@@ -363,9 +365,11 @@ def test_a_member_gets_the_names_of_the_device_for_which_it_asks(
     options: list[Option] = [ECSOption(client, ip_address(client).max_prefixlen)]
     for name, kind in (("a3.wgmap", "A"), ("3.0.66.10.in-addr.arpa", "PTR")):
         query = dns.message.make_query(name, kind, options=options).to_wire()
-        response = dns.message.from_wire(names.answer(query, control(sender), network.now) or b"")
+        response = dns.message.from_wire(
+            names.answer(query, control(sender), network.now).response or b""
+        )
         assert bool(response.answer) == is_found
-        assert names.answer(query[:-1], control(sender), network.now) is None
+        assert names.answer(query[:-1], control(sender), network.now).response is None
 
 
 def _allows(text: str | None, service: tuple[str, int], source: str, destination: str) -> bool:

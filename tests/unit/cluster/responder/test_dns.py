@@ -27,7 +27,7 @@ class Server:
 
     def ask(self, name: str, kind: str = "A", who: str = "a1") -> tuple[int, list[str]]:
         query = dns.message.make_query(name, kind).to_wire()
-        answer = self.names.answer(query, control(who), 0.0)
+        answer = self.names.answer(query, control(who), 0.0).response
         assert answer is not None
         assert len(answer) <= MAX_BYTES
         message = dns.message.from_wire(answer)
@@ -67,7 +67,10 @@ def test_peers_that_are_revoked_or_of_other_instances_have_no_name(name: str) ->
 
 def test_a_suspended_instance_gets_no_names() -> None:
     query = dns.message.make_query("a1.wgmap", "A").to_wire()
-    assert Server(A1, Instance(0, suspended=True)).names.answer(query, control("a1"), 0.0) is None
+    assert (
+        Server(A1, Instance(0, suspended=True)).names.answer(query, control("a1"), 0.0).response
+        is None
+    )
 
 
 def test_a_name_is_found_whatever_its_capitals() -> None:
@@ -93,7 +96,7 @@ def test_a_removed_server_resolves_no_names() -> None:
     server = Server(A1)
     server.follower.is_removed = True
     query = dns.message.make_query("a1.wgmap", "A").to_wire()
-    assert server.names.answer(query, control("a1"), 0.0) is None
+    assert server.names.answer(query, control("a1"), 0.0).response is None
 
 
 def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:
@@ -105,7 +108,7 @@ def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:
     answered = sum(answers)
     assert answered == pytest.approx(burst, abs=1)
     assert server.ask("a1.wgmap", who="a2") == (NOERROR, ["10.66.1.1"])
-    assert server.names.answer(query, control("a3"), 0.0) is None, "it is no peer"
+    assert server.names.answer(query, control("a3"), 0.0).response is None, "it is no peer"
     assert server.counters["rejected.names_limited"] == len(answers) - answered
     assert server.counters["rejected.unknown_source"] == 1
 
@@ -120,7 +123,7 @@ def test_of_a_query_only_one_name_is_read() -> None:
     """The rest of a query can be crafted to parse slowly; here it is not even valid."""
     server = Server(A1)
     query = dns.message.make_query("a1.wgmap", "A", use_edns=0).to_wire()
-    answer = server.names.answer(query[:-3], control("a1"), 0.0)
+    answer = server.names.answer(query[:-3], control("a1"), 0.0).response
     assert answer is not None
     message = dns.message.from_wire(answer)
     assert (str(message.answer[0][0]), message.edns) == ("10.66.1.1", 0)
@@ -131,7 +134,7 @@ def test_of_a_query_only_one_name_is_read() -> None:
 def test_a_long_name_is_refused_and_padding_is_paid_for() -> None:
     server = Server(A1)
     long_name = b"\0\1\1\0\0\1" + bytes(6) + b"\1a" * 32_000 + b"\5wgmap\0\0\1\0\1"
-    assert server.names.answer(long_name, control("a1"), 0.0) is None
+    assert server.names.answer(long_name, control("a1"), 0.0).response is None
     assert server.counters["rejected.malformed"] == 1
     padded = dns.message.make_query("a1.wgmap", "A").to_wire().ljust(64_000, b"\0")
     answers = [server.names.admit(padded, control("a1"), 0.0) for _ in range(20)]
@@ -160,7 +163,7 @@ def test_whatever_is_answered_is_the_answer_to_that_query_for_a_dns_library(
     name = b"".join(bytes((len(label),)) + label for label in (*labels, domain, b""))
     whole = b"\0\7\1\0\0\1" + bytes(6) + name + kind.to_bytes(2) + b"\0\1"
     query = whole[: len(whole) - cut]
-    answer = Server(A1).names.answer(query, control("a1"), 0.0)
+    answer = Server(A1).names.answer(query, control("a1"), 0.0).response
     if domain == b"wgmap":
         assert (answer is not None) == (not cut and len(name) <= 255)
     if answer is not None:

@@ -84,7 +84,7 @@ def test_a_scan_yields_the_same_bytes_whether_denied_peers_exist_or_not() -> Non
             ("3.0.66.10.in-addr.arpa", "PTR"),
         ):
             query = dns.message.make_query(name, kind, id=1).to_wire()
-            heard.append(names.answer(query, control("a1"), network.now))
+            heard.append(names.answer(query, control("a1"), network.now).response)
         return heard
 
     denied = (
