@@ -100,7 +100,7 @@ class AgentSection(DocumentedSection):
     """TTL of this host's mapping; servers cap it at 60. It expires after three unrenewed TTLs."""
     early_packets: bool = True
     """Send the first packets to a peer sealed, without waiting for the tunnel. They have no forward
-    secrecy against a later theft of a data key."""
+    secrecy against a later theft of a data key. Without them, a DNS query begins no contact."""
     idle_timeout_s: float = Field(default=900.0, ge=180)  # a WireGuard session lasts 180 s
     """Remove a tunnel after this many seconds without data."""
     handshake_timeout_s: float = Field(default=90.0, gt=0)  # when WireGuard stops trying

@@ -28,6 +28,7 @@ from wgmap_agent.core.control.holding import Holding
 from wgmap_agent.core.control.known_peers import KnownPeers
 from wgmap_agent.core.control.lookups import Lookup, LookupFinished, Lookups, ServerListReceived
 from wgmap_agent.core.control.map_requests import RequestEncoder
+from wgmap_agent.core.control.name_contacts import NameContacts
 from wgmap_agent.core.control.name_queries import NameQueries
 from wgmap_agent.core.control.records import MappingUpdate, RecordReader, is_confirmed
 from wgmap_agent.core.control.registration import Registration
@@ -111,7 +112,7 @@ class Agent:
         encoder = RequestEncoder(identity)
         self._known_peers = KnownPeers(context, saved)
         self.schedule = RetrySchedule(context, self._servers)
-        self.names = NameQueries(context.timers, lambda: self.schedule)
+        self.names = NameQueries(context.timers, lambda: self.schedule, self._begin_name_contact)
         self._lookups = Lookups(context, self.schedule, encoder, self._records, self._known_peers)
         self._subscriptions = Subscriptions(
             context, self._servers, self._lookups, self._known_peers
@@ -133,6 +134,7 @@ class Agent:
         )
         self._secrets = Secrets(secret)
         self._nonces = Nonces(context.epoch, context.rng)
+        self._name_contacts = NameContacts(context, self._lookups, self._nonces)
         self._peers = PeerProtocol(
             context,
             identity,
@@ -280,7 +282,9 @@ class Agent:
         self._dispatch(now)  # A restarted server has lost the subscriptions before this message.
         server, message = received
         if isinstance(message, MapReply):
-            if not self._traces.on_reply(now, server, message):
+            if self._name_contacts.accept(now, message):
+                self._on_name_reply(now, server, message)
+            elif not self._traces.on_reply(now, server, message):
                 self._lookups.on_reply(now, server, message)
         elif not (
             self._registration.on_map_notify(now, message)
@@ -666,6 +670,25 @@ class Agent:
             self._tunnels.on(Event.PACKET, now, tunnel)
             return
         self._lookups.start(now, host_prefix(address), nonce)
+
+    def _begin_name_contact(self, now: float, name: str) -> int | None:
+        """Return the nonce for a name's query, if its peer has no tunnel and may get one."""
+        if self._tunnels.has_name(name):
+            return None
+        if not (self._flows.allows_early and self._tunnels.has_spare_room()):
+            return None
+        return self._name_contacts.begin(now, name)
+
+    def _on_name_reply(self, now: float, server: Server, reply: MapReply) -> None:
+        """Apply the Map-Reply to a name's query, unless the peer's tunnel is up.
+
+        Our first message in the new contact would make the peer reset that tunnel. A pending tunnel
+        needs the contact, because the peer writes in it.
+        """
+        update = self._records.read(now, reply.records)
+        tunnels = filter(None, map(self._tunnels.find, update.mappings))
+        if not any(tunnel.phase is Phase.UP for tunnel in tunnels):
+            self._apply_update(now, update, server, reply.nonce, is_reply=True)
 
     def _on_lookup_finished(self, now: float, lookup: Lookup, update: MappingUpdate) -> None:
         """Apply the result of a lookup, and reject its packets if they have no tunnel."""

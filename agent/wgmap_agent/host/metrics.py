@@ -34,6 +34,7 @@ COUNTERS = (
     MetricSpec("icmp_unreachable_rate_limited", "ICMP errors suppressed by the rate limit."),
     MetricSpec("icmp_unreachable_sent", "ICMP errors sent for undeliverable packets."),
     MetricSpec("lookup_cache_hits", "Lookups answered from the cache: no map server answered."),
+    MetricSpec("lookup_by_name", "DNS queries that were also the lookup of a contact."),
     MetricSpec("lookup_hedged", "Lookups sent to a second map server because the first is slow."),
     MetricSpec("lookup_limit_reached", "Lookups not started because of a rate or size limit."),
     MetricSpec("lookup_retried", "Lookups sent again."),

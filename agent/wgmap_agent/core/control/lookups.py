@@ -147,6 +147,15 @@ class Lookups:
             return False
         return not self._contact_limit.wait_s(None, now, 1 + reserve)
 
+    def admit_optional(self, now: float) -> bool:
+        """Count a contact for which no packet waits, and return whether it may begin.
+
+        First packets keep half of the burst, and all the time of overloaded servers.
+        """
+        if self._schedule.is_overloaded:
+            return False
+        return self._contact_limit.allows(None, now, reserve=self._settings.max_lookups // 2)
+
     def is_pending(self, prefix: IPNetwork) -> bool:
         """Return whether the lookup of a prefix is under way."""
         return prefix in self._by_prefix

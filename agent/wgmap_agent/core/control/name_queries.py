@@ -11,18 +11,20 @@ from ipaddress import IPv6Address
 from typing import NamedTuple, TypeAlias
 
 import dns.message
-from dns.edns import ECSOption
+from dns.edns import ECSOption, GenericOption
 from dns.exception import DNSException
 from dns.message import Message
 from dns.name import Name
-from dns.rdatatype import RdataType
+from dns.rdatatype import AAAA, A, RdataType
 
 from wgmap.addresses import IPAddress
+from wgmap.protocol.dns import CONTACT_OPTION, DOMAIN, NONCE_BYTES
 from wgmap_agent.core.control.retries import Attempts, RetrySchedule
 from wgmap_agent.core.schedule import Timers
 
 TIMEOUT_S = 2.0  # shorter than the timeouts of stub resolvers
 OnResponse: TypeAlias = Callable[[Message | None], object]  # None: no server has answered
+BeginContact: TypeAlias = Callable[[float, str], int | None]  # see ``NameContacts.begin``
 
 
 class Question(NamedTuple):
@@ -31,6 +33,7 @@ class Question(NamedTuple):
     name: Name  # in the servers' domain, or a reverse name
     kind: RdataType
     device: IPAddress | None = None  # on whose behalf a gateway asks
+    may_contact: bool = False  # An application asks, so a packet to the peer is likely to follow.
 
 
 @dataclass(slots=True)
@@ -45,10 +48,16 @@ class _Query:
 class NameQueries:
     """The pending queries. The owner runs the timers, and takes the datagrams after each event."""
 
-    def __init__(self, timers: Timers, schedule: Callable[[], RetrySchedule]) -> None:
+    def __init__(
+        self,
+        timers: Timers,
+        schedule: Callable[[], RetrySchedule],
+        begin_contact: BeginContact | None = None,
+    ) -> None:
         """``schedule`` returns that of the current agent, because a gateway outlives a reload."""
         self._timers = timers
         self._schedule = schedule
+        self._begin_contact = begin_contact
         self._ids = itertools.count()  # They may be predictable: the tunnel authenticates.
         self._pending: dict[int, _Query] = {}
         self._datagrams: list[tuple[IPv6Address, bytes]] = []
@@ -66,6 +75,8 @@ class NameQueries:
         message = dns.message.make_query(question.name, question.kind, id=query_id)
         if (device := question.device) is not None:
             message.use_edns(options=[ECSOption(str(device), device.max_prefixlen)])
+        elif (nonce := self._contact_nonce(now, question)) is not None:
+            message.use_edns(options=[GenericOption(CONTACT_OPTION, nonce.to_bytes(NONCE_BYTES))])
         self._pending[query_id] = _Query(message.to_wire(), on_response, cached, now + TIMEOUT_S)
         self._attempt(now, query_id)
 
@@ -88,6 +99,13 @@ class NameQueries:
         datagrams = self._datagrams
         self._datagrams = []
         return datagrams
+
+    def _contact_nonce(self, now: float, question: Question) -> int | None:
+        """Return the nonce of the contact that a question begins, if it begins one."""
+        is_for_address = question.kind in {A, AAAA} and question.name.is_subdomain(DOMAIN)
+        if self._begin_contact is None or not (question.may_contact and is_for_address):
+            return None
+        return self._begin_contact(now, question.name.relativize(DOMAIN).to_text().lower())
 
     def _attempt(self, now: float, query_id: int) -> None:
         query = self._pending[query_id]

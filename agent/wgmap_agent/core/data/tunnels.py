@@ -10,7 +10,7 @@ peer, the prefix is *disputed*: the agent asks the quorum, whose answer override
 The tunnel to this host's exit node also gets the prefixes of the Internet. They are in no mapping.
 """
 
-from collections import abc
+from collections import Counter, abc
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
@@ -97,6 +97,7 @@ class Tunnels:
 
         self._by_key: dict[PublicKey, Tunnel] = {}  # by the peer's newest key
         self._by_peer_id: dict[int, Tunnel] = {}  # without peers whose ID is unknown
+        self._names = Counter[str]()  # in lower case; two peers share one while it changes hands
         self._owners = PrefixTable[Tunnel]()
         self._openers: dict[Tunnel, Sender] = {}  # without tunnels that their peers have opened
         self._by_opener = Turns[tuple[*Sender, Tunnel]]()
@@ -133,6 +134,17 @@ class Tunnels:
     def by_peer_id(self, peer_id: int) -> Tunnel | None:
         """Return the tunnel to the peer with this ID."""
         return self._by_peer_id.get(peer_id)
+
+    def has_name(self, name: str) -> bool:
+        """Return whether a peer with this name, in lower case, has a tunnel."""
+        return name in self._names
+
+    def has_spare_room(self) -> bool:
+        """Return whether a tunnel that no packet needs yet may be set up.
+
+        It counts for no sender, so half of the table is kept for those that do.
+        """
+        return not self.is_isolated and len(self._by_key) < self._settings.max_tunnels // 2
 
     def by_address(self, address: IPAddress) -> Tunnel | None:
         """Return the tunnel with the longest prefix that holds an address."""
@@ -559,6 +571,7 @@ class Tunnels:
             self._by_peer_id[mapping.peer_id] = tunnel
         for prefix in mapping.prefixes:
             self._owners[prefix] = tunnel
+        self._names[mapping.name.lower()] += 1
         self._access.add(mapping)
         self.touch(now, tunnel)
 
@@ -568,6 +581,10 @@ class Tunnels:
             return
         del self._by_key[mapping.key]
         self._by_peer_id.pop(mapping.peer_id, None)
+        name = mapping.name.lower()
+        self._names[name] -= 1
+        if not self._names[name]:
+            del self._names[name]
         self._access.remove(mapping)
         for prefix in mapping.prefixes:
             del self._owners[prefix]

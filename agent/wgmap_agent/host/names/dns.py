@@ -100,8 +100,13 @@ class Forwarder:
         name = query.question[0].name
         return name.is_subdomain(self._domain) or self._is_overlay_reverse_name(name)
 
-    async def answer(self, query: Message, asker: Asker | None = None) -> Message:
-        """Return the reply for this host, or for a device. Raises DNSException or ValueError."""
+    async def answer(
+        self, query: Message, asker: Asker | None = None, *, may_contact: bool = False
+    ) -> Message:
+        """Return the reply for this host, or for a device. Raises DNSException or ValueError.
+
+        With ``may_contact``, a query for a peer's address begins the contact with that peer.
+        """
         reply = dns.message.make_response(query, recursion_available=True)
         [question] = query.question
         name = question.name
@@ -110,7 +115,7 @@ class Forwarder:
             reply.set_rcode(dns.rcode.REFUSED)
             return reply
         name_at_servers = _change_domain(name, self._domain, DOMAIN)
-        response = await self._query_servers(name_at_servers, kind, asker)
+        response = await self._query_servers(name_at_servers, kind, asker, may_contact=may_contact)
         if response is None:
             reply.set_rcode(dns.rcode.SERVFAIL)
             return reply
@@ -128,11 +133,11 @@ class Forwarder:
         return reply
 
     async def _query_servers(
-        self, name: Name, kind: RdataType, asker: Asker | None
+        self, name: Name, kind: RdataType, asker: Asker | None, *, may_contact: bool
     ) -> Message | None:
         """Return the first response of any map server, or else the cached one, or None."""
         cache = self._cache_of(asker)
-        question = Question(name, kind, asker.address if asker else None)
+        question = Question(name, kind, asker.address if asker else None, may_contact)
         result: asyncio.Future[Message | None] = asyncio.get_running_loop().create_future()
         self._queries.ask(now(), question, result.set_result, cache.get((name, kind)))
         self._flush()

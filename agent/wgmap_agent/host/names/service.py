@@ -8,6 +8,7 @@ systemd-resolved and a reverted interface are all the same difference. The nftab
 import asyncio
 import errno
 from collections.abc import Callable
+from functools import partial
 from typing import NoReturn
 
 from wgmap.addresses import IPAddress
@@ -57,7 +58,7 @@ class Names:
             flush=flush,
         )
         self._listeners = [
-            Listener(address, config.names.port, self.forwarder.answer)
+            Listener(address, config.names.port, partial(self.forwarder.answer, may_contact=True))
             for address in listen_addresses(config)
         ]
         self._resolved = Resolved(config, control_address) if config.names.resolved else None

@@ -113,7 +113,9 @@ class Responder(ServerHost):
         names = self.service.names
         if not names.admit(query, str(agent), self.world.now):
             return
-        if response := names.answer(query, str(agent), self.world.now):
+        answer = names.answer(query, str(agent), self.world.now)
+        self._execute(answer.actions)
+        if response := answer.response:
             payload = Payload(self.info.control_address, agent, response, "address", DNS_PORT)
             self.wireguard.send(payload)
 

@@ -203,10 +203,12 @@ class Host(Machine):
         assert self._loop is not None
         self._loop.call(method, *arguments)
 
-    def resolve(self, name: str, kind: RdataType = A) -> list[Message | None]:
+    def resolve(
+        self, name: str, kind: RdataType = A, *, may_contact: bool = False
+    ) -> list[Message | None]:
         """Ask for a peer's name. The returned list gets the response, or None after a timeout."""
         responses: list[Message | None] = []
-        question = Question(dns.name.from_text(name, DOMAIN), kind)
+        question = Question(dns.name.from_text(name, DOMAIN), kind, may_contact=may_contact)
         self.call(self.agent.names.ask, question, responses.append)
         return responses
 
