@@ -11,6 +11,7 @@ from dns.rcode import NOERROR, NXDOMAIN, REFUSED, SERVFAIL
 
 from support.lab import Lab, execute, program
 from support.lanes import slow
+from support.name_contacts import assert_query_sets_up_tunnel, count_name_contacts
 from support.netns import Namespace, paused
 from support.waiting import TIMEOUT_S
 from wgmap.protocol.dns import DNS_PORT
@@ -44,6 +45,20 @@ def test_a_host_knows_its_peers_by_name_and_forwards_no_other_query(lab: Lab) ->
     assert ask(source, "nobody.wgmap") == (NXDOMAIN, [])
     for foreign in ("www.example.org", "wgmap.example.org", "1.2.0.192.in-addr.arpa"):
         assert ask(source, foreign) == (REFUSED, [])
+
+
+def test_a_query_of_a_program_sets_up_the_tunnel(lab: Lab) -> None:
+    source, target = lab.file.agents[:2]
+    assert_query_sets_up_tunnel(lab, source, target, lambda: ask(source, f"{target.name}.wgmap"))
+
+
+def test_a_command_of_the_agent_begins_no_contact_by_name(lab: Lab) -> None:
+    source, target = lab.file.agents[:2]
+    lab.forget(source, target)
+    before = count_name_contacts(lab, source)
+    result = execute(program("wgmap-agent"), "--socket", str(source.socket), "resolve", target.name)
+    assert str(target.eids[0]) in result.stdout
+    assert count_name_contacts(lab, source) == before
 
 
 def test_names_are_found_over_udp_and_tcp_beside_another_dns_server(lab: Lab) -> None:

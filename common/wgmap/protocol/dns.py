@@ -5,13 +5,14 @@
 
 import dns.message
 import dns.name
+from dns.edns import OptionType
 from dns.exception import FormError
 
 DOMAIN = dns.name.from_text("wgmap.")
 DNS_PORT = 53
 # An EDNS option for local use (RFC 6891, section 9), with the nonce of a contact. It makes the
 # query a lookup of the named peer as well (ADR 30).
-CONTACT_OPTION = 65001
+CONTACT_OPTION = OptionType.make(65001)
 NONCE_BYTES = 8
 MAX_BYTES = 512  # of a message over UDP without extensions (RFC 1035, section 4.2.1)
 MAX_ADDRESSES = 8  # of one peer in each family; this many fit into MAX_BYTES with the longest name

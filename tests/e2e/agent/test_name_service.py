@@ -12,6 +12,7 @@ import pytest
 from dns.exception import Timeout
 
 from support.lab import Lab, running_lab
+from support.name_contacts import assert_query_sets_up_tunnel
 from support.netns import Namespace, netbed
 from support.processes.resolved import PROGRAMS, Bus
 from support.waiting import wait_until
@@ -77,6 +78,12 @@ def wait_for_names(lab: Lab, bus: Bus, when: str) -> None:
         return str(peer.eids[0]) in answer
 
     wait_until(is_found, f"names are found {when}")
+
+
+def test_a_query_through_systemd_resolved_sets_up_the_tunnel(lab: Lab, bus: Bus) -> None:
+    agent, peer = lab.file.agents
+    with bus.resolved(agent.netns):
+        assert_query_sets_up_tunnel(lab, agent, peer, lambda: wait_for_names(lab, bus, "at all"))
 
 
 def test_systemd_resolved_is_repaired_whatever_happens(lab: Lab, bus: Bus) -> None:
@@ -179,6 +186,7 @@ def test_containers_get_answers_and_neither_peers_nor_the_lan(lab: Lab) -> None:
         for address in agent.eids:
             wait_until(lambda at=address: answers(container, at) == ["udp", "tcp"], "answers")  # type: ignore[misc]
         address = agent.eids[0]
+        assert_query_sets_up_tunnel(lab, agent, peer, lambda: answers(container, address))
         for stranger, reachable in ((lan, "172.18.0.1"), (Namespace(peer.netns), str(address))):
             stranger.run("ping", "-c1", "-w30", reachable)
             assert answers(stranger, address) == []

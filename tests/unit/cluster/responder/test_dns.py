@@ -2,14 +2,15 @@
 
 import dns.message
 import pytest
+from dns.edns import GenericOption
 from dns.exception import FormError
 from dns.rcode import NOERROR, NXDOMAIN
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from support.builders.tables import SETTINGS, Network, control, enrolled
-from wgmap.protocol.dns import MAX_ADDRESSES, MAX_BYTES, read_query
+from support.builders.tables import SETTINGS, Network, control, enrolled, mapped, replies
+from wgmap.protocol.dns import CONTACT_OPTION, MAX_ADDRESSES, MAX_BYTES, NONCE_BYTES, read_query
 from wgmap_cluster.responder.dns import QUERY_PRICE
 from wgmap_cluster.state.rows import Instance, Peer, Row
 
@@ -117,6 +118,17 @@ def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:
 def test_nothing_that_a_peer_sends_raises(data: bytes, is_query: bool) -> None:
     head = dns.message.make_query("a1.wgmap", "A").to_wire()[:12] if is_query else b""
     Server(A1).names.answer(head + data, control("a1"), 0.0)
+
+
+@given(st.binary(min_size=NONCE_BYTES, max_size=NONCE_BYTES))
+def test_any_whole_nonce_makes_a_query_a_lookup(nonce: bytes) -> None:
+    network = Network(A1, enrolled("a2", "10.66.2.1/32"), mapped("a2", "10.66.2.1/32"))
+    names = network.service.names
+    option = GenericOption(CONTACT_OPTION, nonce)
+    query = dns.message.make_query("a2.wgmap", "A", options=[option]).to_wire()
+    [reply] = replies(list(names.answer(query, control("a1"), network.now).actions))
+    assert reply.nonce == int.from_bytes(nonce)
+    assert names.answer(query[:-1], control("a1"), network.now) == (None, ())
 
 
 def test_of_a_query_only_one_name_is_read() -> None:

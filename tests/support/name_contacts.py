@@ -1,0 +1,29 @@
+"""Observes on real hosts that the query for a name begins a contact."""
+
+from collections.abc import Callable
+
+from support.lab import Lab
+from support.waiting import wait_until
+from wgmap_chaos.lab.inventory import AgentEntry
+
+
+def count_name_contacts(lab: Lab, agent: AgentEntry) -> int:
+    """Return the number of an agent's queries that have carried the nonce of a contact."""
+    return int(lab.agent_status(agent)["counters"].get("lookup_by_name", 0))
+
+
+def assert_query_sets_up_tunnel(
+    lab: Lab, source: AgentEntry, target: AgentEntry, query: Callable[[], object]
+) -> None:
+    """Make two hosts strangers, and assert that ``query`` alone brings their tunnel up.
+
+    The query is repeated, because none begins a contact after a slow reply of a busy machine.
+    """
+    lab.forget(source, target)
+
+    def is_up_after_query() -> bool:
+        query()
+        states = {peer["name"]: peer["state"] for peer in lab.agent_status(source)["peers"]}
+        return states.get(target.name) == "up"
+
+    wait_until(is_up_after_query, "the tunnel is up")
