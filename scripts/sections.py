@@ -223,6 +223,17 @@ def _policy() -> str:
     return results.table(("measure", "without a policy", "with one", "ratio"), rows)
 
 
+def _policy_packets() -> str:
+    results = _Results("policy", "packets/")
+    rows = []
+    for case in sorted(results.cases, key=lambda each: each.partition("/")[0]):
+        place, grants = case.split("/")
+        cost = results.median(case, "processor time")
+        baseline = results.median(f"{place}/4 grants", "processor time")
+        rows.append((place, grants, f"{cost:.1f} µs", f"{cost / baseline:.2f}"))
+    return results.table(("filter", "policy", "a packet", "ratio"), rows)
+
+
 def _policy_change() -> str:
     results = _Results("policy", "change/20,000 pairs/")
     rows = []
@@ -476,6 +487,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "fleet-pages": _fleet_pages,
     "engines": _engines,
     "policy": _policy,
+    "policy-packets": _policy_packets,
     "policy-change": _policy_change,
     "devices": _devices,
     "throughput": partial(_throughput, "direct/"),
