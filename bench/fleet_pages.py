@@ -23,7 +23,7 @@ from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import host
-from wgmap_cluster.state.rows import Cluster, Instance, Locator, Mapping, Peer, Registration, Row
+from wgmap_cluster.state.rows import Cluster, Locator, Mapping, Peer, Registration, Row, Tenant
 from wgmap_cluster.stream.messages import Presence
 
 SIZES = (1000, 100_000)
@@ -34,7 +34,7 @@ CLOCK_S = 1000.0  # The registrations are this old, so only the presence makes a
 QUERIES = {
     "no filter": "",
     "late cursor": "after=cpe-{late}",
-    "instance": "instance=3",
+    "tenant": "tenant=3",
     "tag": "tag=gold",
     "online": "online=true",
     "two filters": "tag=gold&online=true",
@@ -85,17 +85,17 @@ def _make_api(directory: Path, size: int) -> AdminApi:
 
 def _rows(size: int) -> Iterator[Row]:
     yield Cluster(bytes(16), overlay=(bytes((10,)) + FIRST_ADDRESS.packed,), clock=CLOCK_S)
-    for instance in range(1, TENANTS + 1):
-        yield Instance(instance, name=f"tenant-{instance}")
+    for tenant in range(1, TENANTS + 1):
+        yield Tenant(tenant, name=f"tenant-{tenant}")
     locators = (Locator(IPv4Address("192.0.2.1").packed, 51820, 1, 100),)
     for number in range(1, size + 1):
-        instance = 1 + number % TENANTS
+        tenant = 1 + number % TENANTS
         prefix = host((FIRST_ADDRESS + number).packed)
         key = number.to_bytes(32)
         spec = PeerSpec((prefix,), tags=(f"customer=c{number}x", "basic" if number % 4 else "gold"))
-        yield Peer(number, f"cpe-{number}", key, b"\xfd" + key[-15:], instance, spec)
+        yield Peer(number, f"cpe-{number}", key, b"\xfd" + key[-15:], tenant, spec)
         yield Registration(number, 1, b"", 0.0, 60, key)
-        yield Mapping(instance, prefix, number, key, locators, 60, 1)
+        yield Mapping(tenant, prefix, number, key, locators, 60, 1)
 
 
 async def _time_request(socket: Path, target: str) -> float:

@@ -200,13 +200,13 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
 
 - **Paging.** The header `Total-Count` gives the number of results, and `Link` the next page,
   relative to the URL of the request.
-- **Conditional changes.** Send a peer's or instance's `ETag` as `If-Match`. If it has changed
+- **Conditional changes.** Send a peer's or tenant's `ETag` as `If-Match`. If it has changed
   since, the status is 412.
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client that falls behind is dropped.
   One token can hold 8 streams. No limit is shared, so no token can take another's.
-- **Tenants.** A token with an instance may use only the routes that are marked for tenants, and
-  sees only that instance. Elsewhere `instance` is a name or a number. It can be left out if only
-  one instance has a peer of that name; new peers and invitations are then in instance 0.
+- **Tenants.** A token with a tenant may use only the routes that are marked for tenants, and
+  sees only that tenant. Elsewhere `tenant` is a name or a number. It can be left out if only
+  one tenant has a peer of that name; new peers and invitations are then in tenant 0.
 - **Repetition.** Every change [can be repeated](../provisioning.md#repeat-a-request) without harm.
 - **Limits.** A token may send 50 requests per second, on 16 connections; beyond that the status is
   429. All tokens of a tenant together have twice that, and may send 2 MB on one connection.

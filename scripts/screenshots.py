@@ -56,9 +56,9 @@ def join_customers(lab: Inventory) -> None:
     """Add the tenants, invite each customer's host, and let it join."""
     wgmap: list[str | Path] = [PROGRAMS / "wgmap", "--socket", lab.servers[0].admin_socket]
     for tenant, pool in POOLS.items():
-        run(*wgmap, "instance", "add", tenant, "--pool", pool)
+        run(*wgmap, "tenant", "add", tenant, "--pool", pool)
     for host, (tenant, name, tags) in zip(lab.hosts, CUSTOMERS, strict=True):
-        options = [f"--instance={tenant}", *(f"--tag={tag}" for tag in tags)]
+        options = [f"--tenant={tenant}", *(f"--tag={tag}" for tag in tags)]
         invitation = run(*wgmap, "invite", name, *options)
         join: list[str | Path] = [PROGRAMS / "wgmap-agent", "join", "--state-dir", host.state_dir]
         run("ip", "netns", "exec", host.netns, *join, stdin=invitation)
@@ -105,10 +105,10 @@ def photograph_suspension(window: Browser, name: str) -> None:
     window.run("document.activeElement.blur()")
     window.shot(PICTURES / "peers.png")
     window.devtools("Emulation.setDeviceMetricsOverride", PHONE)
-    window.choose("#instance", "acme")
+    window.choose("#tenant", "acme")
     window.says("#count", "2 peers")
     window.shot(PICTURES / "phone-peers.png")
-    window.choose("#instance", "All instances")
+    window.choose("#tenant", "All tenants")
     window.devtools("Emulation.clearDeviceMetricsOverride", {})
     window.go("audit")
     window.says("tbody tr", "suspend")

@@ -15,9 +15,9 @@ from wgmap_agent.gateway.core import MAX_DEVICES
 from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection
 from wgmap_cluster.rate_limit import TENANT_SHARE
 from wgmap_cluster.state.commands import MAX_SERVERS
-from wgmap_cluster.state.instances import MAX_INSTANCES
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
-from wgmap_cluster.state.quota import INSTANCE_BYTES, INSTANCE_PEERS
+from wgmap_cluster.state.quota import TENANT_BYTES, TENANT_PEERS
+from wgmap_cluster.state.tenants import MAX_TENANTS
 from wgmap_cluster.state.tokens import MAX_TOKENS
 from wgmap_cluster.tls.connections import MAX_ADMITTED
 
@@ -442,9 +442,9 @@ def _limits() -> str:
     control = ControlSection()
     rows = (
         ("map servers", f"{MAX_SERVERS}", "fixed"),
-        ("instances, and so tenants", f"{MAX_INSTANCES:,}", "fixed"),
-        ("peers of a tenant", f"{INSTANCE_PEERS:,}", "`--max-peers`; instance 0 has no limit"),
-        ("memory of a tenant's rows", f"{INSTANCE_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
+        ("tenants, and so tenants", f"{MAX_TENANTS:,}", "fixed"),
+        ("peers of a tenant", f"{TENANT_PEERS:,}", "`--max-peers`; tenant 0 has no limit"),
+        ("memory of a tenant's rows", f"{TENANT_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
         ("tokens", f"{MAX_TOKENS:,}", "fixed"),
         ("prefixes of a peer", f"{MAX_PREFIXES}", "fixed"),
         ("tunnels of a host at a time", f"{Settings().max_tunnels:,}", "fixed"),

@@ -72,7 +72,7 @@ class AgentSection(DocumentedSection):
 
     name: NameField
     """Name of this peer, as enrolled."""
-    instance: int = Field(default=0, ge=0, lt=1 << 32)
+    tenant: int = Field(default=0, ge=0, lt=1 << 32)
     """Virtual network of this peer, as enrolled."""
     prefixes: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
     """Overlay prefixes of this host, as enrolled."""
@@ -278,7 +278,7 @@ class IdentityAgent(Section):
     """The ``[agent]`` section of an identity."""
 
     name: NameField
-    instance: int = Field(ge=0, lt=1 << 32)
+    tenant: int = Field(ge=0, lt=1 << 32)
     prefixes: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
     overlay: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
 
@@ -392,7 +392,7 @@ def place(path: Path) -> Place:
 def fixed_identity(path: Path) -> list[str]:
     """Return the configured keys that would override a new identity. Raises ConfigError."""
     section = _read_operator_file(path).get("agent", {})
-    return [f"agent.{name}" for name in ("name", "instance", "prefixes") if name in section]
+    return [f"agent.{name}" for name in ("name", "tenant", "prefixes") if name in section]
 
 
 def control_port(path: Path) -> int | None:

@@ -43,21 +43,21 @@ def render(peer: Peer, state: State) -> str:
 
 def assignment(peer: Peer, state: State) -> Assignment:
     """Return the settings that a running agent follows."""
-    overlay = state.overlay(peer.instance)
+    overlay = state.overlay(peer.tenant)
     # An agent accepts packets only for its overlay, which must therefore include its own prefixes.
     outside_overlay = [prefix for prefix in peer.spec.prefixes if not is_covered(prefix, overlay)]
-    instance = state.instance(peer.instance)
+    tenant = state.tenant(peer.tenant)
     group = state.group_of(peer)
     return Assignment(
         name=peer.name,
-        instance=peer.instance,
+        tenant=peer.tenant,
         peer_id=peer.id,
-        suspended=peer.suspended or state.is_suspended(peer.instance),
+        suspended=peer.suspended or state.is_suspended(peer.tenant),
         prefixes=peer.spec.prefixes,
         overlay=(*overlay, *outside_overlay),
-        domain=instance.domain if instance else "",
+        domain=tenant.domain if tenant else "",
         moved_from=peer.moved_from,
-        has_policy=peer.instance in state.policies,
+        has_policy=peer.tenant in state.policies,
         is_exit=state.is_exit(peer),
         group=None if group is None else _membership(group),
     )
@@ -93,7 +93,7 @@ def render_identity(peer: Peer, state: State) -> str:
         {
             "agent": {
                 "name": peer.name,
-                "instance": peer.instance,
+                "tenant": peer.tenant,
                 "prefixes": [text(prefix) for prefix in peer.spec.prefixes],
                 "overlay": [text(prefix) for prefix in assigned.overlay],
             },

@@ -181,7 +181,7 @@ class OverlaySection(DocumentedSection):
     """``[overlay]``: the address space inside the tunnels, which agents route and accept."""
 
     prefixes: tuple[NetworkField, ...] = DEFAULT_OVERLAY
-    """Prefixes of the overlay. Only `wgmap-server init` reads them; later see `wgmap instance`."""
+    """Prefixes of the overlay. Only `wgmap-server init` reads them; later see `wgmap tenant`."""
 
 
 class MetricsSection(DocumentedSection):

@@ -11,8 +11,8 @@ from typing import TypeVar
 from wgmap.addresses import IPAddress
 from wgmap.token_bucket import Rate, RateLimiter
 
-TENANT_SHARE = 4  # A tenant may have a quarter of what the hosts of all instances share.
-RESERVE_DIVISOR = 16  # Beyond the capacity of a full queue, an instance may hold this part of it.
+TENANT_SHARE = 4  # A tenant may have a quarter of what the hosts of all tenants share.
+RESERVE_DIVISOR = 16  # Beyond the capacity of a full queue, a tenant may hold this part of it.
 _MICROSECONDS = 1_000_000  # in a second
 _IPV6_SOURCE_BYTES = 7  # A customer usually has a /56 (RFC 6177).
 
@@ -69,16 +69,16 @@ class SourceLimiter:
         return self._per_source.allows(source_of(address), now) and self._total.allows(None, now)
 
 
-def has_room(capacity: int, total: int, of_instance: int) -> bool:
-    """Return whether a queue with ``total`` entries takes another from an instance.
+def has_room(capacity: int, total: int, of_tenant: int) -> bool:
+    """Return whether a queue with ``total`` entries takes another from a tenant.
 
     A limit for each peer does not protect tenants from each other, because a tenant can enrol many
-    peers. So a full queue still takes entries from instances that have few, up to twice its size.
+    peers. So a full queue still takes entries from tenants that have few, up to twice its size.
     """
-    return total < capacity or (total < 2 * capacity and of_instance < capacity // RESERVE_DIVISOR)
+    return total < capacity or (total < 2 * capacity and of_tenant < capacity // RESERVE_DIVISOR)
 
 
-def in_turns(items: Iterable[Item], instance_of: Callable[[Item], int]) -> list[Item]:
-    """Order a list that will be cut short: each instance's first item, then each one's second."""
+def in_turns(items: Iterable[Item], tenant_of: Callable[[Item], int]) -> list[Item]:
+    """Order a list that will be cut short: each tenant's first item, then each one's second."""
     ranks = defaultdict[int, Iterator[int]](count)
-    return sorted(items, key=lambda item: next(ranks[instance_of(item)]))
+    return sorted(items, key=lambda item: next(ranks[tenant_of(item)]))

@@ -185,28 +185,28 @@ def control_address(prefix: IPv6Network, control_key: bytes) -> IPv6Address:
 
 
 def relay_range(server_key: bytes) -> IPv6Network:
-    """Return the /32 that contains a map server's relay prefixes of all instances."""
+    """Return the /32 that contains a map server's relay prefixes of all tenants."""
     return relay_prefix(server_key).supernet(new_prefix=32)
 
 
 @lru_cache(1024)
-def relay_prefix(server_key: bytes, instance: int = 0) -> IPv6Network:
-    """Return the /64 in which a map server, given by its control key, relays for an instance.
+def relay_prefix(server_key: bytes, tenant: int = 0) -> IPv6Network:
+    """Return the /64 in which a map server, given by its control key, relays for a tenant.
 
-    Bytes 4 to 7 differ between any two instances, so the server separates them by comparing source
+    Bytes 4 to 7 differ between any two tenants, so the server separates them by comparing source
     and destination, without a table of peers.
     """
     digest = hashlib.sha256(b"wgmap relay" + server_key).digest()
-    network = int.from_bytes(b"\xfd" + digest[:7]) ^ instance
+    network = int.from_bytes(b"\xfd" + digest[:7]) ^ tenant
     return IPv6Network((network.to_bytes(8) + bytes(8), 64))
 
 
 def relay_address(
-    server_key: bytes, control_address: IPv6Address, instance: int = 0
+    server_key: bytes, control_address: IPv6Address, tenant: int = 0
 ) -> IPv6Address:
     """Return the address at which a map server relays to the agent with this control address.
 
     Any agent can compute it, so nothing is allocated.
     """
-    prefix = relay_prefix(server_key, instance)
+    prefix = relay_prefix(server_key, tenant)
     return IPv6Address(prefix.network_address.packed[:8] + control_address.packed[8:])

@@ -77,7 +77,7 @@ def missed_changes(lab: Lab) -> Iterator[None]:
 
     def change(number: int) -> None:
         with suppress(UnavailableError):  # during an election
-            client.change("PATCH", "/v1/instances/7", {"max_mappings": number})
+            client.change("PATCH", "/v1/tenants/7", {"max_mappings": number})
 
     client = Client(lab.file.server("ms1").admin_socket)
     with cut_off(lab), ThreadPoolExecutor(64) as pool:
@@ -202,12 +202,12 @@ def sending(lab: Lab, name: str, prefix: str) -> Iterator[None]:
 
 @contextmanager
 def low_pool(lab: Lab) -> Iterator[None]:
-    """Take one of the two addresses of an instance's pool, and then add a range."""
-    lab.wgmap("instance", "set", "8", "--pool", "10.66.8.0/30")
+    """Take one of the two addresses of a tenant's pool, and then add a range."""
+    lab.wgmap("tenant", "set", "8", "--pool", "10.66.8.0/30")
     key = str(PrivateKey.generate().public)
-    lab.wgmap("peer", "add", "last", "--instance=8", "--prefix=10.66.8.1", f"--control-key={key}")
+    lab.wgmap("peer", "add", "last", "--tenant=8", "--prefix=10.66.8.1", f"--control-key={key}")
     yield
-    lab.wgmap("instance", "set", "8", "--pool", "10.66.8.0/30", "--pool", "10.66.9.0/24")
+    lab.wgmap("tenant", "set", "8", "--pool", "10.66.8.0/30", "--pool", "10.66.9.0/24")
 
 
 @contextmanager

@@ -21,10 +21,10 @@ echo "$*" >> {asked}
 case "$*" in
 *"server list") echo '{{"servers": []}}' ;;
 *"peer list"*) echo '{peers}' ;;
-*"instance list") echo '{instances}' ;;
+*"tenant list") echo '{tenants}' ;;
 esac
 """
-INSTANCE = {"instance": 0, "name": "default", "overlay": ["10.66.0.0/16"], "domain": None}
+TENANT = {"tenant": 0, "name": "default", "overlay": ["10.66.0.0/16"], "domain": None}
 
 
 def write_script(path: Path, text: str) -> str:
@@ -39,10 +39,10 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
     directory = control.directory
     asked = directory / "asked"
     asked.touch()
-    peer = {"instance": 0, "revoked": False, "prefixes": [], "allowed_endpoints": [], "tags": []}
+    peer = {"tenant": 0, "revoked": False, "prefixes": [], "allowed_endpoints": [], "tags": []}
     peer |= {"group": None, "exit": False}
     peers = json.dumps([peer | {"name": "liar"}, peer | {"name": "victim"}])
-    script = WGMAP.format(asked=asked, peers=peers, instances=json.dumps([INSTANCE]))
+    script = WGMAP.format(asked=asked, peers=peers, tenants=json.dumps([TENANT]))
     write_script(directory / "root/current/bin/wgmap", script)
     facts = {
         "agent_name": "victim",
@@ -87,14 +87,14 @@ def control(tmp_path: Path) -> ControlHost:
 
 def test_a_host_gets_its_own_invitation_whatever_facts_it_returns(control: ControlHost) -> None:
     played, changes = enrol_liar(control)
-    assert changes == ["invite liar --instance 0 --replace"], played.output
+    assert changes == ["invite liar --tenant 0 --replace"], played.output
     assert played.code == 0, played.output
 
 
-def test_a_missing_instance_is_made_before_its_host_is_invited(control: ControlHost) -> None:
-    played, changes = enrol_liar(control, agent_instance="acme")
-    made = "instance add acme --overlay 10.66.0.0/16"
-    assert changes == [made, "invite liar --instance acme"], played.output
+def test_a_missing_tenant_is_made_before_its_host_is_invited(control: ControlHost) -> None:
+    played, changes = enrol_liar(control, agent_tenant="acme")
+    made = "tenant add acme --overlay 10.66.0.0/16"
+    assert changes == [made, "invite liar --tenant acme"], played.output
 
 
 def test_nobody_is_invited_while_facts_override_variables(control: ControlHost) -> None:

@@ -94,7 +94,7 @@ def test_no_leader_and_no_answer_are_trouble() -> None:
 AGENT = {
     "name": "a1",
     "joined": True,
-    "instance": 0,
+    "tenant": 0,
     "overlay": ["10.66.0.0/16"],
     "domain": "wgmap",
     "prefixes": ["10.66.1.1/32", "fd66::1/128"],
@@ -105,9 +105,9 @@ AGENT = {
     "group": {"name": ""},
 }
 PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False, "group": None}
-INSTANCES = json.dumps(
+TENANTS = json.dumps(
     [
-        {"instance": number, "name": name, "overlay": ["10.66.0.0/16"], "domain": None}
+        {"tenant": number, "name": name, "overlay": ["10.66.0.0/16"], "domain": None}
         for number, name in ((0, "default"), (7, "acme"))
     ]
 )
@@ -116,7 +116,7 @@ INSTANCES = json.dumps(
 @pytest.mark.parametrize(
     ("known", "todo"),
     [
-        ([], {"a1": ["--instance", "0", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128"]}),
+        ([], {"a1": ["--tenant", "0", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128"]}),
         ([PEER], {}),
         (
             [{**PEER, "prefixes": ["10.66.1.1/32"]}],
@@ -128,14 +128,14 @@ INSTANCES = json.dumps(
         ),
         ([{**PEER, "exit": True}], {"changed": ["--no-exit"]}),
         ([{**PEER, "revoked": True}], {"refused": "revoked"}),
-        ([{**PEER, "instance": 7}], {"refused": "instance 7"}),
+        ([{**PEER, "tenant": 7}], {"refused": "tenant 7"}),
     ],
 )
 def test_who_is_enrolled_and_how(known: list[dict[str, Any]], todo: dict[str, Any]) -> None:
     found = ENROLMENT.enrolment([AGENT], json.dumps(known))
     assert found["invitations"].get("0/a1") == todo.get("a1")
     assert [entry["arguments"] for entry in found["changed"]] == (
-        [["--instance", "0", *todo["changed"]]] if "changed" in todo else []
+        [["--tenant", "0", *todo["changed"]]] if "changed" in todo else []
     )
     assert len(found["refused"]) == ("refused" in todo)
     assert all(todo["refused"] in text for text in found["refused"])
@@ -178,8 +178,8 @@ GROUP = {
     "tags": [],
 }
 GROUP_ROW = GROUP | {
-    "instance": 7,
-    "instance_name": "acme",
+    "tenant": 7,
+    "tenant_name": "acme",
     "state": "active",
     "prefixes": ["10.66.128.0/18", "10.66.200.0/24", "10.66.128.1/32"],
     "address": "2001:db8::1",
@@ -189,7 +189,7 @@ GROUP_ROW = GROUP | {
 
 
 def group_changes(row: dict[str, Any], *members: dict[str, Any]) -> Any:
-    agents = [{"name": "a1", "instance": "acme", "group": GROUP | member} for member in members]
+    agents = [{"name": "a1", "tenant": "acme", "group": GROUP | member} for member in members]
     return GROUPS.group_changes(agents, json.dumps([GROUP_ROW | row]))
 
 
@@ -206,12 +206,12 @@ def group_changes(row: dict[str, Any], *members: dict[str, Any]) -> Any:
     ],
 )
 def test_a_group_follows_the_inventory(wanted: dict[str, Any], options: list[str]) -> None:
-    commands = [["set", "edge", "--instance", "acme", *options]] if options else []
+    commands = [["set", "edge", "--tenant", "acme", *options]] if options else []
     assert group_changes({}, wanted, wanted) == {"commands": commands, "refused": []}
 
 
-def test_a_group_of_another_instance_is_another_group() -> None:
-    [command] = group_changes({"instance_name": "blue"}, {})["commands"]
+def test_a_group_of_another_tenant_is_another_group() -> None:
+    [command] = group_changes({"tenant_name": "blue"}, {})["commands"]
     assert command[0] == "add"
 
 
@@ -245,27 +245,27 @@ def test_a_new_host_has_its_tags_from_its_invitation() -> None:
 
 def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:
     agent = AGENT | {"joined": False, "prefixes": []}
-    found = ENROLMENT.enrolment([agent], json.dumps([PEER]), INSTANCES)
-    assert found["invitations"] == {"0/a1": ["--instance", "0", "--replace"]}
-    assert found["instances"] == found["changed"] == found["refused"] == []
+    found = ENROLMENT.enrolment([agent], json.dumps([PEER]), TENANTS)
+    assert found["invitations"] == {"0/a1": ["--tenant", "0", "--replace"]}
+    assert found["tenants"] == found["changed"] == found["refused"] == []
 
 
-@pytest.mark.parametrize("instance", [7, "7", "acme"])
-def test_a_host_is_compared_with_the_peer_of_its_own_instance(instance: int | str) -> None:
-    peers = json.dumps([PEER | {"instance": 7, "tags": ["old"]}, PEER | {"revoked": True}])
-    found = ENROLMENT.enrolment([AGENT | {"instance": instance}], peers, INSTANCES)
-    arguments = ["--instance", str(instance), "--no-tags"]
+@pytest.mark.parametrize("tenant", [7, "7", "acme"])
+def test_a_host_is_compared_with_the_peer_of_its_own_tenant(tenant: int | str) -> None:
+    peers = json.dumps([PEER | {"tenant": 7, "tags": ["old"]}, PEER | {"revoked": True}])
+    found = ENROLMENT.enrolment([AGENT | {"tenant": tenant}], peers, TENANTS)
+    arguments = ["--tenant", str(tenant), "--no-tags"]
     assert found["changed"] == [{"name": "a1", "arguments": arguments}]
-    assert not any((found["instances"], found["invitations"], found["refused"]))
+    assert not any((found["tenants"], found["invitations"], found["refused"]))
 
 
-def test_missing_instances_are_made_once_and_have_their_own_names() -> None:
+def test_missing_tenants_are_made_once_and_have_their_own_names() -> None:
     new = AGENT | {"joined": False}
-    agents = [new | {"instance": instance} for instance in ("acme", "blue", 9)]
-    agents.append(new | {"instance": "blue", "name": "a2"})
-    found = ENROLMENT.enrolment(agents, json.dumps([PEER]), INSTANCES)
+    agents = [new | {"tenant": tenant} for tenant in ("acme", "blue", 9)]
+    agents.append(new | {"tenant": "blue", "name": "a2"})
+    found = ENROLMENT.enrolment(agents, json.dumps([PEER]), TENANTS)
     overlay = ["--overlay", "10.66.0.0/16"]
-    assert found["instances"] == [["add", "blue", *overlay], ["set", "9", *overlay]]
+    assert found["tenants"] == [["add", "blue", *overlay], ["set", "9", *overlay]]
     assert list(found["invitations"]) == ["acme/a1", "blue/a1", "9/a1", "blue/a2"]
 
 
@@ -276,16 +276,16 @@ def test_missing_instances_are_made_once_and_have_their_own_names() -> None:
         ({"domain": "acme.example"}, ["--domain", "acme.example"]),
     ],
 )
-def test_an_instance_follows_the_inventory_if_its_hosts_agree(
+def test_a_tenant_follows_the_inventory_if_its_hosts_agree(
     change: dict[str, Any], options: list[str]
 ) -> None:
-    changed = AGENT | {"instance": "acme"} | change
-    found = ENROLMENT.enrolment([changed], "[]", INSTANCES)
-    assert found["instances"] == [["set", "acme", *options]]
+    changed = AGENT | {"tenant": "acme"} | change
+    found = ENROLMENT.enrolment([changed], "[]", TENANTS)
+    assert found["tenants"] == [["set", "acme", *options]]
     assert found["refused"] == []
 
-    unchanged = AGENT | {"instance": 7, "name": "a2"}
-    [refusal] = ENROLMENT.enrolment([changed, unchanged], "[]", INSTANCES)["refused"]
+    unchanged = AGENT | {"tenant": 7, "name": "a2"}
+    [refusal] = ENROLMENT.enrolment([changed, unchanged], "[]", TENANTS)["refused"]
     assert refusal.startswith(f"a2: agent_{next(iter(change))}: differs from that of a1")
 
 
@@ -301,26 +301,26 @@ def test_the_order_of_an_overlay_counts_within_a_family(
 ) -> None:
     """The first prefix of each family is the pool."""
     present = ["10.66.0.0/16", "10.67.0.0/16", "fd66::/64"]
-    instances = json.dumps([{"instance": 0, "name": None, "overlay": present, "domain": None}])
-    found = ENROLMENT.enrolment([AGENT | {"overlay": overlay}], "[]", instances)
-    assert bool(found["instances"]) == is_changed
+    tenants = json.dumps([{"tenant": 0, "name": None, "overlay": present, "domain": None}])
+    found = ENROLMENT.enrolment([AGENT | {"overlay": overlay}], "[]", tenants)
+    assert bool(found["tenants"]) == is_changed
 
 
-def test_an_instance_has_one_policy_file_by_name_or_number() -> None:
+def test_a_tenant_has_one_policy_file_by_name_or_number() -> None:
     files = [(0, ""), ("acme", "a.toml"), (7, "a.toml"), (7, ""), ("blue", "b.toml"), (7, "c.toml")]
     new = AGENT | {"joined": False}
-    agents = [new | {"instance": instance, "policy": file} for instance, file in files]
-    found = ENROLMENT.enrolment(agents, "[]", INSTANCES)
+    agents = [new | {"tenant": tenant, "policy": file} for tenant, file in files]
+    found = ENROLMENT.enrolment(agents, "[]", TENANTS)
     assert found["policies"] == [
-        {"instance": "acme", "file": "a.toml", "is_new": False},
-        {"instance": "blue", "file": "b.toml", "is_new": True},
+        {"tenant": "acme", "file": "a.toml", "is_new": False},
+        {"tenant": "blue", "file": "b.toml", "is_new": True},
     ]
-    assert found["refused"] == ["a1: agent_policy: another host of instance 7 names a.toml"]
+    assert found["refused"] == ["a1: agent_policy: another host of tenant 7 names a.toml"]
 
 
 def test_endpoints_that_are_allowed_no_more_are_taken_away() -> None:
     found = ENROLMENT.enrolment([AGENT | {"allowed_endpoints": []}], json.dumps([PEER]))
-    arguments = ["--instance", "0", "--no-allowed-endpoints"]
+    arguments = ["--tenant", "0", "--no-allowed-endpoints"]
     assert found["changed"] == [{"name": "a1", "arguments": arguments}]
 
 
@@ -386,7 +386,7 @@ GOOD = {
     "map_server_control_port": 51822,
     "map_server_mesh_interface": "wgm-mesh",
     "map_server_control_interface": "wgm-ctl",
-    "agent_instance": 0,
+    "agent_tenant": 0,
     "agent_tun_mtu": 1420,
     "agent_idle_timeout_s": 900,
     "agent_ready_timeout_s": 120,
@@ -432,7 +432,7 @@ WRONG: dict[str, list[Any]] = {
     "map_server_staleness_s": [0.1, 61, "soon", None],
     "map_server_ready_timeout_s": [0],
     "map_server_raft_port": PORTS,
-    "agent_instance": [-1, 1 << 32, "Acme", "a/b", ""],
+    "agent_tenant": [-1, 1 << 32, "Acme", "a/b", ""],
     "agent_tun_mtu": [1279, 65536],
     "agent_idle_timeout_s": [179, "never"],
     "agent_ready_timeout_s": [0],

@@ -95,9 +95,9 @@ def test_a_bad_file_ends_the_run_before_a_change(control: ControlHost, tmp_path:
 def test_check_mode_only_shows_the_differences(control: ControlHost, tmp_path: Path) -> None:
     client = Client(tmp_path / "admin.sock")
     audit = client.get("/v1/audit")
-    played = enrol(control, "--check", cpe1={"agent_instance": "acme"})
+    played = enrol(control, "--check", cpe1={"agent_tenant": "acme"})
     assert "added: office" in played.output, played.output
-    assert "the instance is new" in played.output
+    assert "the tenant is new" in played.output
     assert client.get("/v1/audit") == audit
 
 

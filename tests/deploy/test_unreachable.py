@@ -44,9 +44,9 @@ def inventory(tmp_path: Path) -> dict[str, Any]:
 def test_a_revocation_asks_a_server_that_lives(tmp_path: Path, inventory: dict[str, Any]) -> None:
     control = ControlHost(tmp_path)
     control.make()
-    played = control.play(inventory, "revoke", "-e", "peer=a3 instance=acme")
+    played = control.play(inventory, "revoke", "-e", "peer=a3 tenant=acme")
     assert played.code == 0, played.output
-    assert "peer revoke a3 --yes --instance=acme" in (tmp_path / "asked").read_text().splitlines()
+    assert "peer revoke a3 --yes --tenant=acme" in (tmp_path / "asked").read_text().splitlines()
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ PEER: dict[str, Any] = {
     "name": str | None,
 }
 RESOLVE: dict[str, Any] = {
-    "instance": int,
+    "tenant": int,
     "eid": str,
     "found": bool,
     "authoritative": bool,

@@ -129,7 +129,7 @@ def test_a_host_follows_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  #
                 lab.wgmap("peer", "resume", "cpe")
                 reach("10.66.200.3")
 
-                lab.wgmap("instance", "add", "acme", "--overlay", "172.16.0.0/16")
+                lab.wgmap("tenant", "add", "acme", "--overlay", "172.16.0.0/16")
                 lab.wgmap("peer", "set", "cpe", "--move-to", "acme", "--prefix", "172.16.0.1")
                 shown(applied=True, registered=True)
                 status = wait_until(lambda: agent_status(socket))

@@ -21,7 +21,7 @@ LOOKS = (
     ("mapping", "list"),
     ("server", "list"),
     ("resolve", "10.66.2.1"),
-    ("instance", "list"),
+    ("tenant", "list"),
     ("trace", "10.66.2.1", "--from", "a1"),
 )
 

@@ -1,6 +1,6 @@
 """An ISP with three tenants takes a customer through its whole life, on real hosts.
 
-All tenants have the same addresses and the same names. Root on a server only makes the instances
+All tenants have the same addresses and the same names. Root on a server only makes the tenants
 and their tokens, and ends them. Everything else is ``wgmap --server`` with a tenant's token, from
 a machine that is neither a server nor a peer.
 """
@@ -117,8 +117,8 @@ def isp(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 def add_tenant(lab: Lab, name: str) -> Tenant:
-    lab.wgmap("instance", "add", name, f"--overlay={OVERLAY}", "--pool=10.1.0.0/24")
-    token = lab.wgmap("token", "create", name, "--role=operate", f"--instance={name}")
+    lab.wgmap("tenant", "add", name, f"--overlay={OVERLAY}", "--pool=10.1.0.0/24")
+    token = lab.wgmap("token", "create", name, "--role=operate", f"--tenant={name}")
     return Tenant(lab, token.strip(), lab.file.servers)
 
 
@@ -159,7 +159,7 @@ def test_three_tenants_take_a_customer_through_its_life(isp: Lab) -> None:
     wait_until(lambda: acme.names("--online") == ["office", "shop"], "both hosts are online")
     assert cyan.names() == ["office"]
     for command in (("list",), ("delete", "shop")):
-        assert "no instance acme" in cyan.run("peer", *command, "--instance=acme").stderr
+        assert "no tenant acme" in cyan.run("peer", *command, "--tenant=acme").stderr
 
     # The customer gets another address, and nobody touches its host.
     acme.change("peer", "set", "shop", f"--prefix={MOVED_SHOP}")
@@ -198,13 +198,13 @@ def test_three_tenants_take_a_customer_through_its_life(isp: Lab) -> None:
 
 def suspend_and_delete(isp: Lab, tenant: str, office: Agent, shop: Agent) -> None:
     """A whole tenant does not pay its bill, pays it, and leaves."""
-    isp.wgmap("instance", "suspend", tenant)
+    isp.wgmap("tenant", "suspend", tenant)
     assert_cut(isp, office, SHOP)
-    isp.wgmap("instance", "resume", tenant)
+    isp.wgmap("tenant", "resume", tenant)
     assert reaches(office, SHOP)
     isp.settle()
     assert show(isp, shop, "peers"), "there is a tunnel"
-    isp.wgmap("instance", "delete", tenant, "--with-peers", "--yes")
+    isp.wgmap("tenant", "delete", tenant, "--with-peers", "--yes")
     for host in (office, shop):
         assert not show(isp, host, "peers"), "its tunnel is gone"
 

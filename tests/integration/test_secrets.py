@@ -29,7 +29,7 @@ PATHS = (
     "/v1/counters",
     "/v1/history",
     "/v1/servers",
-    "/v1/instances",
+    "/v1/tenants",
     "/v1/tokens",
     "/v1/whoami",
     "/v1/revocations",

@@ -38,7 +38,7 @@ INSECURE = "--ignore-certificate-errors"  # The certificate is self-signed.
 SHUT_MEANWHILE = """
     const [how, name] = arguments;
     return import("./panel.js").then((panel) => {
-        const read = panel[how]({ name, instance: 0 });
+        const read = panel[how]({ name, tenant: 0 });
         panel.close();
         return read;
     });
@@ -140,9 +140,9 @@ def wait_for_value(window: Browser, selector: str, value: str) -> None:
     window.until(lambda: window.run(script, selector) == value, f"{selector}: {value}")
 
 
-def row(name: str, instance: int = 0) -> str:
+def row(name: str, tenant: int = 0) -> str:
     """Return the selector of a peer's row, or of a contact's if ``name`` has two names."""
-    return f'tr[data-key="{name},{instance}"]'
+    return f'tr[data-key="{name},{tenant}"]'
 
 
 def wait_for_rows(window: Browser, *keys: str) -> None:
@@ -228,8 +228,8 @@ def test_filters_and_the_choice_of_a_tenant(window: Browser, tmp_path: Path) -> 
         window.click(row("router-office", 2))
         window.says("#panel .facts", "globex")
         window.go("fleet")
-        window.says("#warnings", "The pool of instance globex")
-        window.click('#instances tr[data-key="1"]')
+        window.says("#warnings", "The pool of tenant globex")
+        window.click('#tenants tr[data-key="1"]')
         window.says("h1", "0 of 4 peers online")
         assert not window.count("#warnings *")
         window.click("[data-figure=offline]")
@@ -275,7 +275,7 @@ def test_a_tenant_does_its_daily_work_and_sees_nothing_else(
             window.open(server.url)
             window.type("dialog[open] #token", server.do("token operate 1") + "\ue007")
             window.says("h1", "0 of 4 peers online")
-            window.says("#tenant", "acme")
+            window.says("#own-tenant", "acme")
             _invite_and_withdraw(window)
             _suspend_resume_and_delete(window)
             window.go("audit")
@@ -464,9 +464,9 @@ def test_a_peers_contacts_from_its_panel_and_back(window: Browser, tmp_path: Pat
         window.says("#panel h1", "router-office")
 
 
-def apply_policy(folder: Path, text: str, instance: int = 0) -> None:
+def apply_policy(folder: Path, text: str, tenant: int = 0) -> None:
     """Apply a policy as another operator would."""
-    Client(folder / "admin.sock").change("PUT", f"/v1/policy?instance={instance}", {"text": text})
+    Client(folder / "admin.sock").change("PUT", f"/v1/policy?tenant={tenant}", {"text": text})
 
 
 def test_a_policy_is_written_compared_applied_and_explained(
@@ -562,8 +562,8 @@ def submit_with_a_forged_value(window: Browser) -> None:
 
 def rekey_with_a_long_file(window: Browser, client: Client) -> None:
     """Check that the new private key is shown although no QR code can hold the file."""
-    overlay = [*client.get("/v1/instances/0")["overlay"], *LONG_NETWORKS]
-    client.change("PATCH", "/v1/instances/0", {"overlay": overlay})
+    overlay = [*client.get("/v1/tenants/0")["overlay"], *LONG_NETWORKS]
+    client.change("PATCH", "/v1/tenants/0", {"overlay": overlay})
     client.change("PATCH", "/v1/peers/phone1", {"exit": False})
     window.click("#rekey")
     window.click("#submit")
@@ -672,8 +672,8 @@ def test_on_a_phone(tmp_path: Path) -> None:
         window.devtools("Emulation.setDeviceMetricsOverride", size)
         with opened(window, tmp_path, 500) as server:
             server.do("tenants")
-            apply_policy(tmp_path, f"# {LONG_NAME * 3}\n{POLICY}", instance=1)
-            window.choose("#instance", "acme")
+            apply_policy(tmp_path, f"# {LONG_NAME * 3}\n{POLICY}", tenant=1)
+            window.choose("#tenant", "acme")
             for view, content in (
                 ("fleet", ".figures"),
                 ("peers", row(LONG_NAME, 1)),
@@ -682,7 +682,7 @@ def test_on_a_phone(tmp_path: Path) -> None:
                 ("rules", "#policy pre"),
             ):
                 _assert_fits_a_phone(window, view, content)
-            window.choose("#instance", "All instances")
+            window.choose("#tenant", "All tenants")
             for view, content in (
                 ("fleet", "tbody tr"),
                 ("cluster", ".line"),

@@ -87,7 +87,7 @@ def connect_lan(fleet: Fleet) -> None:
 
 
 def connect_phone(fleet: Fleet) -> None:
-    file = fleet.on("ms1", "wgmap device add phone1 --instance acme --tag staff")
+    file = fleet.on("ms1", "wgmap device add phone1 --tenant acme --tag staff")
     type_in(fleet, PHONE, "(umask 077; cat > /etc/wireguard/phone1.conf)", file)
     fleet.on(PHONE, "systemctl start wg-quick@phone1")
 

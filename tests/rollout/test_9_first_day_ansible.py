@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
     with Site() as site:
         fleet = Fleet(site, wheelhouses[0])
-        fleet.variables = {"agent_instance": "acme", "agent_overlay": ["172.16.0.0/12"]}
+        fleet.variables = {"agent_tenant": "acme", "agent_overlay": ["172.16.0.0/12"]}
         fleet.agent_variables = {
             "a1": {"agent_tags": ["web"]},
             "a2": {"agent_tags": ["db"]},
@@ -76,7 +76,7 @@ def test_a_second_deployment_adds_a_policy_and_a_range(fleet: Fleet) -> None:
     fleet.variables["agent_overlay"] += ["192.168.1.0/24"]
     with policy_taking_effect(fleet):
         fleet.play("deploy")
-    assert "192.168.1.0/24" in type_in(fleet, "ms1", "wgmap instance list")
+    assert "192.168.1.0/24" in type_in(fleet, "ms1", "wgmap tenant list")
 
 
 def test_an_overlay_that_would_strand_a_host_changes_nothing(fleet: Fleet) -> None:

@@ -69,10 +69,10 @@ def test_one_command_founds_a_cluster(fleet: Fleet, packages: Path) -> None:
 
 
 def test_two_hosts_of_a_tenant_reach_each_other_by_name(fleet: Fleet, packages: Path) -> None:
-    type_in(fleet, "ms1", "wgmap instance add acme --overlay 172.16.0.0/12 --pool 172.16.1.0/24")
+    type_in(fleet, "ms1", "wgmap tenant add acme --overlay 172.16.0.0/12 --pool 172.16.1.0/24")
     for host, tag in (("a1", "web"), ("a2", "db")):
         install(fleet, host, "wgmap-agent", packages)
-        invitation = fleet.on("ms1", f"wgmap invite --instance acme --tag {tag}")
+        invitation = fleet.on("ms1", f"wgmap invite --tenant acme --tag {tag}")
         type_in(fleet, host, "wgmap-agent join", invitation)
         fleet.agents.append(host)
     wait_for(fleet, "a1", ping("a2"))
@@ -83,7 +83,7 @@ def test_two_hosts_of_a_tenant_reach_each_other_by_name(fleet: Fleet, packages: 
 def test_a_router_connects_its_network(fleet: Fleet, packages: Path) -> None:
     connect_lan(fleet)
     install(fleet, "a3", "wgmap-agent", packages)
-    invitation = fleet.on("ms1", "wgmap invite --instance acme --tag router")
+    invitation = fleet.on("ms1", "wgmap invite --tenant acme --tag router")
     type_in(fleet, "a3", "wgmap-agent join --route 172.16.50.0/24 --exit", invitation)
     fleet.agents.append("a3")
     assert not passes(fleet, "a1", ping(PRINTER))
@@ -96,7 +96,7 @@ def test_a_phone_finds_peers_and_the_internets_names(fleet: Fleet) -> None:
     public_key = fleet.on("ms1", f"echo {key} | wg pubkey")
     address = fleet.site.machines["a3"].address
     settings = f"--address {address} --prefix 172.16.128.0/18 --gateway-key {public_key}"
-    type_in(fleet, "ms1", f"wgmap group add access --instance acme {settings}")
+    type_in(fleet, "ms1", f"wgmap group add access --tenant acme {settings}")
     type_in(fleet, "ms1", "wgmap peer set a3 --group access")
     type_in(fleet, "a3", "wgmap-agent enable-gateway", key)
     type_in(fleet, "ms1", "wgmap group show access")
@@ -111,7 +111,7 @@ def test_the_sandbox_lets_a_gateway_enlarge_the_buffers_of_wireguard_go(fleet: F
 
 def test_a_policy_leaves_only_what_it_allows(fleet: Fleet) -> None:
     with policy_taking_effect(fleet):
-        type_in(fleet, "ms1", "wgmap policy apply - --instance acme", POLICY)
+        type_in(fleet, "ms1", "wgmap policy apply - --tenant acme", POLICY)
 
 
 def test_the_gateway_returns_after_a_reboot(fleet: Fleet) -> None:
@@ -120,7 +120,7 @@ def test_the_gateway_returns_after_a_reboot(fleet: Fleet) -> None:
 
 
 def test_a_client_of_an_exit_is_guarded_before_its_network_is_up(fleet: Fleet) -> None:
-    type_in(fleet, "ms1", "wgmap policy remove --instance acme")
+    type_in(fleet, "ms1", "wgmap policy remove --tenant acme")
     fleet.on("a3", "ip route replace default dev eth0")  # The site has no Internet.
     type_in(fleet, "ms1", "wgmap peer set a3 --exit")
     wait_for(fleet, "a2", "wgmap-agent exit-node use a3")

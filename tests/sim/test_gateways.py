@@ -15,7 +15,7 @@ from support.sim.agents.network import ALWAYS, Fault
 from wgmap.protocol.devices import DeviceQuery, PairQuery, decode_to_server
 from wgmap_agent.gateway import client as server_client
 from wgmap_agent.gateway.core import MIN_HINT_INTERVAL_S
-from wgmap_cluster.state.commands import Command, Done, Revoke, SuspendInstance
+from wgmap_cluster.state.commands import Command, Done, Revoke, SuspendTenant
 
 CHANGE_S = 1.0  # A command or a failover has taken effect after this time.
 HINT_S = 2.5  # from a handshake until the standby's WireGuard has the device's endpoint
@@ -177,14 +177,14 @@ def test_a_revoked_device_is_cut_off_for_good() -> None:
         assert list(holder.devices.peers) == [site.printer.key]
 
 
-def test_the_devices_of_a_suspended_instance_are_cut_off() -> None:
+def test_the_devices_of_a_suspended_tenant_are_cut_off() -> None:
     site = Site()
     assert site.reaches(site.phone, site.first)  # The way there needs no tunnel between hosts.
-    site.change(SuspendInstance(0, True, ORIGIN))
+    site.change(SuspendTenant(0, True, ORIGIN))
     assert not site.first.devices.peers
     assert not site.second.devices.peers
     assert not site.reaches(site.phone, site.first)
-    site.change(SuspendInstance(0, False, ORIGIN))
+    site.change(SuspendTenant(0, False, ORIGIN))
     # WireGuard starts a handshake 15 s after a packet that got no answer.
     assert site.time_outage(site.phone, site.server, 20) < 15
 

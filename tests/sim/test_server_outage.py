@@ -34,7 +34,7 @@ def test_only_its_own_outage_ends_an_ephemeral_host(monkeypatch: pytest.MonkeyPa
             assert command is not None
             lab.apply(command)
             for peer in clock.abandoned:
-                lab.apply(DeletePeer(peer.name, peer.instance, ORIGIN, if_abandoned=True))
+                lab.apply(DeletePeer(peer.name, peer.tenant, ORIGIN, if_abandoned=True))
 
     monkeypatch.setattr(server, "receive", hear)
     lab.apply(set_peer(lab.driver.machine, "a2", ephemeral=True))

@@ -66,7 +66,7 @@ def info(number: int) -> ServerInfo:
 
 SERVERS = (info(1), info(2), info(3))
 IDENTITY = Identity(
-    instance=7,
+    tenant=7,
     prefixes=(net("10.66.1.0/24"), net("fd66::1/128")),
     overlay=(net("10.66.0.0/16"), net("fd66::/64")),
     control_address=IPv6Address("fd77:676d:6170::aa"),
@@ -82,7 +82,7 @@ def locator(key: bytes = LOW_KEY, address: str = "192.0.2.12", **fields: object)
 
 
 def record(prefix: str = "10.66.2.1/32", *locators: Locator, **fields: object) -> Record:
-    """Return a positive, authoritative record of our instance, unless the fields say otherwise."""
+    """Return a positive, authoritative record of our tenant, unless the fields say otherwise."""
     locators = locators or (locator(),)
     defaults = {"ttl_minutes": 60, "authoritative": True, "version": 5}
     values: dict[str, object] = {**defaults, "peer_id": id_of(locators[0].key or b"?"), **fields}

@@ -97,13 +97,13 @@ class Voice:
         *locators: Locator,
         prefixes: Iterable[IPNetwork] = (),
         port: int = 51820,
-        instance: int = 0,
+        tenant: int = 0,
         proofs: Iterable[Proof] = (),
     ) -> bytes:
         """Encode a Map-Register. The default locator is the agent's underlay address."""
         at = locators or (Locator(self._agent.underlay[0], port, self.key),)
         where = tuple(prefixes) or own(self._agent)
-        return self._lisp.register(nonce, where, at, instance, proofs)
+        return self._lisp.register(nonce, where, at, tenant, proofs)
 
     def probe(self, server: ServerEntry) -> Proof | None:
         """Probe a server from a new port of the host's IPv4 address; None on timeout."""
@@ -146,10 +146,10 @@ class Voice:
         *,
         refresh: bool = False,
         wait_s: float = 1.0,
-        instance: int = 0,
+        tenant: int = 0,
     ) -> MapReply | None:
         """Send one Map-Request and return the reply; None on timeout."""
-        nonce, request = self._lisp.lookup(eid, refresh=refresh, instance=instance)
+        nonce, request = self._lisp.lookup(eid, refresh=refresh, tenant=tenant)
         self.send(server, request)
         for _, message in self.heard(now() + wait_s, server):
             if isinstance(message, MapReply) and message.nonce == nonce:

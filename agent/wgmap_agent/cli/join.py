@@ -230,10 +230,10 @@ def join_once(path: Path, invitation_file: Path) -> None:
 
 
 def read_identity(path: Path) -> control_client.Json:
-    """Return the name, instance, prefixes and overlay of a joined host. Raises ConfigError."""
+    """Return the name, tenant, prefixes and overlay of a joined host. Raises ConfigError."""
     agent = config.load(path).agent
     prefixes = {name: [*map(str, getattr(agent, name))] for name in ("prefixes", "overlay")}
-    return {"name": agent.name, "instance": agent.instance, **prefixes}
+    return {"name": agent.name, "tenant": agent.tenant, **prefixes}
 
 
 def _check_is_for_host(invitation: Invitation) -> None:

@@ -359,13 +359,13 @@ class Agent:
         self._registration.register_again(now)
 
     def set_suspended(self, now: float, *, is_suspended: bool) -> None:
-        """Process the map servers' word on whether this host, or its instance, is suspended."""
+        """Process the map servers' word on whether this host, or its tenant, is suspended."""
         if is_suspended != self._saved.is_suspended:
             self._saved.is_suspended = is_suspended
             self.start_over(now)
 
     def set_policy(self, now: float, *, has_policy: bool) -> None:
-        """Process the map servers' word on whether the instance has access rules."""
+        """Process the map servers' word on whether the tenant has access rules."""
         if has_policy == self._saved.has_policy:
             return
         self._saved.has_policy = has_policy

@@ -86,7 +86,7 @@ class Group:
 class Identity:
     """The configuration of this host. Only the data key changes while the agent runs."""
 
-    instance: int
+    tenant: int
     prefixes: tuple[IPNetwork, ...]
     overlay: tuple[IPNetwork, ...]
     control_address: IPv6Address
@@ -170,7 +170,7 @@ class Saved:
     resolved: abc.Mapping[str, tuple[AddressField, ...]] = field(default_factory=dict)
     cluster_key: ClusterKeyField | None = None  # learned together with ``servers``
     configured_keys: str = ""  # a hash of the keys that were configured when that was learned
-    has_policy: bool = False  # whether the instance was last known to have access rules
+    has_policy: bool = False  # whether the tenant was last known to have access rules
     group: Group | None = None  # as last assigned, like the next field
     is_exit: bool = False  # whether this peer or its group may forward to the Internet
     is_holder: bool = False  # whether the group's prefixes are this host's own

@@ -138,7 +138,7 @@ class ControlSocket:
         while True:
             traces = await self._query_servers(eid, Purpose.REFRESH)
             if now() > deadline or any(trace.records for trace in traces):
-                return {"instance": identity.instance, **_best_mapping(eid, traces)}
+                return {"tenant": identity.tenant, **_best_mapping(eid, traces)}
 
     async def _trace(self, eid: IPAddress) -> Json:
         """Report each step that a packet to an address would take, up to the one that stops it."""

@@ -43,7 +43,7 @@ EXTEND_TIMEOUT_US = 30_000_000
 RESTART_ONLY = (  # A reload cannot change these settings.
     "agent.state_dir",
     "agent.socket",
-    "agent.instance",
+    "agent.tenant",
     "metrics.listen",
     "gateway.interface",
     *(f"{interface}.interface" for interface in Interface),
@@ -147,7 +147,7 @@ class Service:
         if self.config != before:
             agent = self.config.agent
             prefixes = ",".join(map(str, agent.prefixes))
-            log.info("new settings", name=agent.name, instance=agent.instance, prefixes=prefixes)
+            log.info("new settings", name=agent.name, tenant=agent.tenant, prefixes=prefixes)
         if outcome.needs_reload:
             loop.end(End.RELOADED)
         loop.flush()

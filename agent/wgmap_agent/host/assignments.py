@@ -18,7 +18,7 @@ from wgmap_agent.host import following, membership
 REFUSED = "this host has not taken all its settings from the map servers"
 REFUSED_FIX = "change them with `wgmap peer set`, or change this host's file and reload the agent"
 SUSPENDED = "this host is suspended, and reaches no peer"
-SUSPENDED_FIX = "ask the network's operator, who can run: wgmap peer resume, or instance resume"
+SUSPENDED_FIX = "ask the network's operator, who can run: wgmap peer resume, or tenant resume"
 
 
 class Outcome(NamedTuple):
@@ -69,7 +69,7 @@ class Assignments:
             return None
         is_same_cluster = last is not None and last.cluster == answer.cluster
         has_new_id = last and is_same_cluster and last.assignment.peer_id != assigned.peer_id
-        if has_new_id or assigned.instance != self.config.agent.instance:
+        if has_new_id or assigned.tenant != self.config.agent.tenant:
             agent.start_over(now)
         agent.set_suspended(now, is_suspended=assigned.suspended)
         agent.set_policy(now, has_policy=assigned.has_policy)
@@ -90,7 +90,7 @@ class Assignments:
         Returns the acceptable part of the host's group.
         """
         decision = following.decide(self._files, self.config, assigned, local)
-        is_member = not assigned.suspended and assigned.instance == decision.config.agent.instance
+        is_member = not assigned.suspended and assigned.tenant == decision.config.agent.tenant
         offered = assigned.group if is_member else None
         group, group_refusals = membership.decide(decision.config, offered, local)
         decision.refusals.extend(group_refusals)

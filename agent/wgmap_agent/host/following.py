@@ -7,7 +7,7 @@ An operator's token may be stolen, so the servers get no say about the host's ot
 - An address must not lie in a directly connected network, or be that of a map server.
 - A routed network must be one that the host offers.
 - It is an exit only if it offers that.
-- The instance changes only by a move. Any tenant can enrol a key that has become free.
+- The tenant changes only by a move. Any tenant can enrol a key that has become free.
 
 A refused address or network is left out, and the others are used. Nothing here does I/O.
 """
@@ -67,9 +67,9 @@ def decide(
 
     ``local`` has the directly connected networks, and the addresses of the map servers.
     """
-    is_foreign = config.agent.instance not in (assigned.instance, *assigned.moved_from)
+    is_foreign = config.agent.tenant not in (assigned.tenant, *assigned.moved_from)
     if is_foreign and files.identity is not None:
-        refusal = "its key was enrolled in another instance; to go there, it must join again"
+        refusal = "its key was enrolled in another tenant; to go there, it must join again"
         return Decision(files, config, [refusal], [])
     try:
         prefixes = tuple(map(prefix_from_bytes, assigned.prefixes))
@@ -163,7 +163,7 @@ def _identity(
     """Return the content of the identity file. The servers in it stay as they were at the join."""
     agent = {
         "name": assigned.name,
-        "instance": assigned.instance,
+        "tenant": assigned.tenant,
         "prefixes": list(map(str, prefixes)),
         "overlay": list(map(str, overlay)),
     }
@@ -183,7 +183,7 @@ def _overridden(
     can_register = all(is_covered(prefix, prefixes) for prefix in agent.prefixes)
     comparisons = (
         ("agent", "name", agent.name == assigned.name, True),
-        ("agent", "instance", agent.instance == assigned.instance, False),
+        ("agent", "tenant", agent.tenant == assigned.tenant, False),
         ("agent", "prefixes", set(agent.prefixes) == set(prefixes), can_register),
         ("agent", "overlay", set(agent.overlay) == set(overlay), True),
         ("names", "domain", assigned.domain in {"", config.names.domain}, True),
@@ -197,4 +197,4 @@ def make_report(config: AgentConfig, digest: bytes = b"", reasons: Collection[st
     """Return the report about the assignment with a digest, of which ``reasons`` refuse a part."""
     refusal = "".join(char if " " <= char <= "~" else "?" for char in "; ".join(reasons))
     routes = tuple(map(prefix_to_bytes, config.agent.routes))
-    return Report(0, __version__, routes, digest, refusal[:MAX_REFUSAL], config.agent.instance)
+    return Report(0, __version__, routes, digest, refusal[:MAX_REFUSAL], config.agent.tenant)

@@ -64,7 +64,7 @@ class Store:
         """Lock the directory. Raises UnavailableError, or ConflictError if an agent uses it."""
         self._directory = directory
         self.problems = problems
-        self._owner = ""  # the control key and instance to which the state belongs
+        self._owner = ""  # the control key and tenant to which the state belongs
         self._latest: Saved | None = None  # It may be newer than the file.
         self._written: Saved | None = None  # the state that is in the file
         self._identity = ""  # the text of the identity file, if the servers have changed it
@@ -141,10 +141,10 @@ class Store:
         return 0.0
 
     def load(self, owner: str) -> Saved:
-        """Return the saved state of ``owner``, which names a control key and an instance.
+        """Return the saved state of ``owner``, which names a control key and a tenant.
 
         The state of another key is ignored, and an invalid file is moved aside. After a move to
-        another instance, the host keeps what it knows of the servers.
+        another tenant, the host keeps what it knows of the servers.
         """
         if self._latest is not None and owner == self._owner:
             return self._latest

@@ -1,6 +1,6 @@
-"""No answer or notification shows a client the key of another instance's client.
+"""No answer or notification shows a client the key of another tenant's client.
 
-All instances have the same addresses, and some lookups name another instance.
+All tenants have the same addresses, and some lookups name another tenant.
 """
 
 from wgmap_chaos.checkers.result import Result
@@ -9,11 +9,11 @@ from wgmap_chaos.history.records import Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check all calls. A trespass counts only if the EID's own instance has had an answer."""
+    """Check all calls. A trespass counts only if the EID's own tenant has had an answer."""
     visible = {call.key for call in history.of(Op.LOOKUP, Outcome.OK) if call.result}
     checked = sum(call.key in visible for call in history.of(Op.TRESPASS))
     violations = tuple(
-        f"{call.server} showed {call.who} a key of another instance: {call.op} of {call.key}"
+        f"{call.server} showed {call.who} a key of another tenant: {call.op} of {call.key}"
         f" at {call.begun:.3f}"
         for call in history.calls
         if call.is_foreign

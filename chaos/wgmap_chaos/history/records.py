@@ -20,7 +20,7 @@ class Op(StrEnum):
     REGISTER = "register"  # value: its number; result: the number in force afterwards
     LOOKUP = "lookup"  # result: the number shown, 0 for no mapping
     REFRESH = "refresh"  # the same, linearizable
-    TRESPASS = "trespass"  # a lookup in another instance than the client's own
+    TRESPASS = "trespass"  # a lookup in another tenant than the client's own
     NOTIFIED = "notified"  # the client was notified that result is in force
     ENROL = "enrol"  # key: the peer's name
     REVOKE = "revoke"
@@ -30,9 +30,9 @@ class Op(StrEnum):
     CLOSE = "close"  # a policy that does not
 
 
-def eid_key(eid: object, instance: int) -> str:
-    """Return the key of the calls about an EID, such as ``[2]10.66.0.1`` in instance 2."""
-    return f"[{instance}]{eid}" if instance else str(eid)
+def eid_key(eid: object, tenant: int) -> str:
+    """Return the key of the calls about an EID, such as ``[2]10.66.0.1`` in tenant 2."""
+    return f"[{tenant}]{eid}" if tenant else str(eid)
 
 
 class _Record(BaseModel):
@@ -51,7 +51,7 @@ class Run(_Record):
     agents: int
     devices: tuple[str, ...] = ()  # their names
     gateways: tuple[str, ...] = ()  # the agents that are members of the group
-    tenants: int = 0  # instances besides 0
+    tenants: int = 0  # tenants besides 0
     attacks: tuple[str, ...] = ()  # of the hostile tenant, if there is one
     clients: int
     probes: bool = False  # whether probe clients ran; their names start with p
@@ -84,7 +84,7 @@ class Call(_Record):
     value: int | None = None
     result: int | None = None
     authoritative: bool | None = None
-    is_foreign: bool = False  # whether the caller was shown the key of another instance's client
+    is_foreign: bool = False  # whether the caller was shown the key of another tenant's client
     error: str = ""
 
 

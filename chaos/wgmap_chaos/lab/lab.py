@@ -411,7 +411,7 @@ class Lab:
         def has_delivered(report: dict[str, int]) -> bool:
             if report.get("index", 0) < index:
                 return False
-            return not (report["instances_notifying"] or report["notifications_pending"])
+            return not (report["tenants_notifying"] or report["notifications_pending"])
 
         deadline.wait(
             lambda: all(map(has_delivered, reports())),

@@ -80,7 +80,7 @@ async def record_final_state(
 ) -> None:
     """Record each server's state, and its responder's answer for each target's EID.
 
-    ``askers`` has a client of each instance. Raises LabError if a server does not answer.
+    ``askers`` has a client of each tenant. Raises LabError if a server does not answer.
     """
     answers = {}
     peers = {}
@@ -137,7 +137,7 @@ async def _registration_numbers(
             async with semaphore:
                 if now() > end:
                     return None
-                call = await askers[target.instance].ask(target, Op.LOOKUP, only=server)
+                call = await askers[target.tenant].ask(target, Op.LOOKUP, only=server)
             record(call)
             if call.authoritative:
                 return call

@@ -132,7 +132,7 @@ class _Run:
         )
         self._policies = Policies(self._lab, load.access, self._rng("policies"), self._record)
         self._probes: probes.Probes | None = None
-        self._instances = [0]
+        self._tenants = [0]
 
     def _rng(self, purpose: str) -> Random:
         return Random(f"{purpose} {self._scenario.run.seed}")  # noqa: S311  # must be reproducible
@@ -169,7 +169,7 @@ class _Run:
         targets = [client.identity for client in clients]
         if self._probes is not None:
             targets += probes.identities()
-        askers = {client.identity.instance: client for client in clients[: len(self._instances)]}
+        askers = {client.identity.tenant: client for client in clients[: len(self._tenants)]}
         await convergence.record_final_state(self._lab, askers, targets, self._record)
         for record in find_tracebacks(self._lab):
             self._record(record)
@@ -213,7 +213,7 @@ class _Run:
 
     def _client(self, number: int) -> SimulatedClient:
         rng = self._rng(f"light {number}")
-        own = identity(number, self._instances)
+        own = identity(number, self._tenants)
         return SimulatedClient(own, self._netns, self._servers, rng, self._record)
 
     def _update_server_keys(self) -> None:
@@ -228,7 +228,7 @@ class _Run:
     async def _enrol(self) -> None:
         load = self._scenario.load
         server = self._lab.file.servers[0]
-        self._instances += await asyncio.to_thread(client_host.add_tenants, server, load.tenants)
+        self._tenants += await asyncio.to_thread(client_host.add_tenants, server, load.tenants)
         clients = [self._client(number) for number in range(load.clients)]
         peers = [client_host.enrolment(client.identity) for client in clients]
         await asyncio.to_thread(client_host.enrol, server, peers)

@@ -39,7 +39,7 @@ RETRY_S = 1.0  # a lookup is repeated at all of them
 REGISTER_S = 8.0
 LOOKUP_S = 3.0
 MAX_NUMBER = 65535  # a port
-KEY_MARK = b"instance"  # Its data key begins with this and the number, so that a leak shows.
+KEY_MARK = b"tenant"  # Its data key begins with this and the number, so that a leak shows.
 Answer: TypeAlias = asyncio.Future[tuple[str, MapReply | MapNotify]]  # with the name of its server
 
 
@@ -51,7 +51,7 @@ class Identity:
     eid: IPAddress
     underlay: IPAddress  # the address that it registers
     key: PrivateKey = field(default_factory=PrivateKey.generate)
-    instance: int = 0
+    tenant: int = 0
 
     @property
     def control(self) -> IPv6Address:
@@ -84,7 +84,7 @@ class SimulatedClient:
         self._rng = rng
         self._on_notified = on_notified
         self._hedge_s = hedge_s
-        self._own_mark = KEY_MARK + identity.instance.to_bytes(4)
+        self._own_mark = KEY_MARK + identity.tenant.to_bytes(4)
         self._data_key = self._own_mark + secrets.token_bytes(32 - len(self._own_mark))
         self._socket = socket_in(netns, socket.AF_INET)
         self._socket.bind(("0.0.0.0", 0))
@@ -125,14 +125,14 @@ class SimulatedClient:
         number = self._last_number
         assert number <= MAX_NUMBER, "a port has 16 bits"
         locator = Locator(self.identity.underlay, number, self._data_key)
-        instance = self.identity.instance
-        request = self._lisp.register(number, prefixes, [locator], instance)
+        tenant = self.identity.tenant
+        request = self._lisp.register(number, prefixes, [locator], tenant)
         begun = now()
         response = await self._request(number, request, REGISTER_S)
         call = Call(
             who=self.identity.name,
             op=Op.REGISTER,
-            key=eid_key(self.identity.eid, instance),
+            key=eid_key(self.identity.eid, tenant),
             value=number,
             begun=begun,
             outcome=Outcome.UNKNOWN,
@@ -146,11 +146,11 @@ class SimulatedClient:
     async def ask(self, target: Identity, op: Op, only: str | None = None) -> Call:
         """Look up or refresh a client's EID; ``only`` restricts the request to one server."""
         nonce, request = self._lisp.lookup(
-            target.eid, refresh=op is Op.REFRESH, subscribe=True, instance=target.instance
+            target.eid, refresh=op is Op.REFRESH, subscribe=True, tenant=target.tenant
         )
         begun = now()
         response = await self._request(nonce, request, LOOKUP_S, only)
-        key = eid_key(target.eid, target.instance)
+        key = eid_key(target.eid, target.tenant)
         call = Call(who=self.identity.name, op=op, key=key, begun=begun, outcome=Outcome.UNKNOWN)
         if response is None:
             return call
@@ -244,7 +244,7 @@ class SimulatedClient:
             self._on_notified(call)
 
     def _is_foreign(self, record: Record) -> bool:
-        """Return whether a record has the key of another instance's client."""
+        """Return whether a record has the key of another tenant's client."""
         keys = (locator.key or b"" for locator in record.locators)
         return any(key.startswith(KEY_MARK) and not key.startswith(self._own_mark) for key in keys)
 

@@ -54,10 +54,10 @@ def enrol(server: ServerEntry, peers: Sequence[Mapping[str, object]]) -> None:
 
 
 def add_tenants(server: ServerEntry, count: int) -> list[int]:
-    """Add named instances with the cluster's overlay; return their numbers. Raises WgmapError."""
+    """Add named tenants with the cluster's overlay; return their numbers. Raises WgmapError."""
     client = Client(server.admin_socket)
     names = (f"tenant{number}" for number in range(1, count + 1))
-    return [client.change("POST", "/v1/instances", {"name": name})["instance"] for name in names]
+    return [client.change("POST", "/v1/tenants", {"name": name})["tenant"] for name in names]
 
 
 def enrolment(identity: Identity) -> dict[str, object]:
@@ -66,7 +66,7 @@ def enrolment(identity: Identity) -> dict[str, object]:
         "name": identity.name,
         "prefixes": [str(host_prefix(identity.eid))],
         "control_key": str(identity.key.public),
-        "instance": identity.instance,
+        "tenant": identity.tenant,
         "allowed_endpoints": [str(UNDERLAY4)],
     }
 

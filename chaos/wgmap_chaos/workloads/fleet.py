@@ -17,7 +17,7 @@ FIRST_UNDERLAY = IPv4Address("192.0.2.11")
 HOT = 8  # this many clients get HOT_SHARE of all calls, which makes calls on one EID overlap
 HOT_SHARE = 0.5
 RETIRED_SHARE = 0.1  # of the calls concern clients that are revoked, or about to be
-TRESPASS_SHARE = 0.03  # of the lookups ask in another instance, if there is one
+TRESPASS_SHARE = 0.03  # of the lookups ask in another tenant, if there is one
 MAX_PENDING = 2000  # further calls are skipped
 
 
@@ -31,11 +31,11 @@ class Rates:
     askers: int  # clients that send lookups, each of which subscribes for an hour
 
 
-def identity(number: int, instances: Sequence[int]) -> Identity:
-    """Return a new client's identity. The instances take turns, and all have the same EIDs."""
-    offset, turn = divmod(number, len(instances))
+def identity(number: int, tenants: Sequence[int]) -> Identity:
+    """Return a new client's identity. The tenants take turns, and all have the same EIDs."""
+    offset, turn = divmod(number, len(tenants))
     underlay = FIRST_UNDERLAY + number % 200
-    return Identity(f"l{number}", FIRST_EID + offset, underlay, instance=instances[turn])
+    return Identity(f"l{number}", FIRST_EID + offset, underlay, tenant=tenants[turn])
 
 
 class Fleet:
@@ -104,7 +104,7 @@ class Fleet:
     async def _ask(self, op: Op) -> Call:
         target = self._target().identity
         askers = self.clients[: self._rates.askers]
-        strangers = [asker for asker in askers if asker.identity.instance != target.instance]
+        strangers = [asker for asker in askers if asker.identity.tenant != target.tenant]
         neighbours = [asker for asker in askers if asker not in strangers]
         if strangers and self._rng.random() < TRESPASS_SHARE:
             return await self._rng.choice(strangers).ask(target, Op.TRESPASS)

@@ -61,19 +61,19 @@ class LispClient:
         nonce: int,
         prefixes: Iterable[IPNetwork],
         locators: Sequence[Locator],
-        instance: int = 0,
+        tenant: int = 0,
         proofs: Iterable[Proof] = (),
     ) -> bytes:
         """Return a Map-Register that maps every prefix to the same locators."""
-        records = (Record(Eid(prefix, instance), (*locators,), TTL_MINUTES) for prefix in prefixes)
+        records = (Record(Eid(prefix, tenant), (*locators,), TTL_MINUTES) for prefix in prefixes)
         return encode(MapRegister(nonce, tuple(records), as_authentication(proofs)))
 
     def lookup(
-        self, eid: IPAddress, *, refresh: bool = False, subscribe: bool = False, instance: int = 0
+        self, eid: IPAddress, *, refresh: bool = False, subscribe: bool = False, tenant: int = 0
     ) -> tuple[int, bytes]:
         """Return a new nonce and a Map-Request; ``refresh`` asks for a linearizable read."""
         nonce = next(self._nonces)
-        record = RequestRecord(Eid(host_prefix(eid), instance), subscribe=subscribe)
+        record = RequestRecord(Eid(host_prefix(eid), tenant), subscribe=subscribe)
         return nonce, encode(MapRequest(nonce, (self._address,), (record,), smr_invoked=refresh))
 
     def receive(self, data: bytes) -> Notification | MapReply | MapNotify | None:

@@ -74,7 +74,7 @@ def _write(row: Audit) -> None:
         server=row.server,
         operator=row.operator,
         client=row.address,
-        instance="" if row.instance is None else row.instance,
+        tenant="" if row.tenant is None else row.tenant,
         action=row.action,
         subject=row.subject,
         detail=row.detail,

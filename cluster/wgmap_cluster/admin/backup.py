@@ -31,14 +31,13 @@ from wgmap_cluster.state.commands import NewerCommandError, require_readable, ve
 from wgmap_cluster.state.peers import revocation_of
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import (
-    DEFAULT_INSTANCE,
+    DEFAULT_TENANT,
     HIGHEST_VERSION,
     NO_VERSION,
     Allocation,
     Audit,
     Cause,
     Cluster,
-    Instance,
     Mapping,
     Peer,
     Policy,
@@ -47,6 +46,7 @@ from wgmap_cluster.state.rows import (
     Revocation,
     Row,
     SigningKey,
+    Tenant,
     Token,
     VersionFloor,
     pack,
@@ -62,7 +62,7 @@ MAX_FRAME: Final = 256 * 1024
 KEPT: Final = (
     Cluster,
     SigningKey,
-    Instance,
+    Tenant,
     PolicyPiece,
     Policy,
     Token,
@@ -373,7 +373,7 @@ class RowConverter:
     def __init__(self, clock: float, revoked: Iterable[str]) -> None:
         """``clock`` is the new cluster's; ``revoked`` names peers revoked since the backup.
 
-        Outside of instance 0 such a name is ``INSTANCE/NAME``, with a name or a number.
+        Outside of tenant 0 such a name is ``TENANT/NAME``, with a name or a number.
         """
         self._clock = clock
         self._former_clock = 0.0  # of the cluster in the backup
@@ -382,9 +382,9 @@ class RowConverter:
             self._revoke.setdefault(name.lower(), []).append(name)
         self._last_revocation = REVOCATION_GAP
         self._peers: list[Peer] = []
-        self._instance_names = {0: DEFAULT_INSTANCE.name}
+        self._tenant_names = {0: DEFAULT_TENANT.name}
         self._revoked_keys: dict[int, bytes] = {}  # by number: data keys of the peers to revoke
-        self._revoked_group_prefixes: set[tuple[int, bytes]] = set()  # with their instances
+        self._revoked_group_prefixes: set[tuple[int, bytes]] = set()  # with their tenants
         self.revoked_names: set[str] = set()  # the names of ``revoked`` that are in the backup
 
     def convert(self, rows: Iterable[Row]) -> Iterator[Row]:  # noqa: C901  # a case for each table
@@ -397,8 +397,8 @@ class RowConverter:
                     last = self._last_revocation + len(self._revoke)
                     floor = ahead(row.version_floor)
                     yield replace(row, last_revocation=last, version_floor=floor)
-                case Instance():
-                    self._instance_names[row.number] = row.label
+                case Tenant():
+                    self._tenant_names[row.number] = row.label
                     yield replace(row, resumed_at=min(row.resumed_at, self._clock))
                 case Peer():
                     self._hold_back(row)
@@ -412,8 +412,8 @@ class RowConverter:
                     yield replace(row, clock=row.clock - self._former_clock + self._clock)
                 case Mapping() if not self._is_revoked(row):
                     yield replace(row, version=ahead(row.version))
-                case Mapping(instance, prefix):  # The prefix's next owner continues from here.
-                    yield VersionFloor(instance, prefix, ahead(row.version))
+                case Mapping(tenant, prefix):  # The prefix's next owner continues from here.
+                    yield VersionFloor(tenant, prefix, ahead(row.version))
                 case _:
                     yield row
 
@@ -423,15 +423,15 @@ class RowConverter:
     def _hold_back(self, peer: Peer) -> None:
         # The new cluster's clock is behind, and no ephemeral peer would go until it has caught up.
         self._peers.append(replace(peer, enrolled_at=min(peer.enrolled_at, self._clock)))
-        instances = peer.instance, self._instance_names.get(peer.instance)
-        names = [f"{instance}/{peer.name}" for instance in instances]
-        if peer.instance == 0:
+        tenants = peer.tenant, self._tenant_names.get(peer.tenant)
+        names = [f"{tenant}/{peer.name}" for tenant in tenants]
+        if peer.tenant == 0:
             names.append(peer.name)
         if listed := {given for name in names for given in self._revoke.get(name.lower(), ())}:
             self.revoked_names |= listed
             self._revoked_keys[peer.number] = b""
             if peer.spec.as_group is not None and not peer.revoked:
-                self._revoked_group_prefixes |= {(peer.instance, own) for own in peer.spec.prefixes}
+                self._revoked_group_prefixes |= {(peer.tenant, own) for own in peer.spec.prefixes}
 
     def finish(self) -> Iterator[Row]:
         """Yield the peers, and a revocation for each peer that was revoked since the backup."""

@@ -40,15 +40,15 @@ def values(device: Peer, state: State, endpoint: HostPort | None = None) -> File
     group = state.peers[device.spec.group]
     settings = group.spec.as_group
     assert settings is not None, "the state machine lets peers join only groups"
-    instance = state.instance(device.instance)
-    domain = (instance and instance.domain) or DEFAULT_DOMAIN
+    tenant = state.tenant(device.tenant)
+    domain = (tenant and tenant.domain) or DEFAULT_DOMAIN
     addresses = list(filter(is_host, device.spec.prefixes))
     # A device with a fixed address can lack an IP version, and could not reach a resolver there.
     pool = next(
         pool for pool in group.spec.pools if any(covers(pool, address) for address in addresses)
     )
     resolver = ip_address(nth_host(pool, 1)[1:])
-    overlay = state.overlay(device.instance)
+    overlay = state.overlay(device.tenant)
     routes = [*overlay, *(pool for pool in group.spec.pools if not is_covered(pool, overlay))]
     host, port = endpoint or (str(ip_address(settings.address)), 0)
     return {

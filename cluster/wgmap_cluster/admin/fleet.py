@@ -1,12 +1,12 @@
 """The index of all peers for operators: their order, who is online, and how full the pools are.
 
-The cluster and each instance have a sorted list of their peers for each *facet*: a state, a kind,
+The cluster and each tenant have a sorted list of their peers for each *facet*: a state, a kind,
 a tag, a group, online or offline. A page is a slice of such a list, so its cost does not depend on
 the size of the fleet. Only a search for a text or a wide prefix, or a combination of facets, reads
 a whole list.
 
 The index is computed from the tables and from the replica's ``Presence``, and follows both.
-Changed peers wait by instance, so that no tenant waits or pays for the indexing of another.
+Changed peers wait by tenant, so that no tenant waits or pays for the indexing of another.
 """
 
 import asyncio
@@ -26,11 +26,11 @@ from wgmap.clock import now
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.pools import Pool, pool_of
 from wgmap_cluster.state.rows import (
-    Instance,
     Mapping,
     Peer,
     Registration,
     Row,
+    Tenant,
     filter_rows,
 )
 from wgmap_cluster.state.state import State
@@ -51,8 +51,8 @@ GATEWAY = "gateway"  # a group with a gateway key that is not revoked
 UNHELD = "unheld"  # an active group whose prefixes no member holds
 # Groups and devices never register, so they are "active" in place of the first two.
 PeerState: TypeAlias = Literal["registered", "enrolled", "active", "suspended", "revoked"]
-_ListKey: TypeAlias = tuple[str, int | None]  # a facet, and an instance or None for the cluster
-_PoolKey: TypeAlias = tuple[int, int]  # an instance, and a group or 0 for the pool of its hosts
+_ListKey: TypeAlias = tuple[str, int | None]  # a facet, and a tenant or None for the cluster
+_PoolKey: TypeAlias = tuple[int, int]  # a tenant, and a group or 0 for the pool of its hosts
 _DIGITS = re.compile("[0-9]+")
 _BY_ORDER = attrgetter("order")
 
@@ -77,9 +77,9 @@ def group_facet(group: int) -> str:
     return f"group {group}"
 
 
-def natural_order(name: str, instance: int) -> str:
-    """Return a sort key that puts cpe-2 before cpe-10, and sorts equal names by instance."""
-    return f"{_DIGITS.sub(_sortable_number, name.lower())} {instance:010}"
+def natural_order(name: str, tenant: int) -> str:
+    """Return a sort key that puts cpe-2 before cpe-10, and sorts equal names by tenant."""
+    return f"{_DIGITS.sub(_sortable_number, name.lower())} {tenant:010}"
 
 
 def _sortable_number(digits: re.Match[str]) -> str:
@@ -103,7 +103,7 @@ class Entry:
 class PoolUsage(NamedTuple):
     """The number of peers that fit into a pool, and how many more can be added."""
 
-    instance: int
+    tenant: int
     capacity: int
     # For hosts it is too low if one peer's prefix lies inside another's. For devices it is too high
     # if the pool contains a prefix of a host or of another group.
@@ -136,10 +136,10 @@ class Fleet:
         self._clock = 0.0  # the replicated clock, and when it reached that value here
         self._clock_at = now()
         self._overlay: tuple[bytes, ...] = ()
-        self._dirty: dict[int, dict[int, None]] = {}  # by instance: the peers to index again
+        self._dirty: dict[int, dict[int, None]] = {}  # by tenant: the peers to index again
         self._entries: dict[int, Entry] = {}  # by peer number
         self._lists: dict[_ListKey, list[Entry]] = {}  # None of them is empty.
-        self._pools: dict[int, Pool] = {}  # by instance
+        self._pools: dict[int, Pool] = {}  # by tenant
         self._pool_used = Counter[_PoolKey]()
 
     # Following.
@@ -157,51 +157,51 @@ class Fleet:
         while batch := list(islice(numbers, PEERS_PER_TURN)):
             for entry in filter(None, map(self._entries.get, batch)):
                 if (ONLINE in entry.facets) != self._is_heard(entry.peer):
-                    self._mark_peers(entry.peer.instance, [entry.peer.number])
+                    self._mark_peers(entry.peer.tenant, [entry.peer.number])
             await asyncio.sleep(0)
         await self.settle()
 
-    async def settle(self, instance: int | None = None) -> None:
-        """Index the changes so far, of one instance or of all. Later ones cannot prolong this."""
+    async def settle(self, tenant: int | None = None) -> None:
+        """Index the changes so far, of one tenant or of all. Later ones cannot prolong this."""
         self._read_news()
         entries = None
         while entries is not self._entries:  # The index may start again meanwhile.
             entries = self._entries
-            await self._update_all_marked(instance)
-            await self._update_all_marked(instance)  # An update may mark further peers.
+            await self._update_all_marked(tenant)
+            await self._update_all_marked(tenant)  # An update may mark further peers.
 
-    async def _update_all_marked(self, instance: int | None) -> None:
-        for owner in list(self._dirty) if instance is None else [instance]:
+    async def _update_all_marked(self, tenant: int | None) -> None:
+        for owner in list(self._dirty) if tenant is None else [tenant]:
             numbers = iter(list(self._dirty.get(owner, ())))
             while batch := list(islice(numbers, PEERS_PER_TURN)):
                 # A tenant's own request is measured as a whole.
-                with self._measure(owner) if instance is None else nullcontext():
+                with self._measure(owner) if tenant is None else nullcontext():
                     self._update_marked(owner, batch)
                 await asyncio.sleep(0)
                 self._read_news()
 
-    def step(self, instance: int | None = None) -> None:
-        """Index a few changed peers, of one instance or of any."""
+    def step(self, tenant: int | None = None) -> None:
+        """Index a few changed peers, of one tenant or of any."""
         self._read_news()
         left = PEERS_PER_TURN
-        for owner in list(self._dirty) if instance is None else [instance]:
+        for owner in list(self._dirty) if tenant is None else [tenant]:
             while batch := list(islice(self._dirty.get(owner, ()), left)):
                 self._update_marked(owner, batch)
                 left -= len(batch)
 
-    def _update_marked(self, instance: int, numbers: list[int]) -> None:
+    def _update_marked(self, tenant: int, numbers: list[int]) -> None:
         """Index these peers, except those that another request has indexed meanwhile."""
-        marked = self._dirty.get(instance, {})
+        marked = self._dirty.get(tenant, {})
         for number in numbers:
             if number in marked:
                 del marked[number]
                 self._update(number)
         if not marked:
-            self._dirty.pop(instance, None)
+            self._dirty.pop(tenant, None)
 
-    def _mark_peers(self, instance: int, numbers: Iterable[int]) -> None:
+    def _mark_peers(self, tenant: int, numbers: Iterable[int]) -> None:
         if marked := dict.fromkeys(numbers):
-            self._dirty.setdefault(instance, {}).update(marked)
+            self._dirty.setdefault(tenant, {}).update(marked)
 
     def _read_news(self) -> None:
         self._read_presence()
@@ -238,28 +238,28 @@ class Fleet:
         self._pools.clear()
         self._pool_used.clear()
         self._dirty = {}
-        for instance, names in state.names.items():
-            self._mark_peers(instance, names.values())
+        for tenant, names in state.names.items():
+            self._mark_peers(tenant, names.values())
 
     def _mark(self, state: State, rows: Collection[Row]) -> None:
         for row in filter_rows(rows, (Peer, Registration)):
             entry = self._entries.get(row.key)
-            # A peer that has moved changes the lists of two instances.
+            # A peer that has moved changes the lists of two tenants.
             for peer in filter(None, (entry.peer if entry else None, state.peers.get(row.key))):
-                self._mark_peers(peer.instance, [peer.number])
+                self._mark_peers(peer.tenant, [peer.number])
         for row in filter_rows(rows, (Mapping,)):
-            instance, prefix = row.key
-            owner = state.peers.get(state.enrolled_prefixes(instance).get(prefix, 0))
+            tenant, prefix = row.key
+            owner = state.peers.get(state.enrolled_prefixes(tenant).get(prefix, 0))
             if owner is not None and owner.spec.as_group is not None:  # Its holder may be new.
-                self._mark_peers(instance, [owner.number])
-        for row in filter_rows(rows, (Instance,)):
+                self._mark_peers(tenant, [owner.number])
+        for row in filter_rows(rows, (Tenant,)):
             self._pools.pop(row.key, None)  # Its pool or its suspension may have changed.
             self._mark_peers(row.key, state.names.get(row.key, {}).values())
 
     def _update(self, number: int) -> None:
         peer = self._machine.state.peers.get(number)
         entry = self._entries.get(number)
-        order = "" if peer is None else natural_order(peer.name, peer.instance)
+        order = "" if peer is None else natural_order(peer.name, peer.tenant)
         self._mark_related(entry.peer if entry else None, peer)
         if entry is not None and entry.order != order:
             self._file(entry, (), entry.pool, 0)
@@ -275,9 +275,9 @@ class Fleet:
         """Mark the groups that a host joins or leaves, and the devices in pools that change."""
         for peer in (old, new):
             if peer is not None and peer.spec.is_host and peer.spec.group:
-                self._mark_peers(peer.instance, [peer.spec.group])
+                self._mark_peers(peer.tenant, [peer.spec.group])
         if old is not None and new is not None and old.spec.pools != new.spec.pools:
-            self._mark_peers(new.instance, self._machine.state.groups.devices(new.number))
+            self._mark_peers(new.tenant, self._machine.state.groups.devices(new.number))
 
     def _facets(self, peer: Peer) -> Iterator[str]:
         state = self._machine.state
@@ -299,20 +299,20 @@ class Fleet:
     def _count_used(self, peer: Peer) -> tuple[_PoolKey, int]:
         """Return the pool from which a peer takes addresses, and their number."""
         group = self._machine.state.group_of(peer) if peer.spec.is_device else None
-        pool = self._pool(peer.instance) if group is None else Pool.of(group.spec.pools)
+        pool = self._pool(peer.tenant) if group is None else Pool.of(group.spec.pools)
         used = 0 if peer.revoked else pool.count_used(peer.spec.prefixes)
-        return (peer.instance, group.number if group else 0), used
+        return (peer.tenant, group.number if group else 0), used
 
     def _file(self, entry: Entry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int) -> None:
         """Move an entry to the lists of these facets, and count its addresses."""
-        instance = entry.peer.instance
-        for key in product(set(entry.facets).difference(facets), (instance, None)):
+        tenant = entry.peer.tenant
+        for key in product(set(entry.facets).difference(facets), (tenant, None)):
             entries = self._lists[key]
             # While names change hands, two entries may have the same order.
             del entries[entries.index(entry, bisect_left(entries, entry.order, key=_BY_ORDER))]
             if not entries:
                 del self._lists[key]
-        for key in product(set(facets).difference(entry.facets), (instance, None)):
+        for key in product(set(facets).difference(entry.facets), (tenant, None)):
             insort(self._lists.setdefault(key, []), entry, key=_BY_ORDER)
         self._pool_used[entry.pool] -= entry.pool_used
         if not self._pool_used[entry.pool]:  # The numbers of groups are never used again.
@@ -323,16 +323,16 @@ class Fleet:
         entry.pool = pool
         entry.pool_used = pool_used
 
-    def _pool(self, instance: int) -> Pool:
-        if instance not in self._pools:
-            self._pools[instance] = pool_of(self._machine.state, instance)
-        return self._pools[instance]
+    def _pool(self, tenant: int) -> Pool:
+        if tenant not in self._pools:
+            self._pools[tenant] = pool_of(self._machine.state, tenant)
+        return self._pools[tenant]
 
     def _is_heard(self, peer: Peer) -> bool:
         age_s = self.last_seen_s(peer)
         return not peer.revoked and age_s is not None and age_s < OFFLINE_AFTER_S
 
-    # Queries. An instance of None stands for all instances.
+    # Queries. A tenant of None stands for all tenants.
 
     def last_seen_s(self, peer: Peer) -> float | None:
         """Return the time since a peer last reached this server or renewed at any; None: never."""
@@ -348,63 +348,63 @@ class Fleet:
     def is_online(self, peer: Peer) -> bool:
         """Return whether a peer is online, in agreement with the lists."""
         entry = self._entries.get(peer.number)
-        if entry is None or peer.number in self._dirty.get(peer.instance, ()):
+        if entry is None or peer.number in self._dirty.get(peer.tenant, ()):
             return self._is_heard(peer)
         return ONLINE in entry.facets
 
-    def count(self, facet: str, instance: int | None = None) -> int:
+    def count(self, facet: str, tenant: int | None = None) -> int:
         """Return the number of peers with a facet."""
-        return len(self._lists.get((facet, instance), ()))
+        return len(self._lists.get((facet, tenant), ()))
 
-    def instances_with(self, facet: str) -> list[int]:
-        """Return the instances that have a peer with a facet."""
+    def tenants_with(self, facet: str) -> list[int]:
+        """Return the tenants that have a peer with a facet."""
         return sorted(number for number in self._machine.state.names if self.count(facet, number))
 
-    def first(self, facet: str, instance: int | None, limit: int) -> list[Peer]:
+    def first(self, facet: str, tenant: int | None, limit: int) -> list[Peer]:
         """Return the first few peers with a facet, as they were when they were last indexed."""
-        return [entry.peer for entry in self._lists.get((facet, instance), [])[:limit]]
+        return [entry.peer for entry in self._lists.get((facet, tenant), [])[:limit]]
 
-    async def select(self, facets: Collection[str], instance: int | None) -> list[Entry]:
+    async def select(self, facets: Collection[str], tenant: int | None) -> list[Entry]:
         """Return the entries with all these facets, in order.
 
         The list may be the index's own, which changes at the next ``await``.
         """
-        rarest = min(facets, key=lambda facet: self.count(facet, instance), default=ALL)
-        entries = self._lists.get((rarest, instance), [])
+        rarest = min(facets, key=lambda facet: self.count(facet, tenant), default=ALL)
+        entries = self._lists.get((rarest, tenant), [])
         for facet in set(facets) - {rarest}:
             entries = await narrow(entries, partial(_with_facet, facet))
         return entries
 
     def select_among(
-        self, numbers: Iterable[int], facets: Collection[str], instance: int | None
+        self, numbers: Iterable[int], facets: Collection[str], tenant: int | None
     ) -> list[Entry]:
         """Like ``select``, but only among a few peers, which need not exist."""
         entries = (
             entry
             for entry in filter(None, map(self._entries.get, set(numbers)))
-            if instance in (None, entry.peer.instance) and set(facets).issubset(entry.facets)
+            if tenant in (None, entry.peer.tenant) and set(facets).issubset(entry.facets)
         )
         return sorted(entries, key=_BY_ORDER)
 
-    def pool_usage(self, instance: int) -> PoolUsage:
-        """Return how full an instance's pool is."""
-        capacity = self._pool(instance).capacity
-        return PoolUsage(instance, capacity, max(0, capacity - self._pool_used[instance, 0]))
+    def pool_usage(self, tenant: int) -> PoolUsage:
+        """Return how full a tenant's pool is."""
+        capacity = self._pool(tenant).capacity
+        return PoolUsage(tenant, capacity, max(0, capacity - self._pool_used[tenant, 0]))
 
     def device_pool_usage(self, group: Peer) -> PoolUsage:
         """Return how full a group's pools are. Without a gateway key the capacity is 0."""
         pools = group.spec.pools
         pool = Pool.of(pools)
         own = tuple(prefix for prefix in group.spec.prefixes if prefix not in pools)
-        used = pool.count_used(own) + self._pool_used[group.instance, group.number]
-        return PoolUsage(group.instance, pool.capacity, max(0, pool.capacity - used))
+        used = pool.count_used(own) + self._pool_used[group.tenant, group.number]
+        return PoolUsage(group.tenant, pool.capacity, max(0, pool.capacity - used))
 
-    def low_pools(self, instance: int | None = None) -> list[PoolUsage]:
+    def low_pools(self, tenant: int | None = None) -> list[PoolUsage]:
         """Return the pools of hosts that are empty or nearly so, the emptiest first."""
         in_use = [number for number, group in self._pool_used if not group]
-        instances = in_use if instance is None else [instance]
-        low = (usage for usage in map(self.pool_usage, instances) if usage.is_low)
-        return sorted(low, key=attrgetter("free", "instance"))
+        tenants = in_use if tenant is None else [tenant]
+        low = (usage for usage in map(self.pool_usage, tenants) if usage.is_low)
+        return sorted(low, key=attrgetter("free", "tenant"))
 
 
 def entries_after(entries: list[Entry], order: str) -> Iterator[Entry]:

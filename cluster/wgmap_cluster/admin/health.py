@@ -142,7 +142,7 @@ def certificate_problems(cluster: ClusterFacts, within_s: float = 0.0) -> Iterat
 
 def unheld_problem(state: State, group: Peer) -> Problem:
     """Describe a group whose prefixes no member holds."""
-    label = f" of instance {state.instance_label(group.instance)}" if group.instance else ""
+    label = f" of tenant {state.tenant_label(group.tenant)}" if group.tenant else ""
     members = " or ".join(_active_members(state, group))
     if not members:
         losers = "its devices get" if state.groups.devices(group.number) else "it gets"

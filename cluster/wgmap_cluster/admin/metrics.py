@@ -20,7 +20,7 @@ from wgmap_cluster.config import ControlSection
 from wgmap_cluster.stream.messages import sum_counters
 
 PREFIX = "wgmap_server"
-MAX_INSTANCES = 256  # only the instances with the most peers get their own series
+MAX_TENANTS = 256  # only the tenants with the most peers get their own series
 
 # These descriptions are the help texts of the metrics, and the source of their reference page.
 REPLICA = (
@@ -104,7 +104,7 @@ RESPONDER = (
         is_gauge=True,
     ),
     MetricSpec("index", "Last index of the log that the tables hold in full.", is_gauge=True),
-    MetricSpec("instances_notifying", "Instances with notifications not yet sent.", is_gauge=True),
+    MetricSpec("tenants_notifying", "Tenants with notifications not yet sent.", is_gauge=True),
     MetricSpec("notifications_pending", "Notifications not yet acknowledged.", is_gauge=True),
     MetricSpec(
         "reachable_agents", "Agents that sent something in about the last minute.", is_gauge=True
@@ -266,13 +266,13 @@ def families(
         yield gauge(f"{PREFIX}_{name}", text, value)
     tests = test_alert.scrape()
     yield gauge(f"{PREFIX}_test_alert", "1 after `wgmap test-alert`, else absent.", tests, "test")
-    instances = [number for number, peers in state.peer_counts.most_common(MAX_INSTANCES) if peers]
-    for name, text, sizes in (  # Prometheus reserves the label "instance" for the server.
+    tenants = [number for number, peers in state.peer_counts.most_common(MAX_TENANTS) if peers]
+    for name, text, sizes in (  # Prometheus reserves the label "tenant" for the server.
         ("peers", "Enrolled peers that are not revoked, by Instance-ID.", state.peer_counts),
         ("mappings", "Mappings, by Instance-ID.", state.mapping_counts),
     ):
-        by_instance = {str(number): sizes[number] for number in instances}
-        yield gauge(f"{PREFIX}_instance_{name}", text, by_instance, "instance_id")
+        by_tenant = {str(number): sizes[number] for number in tenants}
+        yield gauge(f"{PREFIX}_tenant_{name}", text, by_tenant, "instance_id")
     yield from _fleet_families(fleet)
     yield gauge(
         f"{PREFIX}_control_tunnels",
@@ -303,9 +303,9 @@ def families(
 
 
 def _unheld_groups(fleet: Fleet) -> dict[str, float]:
-    """Count by instance, so that the alert for a tenant's group does not mask any other."""
-    instances = fleet.instances_with(UNHELD)
-    return {str(instance): fleet.count(UNHELD, instance) for instance in sorted({0, *instances})}
+    """Count by tenant, so that the alert for a tenant's group does not mask any other."""
+    tenants = fleet.tenants_with(UNHELD)
+    return {str(tenant): fleet.count(UNHELD, tenant) for tenant in sorted({0, *tenants})}
 
 
 def _fleet_families(fleet: Fleet) -> Iterator[Metric]:
@@ -321,11 +321,11 @@ def _fleet_families(fleet: Fleet) -> Iterator[Metric]:
         _unheld_groups(fleet),
         "instance_id",
     )
-    low = fleet.low_pools()[:MAX_INSTANCES]
+    low = fleet.low_pools()[:MAX_TENANTS]
     yield gauge(
         f"{PREFIX}_low_pool_free_addresses",
         "Free addresses of each pool that has a tenth or less left, by Instance-ID; else absent.",
-        {str(usage.instance): usage.free for usage in low},
+        {str(usage.tenant): usage.free for usage in low},
         "instance_id",
     )
 

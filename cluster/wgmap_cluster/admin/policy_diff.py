@@ -73,14 +73,14 @@ class Losses:
     def __init__(
         self,
         state: State,
-        instance: int,
+        tenant: int,
         old: bytes | None,
         new: bytes,
         run: Callable[[Compare], Awaitable[Compared]],
     ) -> None:
         """Take two encoded policies; ``old`` is None if there is none so far."""
         self._state = state
-        self._instance = instance
+        self._tenant = tenant
         self._old = old
         self._new = new
         self._run = run
@@ -117,12 +117,12 @@ class Losses:
 
     def _member(self, number: int) -> Peer | None:
         peer = self._state.peers.get(number)
-        return peer if peer and peer.is_active and peer.instance == self._instance else None
+        return peer if peer and peer.is_active and peer.tenant == self._tenant else None
 
     async def _pairs(self, log: OperatorsLog, server: str) -> AsyncIterator[tuple[int, int]]:
         after: tuple[int, int] | None = (0, 0)
         while after is not None:
-            request = msgspec.msgpack.encode(PairsQuery(0, self._instance, after))
+            request = msgspec.msgpack.encode(PairsQuery(0, self._tenant, after))
             answer = await log.ask(server, request, PAGE_TIMEOUT_S)
             try:
                 page = msgspec.msgpack.decode(answer or b"", type=PairsReply)

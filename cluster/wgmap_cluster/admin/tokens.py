@@ -17,11 +17,11 @@ _DUMMY_DIGEST = bytes(32)  # compared for unknown names, so that the timing reve
 
 
 def make(
-    name: str, role: Role, instance: int | None = None, expires_at: int | None = None
+    name: str, role: Role, tenant: int | None = None, expires_at: int | None = None
 ) -> tuple[str, Token]:
     """Return the text of a new token, which is shown once, and its row."""
     text = f"{name}.{secrets.token_urlsafe(32)}"
-    return text, Token(name, _digest(text), role, instance, expires_at)
+    return text, Token(name, _digest(text), role, tenant, expires_at)
 
 
 def bearer_token(headers: Mapping[str, str]) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from wgmap_cluster.cli.client import Client
-from wgmap_cluster.cli.command import Report, given, instance_filter, parse_duration, with_client
+from wgmap_cluster.cli.command import Report, given, parse_duration, tenant_filter, with_client
 from wgmap_cluster.cli.tables import format_table
 
 FIELDS = (
@@ -16,7 +16,7 @@ FIELDS = (
     "server",
     "operator",
     "address",
-    "instance",
+    "tenant",
     "action",
     "subject",
     "detail",
@@ -47,7 +47,7 @@ def parse_since(text: str) -> dict[str, int]:
     metavar="N|TIME",
     help="Begin after the entry with number N, or at a time: 12h, today, yesterday or 2026-12-24.",
 )
-@instance_filter
+@tenant_filter
 @with_client
 def audit(client: Client, since: dict[str, int] | None, **query: Any) -> Report:
     """Show the changes that operators have made."""

@@ -48,13 +48,13 @@ CA_OPTION = global_option(
     metavar="FILE",
     help=f"Issuer of the servers' certificates. Default: ${CA_VARIABLE} or the system's CAs.",
 )
-instance_option = click.option(
-    "--instance",
-    metavar="INSTANCE",
-    help="Name or number of the instance. Default: that of the token or the peer, or else 0.",
+tenant_option = click.option(
+    "--tenant",
+    metavar="TENANT",
+    help="Name or number of the tenant. Default: that of the token or the peer, or else 0.",
 )
-instance_filter = click.option(
-    "--instance", metavar="INSTANCE", help="Only this instance, by name or number. Default: all."
+tenant_filter = click.option(
+    "--tenant", metavar="TENANT", help="Only this tenant, by name or number. Default: all."
 )
 yes_option = click.option("--yes", is_flag=True, help="Do not ask first on a terminal.")
 

@@ -20,8 +20,8 @@ from wgmap_cluster.cli.command import (
     combine,
     confirm,
     given,
-    instance_option,
     print_warnings,
+    tenant_option,
     with_client,
     yes_option,
 )
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 LIST_COLUMNS = {
     "name": "name",
-    "instance": "instance",
+    "tenant": "tenant",
     "state": "state",
     "group": "group",
     "exit": "exit",
@@ -91,7 +91,7 @@ def device() -> None:
     metavar="TAG",
     help="Tag of the device: WORD or KEY=VALUE. Repeatable, up to 32 times.",
 )
-@instance_option
+@tenant_option
 @with_client
 def add_device(client: Client, key: str | None, qr: Path | None, **options: Any) -> None:
     """Enrol a device, and print its file for wg-quick and the WireGuard apps.
@@ -99,7 +99,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
     On a terminal, the QR code follows on standard error. Both hold the private key, which is shown
     only this once.
     """
-    rekey = _rekey_command(options["name"], options["instance"])
+    rekey = _rekey_command(options["name"], options["tenant"])
 
     def enrol(public_key: str) -> "DeviceView":
         try:
@@ -118,7 +118,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
 @device.command("rekey")
 @name_argument
 @file_options
-@instance_option
+@tenant_option
 @yes_option
 @with_client
 def rekey_device(
@@ -133,11 +133,11 @@ def rekey_device(
         # The file is fetched first, so that no request can fail after the key has changed.
         view = _fetch_device(client, name, query)
         confirm(client, f"Cut off whoever has the present key of {name}?", yes=yes)
-        path = peer_path(name, view["instance"])
+        path = peer_path(name, view["tenant"])
         result: SetView = client.change("PATCH", path, {"device_key": public_key})
         return {**view, "device_key": result["peer"]["device_key"]}
 
-    _issue_file(client, replace_key, key, qr, _rekey_command(name, query["instance"]))
+    _issue_file(client, replace_key, key, qr, _rekey_command(name, query["tenant"]))
 
 
 @device.command("list")
@@ -151,7 +151,7 @@ def list_devices(client: Client, limit: int | None, **filters: Any) -> Report:
 @device.command("show")
 @name_argument
 @endpoint_option
-@instance_option
+@tenant_option
 @with_client
 def show_device(client: Client, name: str, **query: Any) -> Report:
     """Print the file of a device again, without its private key."""
@@ -172,8 +172,8 @@ def _with_own_file(view: "DeviceView") -> "DeviceView":
     return {**view, "config": device_file(view)}
 
 
-def _rekey_command(name: str, instance: str | None) -> str:
-    return f"wgmap device rekey {name}" + ("" if instance is None else f" --instance {instance}")
+def _rekey_command(name: str, tenant: str | None) -> str:
+    return f"wgmap device rekey {name}" + ("" if tenant is None else f" --tenant {tenant}")
 
 
 def _issue_file(

@@ -14,21 +14,21 @@ from wgmap_cluster.cli.command import (
     confirm,
     confirmed_report,
     given,
-    instance_filter,
-    instance_option,
     require_change,
+    tenant_filter,
+    tenant_option,
     with_client,
     yes_option,
 )
 from wgmap_cluster.cli.peers import peer_path, revision_option
-from wgmap_cluster.cli.tables import Row, format_fields, format_table, instance_label
+from wgmap_cluster.cli.tables import Row, format_fields, format_table, tenant_label
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.groups import ChangedGroupView, GroupView
 
 LIST_COLUMNS = {
     "name": "name",
-    "instance": "instance",
+    "tenant": "tenant",
     "state": "state",
     "address": "address",
     "holder": "holder",
@@ -39,7 +39,7 @@ LIST_COLUMNS = {
 }
 DETAIL_FIELDS = {
     "name": "name",
-    "instance": "instance",
+    "tenant": "tenant",
     "state": "state",
     "prefixes": "prefixes",
     "address": "address",
@@ -101,7 +101,7 @@ def group() -> None:
 @group.command("add")
 @name_argument
 @settings
-@instance_option
+@tenant_option
 @with_client
 def add_group(client: Client, **options: Any) -> Report:
     """Add a group.
@@ -119,11 +119,11 @@ def add_group(client: Client, **options: Any) -> Report:
 @click.option("--no-address", is_flag=True, help="Remove the floating address.")
 @click.option("--no-gateway-key", is_flag=True, help="Remove the gateway key.")
 @click.option("--no-tags", is_flag=True, help="Remove all tags.")
-@instance_option
+@tenant_option
 @revision_option
 @with_client
 def set_group(
-    client: Client, current_name: str, instance: str | None, revision: int | None, **options: Any
+    client: Client, current_name: str, tenant: str | None, revision: int | None, **options: Any
 ) -> Report:
     """Change the settings of a group.
 
@@ -142,13 +142,13 @@ def set_group(
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
     view: ChangedGroupView = client.change(
-        "PATCH", _path(current_name, instance), changes, revision
+        "PATCH", _path(current_name, tenant), changes, revision
     )
     return Report(view, _format_group(view), warnings=view["warnings"])
 
 
 @group.command("list")
-@instance_filter
+@tenant_filter
 @with_client
 def list_groups(client: Client, **filters: Any) -> Report:
     """List the groups, and the members that hold them."""
@@ -158,44 +158,44 @@ def list_groups(client: Client, **filters: Any) -> Report:
 
 @group.command("show")
 @name_argument
-@instance_option
+@tenant_option
 @with_client
-def show_group(client: Client, name: str, instance: str | None) -> Report:
+def show_group(client: Client, name: str, tenant: str | None) -> Report:
     """Show a group with its members, and the room for devices."""
-    view = fetch_group(client, name, instance)
+    view = fetch_group(client, name, tenant)
     return Report(view, _format_group(view))
 
 
 @group.command("delete")
 @name_argument
-@instance_option
+@tenant_option
 @revision_option
 @yes_option
 @with_client
 def delete_group(
-    client: Client, name: str, instance: str | None, revision: int | None, yes: bool
+    client: Client, name: str, tenant: str | None, revision: int | None, yes: bool
 ) -> Report:
     """Delete a group that has neither members nor devices, and free its prefixes."""
-    view = fetch_group(client, name, instance)
+    view = fetch_group(client, name, tenant)
     confirm(client, f"Delete the group {name}?", yes=yes)
-    result = client.change("DELETE", peer_path(name, view["instance"]), {}, revision)
+    result = client.change("DELETE", peer_path(name, view["tenant"]), {}, revision)
     return confirmed_report(result, "deleted")
 
 
-def fetch_group(client: Client, name: str, instance: int | str | None) -> "GroupView":
+def fetch_group(client: Client, name: str, tenant: int | str | None) -> "GroupView":
     """Return a group. Raises NotFoundError if no group has that name."""
-    view: GroupView = client.get(_path(name, instance))
+    view: GroupView = client.get(_path(name, tenant))
     return view
 
 
-def _path(name: str, instance: int | str | None) -> str:
-    return with_query(f"/v1/groups/{path_segment(name)}", given({"instance": instance}))
+def _path(name: str, tenant: int | str | None) -> str:
+    return with_query(f"/v1/groups/{path_segment(name)}", given({"tenant": tenant}))
 
 
 def _row(view: "GroupView") -> Row:
     return {
         **view,
-        "instance": instance_label(view),
+        "tenant": tenant_label(view),
         "member_count": len(view["members"]),
         "free": f"{view['pool_free']} of {view['pool_size']}",
     }

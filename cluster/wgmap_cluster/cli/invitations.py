@@ -9,9 +9,9 @@ from wgmap_cluster.cli.client import Client, path_segment
 from wgmap_cluster.cli.command import (
     Report,
     given,
-    instance_filter,
-    instance_option,
     parse_duration,
+    tenant_filter,
+    tenant_option,
     with_client,
 )
 from wgmap_cluster.cli.peers import shared_settings
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 COLUMNS = {
     "id": "id",
     "name": "name",
-    "instance": "instance",
+    "tenant": "tenant",
     "joined": "joined",
     "last joined": "last",
     "state": "state",
@@ -56,7 +56,7 @@ valid_option = click.option(
 @click.option(
     "--replace", is_flag=True, help="Let the host take over the name and addresses of peer NAME."
 )
-@instance_option
+@tenant_option
 @with_client
 def invite(client: Client, **options: Any) -> Report:
     """Print an invitation with which a host can join.
@@ -77,7 +77,7 @@ def invitation() -> None:
 
 
 @invitation.command("list")
-@instance_filter
+@tenant_filter
 @with_client
 def list_invitations(client: Client, **filters: Any) -> Report:
     """List the invitations and how many hosts have joined."""

@@ -8,20 +8,20 @@ import click
 from wgmap.addresses import parse_network
 from wgmap.errors import ConfigError, ConflictError, ExitCode, NotFoundError
 from wgmap_cluster.cli.client import Client, path_segment
-from wgmap_cluster.cli.command import Report, given, instance_filter, instance_option, with_client
+from wgmap_cluster.cli.command import Report, given, tenant_filter, tenant_option, with_client
 from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.api.instances import InstanceView
     from wgmap_cluster.admin.api.mappings import MappingView, ResolveView
     from wgmap_cluster.admin.api.peers import PeerDetailView
+    from wgmap_cluster.admin.api.tenants import TenantView
 
 MAX_PAGE_ROWS = 1000  # the API's largest limit, apart from 0, which means all rows
 # A name has a letter, unlike an IPv4 address, and no colon or slash, unlike IPv6 and prefixes.
 _PEER_NAME = re.compile(r"[^/:]*[A-Za-z][^/:]*")
 LIST_COLUMNS = {
-    "instance": "instance",
+    "tenant": "tenant",
     "mapping": "prefix",
     "peer": "peer",
     "version": "version",
@@ -29,7 +29,7 @@ LIST_COLUMNS = {
     "endpoints": "endpoints",
 }
 DETAIL_FIELDS = {
-    "instance": "instance",
+    "tenant": "tenant",
     "mapping": "prefix",
     "peer": "peer",
     "key": "key",
@@ -43,20 +43,20 @@ eid_argument = click.argument("eid", help="An overlay address or prefix, or the 
 
 @click.command()
 @eid_argument
-@instance_option
+@tenant_option
 @with_client
-def resolve(client: Client, eid: str, instance: str | None) -> Report:
+def resolve(client: Client, eid: str, tenant: str | None) -> Report:
     """Show the mapping that covers an overlay address.
 
     The exit code is 1 if there is no mapping.
     """
-    view = resolve_eid(client, eid, instance)
+    view = resolve_eid(client, eid, tenant)
     hidden = "prefix", "peer", "owner"
     value = {field: item for field, item in view.items() if field not in hidden}
     notice = "" if view["authoritative"] else "no quorum confirms this: it may be out of date"
     if view["found"]:
         return Report(value, _format_mapping(view), notice=notice)
-    text = f"no mapping for {view['eid']} in instance {view['instance']}"
+    text = f"no mapping for {view['eid']} in tenant {view['tenant']}"
     return Report(value, text, ExitCode.FAILED, notice)
 
 
@@ -69,7 +69,7 @@ def mapping() -> None:
 @click.option(
     "--search", metavar="TEXT", help="Match a part of a peer's name, an address, a prefix or a key."
 )
-@instance_filter
+@tenant_filter
 @click.option("--limit", default=0, metavar="N", help="Maximum number of rows. Default: all.")
 @with_client
 def list_mappings(client: Client, limit: int, **filters: Any) -> Report:
@@ -84,51 +84,51 @@ def list_mappings(client: Client, limit: int, **filters: Any) -> Report:
 
 @mapping.command("show")
 @click.argument("prefix", help="An overlay prefix, or an address for its /32 or /128.")
-@instance_option
+@tenant_option
 @with_client
-def show_mapping(client: Client, prefix: str, instance: str | None) -> Report:
+def show_mapping(client: Client, prefix: str, tenant: str | None) -> Report:
     """Show the mapping of exactly this prefix."""
     try:
         network = parse_network(prefix)
     except ValueError as error:
         raise ConfigError(str(error)) from error
     address = path_segment(str(network.network_address))
-    instance = instance or str(client.get("/v1/whoami")["instance"] or 0)
-    view = client.get(f"/v1/mappings/{path_segment(instance)}/{address}/{network.prefixlen}")
+    tenant = tenant or str(client.get("/v1/whoami")["tenant"] or 0)
+    view = client.get(f"/v1/mappings/{path_segment(tenant)}/{address}/{network.prefixlen}")
     return Report(view, _format_mapping(view))
 
 
-def resolve_eid(client: Client, eid: str, instance: str | None) -> "ResolveView":
-    """Look up an address or prefix. A peer's name stands for its own address, in its instance."""
+def resolve_eid(client: Client, eid: str, tenant: str | None) -> "ResolveView":
+    """Look up an address or prefix. A peer's name stands for its own address, in its tenant."""
     if _PEER_NAME.fullmatch(eid):
-        peer = _fetch_named_peer(client, eid, instance)
+        peer = _fetch_named_peer(client, eid, tenant)
         eid = min(peer["prefixes"], key=lambda prefix: parse_network(prefix).num_addresses)
-        instance = str(peer["instance"])
-    view: ResolveView = client.get("/v1/resolve", given({"eid": eid, "instance": instance}))
+        tenant = str(peer["tenant"])
+    view: ResolveView = client.get("/v1/resolve", given({"eid": eid, "tenant": tenant}))
     return view
 
 
-def _fetch_named_peer(client: Client, name: str, instance: str | None) -> "PeerDetailView":
-    """Return the peer with a name, which may end in ".wgmap" or in the domain of its instance.
+def _fetch_named_peer(client: Client, name: str, tenant: str | None) -> "PeerDetailView":
+    """Return the peer with a name, which may end in ".wgmap" or in the domain of its tenant.
 
     Raises NotFoundError, ConfigError, or ConflictError if the name is ambiguous.
     """
     try:
-        return fetch_peer(client, name.removesuffix(".wgmap"), instance)
+        return fetch_peer(client, name.removesuffix(".wgmap"), tenant)
     except (NotFoundError, ConfigError):  # With its domain, a name may be too long for a peer.
-        owner = _instance_by_domain(client, name, instance) if "." in name else None
+        owner = _tenant_by_domain(client, name, tenant) if "." in name else None
         if owner is None:
             raise
-    return fetch_peer(client, name.removesuffix(f".{owner['domain']}"), owner["instance"])
+    return fetch_peer(client, name.removesuffix(f".{owner['domain']}"), owner["tenant"])
 
 
-def _instance_by_domain(client: Client, name: str, instance: str | None) -> "InstanceView | None":
-    """Return the instance with the longest domain that ends a name. Raises ConflictError."""
-    views: list[InstanceView] = client.get("/v1/instances")
-    by_domain: dict[str, list[InstanceView]] = {}
+def _tenant_by_domain(client: Client, name: str, tenant: str | None) -> "TenantView | None":
+    """Return the tenant with the longest domain that ends a name. Raises ConflictError."""
+    views: list[TenantView] = client.get("/v1/tenants")
+    by_domain: dict[str, list[TenantView]] = {}
     for view in views:
         domain = view["domain"]
-        is_selected = instance in (None, str(view["instance"]), view["name"])
+        is_selected = tenant in (None, str(view["tenant"]), view["name"])
         if is_selected and domain and name.endswith(f".{domain}"):
             by_domain.setdefault(domain, []).append(view)
     if not by_domain:
@@ -136,7 +136,7 @@ def _instance_by_domain(client: Client, name: str, instance: str | None) -> "Ins
     longest = max(by_domain, key=len)
     owner, *others = by_domain[longest]
     if others:
-        raise ConflictError(f"several instances have the domain {longest}; give --instance")
+        raise ConflictError(f"several tenants have the domain {longest}; give --tenant")
     return owner
 
 

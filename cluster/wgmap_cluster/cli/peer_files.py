@@ -20,7 +20,7 @@ _Word: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.:/+=\
 
 class _Agent(Section):
     name: _Word
-    instance: int
+    tenant: int
     prefixes: list[_Word]
     overlay: list[_Word]
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from wgmap.errors import ConfigError, WgmapError
-from wgmap_cluster.admin.api.fields import MAX_INSTANCE
+from wgmap_cluster.admin.api.fields import MAX_TENANT
 from wgmap_cluster.admin.api.peers import Enrolment
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, parse
 from wgmap_cluster.cli.client import Client
@@ -76,7 +76,7 @@ def _read_lines(path: Path) -> Iterator[bytes]:
 
 
 def _validate_lines(lines: Iterator[bytes], source: str) -> Iterator[PeerLine]:
-    line_numbers: dict[object, int] = {}  # by the peer's instance and name
+    line_numbers: dict[object, int] = {}  # by the peer's tenant and name
     for number, line in enumerate(lines, 1):
         text = line.strip()
         if not text or text.startswith(b"#"):
@@ -85,8 +85,8 @@ def _validate_lines(lines: Iterator[bytes], source: str) -> Iterator[PeerLine]:
             peer = _parse_peer(text, line_numbers)
         except ConfigError as error:
             raise ConfigError(f"{source}: line {number}: {error}") from error
-        line_numbers[peer.instance or 0, peer.name] = number
-        largest = peer.peer(MAX_INSTANCE, lambda _name: _LARGEST_GROUP)
+        line_numbers[peer.tenant or 0, peer.name] = number
+        largest = peer.peer(MAX_TENANT, lambda _name: _LARGEST_GROUP)
         command = Enrol((replace(largest, host_number=MAX_HOSTS),), _NO_ORIGIN)
         yield PeerLine(number, text, len(encode(command)), largest.weight)
 
@@ -95,7 +95,7 @@ def _parse_peer(text: bytes, line_numbers: dict[object, int]) -> Enrolment:
     if len(text) > MAX_LINE_BYTES:
         raise ConfigError(f"longer than {MAX_LINE_BYTES} bytes")
     peer = parse(text, Enrolment)
-    if earlier := line_numbers.get((peer.instance or 0, peer.name)):
+    if earlier := line_numbers.get((peer.tenant or 0, peer.name)):
         raise ConfigError(f"name: {peer.name} is in line {earlier} already")
     return peer
 

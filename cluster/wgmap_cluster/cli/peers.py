@@ -21,13 +21,13 @@ from wgmap_cluster.cli.command import (
     confirm,
     confirmed_report,
     given,
-    instance_filter,
-    instance_option,
     require_change,
+    tenant_filter,
+    tenant_option,
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.tables import Columns, format_fields, format_table, instance_label
+from wgmap_cluster.cli.tables import Columns, format_fields, format_table, tenant_label
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
@@ -36,7 +36,7 @@ PAGE_SIZE = 1000  # the API's maximum
 TERMINAL_ROWS = 100  # of a list, unless --limit is given
 LIST_COLUMNS = {
     "name": "name",
-    "instance": "instance",
+    "tenant": "tenant",
     "state": "state",
     "online": "online",
     "seen": "last_seen_s",
@@ -54,7 +54,7 @@ DETAIL_FIELDS = {
     "last seen": "last_seen_s",
     "connection": "connection",
     "version": "version",
-    "instance": "instance",
+    "tenant": "tenant",
     "control key": "control_key",
     "control address": "control_address",
     "device key": "device_key",
@@ -72,7 +72,7 @@ DETAIL_FIELDS = {
     "revocation": "revocation",
 }
 _COMMON_FIELDS = {
-    *("name", "kind", "state", "instance", "exit", "prefixes", "tags", "revision", "revocation")
+    *("name", "kind", "state", "tenant", "exit", "prefixes", "tags", "revision", "revocation")
 }
 FIELDS_OF_KIND = {
     "host": set(DETAIL_FIELDS.values()) - {"device_key"},
@@ -173,7 +173,7 @@ def peer() -> None:
     metavar="ADDRESS",
     help="Address of a plain LISP client, instead of --control-key.",
 )
-@instance_option
+@tenant_option
 @with_client
 def add_peer(client: Client, **options: Any) -> Report:
     """Enrol a peer and print its configuration."""
@@ -199,8 +199,8 @@ def add_peer(client: Client, **options: Any) -> Report:
 @click.option("--no-allowed-endpoints", is_flag=True, help="Clear the list of allowed endpoints.")
 @click.option("--no-tags", is_flag=True, help="Remove all tags.")
 @click.option("--no-group", is_flag=True, help="Take the host out of its group.")
-@click.option("--move-to", metavar="INSTANCE", help="Move the peer to another instance.")
-@instance_option
+@click.option("--move-to", metavar="TENANT", help="Move the peer to another tenant.")
+@tenant_option
 @revision_option
 @with_client
 def set_peer(
@@ -208,7 +208,7 @@ def set_peer(
     current_name: str,
     no_allowed_endpoints: bool,
     no_tags: bool,
-    instance: str | None,
+    tenant: str | None,
     revision: int | None,
     **options: Any,
 ) -> Report:
@@ -217,7 +217,7 @@ def set_peer(
     A repeatable option replaces the whole list. A new control key removes the peer's mappings until
     the peer registers again.
     """
-    path = peer_path(current_name, instance)
+    path = peer_path(current_name, tenant)
     no_routes = options.pop("no_routes")
     no_group = options.pop("no_group")
     changes = _request_body(client, options)
@@ -237,7 +237,7 @@ def set_peer(
 
 # `peer list` and `device list` take these:
 list_options = combine(
-    instance_filter,
+    tenant_filter,
     click.option(
         "--tag",
         multiple=True,
@@ -264,7 +264,7 @@ list_options = combine(
         " or else all.",
     ),
     click.option(
-        "--after", metavar="NAME[,N]", help="Begin after this name (of instance number N)."
+        "--after", metavar="NAME[,N]", help="Begin after this name (of tenant number N)."
     ),
 )
 
@@ -285,42 +285,42 @@ def list_peers(client: Client, limit: int | None, **filters: Any) -> Report:
 
 @peer.command("show")
 @click.argument("name", help="Name of the peer, or one of its overlay addresses.")
-@instance_option
+@tenant_option
 @with_client
-def show_peer(client: Client, name: str, instance: str | None) -> Report:
+def show_peer(client: Client, name: str, tenant: str | None) -> Report:
     """Show a peer and its mappings."""
     if literal_address(name):
-        resolved = client.get("/v1/resolve", given({"eid": name, "instance": instance}))
+        resolved = client.get("/v1/resolve", given({"eid": name, "tenant": tenant}))
         if resolved["owner"] is not None:
             name = resolved["owner"]
-            instance = resolved["instance"]
+            tenant = resolved["tenant"]
         elif ":" in name:  # Otherwise it may be a name.
-            raise NotFoundError(f"no peer has {name} in instance {resolved['instance']}")
-    view = fetch_peer(client, name, instance)
+            raise NotFoundError(f"no peer has {name} in tenant {resolved['tenant']}")
+    view = fetch_peer(client, name, tenant)
     return Report(view, _format_peer(view))
 
 
-target_options = combine(name_argument, instance_option, revision_option)
+target_options = combine(name_argument, tenant_option, revision_option)
 
 
 @peer.command("suspend")
 @target_options
 @with_client
-def suspend_peer(client: Client, name: str, instance: str | None, revision: int | None) -> Report:
+def suspend_peer(client: Client, name: str, tenant: str | None, revision: int | None) -> Report:
     """Cut a peer off until it is resumed.
 
     It keeps its name and addresses. The exit code is 3 if a server has not confirmed it in time.
     """
-    result = client.change("POST", peer_path(name, instance, "/suspend"), {}, revision)
+    result = client.change("POST", peer_path(name, tenant, "/suspend"), {}, revision)
     return confirmed_report(result, "suspended")
 
 
 @peer.command("resume")
 @target_options
 @with_client
-def resume_peer(client: Client, name: str, instance: str | None, revision: int | None) -> Report:
+def resume_peer(client: Client, name: str, tenant: str | None, revision: int | None) -> Report:
     """Let a suspended peer take part again."""
-    result = client.change("POST", peer_path(name, instance, "/resume"), {}, revision)
+    result = client.change("POST", peer_path(name, tenant, "/resume"), {}, revision)
     return confirmed_report(result, "resumed")
 
 
@@ -329,7 +329,7 @@ def resume_peer(client: Client, name: str, instance: str | None, revision: int |
 @yes_option
 @with_client
 def revoke_peer(
-    client: Client, name: str, instance: str | None, revision: int | None, yes: bool
+    client: Client, name: str, tenant: str | None, revision: int | None, yes: bool
 ) -> Report:
     """Cut a peer off, and bar its key permanently.
 
@@ -338,7 +338,7 @@ def revoke_peer(
     """
     confirm(client, f"Cut {name} off, and bar its key permanently?", yes=yes)
     client.progress.say(f"waiting until every server has revoked {name}")
-    result = client.change("POST", peer_path(name, instance, "/revoke"), {}, revision)
+    result = client.change("POST", peer_path(name, tenant, "/revoke"), {}, revision)
     return confirmed_report(result, "revoked")
 
 
@@ -347,7 +347,7 @@ def revoke_peer(
 @yes_option
 @with_client
 def delete_peer(
-    client: Client, name: str, instance: str | None, revision: int | None, yes: bool
+    client: Client, name: str, tenant: str | None, revision: int | None, yes: bool
 ) -> Report:
     """Cut a peer off, and free its name and addresses.
 
@@ -355,7 +355,7 @@ def delete_peer(
     the deletion in time.
     """
     confirm(client, f"Cut {name} off, and delete it?", yes=yes)
-    result = client.change("DELETE", peer_path(name, instance), {}, revision)
+    result = client.change("DELETE", peer_path(name, tenant), {}, revision)
     return confirmed_report(result, "deleted")
 
 
@@ -385,9 +385,9 @@ def list_report(
     return Report(peers, format_table(map(_row, peers), columns), notice=notice)
 
 
-def fetch_peer(client: Client, name: str, instance: int | str | None = None) -> "PeerDetailView":
+def fetch_peer(client: Client, name: str, tenant: int | str | None = None) -> "PeerDetailView":
     """Return a peer with its mappings. Raises NotFoundError if no peer has that name."""
-    view: PeerDetailView = client.get(peer_path(name, instance))
+    view: PeerDetailView = client.get(peer_path(name, tenant))
     return view
 
 
@@ -403,13 +403,13 @@ def _fetch_peers(client: Client, filters: dict[str, Any], page_size: int) -> "It
 
 
 def _cursor(view: "PeerView") -> str:
-    """Return a peer's position in a list. A bare name would skip those in later instances."""
-    return f"{view['name']},{view['instance']}"
+    """Return a peer's position in a list. A bare name would skip those in later tenants."""
+    return f"{view['name']},{view['tenant']}"
 
 
-def peer_path(name: str, instance: int | str | None, action: str = "") -> str:
+def peer_path(name: str, tenant: int | str | None, action: str = "") -> str:
     """Return the path of a peer in the API, or that of an action on it."""
-    return with_query(f"/v1/peers/{path_segment(name)}{action}", given({"instance": instance}))
+    return with_query(f"/v1/peers/{path_segment(name)}{action}", given({"tenant": tenant}))
 
 
 def _request_body(client: Client, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -436,7 +436,7 @@ def _read_secret(path: Path) -> str:
 
 
 def _row(view: "PeerView") -> dict[str, Any]:
-    return {**view, "instance": instance_label(view)}
+    return {**view, "tenant": tenant_label(view)}
 
 
 def _format_peer(view: "PeerDetailView") -> str:

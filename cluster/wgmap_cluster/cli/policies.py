@@ -16,7 +16,7 @@ from wgmap_cluster.cli.command import (
     confirm,
     confirmed_report,
     given,
-    instance_option,
+    tenant_option,
     with_client,
     yes_option,
 )
@@ -34,7 +34,7 @@ file_argument = click.argument("file", type=PATH, help="The policy in TOML; - is
 def policy() -> None:
     """Decide which peers may connect to which.
 
-    Without a policy every peer of an instance reaches every other. With one, only what a rule
+    Without a policy every peer of a tenant reaches every other. With one, only what a rule
     allows.
     """
 
@@ -51,55 +51,55 @@ def check_policy(file: Path) -> None:
 
 @policy.command("diff")
 @file_argument
-@instance_option
+@tenant_option
 @with_client
-def diff_policy(client: Client, file: Path, instance: str | None) -> Report:
+def diff_policy(client: Client, file: Path, tenant: str | None) -> Report:
     """Show the rules that a file would change, and the pairs in contact that it would cut."""
-    view = _diff(client, _read(file).document.text, instance)
+    view = _diff(client, _read(file).document.text, tenant)
     return Report(view, "\n".join(_format_diff(view)))
 
 
 @policy.command("apply")
 @file_argument
-@instance_option
+@tenant_option
 @yes_option
 @with_client
-def apply_policy(client: Client, file: Path, instance: str | None, yes: bool) -> Report:
+def apply_policy(client: Client, file: Path, tenant: str | None, yes: bool) -> Report:
     """Check a file, show its differences, and put it in force.
 
     Nothing is changed if another policy was applied since the comparison. The exit code is 3 if a
     server has not confirmed the change.
     """
     text = _read(file).document.text
-    view = _diff(client, text, instance)
+    view = _diff(client, text, tenant)
     if view["changed"]:
         client.progress.stop()
         click.echo("\n".join(_format_diff(view)), err=True)
         confirm(client, "Apply this policy?", yes=yes)
-    path = with_query(_PATH, {"instance": view["instance"]})
+    path = with_query(_PATH, {"tenant": view["tenant"]})
     result = client.change("PUT", path, {"text": text}, view["etag"])
     return confirmed_report(result | {"diff": view}, "in force")
 
 
 @policy.command("show")
-@instance_option
+@tenant_option
 @with_client
-def show_policy(client: Client, instance: str | None) -> Report:
+def show_policy(client: Client, tenant: str | None) -> Report:
     """Print the policy that is in force, as it was written."""
-    view: PolicyView = client.get(_PATH, given({"instance": instance}))
+    view: PolicyView = client.get(_PATH, given({"tenant": tenant}))
     if view["text"] is None:
-        raise NotFoundError("this instance has no policy, so every peer reaches every other")
+        raise NotFoundError("this tenant has no policy, so every peer reaches every other")
     return Report(view, view["text"].removesuffix("\n"))
 
 
 @policy.command("remove")
-@instance_option
+@tenant_option
 @yes_option
 @with_client
-def remove_policy(client: Client, instance: str | None, yes: bool) -> Report:
+def remove_policy(client: Client, tenant: str | None, yes: bool) -> Report:
     """Remove the policy, so that every peer reaches every other again."""
     confirm(client, "Remove the policy, and let every peer reach every other?", yes=yes)
-    path = with_query(_PATH, given({"instance": instance}))
+    path = with_query(_PATH, given({"tenant": tenant}))
     return confirmed_report(client.change("DELETE", path, {}), "removed")
 
 
@@ -110,17 +110,17 @@ def remove_policy(client: Client, instance: str | None, yes: bool) -> Report:
     help="Name or address, optionally with a port: db1:5432, db1:udp/53, db1:icmp, [fd66::1]:22.",
 )
 @click.option("--exit", "exit_node", metavar="NAME", help="The exit node, for a public address.")
-@instance_option
+@tenant_option
 @with_client
 def explain_connection(
-    client: Client, source: str, destination: str, exit_node: str | None, instance: str | None
+    client: Client, source: str, destination: str, exit_node: str | None, tenant: str | None
 ) -> Report:
     """Name the rule that allows a connection, or the nearest rules and what they lack.
 
     The exit code is 1 if the connection is denied.
     """
     name, service = _split_destination(destination)
-    query = {"source": source, "destination": name, "service": service, "instance": instance}
+    query = {"source": source, "destination": name, "service": service, "tenant": tenant}
     view: WhyView = client.get(f"{_PATH}/why", given({**query, "exit_node": exit_node}))
     verdict, *reasons = describe_decision(view)
     text = "\n  ".join([good(verdict) if view["allowed"] else bad(verdict), *reasons])
@@ -130,7 +130,7 @@ def explain_connection(
 def describe_decision(view: "WhyView") -> list[str]:
     """Return the verdict about a connection, and then a line for each of the nearest rules."""
     if not view["has_policy"]:
-        return ["allowed: this instance has no policy"]
+        return ["allowed: this tenant has no policy"]
     if view["allowed"]:
         return [f"allowed by {', '.join(view['rules'])}" if view["rules"] else "allowed: one peer"]
     service = view["service"] or "anything"
@@ -163,8 +163,8 @@ def _read(path: Path) -> "Checked":
         raise ConfigError(f"{path}: {error}") from error
 
 
-def _diff(client: Client, text: str, instance: str | None) -> "DiffView":
-    path = with_query(f"{_PATH}/diff", given({"instance": instance}))
+def _diff(client: Client, text: str, tenant: str | None) -> "DiffView":
+    path = with_query(f"{_PATH}/diff", given({"tenant": tenant}))
     view: DiffView = client.change("POST", path, {"text": text})
     return view
 

@@ -64,9 +64,9 @@ def _format_scalar(field: str, value: Any) -> str:
     return str(value)
 
 
-def instance_label(view: Row) -> str:
-    """Return the name of the instance of a peer or a token, or else its number."""
-    return view["instance_name"] or str(view["instance"])
+def tenant_label(view: Row) -> str:
+    """Return the name of the tenant of a peer or a token, or else its number."""
+    return view["tenant_name"] or str(view["tenant"])
 
 
 def format_duration(seconds: float) -> str:

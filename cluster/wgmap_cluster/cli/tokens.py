@@ -6,12 +6,12 @@ import click
 
 from wgmap_cluster.cli.client import Client, path_segment, with_query
 from wgmap_cluster.cli.command import Report, confirmed_report, given, parse_duration, with_client
-from wgmap_cluster.cli.tables import Row, format_table, instance_label
+from wgmap_cluster.cli.tables import Row, format_table, tenant_label
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.tokens import CreatedTokenView, TokenView
 
-COLUMNS = {"name": "name", "role": "role", "instance": "instance", "expires": "expires"}
+COLUMNS = {"name": "name", "role": "role", "tenant": "tenant", "expires": "expires"}
 
 
 @click.group()
@@ -28,9 +28,9 @@ def token() -> None:
     help="Permissions of the token. Each role includes those before it.",
 )
 @click.option(
-    "--instance",
-    metavar="INSTANCE",
-    help="Limit the token to this instance's peers, invitations, events and audit trail.",
+    "--tenant",
+    metavar="TENANT",
+    help="Limit the token to this tenant's peers, invitations, events and audit trail.",
 )
 @click.option(
     "--valid",
@@ -76,6 +76,6 @@ def revoke_token(client: Client, name: str, keep_invitations: bool) -> Report:
 def _row(view: "TokenView") -> Row:
     return {
         **view,
-        "instance": "all" if view["instance"] is None else instance_label(view),
+        "tenant": "all" if view["tenant"] is None else tenant_label(view),
         "expires": "expired" if view["expired"] else view["expires"] or "never",
     }

@@ -17,7 +17,7 @@ from wgmap.cli.output import bad, bold, faint, good, warn
 from wgmap.errors import ExitCode, NotFoundError, UnavailableError, WgmapError
 from wgmap.net import unix
 from wgmap_cluster.cli.client import Client
-from wgmap_cluster.cli.command import Report, instance_option, with_client
+from wgmap_cluster.cli.command import Report, tenant_option, with_client
 from wgmap_cluster.cli.events import format_event, receive_events
 from wgmap_cluster.cli.groups import fetch_group
 from wgmap_cluster.cli.mappings import eid_argument, resolve_eid
@@ -52,16 +52,16 @@ class Step(NamedTuple):
     metavar="NAME|SOCKET",
     help="The sender: the name of a peer, or the path of an agent's socket on this host.",
 )
-@instance_option
+@tenant_option
 @with_client
-def trace(client: Client, eid: str, source: str | None, instance: str | None) -> Report:
+def trace(client: Client, eid: str, source: str | None, tenant: str | None) -> Report:
     """Show why traffic to an address does or does not flow.
 
     The exit code is 1 if a packet would not arrive.
     """
-    resolved = resolve_eid(client, eid, instance)
+    resolved = resolve_eid(client, eid, tenant)
     eid = resolved["eid"]
-    number = resolved["instance"]
+    number = resolved["tenant"]
     peer = resolved["peer"]
     steps = [
         _enrolment_step(client, resolved),
@@ -79,19 +79,19 @@ def trace(client: Client, eid: str, source: str | None, instance: str | None) ->
             steps += _policy_steps(client, source, eid, number)
         # The servers' notifications are not among the things that a tenant may see.
         is_notified = peer is not None and sender["kind"] == "host"
-        if is_notified and client.get("/v1/whoami")["instance"] is None:
-            query = {"peer": source, "other": peer, "instance": number}
+        if is_notified and client.get("/v1/whoami")["tenant"] is None:
+            query = {"peer": source, "other": peer, "tenant": number}
             contacts = client.get("/v1/contacts", query)
             steps += _contact_steps(contacts, source, str(peer))
     recent = receive_events(client, follow=False)
-    events = [event for event in recent if (event["subject"], event["instance"]) == (peer, number)]
+    events = [event for event in recent if (event["subject"], event["tenant"]) == (peer, number)]
     events = events[-MAX_EVENTS:]
     arrives = all(step.ok is not False for step in steps)
     if agent_trace is not None and not agent_trace["found"]:
         arrives = False
     value = {
         "eid": eid,
-        "instance": number,
+        "tenant": number,
         "found": arrives,
         "steps": [step._asdict() for step in steps],
         "peer": peer,
@@ -103,19 +103,19 @@ def trace(client: Client, eid: str, source: str | None, instance: str | None) ->
     return Report(value, text, ExitCode.OK if arrives else ExitCode.FAILED)
 
 
-def _fetch_source(client: Client, name: str, instance: int) -> "PeerView":
+def _fetch_source(client: Client, name: str, tenant: int) -> "PeerView":
     try:
-        return fetch_peer(client, name, instance)
+        return fetch_peer(client, name, tenant)
     except NotFoundError:
         return fetch_peer(client, name)
 
 
-def _source_step(peer: "PeerView", instance: int) -> Step:
+def _source_step(peer: "PeerView", tenant: int) -> Step:
     name = peer["name"]
     if peer["state"] in {"revoked", "suspended"}:
         return Step("source", False, f"{name} is {peer['state']}")
-    if peer["instance"] != instance:
-        detail = f"{name} is in instance {peer['instance']}, which has addresses of its own"
+    if peer["tenant"] != tenant:
+        detail = f"{name} is in tenant {peer['tenant']}, which has addresses of its own"
         return Step("source", False, detail)
     if peer["kind"] != "host":
         return Step("source", None, _describe_last_seen(peer))
@@ -124,12 +124,12 @@ def _source_step(peer: "PeerView", instance: int) -> Step:
     return Step("source", True, _describe_last_seen(peer))
 
 
-def _policy_steps(client: Client, source: str, eid: str, instance: int) -> Iterator[Step]:
-    """Show the rules that let the source connect to any port, if the instance has a policy.
+def _policy_steps(client: Client, source: str, eid: str, tenant: int) -> Iterator[Step]:
+    """Show the rules that let the source connect to any port, if the tenant has a policy.
 
     A prefix is judged by its first address.
     """
-    query = {"source": source, "destination": ip_network(eid)[0], "instance": instance}
+    query = {"source": source, "destination": ip_network(eid)[0], "tenant": tenant}
     try:
         view: WhyView = client.get("/v1/policy/why", query)
     except NotFoundError:  # A free address of a pool has a mapping, but no peer for rules to judge.
@@ -142,11 +142,11 @@ def _policy_steps(client: Client, source: str, eid: str, instance: int) -> Itera
 
 def _enrolment_step(client: Client, resolved: "ResolveView") -> Step:
     eid = resolved["eid"]
-    query = {"search": eid, "limit": 1000, "instance": resolved["instance"]}
+    query = {"search": eid, "limit": 1000, "tenant": resolved["tenant"]}
     matches: list[PeerView] = client.get("/v1/peers", query)
     owner = next((peer for peer in matches if peer["name"] == resolved["owner"]), None)
     if owner is not None and owner["state"] == "suspended":
-        scope = "peer" if owner["suspended"] else "instance"
+        scope = "peer" if owner["suspended"] else "tenant"
         return Step("enrolled", False, f"{owner['name']} is suspended: wgmap {scope} resume")
     if owner is not None and not _is_free_in_pool(client, owner, eid):
         return Step("enrolled", True, _describe_last_seen(owner))
@@ -161,7 +161,7 @@ def _is_free_in_pool(client: Client, owner: "PeerView", eid: str) -> bool:
     """Return whether an address belongs to a group only because it lies in a pool for devices."""
     if owner["kind"] != "group":
         return False
-    group = fetch_group(client, owner["name"], owner["instance"])
+    group = fetch_group(client, owner["name"], owner["tenant"])
     wanted = ip_network(eid)
     covering = {prefix for prefix in group["prefixes"] if ip_network(prefix).overlaps(wanted)}
     return covering <= set(group["pools"])
@@ -182,7 +182,7 @@ def _describe_last_seen(peer: "PeerView") -> str:
 def _mapping_step(client: Client, view: "ResolveView") -> Step:
     if not view["found"]:
         name = view["peer"]
-        if name and fetch_peer(client, name, view["instance"])["kind"] == "group":
+        if name and fetch_peer(client, name, view["tenant"])["kind"] == "group":
             return Step("mapping", False, f"none: no member holds the group {name}")
         return Step("mapping", False, "none: its agent is not registered, or expired")
     endpoints = format_value("endpoints", view["endpoints"])

@@ -2,7 +2,7 @@
 
 This runs in the replica process. A revoked peer loses its control tunnel here. A suspended peer
 keeps its tunnel, through which it learns of its state, but loses the relay. So do all peers of a
-suspended instance.
+suspended tenant.
 
 Agents normally start the handshakes. The server does so in three cases, by *resetting* a peer,
 which means removing it and adding it again with its last endpoint:
@@ -41,7 +41,7 @@ from wgmap_cluster import state_dir
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity, LastHeard
 from wgmap_cluster.interfaces.setup import interface_index, run_with_interface
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Instance, Invitation, Peer, filter_rows
+from wgmap_cluster.state.rows import Invitation, Peer, Tenant, filter_rows
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.stream.messages import NO_PRESENCE
 from wgmap_cluster.stream.watch import follow
@@ -70,7 +70,7 @@ class ControlPlan:
     def __init__(self, relay: PublicKey | None = None) -> None:
         """``relay`` is this server's control key, or None if the server does not relay."""
         self._relay = relay
-        self.suspended: set[int] = set()  # instances
+        self.suspended: set[int] = set()  # tenants
         # The keys of each row, by peer number or invitation ID.
         self._keys_by_row: dict[int | str, tuple[PublicKey, ...]] = {}
         self._allowed_ips: dict[PublicKey, tuple[IPNetwork, ...]] = {}  # of all desired peers
@@ -91,8 +91,8 @@ class ControlPlan:
                 tunnels[PublicKey(key)] = (host_prefix(IPv6Address(address)),)
         elif row.control_key and not row.revoked:  # Plain LISP clients have no control key.
             addresses = [IPv6Address(row.control_address)]
-            if self._relay and not row.suspended and row.instance not in self.suspended:
-                addresses.append(relay_address(self._relay, addresses[0], row.instance))
+            if self._relay and not row.suspended and row.tenant not in self.suspended:
+                addresses.append(relay_address(self._relay, addresses[0], row.tenant))
             tunnels[PublicKey(row.control_key)] = tuple(map(host_prefix, addresses))
         former = {key: self._allowed_ips.get(key) for key in self._keys_by_row.get(row.key, ())}
         if isinstance(row, Peer) and tunnels == former:
@@ -115,17 +115,17 @@ class ControlPlan:
             self._dirty.discard(key)
             self._removed.add(key)
 
-    def set_suspended(self, instance: int, hosts: Iterable[Peer], *, is_suspended: bool) -> None:
-        """Take the relay from the hosts of an instance, or give it back."""
+    def set_suspended(self, tenant: int, hosts: Iterable[Peer], *, is_suspended: bool) -> None:
+        """Take the relay from the hosts of a tenant, or give it back."""
         if is_suspended:
-            self.suspended.add(instance)
+            self.suspended.add(tenant)
         else:
-            self.suspended.discard(instance)
+            self.suspended.discard(tenant)
         for host in hosts:
             self.put(host)
 
     def replace(self, rows: Iterable[Peer | Invitation], suspended: Iterable[int] = ()) -> None:
-        """Replace all rows by those of a snapshot, in which these instances are suspended."""
+        """Replace all rows by those of a snapshot, in which these tenants are suspended."""
         self.suspended = set(suspended)
         for row_key in list(self._keys_by_row):
             self.remove(row_key)
@@ -294,7 +294,7 @@ class ControlPeers:
         return None
 
     def _endpoint_owners(self, dump: Dump, unix_time: float) -> Iterator[tuple[Endpoint, int]]:
-        """Yield the endpoint and instance of each tunnel with a session. Raises WireGuardError."""
+        """Yield the endpoint and tenant of each tunnel with a session. Raises WireGuardError."""
         state = self._machine.state
         for owner, key in self._plan.all_keys():
             row = state.peers.get(owner) if isinstance(owner, int) else state.invitations.get(owner)
@@ -302,37 +302,37 @@ class ControlPeers:
             if row is None or peer is None or peer.endpoint is None:
                 continue
             if unix_time - (peer.last_handshake or 0) < SESSION_TIMEOUT_S:
-                yield peer.endpoint, row.instance
+                yield peer.endpoint, row.tenant
 
     async def read_tables(self) -> None:
         """Replace the plan's rows by those in the tables."""
         async with self._plan_lock:
             state = self._machine.state
             rows: list[Peer | Invitation] = [*state.peers.values(), *state.invitations.values()]
-            suspended = list(filter(state.is_suspended, state.instances))
+            suspended = list(filter(state.is_suspended, state.tenants))
             await asyncio.to_thread(self._plan.replace, rows, suspended)
 
     async def _follow_tables(self) -> None:
-        async for change in follow(self._machine, Peer, Invitation, Instance):
+        async for change in follow(self._machine, Peer, Invitation, Tenant):
             if change is None:
                 await self.read_tables()
             async with self._plan_lock:
                 for row in change.rows if change else ():
                     if isinstance(row, Peer | Invitation):
                         self._plan.put(row, clock.now())
-                    elif filter_rows([row], (Instance,)):
+                    elif filter_rows([row], (Tenant,)):
                         await self._follow_suspension(row.key)
                     else:  # a tombstone
                         self._plan.remove(row.key)
             self._tables_changed.set()
 
-    async def _follow_suspension(self, instance: int) -> None:
+    async def _follow_suspension(self, tenant: int) -> None:
         state = self._machine.state
-        is_suspended = state.is_suspended(instance)
-        if is_suspended != (instance in self._plan.suspended):
-            hosts = [state.peers[host] for host in state.instance_index.keys(instance, "host")]
+        is_suspended = state.is_suspended(tenant)
+        if is_suspended != (tenant in self._plan.suspended):
+            hosts = [state.peers[host] for host in state.tenant_index.keys(tenant, "host")]
             await asyncio.to_thread(
-                self._plan.set_suspended, instance, hosts, is_suspended=is_suspended
+                self._plan.set_suspended, tenant, hosts, is_suspended=is_suspended
             )
 
     async def _synchronize(self, wireguard: WireGuardInterface) -> None:

@@ -6,7 +6,7 @@ firewall, and any local user could speak as this server. docs/packet-filter.md h
 
 The relay forwards WireGuard packets from one control tunnel into another, inside the kernel and
 without making the host a router. WireGuard's allowed IPs choose the outgoing tunnel. They also
-authenticate the source address, which contains the sender's instance (see ``relay_prefix``). A
+authenticate the source address, which contains the sender's tenant (see ``relay_prefix``). A
 packet must be within the limits of its sender, of its tenant, and of the server, in that order, so
 that the excess of one uses up nothing of the next.
 """
@@ -48,7 +48,7 @@ _GATEWAY_BIT = 1 << 30  # in the mark of a throttled packet, whose lower bits te
 _SOURCE_BIT = 64  # offsets in the IPv6 header (RFC 8200, section 3)
 _DESTINATION_BIT = 192
 # Bytes 4 to 7 of the source address, each paired with the same byte of the destination.
-_INSTANCE_BYTES = [
+_TENANT_BYTES = [
     f"@nh,{_SOURCE_BIT + bit},8 . @nh,{_DESTINATION_BIT + bit},8" for bit in (32, 40, 48, 56)
 ]
 _MAP_SERVICE = f"udp dport {{ {DNS_PORT}, {LISP_PORT} }}"
@@ -69,14 +69,14 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
     reaches only the server's control address, although Linux would accept any of the others.
     """
     relay = relay_range(spec.key.public)
-    main = relay_prefix(spec.key.public)  # of instance 0
+    main = relay_prefix(spec.key.public)  # of tenant 0
     data_ports = ", ".join(map(str, control.relay_ports))
     # nft cannot compare two fields, but it can look them up in a set of all equal pairs.
     equal_bytes = ", ".join(f"{value} . {value}" for value in range(256))
-    same_instance = " ".join(f"{pair} @equal_bytes" for pair in _INSTANCE_BYTES)
+    same_tenant = " ".join(f"{pair} @equal_bytes" for pair in _TENANT_BYTES)
     tenant_rate = f"{(control.relay_total << 10) // TENANT_SHARE} kbytes/second"
     relay_rule = f"""
-        ip6 saddr {relay} {same_instance} \
+        ip6 saddr {relay} {same_tenant} \
             udp sport {{ {data_ports} }} udp dport {{ {data_ports} }} \
             add @senders {{ ip6 saddr limit rate {control.relay_rate} mbytes/second }} \
             goto relay_share
@@ -91,7 +91,7 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
     map throttled {{ type ipv6_addr : mark; timeout {THROTTLE_S}s; }}
     set throttled_hosts {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set throttled_tenants {{ type mark; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
-    set equal_bytes {{ typeof {_INSTANCE_BYTES[0]}; elements = {{ {equal_bytes} }} }}
+    set equal_bytes {{ typeof {_TENANT_BYTES[0]}; elements = {{ {equal_bytes} }} }}
     chain throttle {{
         add @throttled_hosts {{ ip6 saddr {_over(THROTTLED_HOST_RATE)} }} drop
         meta mark & {_GATEWAY_BIT} == 0 \
@@ -158,7 +158,7 @@ def _over(rate: int) -> str:
 async def throttle(tenants: Mapping[int, Iterable[bytes]], gateways: Container[bytes]) -> None:
     """Limit the packets of these tenants and no others, for THROTTLE_S. Raises FirewallError.
 
-    ``tenants`` has the control addresses of each instance, and ``gateways`` those of them that
+    ``tenants`` has the control addresses of each tenant, and ``gateways`` those of them that
     serve devices. Relayed packets are not affected.
     """
     elements = ", ".join(
@@ -215,7 +215,7 @@ class RelayCounters(NamedTuple):
 
     packets: int
     bytes: int
-    dropped: int  # packets that exceeded a limit, or were not data traffic within one instance
+    dropped: int  # packets that exceeded a limit, or were not data traffic within one tenant
 
 
 async def read_relay_counters() -> RelayCounters:

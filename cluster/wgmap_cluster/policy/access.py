@@ -23,7 +23,7 @@ from wgmap_cluster.state.peer_spec import MAX_TAGS, PeerSpec
 from wgmap_cluster.state.prefixes import covers, is_covered, is_host, overlaps
 
 DEFAULT_CACHE_SIZE = 256  # pairs of profiles; 10 MB with the largest verdicts
-NETWORK_GRANTS_CACHE_SIZE = 64  # verdicts, for all instances together
+NETWORK_GRANTS_CACHE_SIZE = 64  # verdicts, for all tenants together
 _NON_PUBLIC = tuple(map(prefix_to_bytes, NON_PUBLIC))
 
 

@@ -23,7 +23,7 @@ from wgmap_cluster.state.prefixes import covers, is_covered
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 
-MERGED_CACHE_SIZE = 256  # verdicts, for all instances together
+MERGED_CACHE_SIZE = 256  # verdicts, for all tenants together
 
 
 def represented_group(state: State, peer: Peer) -> Peer | None:

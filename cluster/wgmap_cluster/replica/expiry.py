@@ -104,9 +104,9 @@ class LeaderClock:
 
 
 def _next_batch(state: State, due: Iterable[Peer]) -> Iterator[Peer]:
-    """Yield as many peers as one tick may end. No instance's peers keep another's waiting."""
+    """Yield as many peers as one tick may end. No tenant's peers keep another's waiting."""
     mappings = 0
-    for peer in in_turns(due, attrgetter("instance"))[:MAX_EXPIRED]:
+    for peer in in_turns(due, attrgetter("tenant"))[:MAX_EXPIRED]:
         mappings += len(state.peer_mappings.get(peer.number, ()))
         if mappings > MAX_EXPIRED_MAPPINGS:
             return

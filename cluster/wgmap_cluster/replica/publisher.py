@@ -338,7 +338,7 @@ class Session:
         peer = state.peers.get(cloned.peer)  # It may be missing while the log is replayed.
         if peer is None:
             return
-        if (peer.instance, peer.name) in clones(state, CLONE_REPORT_INTERVAL_S, peer.instance):
+        if (peer.tenant, peer.name) in clones(state, CLONE_REPORT_INTERVAL_S, peer.tenant):
             return
         stored = [
             locator.address
@@ -347,7 +347,7 @@ class Session:
         ]
         hosts = (str(ip_address(address)) for address in (cloned.address, *stored) if address)
         detail = f"two hosts have its keys: {' and '.join(dict.fromkeys(hosts))}"
-        await proposer.propose(Note(CLONED, peer.name, detail, proposer.origin(), peer.instance))
+        await proposer.propose(Note(CLONED, peer.name, detail, proposer.origin(), peer.tenant))
 
     async def _on_barrier(self, number: int) -> None:
         """Run a read barrier for a responder, and send its result."""

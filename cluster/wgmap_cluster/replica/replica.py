@@ -243,7 +243,7 @@ class Replica:
                 continue
             origin = self._proposer.origin(author=Author.TENANT)
             deletions = [
-                DeletePeer(peer.name, peer.instance, origin, if_abandoned=True)
+                DeletePeer(peer.name, peer.tenant, origin, if_abandoned=True)
                 for peer in clock.abandoned
             ]
             await self._propose(await self._proposer.complete(self.machine.state, command))

@@ -35,5 +35,5 @@ Terms:
 - A *plain LISP client* is a third-party LISP router. It has no WireGuard keys and runs no agent.
 - A *subject* is the topic of a notification: a peer, the set of map servers, or the revocations.
 - Peers and agents are identified by their peer number.
-- A prefix is ``bytes``: the length, then the address. A ``Place`` is ``(instance, prefix)``.
+- A prefix is ``bytes``: the length, then the address. A ``Place`` is ``(tenant, prefix)``.
 """

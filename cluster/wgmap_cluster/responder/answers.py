@@ -127,7 +127,7 @@ class Answers:
         by_verdict[verdict.fingerprint] = result
         # In a large network, caching single hosts costs more than it saves.
         if len(pieces) != 1 or not is_host(pieces[0].prefix):
-            self._cache.put(peer, self._tables.instance_of(peer), entry, entry.size_bytes())
+            self._cache.put(peer, self._tables.tenant_of(peer), entry, entry.size_bytes())
         return result
 
     def _entry(self, peer: int) -> _CacheEntry:
@@ -174,7 +174,7 @@ class Answers:
         return self._space(mapping).split(mapping, own, max_pieces, max_steps)
 
     def _space(self, mapping: Mapping) -> AddressSpace:
-        return self._tables.space(mapping.instance, len(mapping.prefix) - 1)
+        return self._tables.space(mapping.tenant, len(mapping.prefix) - 1)
 
     def lookup_records(
         self, mapping: Mapping, eid: Place, verdict: Verdict = UNRESTRICTED
@@ -220,17 +220,17 @@ class Answers:
         return replace(mapping, prefix=prefix)
 
     def encode_under_policy(self, eid: Place, *, is_allowed: bool) -> bytes:
-        """Encode the negative record for an EID of an instance with a policy.
+        """Encode the negative record for an EID of a tenant with a policy.
 
         It covers one address, because a wider prefix would show where its neighbours are. A denied
         address and one that nobody has get the same record; ``is_allowed`` is for an offline peer.
         """
-        instance, host_prefix = eid
-        overlay = self._tables.overlay(instance)
+        tenant, host_prefix = eid
+        overlay = self._tables.overlay(tenant)
         if overlay and not is_covered(host_prefix, overlay):
             return self.encode_negative(eid)
         action = Action.SEND_MAP_REQUEST if is_allowed else Action.POLICY_DENIED
-        record = encode_mapping(Mapping(instance, host_prefix, 0, b"", (), UNKNOWN_TTL_MINUTES, 0))
+        record = encode_mapping(Mapping(tenant, host_prefix, 0, b"", (), UNKNOWN_TTL_MINUTES, 0))
         flags = bytes((action << ACTION_SHIFT | AUTHORITATIVE,))
         return record[:_A_BIT_OFFSET] + flags + record[_A_BIT_OFFSET + 1 :]
 
@@ -241,10 +241,10 @@ class Answers:
         prefix must not cross a *boundary*: an overlay, the control prefix, or a prefix of the peer
         for which the EID is enrolled.
         """
-        instance, host_prefix = eid
+        tenant, host_prefix = eid
         address = host_prefix[1:]
         tables = self._tables
-        overlay = tables.overlay(instance)
+        overlay = tables.overlay(tenant)
         overlay_lengths = [prefix[0] for prefix in overlay if covers(prefix, host_prefix)]
         boundaries = [] if overlay_lengths else [*overlay, tables.cluster.control_prefix]
         (_, enrolled_prefix), owner = tables.owner(eid)
@@ -255,25 +255,25 @@ class Answers:
             boundaries += [enrolled_prefix, *(mapping.prefix for mapping in mappings)]
         boundary_lengths = (_separating_length(boundary, address) for boundary in boundaries)
         min_length = max([*overlay_lengths, *boundary_lengths])
-        prefix = tables.space(instance, len(address)).largest_free_prefix(address, min_length)
+        prefix = tables.space(tenant, len(address)).largest_free_prefix(address, min_length)
         # If no overlay is configured, every address counts as inside.
-        return _encode_negative(instance, prefix, in_overlay=bool(overlay_lengths or not overlay))
+        return _encode_negative(tenant, prefix, in_overlay=bool(overlay_lengths or not overlay))
 
-    def server_records(self, instance: int, *, with_keys: bool = True) -> list[bytes]:
+    def server_records(self, tenant: int, *, with_keys: bool = True) -> list[bytes]:
         """Return a record for each map server, and then one with the cluster's key.
 
         While that key is retired the list is not authoritative. An agent thus never learns that a
         server is gone without also learning a key that this server does not know.
         """
-        key = instance, with_keys
+        key = tenant, with_keys
         if key not in self._server_cache:
-            self._server_cache[key] = self._encode_servers(instance, with_keys=with_keys)
+            self._server_cache[key] = self._encode_servers(tenant, with_keys=with_keys)
         return self._server_cache[key]
 
-    def _encode_servers(self, instance: int, *, with_keys: bool) -> list[bytes]:
+    def _encode_servers(self, tenant: int, *, with_keys: bool) -> list[bytes]:
         tables = self._tables
         servers = tables.servers.values()
-        records = [_encode_server(instance, server, with_key=with_keys) for server in servers]
+        records = [_encode_server(tenant, server, with_key=with_keys) for server in servers]
         key = tables.last_signing_key()
         if key is None or not with_keys:
             return records
@@ -281,7 +281,7 @@ class Answers:
             return list(map(_clear_a_bit, records))
         prefix = tables.cluster.control_prefix
         locator = rows.Locator(bytes(4), DEFAULT_PORT, _UNUSABLE, 0)  # It only carries the key.
-        mapping = Mapping(instance, prefix, 0, key.public, (locator,), SERVERS_TTL_MINUTES, 0)
+        mapping = Mapping(tenant, prefix, 0, key.public, (locator,), SERVERS_TTL_MINUTES, 0)
         return [*records, encode_mapping(mapping, peer_id=key.number)]
 
 
@@ -315,8 +315,8 @@ def encode_mapping(
     prefix = mapping.prefix
     locators = mapping.locators
     eid = _AFI_BY_SIZE[len(prefix) - 1] + prefix[1:]
-    if mapping.instance:
-        eid = mapping.instance.to_bytes(4) + eid
+    if mapping.tenant:
+        eid = mapping.tenant.to_bytes(4) + eid
         eid = _pack_lcaf_header(TYPE_INSTANCE_ID, len(eid)) + eid
     flags = NOT_EARLY * (not early) | EXIT * is_exit
     locator_count = len(locators) + bool(peer_id)  # The peer ID travels as a last locator.
@@ -416,19 +416,19 @@ def _with_relay_locator(mapping: Mapping, control_address: bytes, server: Public
             weight = locator.weight
         else:
             locators.append(locator)
-    address = _relay_network(server, mapping.instance) + control_address[8:]
+    address = _relay_network(server, mapping.tenant) + control_address[8:]
     locators.append(rows.Locator(address, port, RELAY_PRIORITY, weight))
     return replace(mapping, locators=tuple(locators))
 
 
 @lru_cache(maxsize=1024)
-def _relay_network(server: PublicKey, instance: int) -> bytes:
+def _relay_network(server: PublicKey, tenant: int) -> bytes:
     """Return the first half of ``relay_address``, whose objects would delay each lookup."""
-    return relay_prefix(server, instance).network_address.packed[:8]
+    return relay_prefix(server, tenant).network_address.packed[:8]
 
 
 @lru_cache(maxsize=1024)
-def _encode_server(instance: int, server: Server, *, with_key: bool) -> bytes:
+def _encode_server(tenant: int, server: Server, *, with_key: bool) -> bytes:
     """Encode a server's record. The priorities of its locators keep the order of its endpoints.
 
     If it has a DNS name, the extension lists all its endpoints. If it has no address at all, an
@@ -443,7 +443,7 @@ def _encode_server(instance: int, server: Server, *, with_key: bool) -> bytes:
         for priority, (address, port) in enumerate(literals, 1)
     )
     record = Record(
-        Eid(prefix_from_bytes(host(server.control_address)), instance),
+        Eid(prefix_from_bytes(host(server.control_address)), tenant),
         locators or (Locator(IPv4Address(0), key=key, priority=_UNUSABLE, form=form),),
         SERVERS_TTL_MINUTES,
         authoritative=True,
@@ -453,26 +453,26 @@ def _encode_server(instance: int, server: Server, *, with_key: bool) -> bytes:
 
 
 @lru_cache(maxsize=4096)
-def _encode_negative(instance: int, prefix: bytes, *, in_overlay: bool) -> bytes:
+def _encode_negative(tenant: int, prefix: bytes, *, in_overlay: bool) -> bytes:
     """Encode a record without locators. Inside the overlay, a mapping may appear at any time."""
     ttl_minutes = UNKNOWN_TTL_MINUTES if in_overlay else OUTSIDE_TTL_MINUTES
     action = Action.SEND_MAP_REQUEST if in_overlay else Action.NATIVELY_FORWARD
-    eid = Eid(prefix_from_bytes(prefix), instance)
+    eid = Eid(prefix_from_bytes(prefix), tenant)
     return encode_record(Record(eid, (), ttl_minutes, action, authoritative=True))
 
 
 @lru_cache(maxsize=1024)
 def encode_revocation(revocation: Revocation) -> bytes:
     """Encode the record that makes agents drop a revoked peer and never accept it again."""
-    return _encode_end(revocation.instance, revocation.peer_id, Action.AUTHENTICATION_FAILURE)
+    return _encode_end(revocation.tenant, revocation.peer_id, Action.AUTHENTICATION_FAILURE)
 
 
 def encode_denial(peer: Peer) -> bytes:
     """Encode the record that makes an agent drop a peer that it may no longer meet."""
-    return _encode_end(peer.instance, peer.id, Action.POLICY_DENIED)
+    return _encode_end(peer.tenant, peer.id, Action.POLICY_DENIED)
 
 
-def _encode_end(instance: int, peer_id: int, action: Action) -> bytes:
+def _encode_end(tenant: int, peer_id: int, action: Action) -> bytes:
     # Every record needs an EID. The peer's own would tell its address to agents that never met it.
-    eid = Eid(_NO_PREFIX, instance)
+    eid = Eid(_NO_PREFIX, tenant)
     return encode_record(Record(eid, (), 0, action, authoritative=True, peer_id=peer_id))

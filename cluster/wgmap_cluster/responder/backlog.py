@@ -1,7 +1,7 @@
 """The bounded priority queue of datagrams that arrive faster than they can be served.
 
-The instances take turns by the time that they have used (``shares``), however many sources each
-has. The datagrams of an instance are in three classes:
+The tenants take turns by the time that they have used (``shares``), however many sources each
+has. The datagrams of a tenant are in three classes:
 
 - Lookups and DNS queries come first, because application packets wait for them.
 - Registrations and refreshes can be deferred: nearly all are renewals, which change nothing. They
@@ -32,7 +32,7 @@ from wgmap_cluster.responder.lookups import REFRESH_BIT
 from wgmap_cluster.responder.shares import Room, Scale, TenantTime, Turns, unscaled
 from wgmap_cluster.stream.messages import Source
 
-MAX_QUEUED = 4096  # packets of an instance in one class; further ones are shed and counted
+MAX_QUEUED = 4096  # packets of a tenant in one class; further ones are shed and counted
 TENANT_QUEUED = 1024  # likewise of a tenant with the default limits
 MAX_QUEUED_PER_SOURCE = 512  # in one class, so that other sources have room
 MAX_WAIT_S = 1.0
@@ -50,13 +50,13 @@ class QueuedDatagram(Struct, frozen=True):
     data: bytes
     source: Source
     received_at: float
-    instance: int  # or its ``poll_account``
+    tenant: int  # or its ``poll_account``
     deadline: float | None = None  # only if it was requeued: see ``actions.Requeue``
     is_dns: bool = False
 
 
-class _InstanceQueues:
-    """The datagrams of one instance: in each class, a FIFO queue for each source address."""
+class _TenantQueues:
+    """The datagrams of one tenant: in each class, a FIFO queue for each source address."""
 
     def __init__(self) -> None:
         self.classes = {name: OrderedDict[str, deque[QueuedDatagram]]() for name in _CLASSES}
@@ -87,7 +87,7 @@ class _InstanceQueues:
 
 
 class Backlog:
-    """The queues of all instances. ``size`` is the number of datagrams in them.
+    """The queues of all tenants. ``size`` is the number of datagrams in them.
 
     Shed datagrams are counted as ``shed.lookup``, ``shed.later`` (the deferrable class) or
     ``shed.ack`` if their queue was full, and as ``shed.late`` if they waited too long. Those of
@@ -105,7 +105,7 @@ class Backlog:
         self._counters = counters
         self._accounts = accounts
         self._turns = Turns(accounts)
-        self._instances = defaultdict[int, _InstanceQueues](_InstanceQueues)
+        self._tenants = defaultdict[int, _TenantQueues](_TenantQueues)
         self._rooms = {name: Room(capacity, TENANT_QUEUED, scale) for name in _CLASSES}
         self.size = 0
 
@@ -115,38 +115,38 @@ class Backlog:
         A requeued datagram is always accepted, because it was admitted once already.
         """
         name = _class_of(datagram)
-        instance = datagram.instance
+        tenant = datagram.tenant
         address = datagram.source[0]
         packets = packet_count(len(datagram.data))
         room = self._rooms[name]
-        queues = self._instances[instance].classes[name]
+        queues = self._tenants[tenant].classes[name]
         # A source leaves as much room as it takes, so many of them together still leave some.
         queued = len(queues.get(address, ()))
-        left = room.limit(instance) - room.held[instance] - packets
-        is_full = room.is_full(instance) or queued >= MAX_QUEUED_PER_SOURCE or queued > left
+        left = room.limit(tenant) - room.held[tenant] - packets
+        is_full = room.is_full(tenant) or queued >= MAX_QUEUED_PER_SOURCE or queued > left
         if is_full and datagram.deadline is None:
-            self._count_shed(name, instance, datagram.received_at)
+            self._count_shed(name, tenant, datagram.received_at)
             return
         queues.setdefault(address, deque()).append(datagram)
-        room.count(instance, packets)
+        room.count(tenant, packets)
         self.size += 1
-        self._turns.add(instance, datagram.received_at)
+        self._turns.add(tenant, datagram.received_at)
 
     def next_due(self) -> float:
         """Return the time from which ``pop`` returns a datagram, or infinity."""
         return self._turns.next_due()
 
     def pop(self, now: float) -> QueuedDatagram | None:
-        """Remove and return the next datagram, or None if no instance has one and time for it."""
-        instance = self._turns.pop(now)
-        if instance is None:
+        """Remove and return the next datagram, or None if no tenant has one and time for it."""
+        tenant = self._turns.pop(now)
+        if tenant is None:
             return None
-        queues = self._instances[instance]
+        queues = self._tenants[tenant]
         name, datagram = queues.pop()
-        self._rooms[name].count(instance, -packet_count(len(datagram.data)))
+        self._rooms[name].count(tenant, -packet_count(len(datagram.data)))
         self.size -= 1
         if any(queues.classes.values()):
-            self._turns.add(instance, now)
+            self._turns.add(tenant, now)
         return datagram
 
     def shed_if_late(self, datagram: QueuedDatagram, now: float) -> bool:
@@ -157,12 +157,12 @@ class Backlog:
         """
         is_late = datagram.deadline is None and now - datagram.received_at > MAX_WAIT_S
         if is_late:
-            self._count_shed("late", datagram.instance, now)
-            self._instances[datagram.instance].keeps_turn = True
+            self._count_shed("late", datagram.tenant, now)
+            self._tenants[datagram.tenant].keeps_turn = True
         return is_late
 
-    def _count_shed(self, reason: str, instance: int, now: float) -> None:
-        is_low = self._accounts.is_low(instance, now)
+    def _count_shed(self, reason: str, tenant: int, now: float) -> None:
+        is_low = self._accounts.is_low(tenant, now)
         self._counters["rejected.tenant_limited" if is_low else f"shed.{reason}"] += 1
 
 

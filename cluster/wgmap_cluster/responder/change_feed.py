@@ -21,7 +21,7 @@ class _Change(NamedTuple):
 
 
 class _History:
-    """The changes of one instance. It has all those after the index ``start``."""
+    """The changes of one tenant. It has all those after the index ``start``."""
 
     def __init__(self, start: int) -> None:
         self.start = start
@@ -34,20 +34,20 @@ class _History:
 
 
 class ChangeFeed:
-    """Records the changes of those instances whose gateways have asked for them."""
+    """Records the changes of those tenants whose gateways have asked for them."""
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        self._histories: dict[int, _History] = {}  # by instance
+        self._histories: dict[int, _History] = {}  # by tenant
 
     def __bool__(self) -> bool:
         return bool(self._histories)
 
-    def since(self, instance: int, position: int) -> tuple[int, tuple[bytes, ...] | None]:
+    def since(self, tenant: int, position: int) -> tuple[int, tuple[bytes, ...] | None]:
         """Return the new position, and the prefixes that have changed: None if any may have."""
-        if instance not in self._histories:
-            self._histories[instance] = _History(self._tables.index)
-        history = self._histories[instance]
+        if tenant not in self._histories:
+            self._histories[tenant] = _History(self._tables.index)
+        history = self._histories[tenant]
         newest = history.changes[-1].log_index if history.changes else history.start
         if position < history.start:
             return newest, None
@@ -57,8 +57,8 @@ class ChangeFeed:
     def record(self, index: int, old: object, new: object) -> None:
         """Record that a row is about to replace another. Either may be None."""
         match old or new:
-            case Policy(instance) if instance in self._histories:
-                self._histories[instance] = _History(index)
+            case Policy(tenant) if tenant in self._histories:
+                self._histories[tenant] = _History(index)
             case Peer() if _rights(old) != _rights(new):
                 for peer in (old, new):
                     if isinstance(peer, Peer):
@@ -70,11 +70,11 @@ class ChangeFeed:
 
     def _record_peer(self, index: int, peer: Peer, *, is_new: bool) -> None:
         tables = self._tables
-        history = self._histories.get(peer.instance)
+        history = self._histories.get(peer.tenant)
         if history is None:
             return
         # Without a policy a gateway keeps only the answers about connected devices.
-        has_policy = peer.instance in tables.policies
+        has_policy = peer.tenant in tables.policies
         if not has_policy and (is_new or not (peer.spec.group or peer.spec.as_group)):
             return
         history.add(index, announced_spec(tables, peer).prefixes)
@@ -83,10 +83,10 @@ class ChangeFeed:
 
     def _record_failover(self, index: int, mapping: Mapping) -> None:
         """Record a prefix of a group, whose rights include those of the member that holds it."""
-        history = self._histories.get(mapping.instance)
+        history = self._histories.get(mapping.tenant)
         peer = self._tables.peers.get(mapping.peer)
         group = represented_group(self._tables, peer) if peer else None
-        if history is None or group is None or mapping.instance not in self._tables.policies:
+        if history is None or group is None or mapping.tenant not in self._tables.policies:
             return
         if mapping.prefix in group.spec.prefixes and mapping.prefix not in group.spec.pools:
             history.add(index, (mapping.prefix,))
@@ -96,7 +96,7 @@ def _rights(peer: object) -> object:
     """Return the values of a peer's row on which the answers to gateways depend."""
     if not isinstance(peer, Peer):
         return None
-    return peer.name, peer.instance, peer.spec, peer.is_active
+    return peer.name, peer.tenant, peer.spec, peer.is_active
 
 
 def _registrant(mapping: object) -> int:

@@ -104,7 +104,7 @@ class Devices:
                 services = self._services(message, group)
                 yield Send(reply_to, encode(PairAnswer(index, source, destination, services)))
             case ChangeQuery():
-                yield Send(reply_to, encode(self._changes(message, member.instance)))
+                yield Send(reply_to, encode(self._changes(message, member.tenant)))
             case Hint():
                 yield from self._pass_on(message, member, group)
 
@@ -125,10 +125,10 @@ class Devices:
         gateway = judged_spec(tables, member)
         if not gateway.is_exit:
             return NOTHING
-        access = self._follower.verdicts.access(member.instance)
+        access = self._follower.verdicts.access(member.tenant)
         if access is None:
             return ANY_EXIT_TRAFFIC
-        overlay = tables.overlay(member.instance)
+        overlay = tables.overlay(member.tenant)
         flows = access.flows(access.party(device.spec), access.party(gateway))
         words = (
             str(Flow(flow.service, source, flow.destination))
@@ -144,25 +144,25 @@ class Devices:
         if len(query.source) != len(query.destination) or len(query.source) not in _ADDRESS_SIZES:
             raise RefusedError("malformed")
         addresses = host(query.source), host(query.destination)
-        source = peer_with(tables, (group.instance, addresses[0]))
-        destination = peer_with(tables, (group.instance, addresses[1]))
+        source = peer_with(tables, (group.tenant, addresses[0]))
+        destination = peer_with(tables, (group.tenant, addresses[1]))
         if not (source and source.is_active and destination and destination.is_active):
             return NOTHING
         if not (is_served(source, group) or is_served(destination, group)):
             return NOTHING
-        access = self._follower.verdicts.access(group.instance)
+        access = self._follower.verdicts.access(group.tenant)
         if access is None:
             return str(Service())
         ends = End.of(tables, source, addresses[0]), End.of(tables, destination, addresses[1])
         return " ".join(sorted(map(str, allowed_grants(access, *ends))))
 
-    def _changes(self, query: ChangeQuery, instance: int) -> Changes:
+    def _changes(self, query: ChangeQuery, tenant: int) -> Changes:
         tables = self._follower.tables
         position = query.position if query.cluster == tables.cluster.id else 0
         if position > tables.index:  # Our word on the policy could be older than the gateway's.
             raise RefusedError("device_behind")
-        position, prefixes = self._follower.change_feed.since(instance, position)
-        has_policy = instance in tables.policies
+        position, prefixes = self._follower.change_feed.since(tenant, position)
+        has_policy = tenant in tables.policies
         return Changes(query.nonce, tables.cluster.id, position, has_policy, prefixes)
 
     def _pass_on(self, hint: Hint, sender: Peer, group: Peer) -> Iterator[Send]:

@@ -1,4 +1,4 @@
-"""The DNS server for peer names: ``NAME.wgmap`` and reverse names, within the sender's instance.
+"""The DNS server for peer names: ``NAME.wgmap`` and reverse names, within the sender's tenant.
 
 Agents forward these queries through their control tunnels (see ``wgmap.protocol.dns``). Answers
 contain a peer's enrolled addresses, so a peer keeps its name while it is offline. A gateway names
@@ -195,14 +195,14 @@ class DnsServer:
             return Answer(encode_response(query, NXDOMAIN, []))
         actions: list[Action] = []
         if query.labels[-1:] == [_DOMAIN]:
-            peer = tables.peer_by_dns_name(_peer_name(query.labels[:-1]), sender.instance)
+            peer = tables.peer_by_dns_name(_peer_name(query.labels[:-1]), sender.tenant)
             peer = self._visible(peer, asker)
             values = _host_addresses(peer, query.record_type) if peer else []
             if peer and query.nonce:
                 actions = self._lookups.serve_named(sender, peer, query.nonce, now)
         else:
             address = _parse_reverse_name(query.labels)
-            owner = peer_with(tables, (sender.instance, host(address)))
+            owner = peer_with(tables, (sender.tenant, host(address)))
             is_own_address = owner is not None and host(address) in owner.spec.prefixes
             peer = self._visible(owner, asker) if is_own_address else None
             values = [_encode_domain_name(peer)] if peer and query.record_type == PTR else []
@@ -212,7 +212,7 @@ class DnsServer:
         """Return the device that has an address, if it belongs to the member's group."""
         tables = self._follower.tables
         group = tables.group_of(member)
-        device = peer_with(tables, (member.instance, host(address)))
+        device = peer_with(tables, (member.tenant, host(address)))
         return device if group and device and is_served(device, group) else None
 
     def _visible(self, peer: Peer | None, asker: Peer) -> Peer | None:

@@ -1,7 +1,7 @@
 """Has the kernel drop the datagrams of a tenant that sends far more than its share can serve.
 
-All instances share the sockets' buffers, and even to discard a datagram the responder must read
-it. A control address does not show its instance, so the firewall is told the addresses of a tenant
+All tenants share the sockets' buffers, and even to discard a datagram the responder must read
+it. A control address does not show its tenant, so the firewall is told the addresses of a tenant
 once that floods. In normal times it knows none, and costs nothing.
 """
 
@@ -27,13 +27,13 @@ class Floods:
     def __init__(self, follower: Follower) -> None:
         self._follower = follower
         self._limit = RateLimiter(*FLOOD_RATE)
-        self._flooded_at: dict[int, float] = {}  # by instance
+        self._flooded_at: dict[int, float] = {}  # by tenant
         self._has_flood = asyncio.Event()
 
-    def count(self, instance: int, time_s: float) -> None:
+    def count(self, tenant: int, time_s: float) -> None:
         """Count a datagram that was read, whatever becomes of it."""
-        if instance and not self._limit.allows(instance, time_s):
-            self._flooded_at[instance] = time_s
+        if tenant and not self._limit.allows(tenant, time_s):
+            self._flooded_at[tenant] = time_s
             self._has_flood.set()
 
     async def run(self) -> NoReturn:
@@ -45,12 +45,12 @@ class Floods:
             tables = self._follower.tables
             addresses = {tenant: tables.control_addresses(tenant) for tenant in self._flooded_at}
             gateways = set[bytes]().union(*map(tables.gateway_addresses, addresses))
-            names = ",".join(map(tables.instance_label, addresses))
+            names = ",".join(map(tables.tenant_label, addresses))
             try:
                 await firewall.throttle(addresses, gateways)
             except firewall.FirewallError as error:
-                _LOG.warning("flooding tenants cannot be throttled", instances=names, reason=error)
+                _LOG.warning("flooding tenants cannot be throttled", tenants=names, reason=error)
             else:
-                _LOG.warning("flooding tenants are throttled", instances=names)
+                _LOG.warning("flooding tenants are throttled", tenants=names)
             await asyncio.sleep(PAUSE_S)
             self._has_flood.clear()

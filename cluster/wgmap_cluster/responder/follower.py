@@ -16,7 +16,6 @@ from wgmap_cluster.responder.verdicts import Verdicts
 from wgmap_cluster.state import quota
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import (
-    Instance,
     Mapping,
     Peer,
     Place,
@@ -25,6 +24,7 @@ from wgmap_cluster.state.rows import (
     Row,
     Server,
     SigningKey,
+    Tenant,
     Tombstone,
     table_of,
 )
@@ -46,12 +46,12 @@ class Effects:
     added: list[Mapping] = field(default_factory=list)
     revocations: dict[int, Revocation] = field(default_factory=dict)  # new ones, by number
     removed_peers: dict[int, None] = field(default_factory=dict)  # inactive, deleted or moved
-    # Peers, and whole instances, whose agents may have an outdated assignment now.
+    # Peers, and whole tenants, whose agents may have an outdated assignment now.
     reassigned_peers: dict[int, None] = field(default_factory=dict)
-    reassigned_instances: set[int] = field(default_factory=set)
-    # Peers, and whole instances, about whose pairs the policy may decide otherwise now.
+    reassigned_tenants: set[int] = field(default_factory=set)
+    # Peers, and whole tenants, about whose pairs the policy may decide otherwise now.
     reviewed_peers: set[int] = field(default_factory=set)
-    reviewed_instances: set[int] = field(default_factory=set)
+    reviewed_tenants: set[int] = field(default_factory=set)
 
 
 def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
@@ -66,16 +66,16 @@ def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
             effects.revocations[number] = revocation
         case Peer() as peer:
             _collect_peer_effects(tables, peer.number, None if deleted else peer, effects)
-        case Instance(number) as instance if not deleted:
-            old = tables.instance(number)
-            if old and (old.overlay, old.domain) != (instance.overlay, instance.domain):
-                effects.reassigned_instances.add(number)
-            if tables.is_suspended(number) != instance.suspended:
-                effects.reassigned_instances.add(number)
+        case Tenant(number) as tenant if not deleted:
+            old = tables.tenant(number)
+            if old and (old.overlay, old.domain) != (tenant.overlay, tenant.domain):
+                effects.reassigned_tenants.add(number)
+            if tables.is_suspended(number) != tenant.suspended:
+                effects.reassigned_tenants.add(number)
         case Policy(number):
-            effects.reviewed_instances.add(number)
+            effects.reviewed_tenants.add(number)
             if deleted or number not in tables.policies:
-                effects.reassigned_instances.add(number)
+                effects.reassigned_tenants.add(number)
         case _:
             pass
 
@@ -100,13 +100,13 @@ def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects
     if new is not None and new.report is not None:
         effects.reassigned_peers[number] = None
     effects.reassigned_peers |= dict.fromkeys(tables.groups.members(number))
-    if new is None or not new.is_active or (old and old.instance != new.instance):
+    if new is None or not new.is_active or (old and old.tenant != new.tenant):
         effects.removed_peers[number] = None
     elif old and _name_and_role(tables, old) != _name_and_role(tables, new):
         effects.changed[number] = None
     if old and _gives_exit(old) != _gives_exit(new):
         effects.changed |= dict.fromkeys(tables.groups.members(number))
-    if old and new and new.instance in tables.policies and old.spec != new.spec:
+    if old and new and new.tenant in tables.policies and old.spec != new.spec:
         effects.reviewed_peers.add(number)
         if old.spec.prefixes != new.spec.prefixes:  # Its own addresses may be others now.
             effects.changed[number] = None
@@ -122,7 +122,7 @@ def _affected_groups(tables: Tables, old: object, new: object) -> Iterator[Peer]
     if len(versions) == 2 and versions[0].spec == versions[1].spec:
         return
     for peer in versions:
-        if peer.instance not in tables.policies:
+        if peer.tenant not in tables.policies:
             continue
         if peer.spec.as_group is not None:
             yield peer
@@ -146,7 +146,7 @@ def _gives_exit(group: Peer | None) -> bool:
 def _enrolled_prefixes(peer: Peer | None) -> set[Place]:
     if peer is None or peer.revoked or peer.spec.is_device:
         return set()
-    return {(peer.instance, prefix) for prefix in peer.spec.prefixes}
+    return {(peer.tenant, prefix) for prefix in peer.spec.prefixes}
 
 
 def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
@@ -214,12 +214,12 @@ class Follower:
             self.retire(self._loading)
             self._loading = None
 
-    def scale(self, instance: int) -> float:
+    def scale(self, tenant: int) -> float:
         """Return the factor by which a tenant's room exceeds the default."""
-        return quota.scale(self.tables, instance)
+        return quota.scale(self.tables, tenant)
 
-    def instance_of(self, frame: Frame) -> int:
-        """Return the instance that a frame is about to change: 0 for several, or for a snapshot."""
+    def tenant_of(self, frame: Frame) -> int:
+        """Return the tenant that a frame is about to change: 0 for several, or for a snapshot."""
         if frame.begins or self._loading is not None:
             return 0
         tables = self.tables.tables
@@ -227,8 +227,8 @@ class Follower:
             tables[row.table].get(row.place) if isinstance(row, Tombstone) else row
             for row in frame.rows
         )
-        instances = {row.instance for row in rows if isinstance(row, Peer | Mapping | Policy)}
-        return instances.pop() if len(instances) == 1 else 0
+        tenants = {row.tenant for row in rows if isinstance(row, Peer | Mapping | Policy)}
+        return tenants.pop() if len(tenants) == 1 else 0
 
     def apply(self, frame: Frame) -> Effects:
         """Apply the rows of a frame and return their effects, which are empty for a snapshot."""
@@ -266,13 +266,13 @@ class Follower:
         self.change_feed.record(index, old, new)
         match old or new:
             case Peer() as peer:
-                self.verdicts.invalidate_peer(peer.instance, peer.number)
+                self.verdicts.invalidate_peer(peer.tenant, peer.number)
                 for group in _affected_groups(self.tables, old, new):
                     for number in (group.number, *self.tables.groups.members(group.number)):
-                        self.verdicts.invalidate_peer(group.instance, number)
+                        self.verdicts.invalidate_peer(group.tenant, number)
                         effects.reviewed_peers.add(number)
-            case Policy(instance):
-                self.verdicts.invalidate_instance(instance)
+            case Policy(tenant):
+                self.verdicts.invalidate_tenant(tenant)
             case _:
                 pass
 

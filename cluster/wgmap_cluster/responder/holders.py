@@ -135,7 +135,7 @@ class Holders:
     def _admitted_hold(self, group: Peer, member: Peer, now: float) -> Hold | None:
         hold = Hold(group.number, member.number, held_version(self._follower.tables, group))
         with suppress(commands.RefusedError):
-            if self._gate.admits(hold, member.instance, member.number, now):
+            if self._gate.admits(hold, member.tenant, member.number, now):
                 return hold
         return None
 

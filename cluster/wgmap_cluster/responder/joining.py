@@ -6,7 +6,7 @@ that nobody can fill the log with commands that change nothing. ``wgmap.protocol
 the messages.
 
 The search for a host's addresses usually ends at once. In a crowded pool it goes on in the
-background, one piece at a time, and its instance's other joins are dropped until it has ended.
+background, one piece at a time, and its tenant's other joins are dropped until it has ended.
 """
 
 import re
@@ -43,7 +43,7 @@ class PendingJoin(NamedTuple):
     command: Join | JoinServer
     source: Source  # of the host's latest request
     proposed_at: float
-    instance: int
+    tenant: int
 
 
 class Joining:
@@ -56,7 +56,7 @@ class Joining:
         self._gate = gate
         self._counters = counters
         self._pending: dict[int, PendingJoin] = {}  # by proposal number
-        self._searches: dict[int, tuple[Search[Command], Source]] = {}  # by instance
+        self._searches: dict[int, tuple[Search[Command], Source]] = {}  # by tenant
         self._time = time
         self._turns = Turns(time)
         self._last_number = 0  # It counts down, because registrations use the positive numbers.
@@ -70,19 +70,19 @@ class Joining:
             command = self._decode(invitation, data)
         except ValueError as error:
             raise RefusedError("malformed") from error
-        instance = self._follower.tables.invitations[invitation].instance
-        if instance in self._searches:
+        tenant = self._follower.tables.invitations[invitation].tenant
+        if tenant in self._searches:
             raise RefusedError("join_limited")
         search = searches.complete(self._follower.tables, command)
-        yield from self._advance(instance, search, source, now)
+        yield from self._advance(tenant, search, source, now)
 
     def tick(self, now: float) -> list[Action]:
-        """Continue the search of the instance whose turn it is."""
-        if (instance := self._turns.pop(now)) is None:
+        """Continue the search of the tenant whose turn it is."""
+        if (tenant := self._turns.pop(now)) is None:
             return []
         try:
-            with self._time.piece(instance, now):
-                return list(self._advance(instance, *self._searches.pop(instance), now))
+            with self._time.piece(tenant, now):
+                return list(self._advance(tenant, *self._searches.pop(tenant), now))
         except RefusedError as refused:
             self._counters[f"rejected.{refused.reason}"] += 1
             return []
@@ -92,23 +92,23 @@ class Joining:
         return self._turns.next_due()
 
     def _advance(
-        self, instance: int, search: Search[Command], source: Source, now: float
+        self, tenant: int, search: Search[Command], source: Source, now: float
     ) -> Iterator[Action]:
         """Do one piece of a search. After the last one, answer the host or propose its join."""
         command = searches.advance(search)
         if command is None:
-            self._searches[instance] = search, source
-            self._turns.add(instance, now)
+            self._searches[tenant] = search, source
+            self._turns.add(tenant, now)
             return
         assert isinstance(command, Join | JoinServer)
         answer = self._answer_from_tables(command)
         if answer is not None:
             yield Send(source, encode(answer))
         else:
-            yield from self._propose(command, source, instance, now)
+            yield from self._propose(command, source, tenant, now)
 
     def _propose(
-        self, command: Join | JoinServer, source: Source, instance: int, now: float
+        self, command: Join | JoinServer, source: Source, tenant: int, now: float
     ) -> Iterator[Propose]:
         invitation = command.invitation
         if not self._follower.is_attached:
@@ -127,14 +127,14 @@ class Joining:
         invitation_joins = sum(
             pending.command.invitation == invitation for pending in self._pending.values()
         )
-        instance_joins = sum(pending.instance == instance for pending in self._pending.values())
-        is_full = not has_room(MAX_IN_FLIGHT, len(self._pending), instance_joins)
+        tenant_joins = sum(pending.tenant == tenant for pending in self._pending.values())
+        is_full = not has_room(MAX_IN_FLIGHT, len(self._pending), tenant_joins)
         if is_full or invitation_joins >= MAX_IN_FLIGHT_PER_INVITATION:
             raise RefusedError("join_overload")
-        if not self._gate.admits(command, instance, invitation, now):
+        if not self._gate.admits(command, tenant, invitation, now):
             return
         self._last_number -= 1
-        self._pending[self._last_number] = PendingJoin(command, source, now, instance)
+        self._pending[self._last_number] = PendingJoin(command, source, now, tenant)
         yield Propose(self._last_number, command)
 
     def _decode(self, invitation: str, data: bytes) -> Join | JoinServer:

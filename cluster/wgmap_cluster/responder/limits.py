@@ -74,7 +74,7 @@ class Settings:
 
 
 class Budget:
-    """The accounts of all peers and tenants: rate limiters by peer number, or by instance.
+    """The accounts of all peers and tenants: rate limiters by peer number, or by tenant.
 
     Attributes:
         requests: The peer's lookups, DNS queries, heartbeats, queries about devices, and datagrams
@@ -115,7 +115,7 @@ class Budget:
         Raises RefusedError while the peer is in debt and its tenant is low on time.
         """
         is_in_debt = self._peer_time.debt_s(peer.number, now)
-        if is_in_debt and self.request_time.is_low(peer.instance, now):
+        if is_in_debt and self.request_time.is_low(peer.tenant, now):
             raise RefusedError("policy_limited")
         with self._peer_time.measure(peer.number, now, PREPAID_S):
             yield

@@ -21,7 +21,7 @@ MODEST_SENDER = (20.0, 32_000)
 
 
 class LogGate:
-    """Decides which commands of hosts are proposed. Instance 0 has no limit."""
+    """Decides which commands of hosts are proposed. Tenant 0 has no limit."""
 
     def __init__(self, follower: Follower, counters: Counter[str]) -> None:
         self._follower = follower
@@ -30,21 +30,21 @@ class LogGate:
         self._pace = RateLimiter(*TENANT_PACE)
         self._senders = RateLimiter(*MODEST_SENDER)
 
-    def admits(self, command: Command, instance: int, sender: Hashable, now: float) -> bool:
+    def admits(self, command: Command, tenant: int, sender: Hashable, now: float) -> bool:
         """Return whether to propose a command, and charge for it. Raises commands.RefusedError."""
         rows = decide(self._follower.tables, command).rows
-        return bool(rows) and self.pays(price_of(command, rows), instance, sender, now)
+        return bool(rows) and self.pays(price_of(command, rows), tenant, sender, now)
 
-    def pays(self, price: int, instance: int, sender: Hashable, now: float) -> bool:
+    def pays(self, price: int, tenant: int, sender: Hashable, now: float) -> bool:
         """Charge a price to a peer or an invitation and to its tenant, or return False."""
-        if not instance:
+        if not tenant:
             return True
         tables = self._follower.tables
         is_modest = not self._senders.wait_s(sender, now, price)
-        is_too_fast = self._pace.debt_s(instance, now)
-        if is_too_fast or self._share.take(tables, instance, price, now, is_urgent=is_modest):
+        is_too_fast = self._pace.debt_s(tenant, now)
+        if is_too_fast or self._share.take(tables, tenant, price, now, is_urgent=is_modest):
             self._counters["rejected.log_share"] += 1
             return False
-        self._pace.charge(instance, now, price)
+        self._pace.charge(tenant, now, price)
         self._senders.charge(sender, now, price)
         return True

@@ -70,7 +70,7 @@ _HOST_LENGTH_BY_SIZE = {size: bytes((8 * size,)) for size in _SIZE_BY_AFI.values
 # Those four bytes for a /64. With the control prefix, each agent asks whether a server is alive.
 _SUBNET_HEADERS = {bytes((flags, 64, 0, 2)) for flags in (0, _NOTIFY_BIT)}
 _SUBNET_HOST_BITS = bytes(8)
-# The start of an Instance ID LCAF (RFC 8060, section 4.1). Its length and the instance follow.
+# The start of an Instance ID LCAF (RFC 8060, section 4.1). Its length and the tenant follow.
 _INSTANCE_LCAF_START = AFI_LCAF.to_bytes(2) + bytes((0, 0, TYPE_INSTANCE_ID, 0))
 _INSTANCE_LCAF_BYTES = 12  # up to the AFI of the address inside
 
@@ -78,7 +78,7 @@ _INSTANCE_LCAF_BYTES = 12  # up to the AFI of the address inside
 _REPLY_HEADERS = [bytes((0x20, 0, 0, count)) for count in range(MAX_REPLY_RECORDS + 1)]
 _TRACED = TRACED.to_bytes(4)  # in bytes 16 to 19 of a sync token
 
-_Datagrams: TypeAlias = list[tuple[bytes, Source, int]]  # each with its instance
+_Datagrams: TypeAlias = list[tuple[bytes, Source, int]]  # each with its tenant
 
 
 class Request(Struct, frozen=True):
@@ -91,18 +91,18 @@ class Request(Struct, frozen=True):
     reply_to: Source
 
 
-def parse_fastpath(data: bytes, source: Source, instance: int = 0) -> Request | None:
+def parse_fastpath(data: bytes, source: Source, tenant: int = 0) -> Request | None:
     """Parse a typical Map-Request without the general codec. Returns None for any other shape.
 
-    Agents ask for one host or the control prefix, in their own instance, and set no flags except I
+    Agents ask for one host or the control prefix, in their own tenant, and set no flags except I
     and s. For that shape the result equals that of ``parse_request``. The fields are::
 
         header (4)  nonce (8)  source EID (AFI, address)  ITR-RLOC (AFI, address)
         flags (1)  mask length (1)  EID (AFI, address)  sync token (24, with the I bit)
     """
     header = _REQUEST_HEADERS.get(data[:4])
-    if instance:
-        data = _strip_instance(data, 12, instance) or data  # The source EID may be absent.
+    if tenant:
+        data = _strip_instance(data, 12, tenant) or data  # The source EID may be absent.
     source_eid_size = _SOURCE_EID_SIZE_BY_AFI.get(data[12:14])
     if header is None or source_eid_size is None:
         return None
@@ -111,8 +111,8 @@ def parse_fastpath(data: bytes, source: Source, instance: int = 0) -> Request | 
     if rloc_size is None:
         return None
     offset += 6 + rloc_size  # Skip the ITR-RLOC and the record's header, up to the EID's address.
-    if instance:
-        data = _strip_instance(data, offset - 2, instance)
+    if tenant:
+        data = _strip_instance(data, offset - 2, tenant)
     record_header = data[offset - 4 : offset]
     eid_size = _SIZE_BY_HOST_HEADER.get(record_header)
     if record_header in _SUBNET_HEADERS and data[offset + 8 : offset + 16] == _SUBNET_HOST_BITS:
@@ -122,24 +122,24 @@ def parse_fastpath(data: bytes, source: Source, instance: int = 0) -> Request | 
         return None
     end = offset + eid_size
     prefix = _HOST_LENGTH_BY_SIZE[eid_size] + data[offset:end]
-    return Request(data[4:12], ((instance, prefix),), is_refresh, data[end:], source)
+    return Request(data[4:12], ((tenant, prefix),), is_refresh, data[end:], source)
 
 
-def _strip_instance(data: bytes, offset: int, instance: int) -> bytes:
+def _strip_instance(data: bytes, offset: int, tenant: int) -> bytes:
     """Return a request without the Instance ID LCAF at ``offset``, keeping the address inside it.
 
-    Returns b"" unless there is such an LCAF, for this instance and around a plain address.
+    Returns b"" unless there is such an LCAF, for this tenant and around a plain address.
     """
     end = offset + _INSTANCE_LCAF_BYTES
     size = _SIZE_BY_AFI.get(data[end : end + 2])
     if size is None:
         return b""
-    expected = _INSTANCE_LCAF_START + (6 + size).to_bytes(2) + instance.to_bytes(4)
+    expected = _INSTANCE_LCAF_START + (6 + size).to_bytes(2) + tenant.to_bytes(4)
     return data[:offset] + data[end:] if data[offset:end] == expected else b""
 
 
-def parse_request(data: bytes, instance: int, source: Source) -> Request:
-    """Parse any Map-Request of a peer in ``instance``. Raises RefusedError and CodecError."""
+def parse_request(data: bytes, tenant: int, source: Source) -> Request:
+    """Parse any Map-Request of a peer in ``tenant``. Raises RefusedError and CodecError."""
     message = decode(data)
     if isinstance(message, Encapsulated):  # RFC 9301, section 5.8
         # Only the outer address is authenticated. The inner port is where the client listens.
@@ -152,13 +152,13 @@ def parse_request(data: bytes, instance: int, source: Source) -> Request:
         (message.dont_map_reply, "no_reply_wanted"),
         (not message.records, "no_record"),
         (len(message.records) > MAX_REQUEST_RECORDS, "too_many_records"),
-        (any(record.eid.instance != instance for record in message.records), "foreign_instance"),
+        (any(record.eid.instance != tenant for record in message.records), "foreign_tenant"),
     )
     for is_refused, reason in refusals:
         if is_refused:
             raise RefusedError(reason)
     addresses = [record.eid.prefix.network_address.packed for record in message.records]
-    eids = tuple((instance, host(address)) for address in addresses)
+    eids = tuple((tenant, host(address)) for address in addresses)
     token = SyncToken.of(message.xtr).encode() if message.xtr else b""
     return Request(message.nonce.to_bytes(8), eids, message.smr_invoked, token, source)
 
@@ -182,7 +182,7 @@ class Refreshes:
         self._counters = counters
         self._last_number = 0
         self._next_batch: _Datagrams = []
-        self._next_batch_at = inf  # when an instance in it may request a barrier
+        self._next_batch_at = inf  # when a tenant in it may request a barrier
         self._tenant_barriers = RateLimiter(*TENANT_BARRIERS)
         # By barrier number, oldest first: the time of the request, and the waiting refreshes.
         self._barriers: dict[int, tuple[float, _Datagrams]] = {}
@@ -192,26 +192,26 @@ class Refreshes:
     def __len__(self) -> int:
         return self._room.total
 
-    def add(self, data: bytes, source: Source, instance: int, now: float) -> list[Action]:
+    def add(self, data: bytes, source: Source, tenant: int, now: float) -> list[Action]:
         """Queue a refresh, and request a barrier if possible. Raises RefusedError."""
         if not self._follower.is_attached:
             raise RefusedError("refresh_no_replica")
         address = source[0]
-        is_full = self._room.is_full(instance)
+        is_full = self._room.is_full(tenant)
         if is_full or self._count_by_address[address] >= MAX_REFRESHES_PER_PEER:
             raise RefusedError("refresh_too_many")
         self._counters["refresh.received"] += 1
-        self._next_batch.append((data, source, instance))
-        self._room.count(instance, 1)
+        self._next_batch.append((data, source, tenant))
+        self._room.count(tenant, 1)
         self._count_by_address[address] += 1
-        allowed_at = now + self._tenant_barriers.debt_s(instance, now)
+        allowed_at = now + self._tenant_barriers.debt_s(tenant, now)
         self._next_batch_at = min(self._next_batch_at, allowed_at)
         return self._request_barrier(now)
 
     def _request_barrier(self, now: float) -> list[Action]:
         if now < self._next_barrier_at():
             return []
-        for tenant in {instance for _, _, instance in self._next_batch if instance}:
+        for tenant in {tenant for _, _, tenant in self._next_batch if tenant}:
             if not self._tenant_barriers.debt_s(tenant, now + _ROUNDING_S):  # Others ride along.
                 self._tenant_barriers.charge(tenant, now, 1)
         self._last_number += 1
@@ -232,8 +232,8 @@ class Refreshes:
         return [*requeued, *self._request_barrier(now)]
 
     def _release_quota(self, batch: _Datagrams) -> None:
-        for _, (address, _), instance in batch:
-            self._room.count(instance, -1)
+        for _, (address, _), tenant in batch:
+            self._room.count(tenant, -1)
             self._count_by_address[address] -= 1
             if not self._count_by_address[address]:
                 del self._count_by_address[address]
@@ -291,20 +291,20 @@ class Lookups:
 
         A refresh comes here twice: on arrival, and with a ``deadline`` after its read barrier.
         """
-        request = parse_fastpath(data, source, peer.instance)
+        request = parse_fastpath(data, source, peer.tenant)
         if request is None:
             request = self._parse_and_charge(peer, data, source, now)
         if deadline is None:
             self._counters["lookup.received"] += 1
             if request.is_refresh:
                 self._budget.requests.charge(peer.number, now, 1)  # for its second pass
-                return self._refreshes.add(data, source, peer.instance, now)
+                return self._refreshes.add(data, source, peer.tenant, now)
         elif now >= deadline:
             self._counters["refresh.timed_out"] += 1
             return ()
         authoritative = deadline is not None or self._follower.is_authoritative(now)
         actions = self._answer(peer, request, now, authoritative=authoritative)
-        if peer.instance in self._follower.tables.policies:  # Other lookups skip the wrapper.
+        if peer.tenant in self._follower.tables.policies:  # Other lookups skip the wrapper.
             return self._charge_policy_time(actions, peer, now)
         return actions
 
@@ -335,7 +335,7 @@ class Lookups:
         would begin a contact with each query.
         """
         for prefix in filter(is_host, peer.spec.prefixes):
-            eid = (peer.instance, prefix)
+            eid = (peer.tenant, prefix)
             mapping = self._follower.tables.find_mapping(eid)
             if mapping and mapping.peer == peer.number and self._verdict(mapping, eid, requester):
                 return eid
@@ -356,7 +356,7 @@ class Lookups:
             raise RefusedError("limited")
         record_count = 0
         try:
-            request = parse_request(data, peer.instance, source)
+            request = parse_request(data, peer.tenant, source)
             record_count = len(request.eids)
         finally:
             self._budget.requests.charge(peer.number, now, decoding_price(len(data), record_count))
@@ -429,7 +429,7 @@ class Lookups:
 
         The whole record counts, because an agent refreshes it by its first address.
         """
-        if requester.instance in self._follower.tables.policies and not is_host(mapping.prefix):
+        if requester.tenant in self._follower.tables.policies and not is_host(mapping.prefix):
             mapping = self._follower.answers.piece_around(mapping, eid)
         return self._follower.verdicts.about_prefix(mapping.peer, mapping.prefix, requester)
 
@@ -440,9 +440,9 @@ class Lookups:
         answers = self._follower.answers
         if covers(self._follower.tables.cluster.control_prefix, eid[1]):
             self._notifier.on_server_lookup(peer.number, now)
-            if servers := answers.server_records(peer.instance, with_keys=supports_keys):
+            if servers := answers.server_records(peer.tenant, with_keys=supports_keys):
                 return servers
-        has_policy = peer.instance in self._follower.tables.policies
+        has_policy = peer.tenant in self._follower.tables.policies
         if has_policy:
             _, owner = self._follower.tables.owner(eid)
             if not (owner and self._follower.verdicts.about_prefix(owner, eid[1], peer)):

@@ -10,16 +10,16 @@ Map-Notify for five reasons:
 - This responder has started, and has none of the agent's subscriptions (``announce``).
 
 The last four are sent a few in each turn of the event loop, so that no lookup waits until
-thousands of agents are notified. Each instance has its own ``Agenda`` of such work, and the
-instances take turns (``shares``). ``outbox`` encodes and retransmits the messages.
+thousands of agents are notified. Each tenant has its own ``Agenda`` of such work, and the
+tenants take turns (``shares``). ``outbox`` encodes and retransmits the messages.
 
 A revocation goes to the revoked peer's subscribers before anything else, because they may have a
-tunnel to it. A broadcast to the other agents of the instance follows; it has one at a time.
+tunnel to it. A broadcast to the other agents of the tenant follows; it has one at a time.
 It is paced, and takes turns with the changes, so that a large fleet costs no more in each second
 than a small one, and delays nobody's move.
 
 An agent whose own settings have changed gets a notice (``wgmap.protocol.following``): at once if
-the change concerns only its peer, and in the same paced broadcast if it concerns its instance.
+the change concerns only its peer, and in the same paced broadcast if it concerns its tenant.
 """
 
 import random
@@ -65,7 +65,7 @@ from wgmap_cluster.stream.messages import (
 # paced at 2,000 a second. 100,000 agents take 50 s.
 ANNOUNCE_BATCH = 20
 ANNOUNCE_INTERVAL_S = 0.01
-# Agents of one instance per second, and burst. Beyond half a million agents, the rest learn of a
+# Agents of one tenant per second, and burst. Beyond half a million agents, the rest learn of a
 # revocation sooner from the sync token of their next renewal.
 BROADCAST_RATE = (2000.0, 10_000)
 BROADCAST_PAUSE_S = 0.01  # when the burst is used up
@@ -92,10 +92,10 @@ class PendingChange:
 
 @dataclass(slots=True)
 class Broadcast:
-    """New revocations and settings on their way to all agents of an instance."""
+    """New revocations and settings on their way to all agents of a tenant."""
 
     since: int = NOTHING_HELD  # the number of the last revocation before the new ones, if any
-    is_reassigned: bool = False  # The instance has new settings.
+    is_reassigned: bool = False  # The tenant has new settings.
     notified: Collection[int] = ()  # agents that already got the newest ones, as subscribers
     remaining: Iterator[int] | None = None  # agents; None until the broadcast starts
 
@@ -110,9 +110,9 @@ class Publication(NamedTuple):
 
 @dataclass(slots=True)
 class Agenda:
-    """The notifications that one instance has yet to send. Repeated changes do not lengthen it."""
+    """The notifications that one tenant has yet to send. Repeated changes do not lengthen it."""
 
-    instance: int
+    tenant: int
     reviews: Reviews
     pending_changes: dict[int, PendingChange] = field(default_factory=dict)  # by subject
     starts: Timetable = field(default_factory=Timetable)  # of those not behind a publication
@@ -164,8 +164,8 @@ class Notifier:
         self._destination_limit = RateLimiter(*settings.per_destination)
         self._change_limit = RateLimiter(*settings.changes_per_subject)
         self._per_turn = settings.notifications_per_turn
-        self._agendas: dict[int, Agenda] = {}  # by instance
-        self._timers = Timetable()  # of instances; when its time comes, each waits for a turn
+        self._agendas: dict[int, Agenda] = {}  # by tenant
+        self._timers = Timetable()  # of tenants; when its time comes, each waits for a turn
         self._turns = Turns(budget.notification_time)
         self.outboxes = Outboxes(follower, rng, counters, budget, self._timers)
         self._subscriptions = Subscriptions(
@@ -196,7 +196,7 @@ class Notifier:
             return []
         expires_at = now + 60 * ttl_minutes
         is_revised = self._subscriptions.add(
-            subject, agent.number, now, expires_at, agent.instance, verdict.fingerprint
+            subject, agent.number, now, expires_at, agent.tenant, verdict.fingerprint
         )
         if is_revised:
             return self._send_change(agent.number, subject, PendingChange(), now)
@@ -244,7 +244,7 @@ class Notifier:
     def on_server_lookup(self, agent: int, now: float) -> None:
         """Subscribe an agent to the set of map servers."""
         expires_at = now + 60 * SERVERS_TTL_MINUTES
-        self._subscriptions.add(SERVER_SET, agent, now, expires_at, self._tables.instance_of(agent))
+        self._subscriptions.add(SERVER_SET, agent, now, expires_at, self._tables.tenant_of(agent))
 
     # ------------------------------------------------------------- changes and revocations
 
@@ -256,31 +256,31 @@ class Notifier:
         """Queue the notifications for a batch of changes, which ``take_turns`` then sends."""
         for peer in effects.removed_peers:
             self.outboxes.discard(peer)
-        revocations = defaultdict[int, list[Revocation]](list)  # by instance
+        revocations = defaultdict[int, list[Revocation]](list)  # by tenant
         for revocation in effects.revocations.values():
             if revocation.is_for_agents:
-                revocations[revocation.instance].append(revocation)
-        for instance, rows in revocations.items():
-            self._queue_revocations(self._wake(instance, now), rows)
-        for instance in effects.reassigned_instances:
-            self._wake(instance, now).waiting_broadcast().is_reassigned = True
+                revocations[revocation.tenant].append(revocation)
+        for tenant, rows in revocations.items():
+            self._queue_revocations(self._wake(tenant, now), rows)
+        for tenant in effects.reassigned_tenants:
+            self._wake(tenant, now).waiting_broadcast().is_reassigned = True
         self._queue_changes(effects, now)
-        for instance in effects.reviewed_instances:
-            self._wake(instance, now).reviews.request_all()
+        for tenant in effects.reviewed_tenants:
+            self._wake(tenant, now).reviews.request_all()
         for reviewed in filter(None, map(self._tables.peers.get, effects.reviewed_peers)):
-            self._wake(reviewed.instance, now).reviews.request(reviewed.number)
+            self._wake(reviewed.tenant, now).reviews.request(reviewed.number)
         actions: list[Action] = []
         for reassigned in filter(None, map(self._tables.peers.get, effects.reassigned_peers)):
             actions += self.outboxes.ask_for_report(reassigned, now)
         return actions
 
     def _queue_changes(self, effects: Effects, now: float) -> None:
-        # Only the mappings that it has lost tell the instance of a deleted peer.
-        instances = {mapping.peer: mapping.instance for mapping in effects.withdrawn}
+        # Only the mappings that it has lost tell the tenant of a deleted peer.
+        tenants = {mapping.peer: mapping.tenant for mapping in effects.withdrawn}
         changes = {}
         for subject in effects.changed:
-            instance = self._tables.instance_of(subject) or instances.get(subject, 0)
-            changes[subject] = self._wake(instance, now).pending_change(subject, now)
+            tenant = self._tables.tenant_of(subject) or tenants.get(subject, 0)
+            changes[subject] = self._wake(tenant, now).pending_change(subject, now)
         for mapping in effects.withdrawn:
             changes[mapping.peer].withdrawn.append(mapping)
         for mapping in effects.added:
@@ -289,21 +289,21 @@ class Notifier:
     def on_snapshot(self, previous: Tables, now: float) -> None:
         """Review all policies and suspensions, because a snapshot does not say what has changed."""
         current = self._tables.policies.keys()
-        for instance in previous.policies.keys() | current:
-            self._wake(instance, now).reviews.request_all()
-        for instance in previous.policies.keys() ^ current if previous.index else ():
-            self._wake(instance, now).waiting_broadcast().is_reassigned = True
-        for row in self._tables.instances.values():
+        for tenant in previous.policies.keys() | current:
+            self._wake(tenant, now).reviews.request_all()
+        for tenant in previous.policies.keys() ^ current if previous.index else ():
+            self._wake(tenant, now).waiting_broadcast().is_reassigned = True
+        for row in self._tables.tenants.values():
             if row.suspended != previous.is_suspended(row.number):
                 self._wake(row.number, now).waiting_broadcast().is_reassigned = True
 
-    def _wake(self, instance: int, now: float) -> Agenda:
-        """Let an instance wait for a turn, and return its agenda for the new work."""
-        self._turns.add(instance, now)
-        if instance not in self._agendas:
-            reviews = Reviews(instance, self._follower, self._subscriptions, self.outboxes.room)
-            self._agendas[instance] = Agenda(instance, reviews)
-        return self._agendas[instance]
+    def _wake(self, tenant: int, now: float) -> Agenda:
+        """Let a tenant wait for a turn, and return its agenda for the new work."""
+        self._turns.add(tenant, now)
+        if tenant not in self._agendas:
+            reviews = Reviews(tenant, self._follower, self._subscriptions, self.outboxes.room)
+            self._agendas[tenant] = Agenda(tenant, reviews)
+        return self._agendas[tenant]
 
     def _verdict(self, subject: int, agent: int) -> Verdict | None:
         peers = self._tables.peers
@@ -330,7 +330,7 @@ class Notifier:
 
     def _queue_revocations(self, agenda: Agenda, revocations: list[Revocation]) -> None:
         """Queue revocations for the revoked peers' subscribers, and for the next broadcast."""
-        since = self._tables.last_revocation(agenda.instance, before=revocations[0].number)
+        since = self._tables.last_revocation(agenda.tenant, before=revocations[0].number)
         subscribers: set[int] = set()
         for revocation in revocations:
             subscribers.update(self._subscriptions.agents_of(revocation.peer))
@@ -349,9 +349,9 @@ class Notifier:
 
     def _negative_subscribers(self, place: Place, now: float) -> set[int]:
         """Return the agents that recently got a negative answer for an EID in a prefix."""
-        instance, prefix = place
+        tenant, prefix = place
         subscriptions = self._negative_subscriptions
-        first = _eid_number(instance, prefix)
+        first = _eid_number(tenant, prefix)
         host_bits = 8 * len(prefix[1:]) - prefix[0]
         if not host_bits:  # Most mappings are single hosts, which need no scan.
             return set(subscriptions.subscribers(first, now))
@@ -360,20 +360,20 @@ class Notifier:
         return {agent for eid in eids for agent in subscriptions.subscribers(eid, now)}
 
     def take_turns(self, now: float) -> list[Action]:
-        """Do the next few steps of the instances' agendas, each at the cost of its instance."""
-        while (instance := self._timers.pop(now)) is not None:
-            self._wake(instance, now)
+        """Do the next few steps of the tenants' agendas, each at the cost of its tenant."""
+        while (tenant := self._timers.pop(now)) is not None:
+            self._wake(tenant, now)
         account = self._budget.notification_time
         actions: list[Action] = []
         for _ in range(self._per_turn):
-            if (instance := self._turns.pop(now)) is None:
+            if (tenant := self._turns.pop(now)) is None:
                 break
-            with account.piece(instance, now):
-                sends = self._step(self._agendas[instance], now)
+            with account.piece(tenant, now):
+                sends = self._step(self._agendas[tenant], now)
                 was_long = account.is_piece_over
-            if instance:
+            if tenant:
                 packets = (packet_count(len(s.datagram)) for s in sends if isinstance(s, Send))
-                account.charge_s(instance, now, SEND_S * sum(packets))
+                account.charge_s(tenant, now, SEND_S * sum(packets))
             actions += sends
             if was_long:
                 break
@@ -382,31 +382,31 @@ class Notifier:
     def _step(self, agenda: Agenda, now: float) -> list[Action]:
         """Notify a subscriber of a revoked peer, or else do the next kind of work that is due."""
         if agenda.urgent:
-            self._turns.add(agenda.instance, now)
+            self._turns.add(agenda.tenant, now)
             return self._send_revocations(*agenda.urgent.popitem(last=False), now)
         kinds: tuple[tuple[float, _Step], ...] = (
             (agenda.broadcast_resumes_at if agenda.broadcasts else inf, self._step_broadcast),
             (now if agenda.publications else agenda.starts.first()[0], self._step_change),
             (agenda.reviews.next_due(now), self._step_review),
-            (self.outboxes.next_due(agenda.instance), self._step_retry),
+            (self.outboxes.next_due(agenda.tenant), self._step_retry),
         )
         for _ in kinds:
             agenda.turn += 1
             due, step = kinds[agenda.turn % len(kinds)]
             if due <= now:
-                self._turns.add(agenda.instance, now)
+                self._turns.add(agenda.tenant, now)
                 return step(agenda, now)
-        self._timers.add(agenda.instance, min(due for due, _ in kinds))
+        self._timers.add(agenda.tenant, min(due for due, _ in kinds))
         return []
 
     def _step_retry(self, agenda: Agenda, now: float) -> list[Action]:
-        return self.outboxes.retry(agenda.instance, now)
+        return self.outboxes.retry(agenda.tenant, now)
 
     def _step_broadcast(self, agenda: Agenda, now: float) -> list[Action]:
         """Notify the next agent of a broadcast, if the broadcast concerns it."""
         broadcast = agenda.broadcasts[0]
         if broadcast.remaining is None:
-            broadcast.remaining = iter(self._tables.numbers_in(agenda.instance))
+            broadcast.remaining = iter(self._tables.numbers_in(agenda.tenant))
         agent = next(broadcast.remaining, None)
         if agent is None:
             agenda.broadcasts.popleft()
@@ -422,8 +422,8 @@ class Notifier:
             actions += self._send_revocations(agent, broadcast.since, now)
         if not actions:
             return []
-        self._broadcast_limit.charge(agenda.instance, now, len(actions))
-        if self._broadcast_limit.debt_s(agenda.instance, now):
+        self._broadcast_limit.charge(agenda.tenant, now, len(actions))
+        if self._broadcast_limit.debt_s(agenda.tenant, now):
             agenda.broadcast_resumes_at = now + BROADCAST_PAUSE_S
         return actions
 
@@ -480,13 +480,13 @@ class Notifier:
         peer = self._tables.peers.get(agent)
         if peer is None or not self._tables.is_active(peer) or agent == subject:
             return []
-        # A subscription outlives the move of either peer to another instance.
-        withdrawn = [mapping for mapping in change.withdrawn if mapping.instance == peer.instance]
+        # A subscription outlives the move of either peer to another tenant.
+        withdrawn = [mapping for mapping in change.withdrawn if mapping.tenant == peer.tenant]
         verdict = self._verdict(subject, agent)
         if not self._tables.supports_keys(peer):
             return self._solicit(peer, subject, withdrawn, verdict, now)
         changed = self._tables.peers.get(subject)
-        is_neighbour = changed and changed.is_active and changed.instance == peer.instance
+        is_neighbour = changed and changed.is_active and changed.tenant == peer.tenant
         if subject != SERVER_SET and not is_neighbour:
             return []  # The revocation makes this notification redundant.
         if verdict is not None:
@@ -516,9 +516,9 @@ class Notifier:
         """
         mappings = self._tables.mappings_of(subject)
         ttl_minutes = max((mapping.ttl_minutes for mapping in mappings), default=0)
-        instance = self._tables.peers[subject].instance
+        tenant = self._tables.peers[subject].tenant
         return self._subscriptions.add(
-            subject, agent, now, now + 60 * ttl_minutes, instance, fingerprint
+            subject, agent, now, now + 60 * ttl_minutes, tenant, fingerprint
         )
 
     def _solicit(
@@ -535,7 +535,7 @@ class Notifier:
         a change of the verdict, any of the subject's mappings may be such a denied one.
         """
         mappings = [*withdrawn, *self._tables.mappings_of(subject)]
-        mappings = [mapping for mapping in mappings if mapping.instance == client.instance]
+        mappings = [mapping for mapping in mappings if mapping.tenant == client.tenant]
         subscription = self._subscriptions.get(subject, client.number, now)
         peer = self._tables.peers.get(subject)
         if subscription is not None and peer is not None:
@@ -606,12 +606,12 @@ class Notifier:
         return ContactsReply(query.number, tuple(contacts))
 
     def list_pairs(self, query: PairsQuery) -> PairsReply:
-        """Return the next page of an instance's subscriptions, in the order of their pairs."""
+        """Return the next page of a tenant's subscriptions, in the order of their pairs."""
         pairs: list[tuple[int, int]] = []
         first_subject, _ = query.after
         subjects = list(islice(self._tables.peer_numbers(after=first_subject - 1), MAX_PAIRS))
         for subject in subjects:
-            if self._tables.peers[subject].instance != query.instance:
+            if self._tables.peers[subject].tenant != query.tenant:
                 continue
             agents = sorted(self._subscriptions.agents_of(subject))
             pairs += [(subject, agent) for agent in agents if (subject, agent) > query.after]
@@ -642,7 +642,7 @@ class Notifier:
     def gauges(self, now: float) -> dict[str, int]:
         """Return the sizes of the notifier's tables, for the metrics."""
         return {
-            "instances_notifying": sum(agenda.has_work(now) for agenda in self._agendas.values()),
+            "tenants_notifying": sum(agenda.has_work(now) for agenda in self._agendas.values()),
             "notifications_pending": len(self.outboxes),
             "subscriptions": len(self._subscriptions),
             "subscriptions.evicted": self._subscriptions.evicted,
@@ -657,12 +657,12 @@ def _is_revised(subscription: Subscription, verdict: Verdict | None) -> bool:
 
 
 def _eid_of(mapping: Mapping) -> Eid:
-    return Eid(prefix_from_bytes(mapping.prefix), mapping.instance)
+    return Eid(prefix_from_bytes(mapping.prefix), mapping.tenant)
 
 
-def _eid_number(instance: int, prefix: bytes) -> int:
-    """Return a number for the first address of a prefix, unique across families and instances.
+def _eid_number(tenant: int, prefix: bytes) -> int:
+    """Return a number for the first address of a prefix, unique across families and tenants.
 
     Consecutive addresses get consecutive numbers.
     """
-    return int.from_bytes(bytes((len(prefix),)) + instance.to_bytes(4) + prefix[1:])
+    return int.from_bytes(bytes((len(prefix),)) + tenant.to_bytes(4) + prefix[1:])

@@ -60,7 +60,7 @@ STALE_LOOKUP_S = 1.0  # Retries at longer intervals no longer ask for a new Wire
 TRACE_TIMEOUT_S = 1.0  # The next attempt after this time reports a trace as unacknowledged.
 
 MAX_IN_FLIGHT = 128  # to one agent; further changes are parked, because its socket buffer is small
-MAX_PENDING = 1 << 16  # 60 MB; an instance without room loses its longest-silent agent's outbox
+MAX_PENDING = 1 << 16  # 60 MB; a tenant without room loses its longest-silent agent's outbox
 TENANT_PENDING = 1 << 14
 MAX_PENDING_PER_AGENT = MAX_PENDING // 8  # Then that agent's own outbox is dropped.
 MAX_REMEMBERED_TIMEOUTS = 4096
@@ -130,7 +130,7 @@ class Notification:
 
     @property
     def timer(self) -> tuple[float, int, int]:
-        """Its entry among the retries of its instance."""
+        """Its entry among the retries of its tenant."""
         return self.retry_at, self.agent, self.subject
 
 
@@ -151,7 +151,7 @@ class NotifyEncoder:
         """Return the last revocation that an agent knows, if its sync token is out of date.
 
         Returns None if the token is current or absent (b""), or if this server has no lease. The
-        revocations of other instances leave it current, or each would cost all agents a message.
+        revocations of other tenants leave it current, or each would cost all agents a message.
         """
         if not token:
             return None
@@ -168,7 +168,7 @@ class NotifyEncoder:
 
     def has_news(self, agent: Peer, number: int) -> bool:
         """Return whether a message to an agent that knows this revocation would have news."""
-        return number < self._follower.tables.last_revocation(agent.instance)
+        return number < self._follower.tables.last_revocation(agent.tenant)
 
     def encode(self, notification: Notification, now: float) -> Send | None:
         """Return the Map-Notify, or None if its recipient or its content no longer exists."""
@@ -179,7 +179,7 @@ class NotifyEncoder:
             return None
         has_token = notification.subject == REVOCATIONS
         if has_token:
-            record_count, body = self._revocation_batch(notification.since, agent.instance)
+            record_count, body = self._revocation_batch(notification.since, agent.tenant)
         else:
             records = self._subject_records(notification, agent)
             if not records:
@@ -201,12 +201,12 @@ class NotifyEncoder:
 
     def _subject_records(self, notification: Notification, agent: Peer) -> list[bytes]:
         answers = self._follower.answers
-        instance = agent.instance
+        tenant = agent.tenant
         if notification.subject == SERVER_SET:
-            return answers.server_records(instance)
+            return answers.server_records(tenant)
         tables = self._follower.tables
         subject = tables.peers.get(notification.subject)
-        if subject is None or subject.instance != instance:  # It was deleted or moved meanwhile.
+        if subject is None or subject.tenant != tenant:  # It was deleted or moved meanwhile.
             return []
         verdict = self._follower.verdicts.about(subject, agent)
         if verdict is None:
@@ -217,12 +217,12 @@ class NotifyEncoder:
         if not records:
             # The peer may still have mappings, if other peers' prefixes cover them entirely.
             last = next(iter(tables.mappings_of(notification.subject)), notification.withdrawn)
-            return [answers.encode_withdrawal(last)] if last and last.instance == instance else []
+            return [answers.encode_withdrawal(last)] if last and last.tenant == tenant else []
         # The P (partial) bit makes an agent keep its earlier records of this peer. A change gets
         # no P bit, because those records may be wrong now.
         return mark_partial(records) if truncated and not notification.is_change else records
 
-    def _revocation_batch(self, since: int, instance: int) -> tuple[int, bytes]:
+    def _revocation_batch(self, since: int, tenant: int) -> tuple[int, bytes]:
         """Return the record count and the body for the next revocations after number ``since``.
 
         The body ends with our sync token. An agent gets only the token if its cache is empty, or
@@ -231,18 +231,18 @@ class NotifyEncoder:
         last = self._last_revocation()
         if since >= last:
             return 0, self._encode_token(last, last)
-        key = (self._follower.tables.cluster.id, last, since, instance)
+        key = (self._follower.tables.cluster.id, last, since, tenant)
         if key not in self._batch_cache:
             if len(self._batch_cache) >= MAX_CACHED_BATCHES:
                 self._batch_cache.clear()
-            self._batch_cache[key] = self._encode_revocation_batch(since, instance)
+            self._batch_cache[key] = self._encode_revocation_batch(since, tenant)
         return self._batch_cache[key]
 
-    def _encode_revocation_batch(self, since: int, instance: int) -> tuple[int, bytes]:
+    def _encode_revocation_batch(self, since: int, tenant: int) -> tuple[int, bytes]:
         last_covered = since
         records: list[bytes] = []
         for scanned, revocation in enumerate(
-            self._follower.tables.revocations_after(instance, since)
+            self._follower.tables.revocations_after(tenant, since)
         ):
             if len(records) == MAX_REVOCATION_RECORDS or scanned == MAX_SCANNED_REVOCATIONS:
                 break
@@ -275,7 +275,7 @@ def _acknowledged_part(message: bytes) -> bytes:
 class Outbox:
     """The pending notifications of one agent, by subject."""
 
-    instance: int
+    tenant: int
     in_flight: dict[int, Notification]  # retransmitted until they are acknowledged
     parked: dict[int, Notification]  # held back until a message arrives from the agent
     last_heard_at: float = 0.0
@@ -293,7 +293,7 @@ class Outboxes:
         budget: Budget,
         timers: Timetable,
     ) -> None:
-        """``timers`` gets the times at which each instance needs a call of ``retry``."""
+        """``timers`` gets the times at which each tenant needs a call of ``retry``."""
         self._follower = follower
         self._timers = timers
         self._encoder = NotifyEncoder(follower, incarnation=rng.randbytes(16))
@@ -302,7 +302,7 @@ class Outboxes:
         self._budget = budget
         self._outboxes: dict[int, Outbox] = {}  # by agent
         self._room = Room(MAX_PENDING, TENANT_PENDING, follower.scale)
-        # By instance: the agents with an outbox, the longest-silent one first.
+        # By tenant: the agents with an outbox, the longest-silent one first.
         self._by_silence = defaultdict[int, OrderedDict[int, None]](OrderedDict)
         self._retries = defaultdict[int, SortedList](SortedList)  # of ``Notification.timer``
         self._timed_out_at: dict[tuple[int, int], float] = {}  # by agent and subject
@@ -320,20 +320,20 @@ class Outboxes:
         outbox = self._outboxes.get(agent)
         if outbox and len(outbox.in_flight) + len(outbox.parked) >= MAX_PENDING_PER_AGENT:
             self._counters["notification.queue_full"] += self.discard(agent)
-        instance = outbox.instance if outbox else self._follower.tables.instance_of(agent)
-        by_silence = self._by_silence[instance]
-        if self._room.is_full(instance):
+        tenant = outbox.tenant if outbox else self._follower.tables.tenant_of(agent)
+        by_silence = self._by_silence[tenant]
+        if self._room.is_full(tenant):
             self._counters["notification.queue_full"] += self.discard(next(iter(by_silence)))
         outbox = self._outboxes.get(agent)
         if outbox is None:
-            outbox = Outbox(instance, {}, {})
+            outbox = Outbox(tenant, {}, {})
             self._outboxes[agent] = outbox
             by_silence[agent] = None
         notification = outbox.in_flight.get(subject) or outbox.parked.get(subject)
         if notification is None:
             notification = Notification(agent, subject, self._rng.getrandbits(_NONCE_BITS))
             outbox.in_flight[subject] = notification
-            self._room.count(instance, 1)
+            self._room.count(tenant, 1)
         return notification
 
     def send(self, notification: Notification, now: float) -> list[Action]:
@@ -403,11 +403,11 @@ class Outboxes:
         outbox = self._outboxes.pop(agent, None)
         if outbox is None:
             return 0
-        del self._by_silence[outbox.instance][agent]
+        del self._by_silence[outbox.tenant][agent]
         for notification in outbox.in_flight.values():
-            self._retries[outbox.instance].discard(notification.timer)
+            self._retries[outbox.tenant].discard(notification.timer)
         count = len(outbox.in_flight) + len(outbox.parked)
-        self._room.count(outbox.instance, -count)
+        self._room.count(outbox.tenant, -count)
         return count
 
     # --------------------------------------------------------------- messages from an agent
@@ -420,7 +420,7 @@ class Outboxes:
         actions: list[Action] = []
         outbox = self._outboxes.get(agent.number)
         if outbox is not None:
-            self._by_silence[outbox.instance].move_to_end(agent.number)
+            self._by_silence[outbox.tenant].move_to_end(agent.number)
             outbox.last_heard_at = now
             outbox.is_unreachable = False
             room = max(0, MAX_IN_FLIGHT - len(outbox.in_flight))
@@ -493,18 +493,18 @@ class Outboxes:
 
     # ----------------------------------------------------------------------- retransmission
 
-    def retry(self, instance: int, now: float) -> list[Action]:
-        """Retransmit an instance's most overdue notification, or give it up. One must be due."""
-        _, agent, subject = self._retries[instance][0]
+    def retry(self, tenant: int, now: float) -> list[Action]:
+        """Retransmit a tenant's most overdue notification, or give it up. One must be due."""
+        _, agent, subject = self._retries[tenant][0]
         notification = self._outboxes[agent].in_flight[subject]
         if notification.attempts_left:
             return self._retransmit(notification, now)
         self._give_up(notification, now)
         return []
 
-    def next_due(self, instance: int) -> float:
-        """Return the time at which ``retry`` has work to do for an instance, or infinity."""
-        retries = self._retries.get(instance)
+    def next_due(self, tenant: int) -> float:
+        """Return the time at which ``retry`` has work to do for a tenant, or infinity."""
+        retries = self._retries.get(tenant)
         return float(retries[0][0]) if retries else inf
 
     def _retransmit(self, notification: Notification, now: float) -> list[Action]:
@@ -535,11 +535,11 @@ class Outboxes:
             self._budget.fan_out.charge(subject, now, price)
         notification.expected_ack = hash(_acknowledged_part(message.datagram))
         notification.attempts_left -= 1
-        instance = self._outboxes[notification.agent].instance
-        self._retries[instance].discard(notification.timer)
+        tenant = self._outboxes[notification.agent].tenant
+        self._retries[tenant].discard(notification.timer)
         notification.retry_at = now + notification.retry_interval_s
-        self._retries[instance].add(notification.timer)
-        self._timers.add(instance, notification.retry_at)
+        self._retries[tenant].add(notification.timer)
+        self._timers.add(tenant, notification.retry_at)
         return [message]
 
     def _give_up(self, notification: Notification, now: float) -> None:
@@ -564,11 +564,11 @@ class Outboxes:
     def _remove(self, notification: Notification) -> None:
         outbox = self._outboxes[notification.agent]
         self._take_out_of_flight(outbox, notification.subject)
-        self._room.count(outbox.instance, -1)
+        self._room.count(outbox.tenant, -1)
         if not outbox.in_flight and not outbox.parked:
             self.discard(notification.agent)
 
     def _take_out_of_flight(self, outbox: Outbox, subject: int) -> Notification:
         notification = outbox.in_flight.pop(subject)
-        self._retries[outbox.instance].discard(notification.timer)
+        self._retries[outbox.tenant].discard(notification.timer)
         return notification

@@ -123,11 +123,11 @@ def _build_command(
     records = message.records
     if not 0 < len(records) <= MAX_PREFIXES:
         raise RefusedError("limit", f"{peer.name}: {len(records)} records")
-    instances = {record.eid.instance for record in records}
+    tenants = {record.eid.instance for record in records}
     keys = {locator.key or b"" for record in records for locator in record.locators} or {b""}
-    if len(instances) > 1 or len(keys) > 1:
-        raise RefusedError("invalid", f"{peer.name}: several instances or keys in one registration")
-    overlay = state.overlay(peer.instance)
+    if len(tenants) > 1 or len(keys) > 1:
+        raise RefusedError("invalid", f"{peer.name}: several tenants or keys in one registration")
+    overlay = state.overlay(peer.tenant)
     accepted = [tuple(_accept_locators(record, proven, allowed, overlay)) for record in records]
     offers = tuple(map(_build_offer, records, accepted))
     for record, offer in zip(records, offers, strict=True):
@@ -137,7 +137,7 @@ def _build_command(
         can_be_relayed = any(locator.key for locator in record.locators)
         if lacks_locators and not can_be_relayed:
             raise RefusedError("no_locator", peer.name)
-    command = Register(peer.control_address, message.nonce, instances.pop(), keys.pop(), offers)
+    command = Register(peer.control_address, message.nonce, tenants.pop(), keys.pop(), offers)
     try:
         registration.find_peer(state, command)
     except commands.RefusedError as error:
@@ -219,7 +219,7 @@ class RenewalCache:
         """Store the result that was computed for a datagram from ``state``."""
         entry = datagram, _dependencies(state, peer), result
         size_bytes = CACHE_ENTRY_BYTES + len(datagram) + len(result.answer)
-        self._entries.put(peer.number, peer.instance, entry, size_bytes)
+        self._entries.put(peer.number, peer.tenant, entry, size_bytes)
 
     def get(self, state: State, peer: Peer, datagram: bytes) -> RenewalResult | None:
         """Return the stored result for the same datagram, if it is still valid."""
@@ -232,7 +232,7 @@ def _dependencies(state: State, peer: Peer) -> object:
     last = state.registrations.get(peer.number)
     last_content = last and (last.nonce, last.digest)  # The time of renewal does not matter.
     mappings = tuple(state.peer_mappings.get(peer.number, {}).values())
-    return peer, last_content, mappings, state.instances.get(peer.instance)
+    return peer, last_content, mappings, state.tenants.get(peer.tenant)
 
 
 class Registrations:
@@ -253,7 +253,7 @@ class Registrations:
         self._gate = gate
         self._renewal_cache = RenewalCache(follower.scale)
         self._in_flight: dict[Hashable, ValidRegistration] = {}  # by lane: see _lane_of()
-        self._lanes_by_instance = Counter[int]()  # of those in flight
+        self._lanes_by_tenant = Counter[int]()  # of those in flight
         self._queued: dict[Hashable, ValidRegistration] = {}  # the next one of each lane
         self._clone_limit = RateLimiter(1 / 60, 2)  # One peer must not flood the audit trail.
         self._last_number = 0
@@ -289,7 +289,7 @@ class Registrations:
         if (
             is_cloned
             and self._clone_limit.allows(peer.number, now)
-            and self._gate.pays(CLONE_NOTE_PRICE, peer.instance, peer.number, now)
+            and self._gate.pays(CLONE_NOTE_PRICE, peer.tenant, peer.number, now)
         ):
             endpoints = (locator.address for offer in command.offers for locator in offer.locators)
             yield Cloned(peer.number, next(endpoints, b""))
@@ -350,14 +350,14 @@ class Registrations:
         if not self._follower.is_attached:
             raise RefusedError("registration_no_replica", valid.peer.name)
         if in_flight is None:
-            own_lanes = self._lanes_by_instance[valid.command.instance]
+            own_lanes = self._lanes_by_tenant[valid.command.tenant]
             if not has_room(MAX_IN_FLIGHT, len(self._in_flight), own_lanes):
                 raise RefusedError("register_overload", valid.peer.name)
             if not self._passes_gate(valid):
                 return
             self._counters["registration.endpoints_rejected"] += valid.dropped_locators
             self._in_flight[lane] = valid
-            self._lanes_by_instance[valid.command.instance] += 1
+            self._lanes_by_tenant[valid.command.tenant] += 1
             yield self._propose(lane, valid.command, valid.started_at)
             return
         self._counters["registration.coalesced"] += 1
@@ -374,7 +374,7 @@ class Registrations:
     def _passes_gate(self, valid: ValidRegistration) -> bool:
         peer = valid.peer
         try:
-            return self._gate.admits(valid.command, peer.instance, peer.number, valid.started_at)
+            return self._gate.admits(valid.command, peer.tenant, peer.number, valid.started_at)
         except commands.RefusedError as error:
             self._counters[f"rejected.{_counter_for(error.refused.reason)}"] += 1
             return False
@@ -395,7 +395,7 @@ class Registrations:
         queued = self._queued.pop(context, None)
         if valid is None:
             return
-        self._lanes_by_instance[valid.command.instance] -= 1
+        self._lanes_by_tenant[valid.command.tenant] -= 1
         is_enrolled = valid.peer.number in self._follower.tables.registrations
         if result.applied and is_enrolled and self._follower.is_up_to_date:
             self._counters["registration.committed"] += 1
@@ -411,7 +411,7 @@ class Registrations:
         if queued is not None:
             try:
                 yield from self._commit(structs.replace(queued, started_at=now))
-            except RefusedError as refused:  # Other instances have taken the room meanwhile.
+            except RefusedError as refused:  # Other tenants have taken the room meanwhile.
                 self._counters[f"rejected.{refused.reason}"] += 1
 
     # -------------------------------------------------------------------------------- answers
@@ -439,13 +439,13 @@ class Registrations:
     def _encode_records(self, valid: ValidRegistration, outcome: Effect) -> Iterator[bytes]:
         state = self._follower.tables
         command = valid.command
-        instance_row = state.instances.get(command.instance)
-        early = instance_row is None or instance_row.early_packets
+        tenant_row = state.tenants.get(command.tenant)
+        early = tenant_row is None or tenant_row.early_packets
         mappings = holding.own_mappings(state, valid.peer)
-        offered = [(command.instance, offer.prefix) for offer in command.offers]
-        for instance, prefix in sorted(mappings) if outcome is Effect.OUTDATED else offered:
-            if (mapping := mappings.get((instance, prefix))) is None:
-                eid = Eid(prefix_from_bytes(prefix), instance)
+        offered = [(command.tenant, offer.prefix) for offer in command.offers]
+        for tenant, prefix in sorted(mappings) if outcome is Effect.OUTDATED else offered:
+            if (mapping := mappings.get((tenant, prefix))) is None:
+                eid = Eid(prefix_from_bytes(prefix), tenant)
                 yield encode_record(Record(eid, ttl_minutes=WITHDRAWAL_TTL))
             elif mapping.data_key:
                 yield encode_mapping(mapping, early=early)
@@ -483,7 +483,7 @@ class Registrations:
         """Drop all proposed registrations, which agents repeat. Keep the renewals for a retry."""
         self._counters["registration.not_committed"] += len(self._in_flight)
         self._in_flight.clear()
-        self._lanes_by_instance.clear()
+        self._lanes_by_tenant.clear()
         self._queued.clear()
         for _, context in self._proposals.values():
             if isinstance(context, Renew):

@@ -35,7 +35,7 @@ class Reports:
         self._follower = follower
         self._gate = gate
         self._waiting: dict[bytes, HostReport] = {}  # by control address
-        self._waiting_by_instance = Counter[int]()
+        self._waiting_by_tenant = Counter[int]()
         self._next_batch_at = 0.0
 
     def serve(self, peer: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
@@ -53,14 +53,14 @@ class Reports:
         tables = self._follower.tables
         assigned = assignment(peer, tables)
         row = HostReport(
-            report.version, report.routes, report.digest, report.refusal, report.instance
+            report.version, report.routes, report.digest, report.refusal, report.tenant
         )
         is_current = report.digest == assigned.digest()
         is_recorded = is_current and row == peer.report
-        own_reports = self._waiting_by_instance[peer.instance]
+        own_reports = self._waiting_by_tenant[peer.tenant]
         fits = has_room(MAX_WAITING, len(self._waiting), own_reports)
         if is_current and not is_recorded and fits and self._passes_gate(peer, row, now):
-            self._waiting_by_instance[peer.instance] += peer.control_address not in self._waiting
+            self._waiting_by_tenant[peer.tenant] += peer.control_address not in self._waiting
             self._waiting[peer.control_address] = row
         answer = Answer(report.nonce, tables.cluster.id, tables.index, assigned, is_recorded)
         yield Send(source, encode(answer))
@@ -68,7 +68,7 @@ class Reports:
     def _passes_gate(self, peer: Peer, report: HostReport, now: float) -> bool:
         command = RecordReports(((peer.control_address, report),))
         with suppress(commands.RefusedError):
-            return self._gate.admits(command, peer.instance, peer.number, now)
+            return self._gate.admits(command, peer.tenant, peer.number, now)
         return False
 
     def answer_suspended(self, peer: Peer, source: Source) -> list[Action]:
@@ -82,7 +82,7 @@ class Reports:
         self._next_batch_at = now + BATCH_INTERVAL_S
         waiting = iter(self._waiting.items())
         self._waiting = {}
-        self._waiting_by_instance.clear()
+        self._waiting_by_tenant.clear()
         while batch := tuple(islice(waiting, MAX_REPORTS)):
             yield Propose(UNAWAITED, RecordReports(batch))
 

@@ -1,6 +1,6 @@
 """Finds the subscriptions whose verdicts a change of a policy or of tags may have changed.
 
-Subscriptions have no index by agent, so a review walks all peers of its instance, in small steps.
+Subscriptions have no index by agent, so a review walks all peers of its tenant, in small steps.
 Changes that arrive meanwhile share the next review.
 """
 
@@ -18,11 +18,11 @@ Pair = tuple[int, int]  # a subject and an agent
 
 
 class Reviews:
-    """The running review of one instance, and the scope of the next one."""
+    """The running review of one tenant, and the scope of the next one."""
 
     def __init__(
         self,
-        instance: int,
+        tenant: int,
         follower: Follower,
         subscriptions: Subscriptions,
         room: Callable[[int], int],
@@ -31,7 +31,7 @@ class Reviews:
         self._follower = follower
         self._subscriptions = subscriptions
         self._room = room
-        self._instance = instance
+        self._tenant = tenant
         self._is_whole = False
         self._peers: set[int] = set()
         self._running: Iterator[Pair | None] | None = None
@@ -88,7 +88,7 @@ class Reviews:
 
     def _walk(self, peers: set[int], *, is_whole: bool) -> Iterator[Pair | None]:
         """Yield the pairs in a scope, and None after each bit of work that has found none."""
-        for count, subject in enumerate(self._follower.tables.numbers_in(self._instance)):
+        for count, subject in enumerate(self._follower.tables.numbers_in(self._tenant)):
             if count % SKIPPED_PER_STEP == 0:
                 yield None
             agents = self._subscriptions.agents_of(subject)

@@ -135,14 +135,14 @@ class Responder:
     def _on_datagram(self, payload: bytes, socket_address: SocketAddress) -> None:
         source = (socket_address[0], socket_address[1])
         received_at = now()
-        instance = self._service.instance_at(source[0])
-        self._floods.count(instance, received_at)
+        tenant = self._service.tenant_at(source[0])
+        self._floods.count(tenant, received_at)
         data = self._service.reassemble(payload, source)
         if data is None or not self._service.admit(data, source, received_at):
             return
-        if instance and self._service.is_poll(data, source):
-            instance = poll_account(instance)
-        datagram = QueuedDatagram(data, source, received_at, instance)
+        if tenant and self._service.is_poll(data, source):
+            tenant = poll_account(tenant)
+        datagram = QueuedDatagram(data, source, received_at, tenant)
         if self._may_skip_backlog(datagram):
             self._serve(datagram, received_at)
             self._service.lookup_latency.observe(now() - received_at)
@@ -152,19 +152,19 @@ class Responder:
     def _on_query(self, data: bytes, socket_address: SocketAddress) -> None:
         source = (socket_address[0], socket_address[1])
         received_at = now()
-        instance = self._service.instance_at(source[0])
-        self._floods.count(instance, received_at)
+        tenant = self._service.tenant_at(source[0])
+        self._floods.count(tenant, received_at)
         if self._service.names.admit(data, source[0], received_at):
-            self._backlog.add(QueuedDatagram(data, source, received_at, instance, is_dns=True))
+            self._backlog.add(QueuedDatagram(data, source, received_at, tenant, is_dns=True))
 
     def _may_skip_backlog(self, datagram: QueuedDatagram) -> bool:
         """Return whether to serve a datagram before the next one is read.
 
-        This applies to lookups of a rested instance while the backlog is empty, and only for one
+        This applies to lookups of a rested tenant while the backlog is empty, and only for one
         slice of each read batch. It therefore delays no other datagram by more than SLICE_S.
         """
         received_at = datagram.received_at
-        is_rested = self._request_time.rested_at(datagram.instance) <= received_at
+        is_rested = self._request_time.rested_at(datagram.tenant) <= received_at
         if self._backlog.size or not (is_rested and is_lookup(datagram.data)):
             return False
         if not self._batch_started_at:
@@ -197,7 +197,7 @@ class Responder:
                 self._serve(queued, time_s)
             time_s = now()  # The clock is not free, so this also serves as the next start time.
             # The wait of a tenant that is beyond its share says nothing about this server.
-            is_held_back = self._request_time.is_low(queued.instance, time_s)
+            is_held_back = self._request_time.is_low(queued.tenant, time_s)
             if is_lookup(queued.data) and not (queued.is_dns or is_held_back):
                 self._service.lookup_latency.observe(time_s - queued.received_at)
             if time_s - started_at > self._update_slice_s(queued.source[0]):
@@ -205,10 +205,10 @@ class Responder:
         self._schedule_serve()
 
     def _serve(self, datagram: QueuedDatagram, time_s: float) -> None:
-        """Serve a datagram of any kind and send its answers, at the cost of its instance."""
+        """Serve a datagram of any kind and send its answers, at the cost of its tenant."""
         data = datagram.data
         source = datagram.source
-        with self._request_time.piece(datagram.instance, time_s):
+        with self._request_time.piece(datagram.tenant, time_s):
             if self._dns and datagram.is_dns:
                 answer = self._service.names.answer(data, source[0], time_s)
                 self._execute(answer.actions)
@@ -224,8 +224,8 @@ class Responder:
                     self._udp.send(datagram, action.destination)
             elif isinstance(action, Requeue):
                 data, source, deadline = action
-                instance = self._service.instance_at(source[0])
-                self._backlog.add(QueuedDatagram(data, source, now(), instance, deadline))
+                tenant = self._service.tenant_at(source[0])
+                self._backlog.add(QueuedDatagram(data, source, now(), tenant, deadline))
                 self._schedule_serve()
             elif self._link is None or not self._link.send(action):
                 self._service.counters["feed.dropped"] += 1

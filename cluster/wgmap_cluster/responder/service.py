@@ -116,7 +116,7 @@ class Service:
         if peer is None:
             self.counters["rejected.unknown_source"] += 1
             return None
-        return self._reassembly.add(datagram, peer.number, peer.instance)
+        return self._reassembly.add(datagram, peer.number, peer.tenant)
 
     def split(self, send: Send) -> list[bytes]:
         """Return the datagrams that carry a message. A plain LISP client knows no parts."""
@@ -175,9 +175,9 @@ class Service:
         peer = self.follower.tables.peer_at(source[0])
         return peer is not None and self._devices.is_poll(peer, data)
 
-    def instance_at(self, address: str) -> int:
-        """Return the instance of the sender at a control address, or 0 if there is none."""
-        return self.follower.tables.instance_at(address)
+    def tenant_at(self, address: str) -> int:
+        """Return the tenant of the sender at a control address, or 0 if there is none."""
+        return self.follower.tables.tenant_at(address)
 
     def serve(
         self, data: bytes, source: Source, now: float, deadline: float | None = None
@@ -281,7 +281,7 @@ class Service:
         """Handle one message of the change stream."""
         match message:
             case Frame():
-                with self.budget.request_time.piece(self.follower.instance_of(message), now):
+                with self.budget.request_time.piece(self.follower.tenant_of(message), now):
                     actions = self._on_frame(message, now)
                 return self._notifier.take_turns(now) + actions
             case Lease(until):
@@ -314,7 +314,7 @@ class Service:
             return self._publish_snapshot_changes(now)
         actions = self._notifier.on_changes(effects, now) if frame.rows else []
         actions += self._holders.on_changes(effects, now)
-        if effects.revocations or effects.reviewed_instances or effects.reassigned_instances:
+        if effects.revocations or effects.reviewed_tenants or effects.reassigned_tenants:
             # Report the new index at once: an operator waits until every server has applied it.
             actions.append(self._build_note(now))
         return actions

@@ -3,16 +3,16 @@
 A tenant can enrol thousands of peers, and its policy decides what each piece of work costs. So
 neither a budget for each peer nor a price for each message protects the others. Two rules do:
 
-- **Time.** All work waits in a queue of its instance, and each piece is measured. ``Turns`` picks
-  the instance that has used least, and holds back a tenant that has used its share.
-- **Memory.** Tables count their entries in a ``Room``. An instance without room loses entries of
+- **Time.** All work waits in a queue of its tenant, and each piece is measured. ``Turns`` picks
+  the tenant that has used least, and holds back a tenant that has used its share.
+- **Memory.** Tables count their entries in a ``Room``. A tenant without room loses entries of
   its own, or gets no more.
 
 Gateways learn of revoked devices by polling, which no other peer may delay. So a tenant's polls
-wait like an instance of their own, the ``poll_account``. It may use half of the tenant's time, even
+wait like a tenant of their own, the ``poll_account``. It may use half of the tenant's time, even
 while the tenant is in debt.
 
-Instance 0 is the operator's. It is never held back, and tenants take none of its room.
+Tenant 0 is the operator's. It is never held back, and tenants take none of its room.
 """
 
 import heapq
@@ -30,17 +30,17 @@ PIECE_S = 0.02  # A tenant's work on several records or notifications stops afte
 _UNMEASURED = nullcontext()
 
 Value = TypeVar("Value")
-Scale: TypeAlias = Callable[[int], float]  # returns the ``quota.scale`` of an instance
+Scale: TypeAlias = Callable[[int], float]  # returns the ``quota.scale`` of a tenant
 
 
-def unscaled(_instance: int) -> float:
+def unscaled(_tenant: int) -> float:
     """Return the scale of a tenant with the default limits."""
     return 1.0
 
 
-def poll_account(instance: int) -> int:
+def poll_account(tenant: int) -> int:
     """Return the key under which the polls of a tenant's gateways have turns, time and room."""
-    return -instance
+    return -tenant
 
 
 class Timetable:
@@ -77,19 +77,19 @@ class Timetable:
 
 
 class TenantTime(ProcessorBudget):
-    """The tenants' accounts of processor time for one kind of work. The keys are instances."""
+    """The tenants' accounts of processor time for one kind of work. The keys are tenants."""
 
     def __init__(self, share: float) -> None:
         """``share`` is each tenant's part of a processor."""
         super().__init__(share, BURST_S)
         self._piece_ends_at = inf  # by the processor's clock
 
-    def piece(self, instance: int, now: float) -> AbstractContextManager[None]:
-        """Return a context that charges one piece of work to an instance, if that is a tenant's."""
-        return self._measure_piece(instance, now) if instance else _UNMEASURED
+    def piece(self, tenant: int, now: float) -> AbstractContextManager[None]:
+        """Return a context that charges one piece of work to a tenant, if that is a tenant's."""
+        return self._measure_piece(tenant, now) if tenant else _UNMEASURED
 
     @contextmanager
-    def _measure_piece(self, instance: int, now: float) -> Iterator[None]:
+    def _measure_piece(self, tenant: int, now: float) -> Iterator[None]:
         started_at = processor_s()
         self._piece_ends_at = started_at + PIECE_S
         try:
@@ -97,34 +97,34 @@ class TenantTime(ProcessorBudget):
         finally:
             self._piece_ends_at = inf
             used_s = processor_s() - started_at
-            tenant = abs(instance)
-            self.charge_s(tenant, now, used_s)
-            if instance == poll_account(tenant):
-                self.charge_s(instance, now, 2 * used_s)  # Twice the price gives half the time.
+            owner = abs(tenant)
+            self.charge_s(owner, now, used_s)
+            if tenant == poll_account(owner):
+                self.charge_s(tenant, now, 2 * used_s)  # Twice the price gives half the time.
 
     @property
     def is_piece_over(self) -> bool:
         """Whether a tenant's piece of work is running, and has taken PIECE_S."""
         return self._piece_ends_at < inf and processor_s() > self._piece_ends_at
 
-    def is_low(self, instance: int, now: float) -> bool:
+    def is_low(self, tenant: int, now: float) -> bool:
         """Return whether a tenant has less than half of its burst left."""
-        return self.rested_at(instance) - now > self._burst_s / 2
+        return self.rested_at(tenant) - now > self._burst_s / 2
 
-    def rested_at(self, instance: int) -> float:
-        """Return the time at which an instance's share has made up for all its work."""
-        return self._full_at.get(instance, -inf)
+    def rested_at(self, tenant: int) -> float:
+        """Return the time at which a tenant's share has made up for all its work."""
+        return self._full_at.get(tenant, -inf)
 
-    def ready_at(self, instance: int) -> float:
-        """Return the time from which an instance has no debt."""
-        return self.rested_at(instance) - self._burst_s
+    def ready_at(self, tenant: int) -> float:
+        """Return the time from which a tenant has no debt."""
+        return self.rested_at(tenant) - self._burst_s
 
 
 class Turns:
-    """The order of the instances that have work (Zhang's virtual clock, SIGCOMM 1990).
+    """The order of the tenants that have work (Zhang's virtual clock, SIGCOMM 1990).
 
     After a piece of work a tenant *rests*: with a quarter of the processor, for three times as
-    long. Rested instances take turns. Another gets one only if none of them waits, and only within
+    long. Rested tenants take turns. Another gets one only if none of them waits, and only within
     its burst.
     """
 
@@ -132,28 +132,28 @@ class Turns:
         self._accounts = accounts
         self._waiting = Timetable()
 
-    def add(self, instance: int, now: float) -> None:
-        """Let an instance wait for a turn, unless it does already."""
-        self._waiting.add(instance, max(now, self._accounts.rested_at(instance)))
+    def add(self, tenant: int, now: float) -> None:
+        """Let a tenant wait for a turn, unless it does already."""
+        self._waiting.add(tenant, max(now, self._accounts.rested_at(tenant)))
 
     def next_due(self) -> float:
-        """Return the time from which ``pop`` returns an instance, or infinity."""
+        """Return the time from which ``pop`` returns a tenant, or infinity."""
         while True:
-            time, instance = self._waiting.first()
-            if time >= self._accounts.rested_at(instance):
-                return self._accounts.ready_at(instance) if time < inf else inf
-            self._waiting.pop(time)  # The instance was charged while it waited.
-            self.add(instance, time)
+            time, tenant = self._waiting.first()
+            if time >= self._accounts.rested_at(tenant):
+                return self._accounts.ready_at(tenant) if time < inf else inf
+            self._waiting.pop(time)  # The tenant was charged while it waited.
+            self.add(tenant, time)
 
     def pop(self, now: float) -> int | None:
-        """Remove and return the instance whose turn it is, or None if none may work now."""
+        """Remove and return the tenant whose turn it is, or None if none may work now."""
         return self._waiting.pop(inf) if self.next_due() <= now else None
 
 
 class Room:
-    """Counts how much of a table each instance holds.
+    """Counts how much of a table each tenant holds.
 
-    Instance 0 has ``capacity`` for itself. The tenants share as much again, with the reserve of
+    Tenant 0 has ``capacity`` for itself. The tenants share as much again, with the reserve of
     ``has_room``, and each may hold ``share`` times its scale.
     """
 
@@ -161,12 +161,12 @@ class Room:
         self.capacity = capacity
         self._share = share
         self._scale = scale
-        self.held = Counter[int]()  # by instance
+        self.held = Counter[int]()  # by tenant
         self.total = 0
 
-    def count(self, instance: int, size: int) -> None:
-        """Record that an instance holds more or, with a negative size, less."""
-        self.held[instance] += size
+    def count(self, tenant: int, size: int) -> None:
+        """Record that a tenant holds more or, with a negative size, less."""
+        self.held[tenant] += size
         self.total += size
 
     def clear(self) -> None:
@@ -174,29 +174,29 @@ class Room:
         self.held.clear()
         self.total = 0
 
-    def limit(self, instance: int) -> float:
-        """Return how much an instance may hold if the others leave room."""
-        if not instance:
+    def limit(self, tenant: int) -> float:
+        """Return how much a tenant may hold if the others leave room."""
+        if not tenant:
             return self.capacity
-        return min(self.capacity, self._share * self._scale(abs(instance)))
+        return min(self.capacity, self._share * self._scale(abs(tenant)))
 
-    def is_full(self, instance: int) -> bool:
-        """Return whether an instance may hold no more. Its first entry always fits."""
-        held = self.held[instance]
-        if not (instance and held):
+    def is_full(self, tenant: int) -> bool:
+        """Return whether a tenant may hold no more. Its first entry always fits."""
+        held = self.held[tenant]
+        if not (tenant and held):
             return held >= self.capacity
-        has_its_share = held >= self.limit(instance)
+        has_its_share = held >= self.limit(tenant)
         return has_its_share or not has_room(self.capacity, self.total - self.held[0], held)
 
 
 class PeerCache(Generic[Value]):
-    """A value for each peer number. An instance without room loses its own oldest values."""
+    """A value for each peer number. A tenant without room loses its own oldest values."""
 
     def __init__(self, room: Room) -> None:
         """``room`` counts bytes."""
         self._room = room
-        self._values: dict[int, tuple[Value, int]] = {}  # each with its instance
-        # By instance, then by peer, oldest first.
+        self._values: dict[int, tuple[Value, int]] = {}  # each with its tenant
+        # By tenant, then by peer, oldest first.
         self._sizes = defaultdict[int, OrderedDict[int, int]](OrderedDict)
 
     def __len__(self) -> int:
@@ -207,18 +207,18 @@ class PeerCache(Generic[Value]):
         entry = self._values.get(peer)
         return entry[0] if entry else None
 
-    def put(self, peer: int, instance: int, value: Value, size_bytes: int) -> None:
-        """Store or replace the value for a peer of an instance."""
+    def put(self, peer: int, tenant: int, value: Value, size_bytes: int) -> None:
+        """Store or replace the value for a peer of a tenant."""
         self.discard(peer)
-        sizes = self._sizes[instance]
-        while self._room.is_full(instance):
+        sizes = self._sizes[tenant]
+        while self._room.is_full(tenant):
             self.discard(next(iter(sizes)))
-        self._values[peer] = value, instance
+        self._values[peer] = value, tenant
         sizes[peer] = size_bytes
-        self._room.count(instance, size_bytes)
+        self._room.count(tenant, size_bytes)
 
     def discard(self, peer: int) -> None:
         """Drop the value for a peer, if there is one."""
         if entry := self._values.pop(peer, None):
-            _, instance = entry
-            self._room.count(instance, -self._sizes[instance].pop(peer))
+            _, tenant = entry
+            self._room.count(tenant, -self._sizes[tenant].pop(peer))

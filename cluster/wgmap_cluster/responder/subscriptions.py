@@ -31,7 +31,7 @@ class Subscription(Struct, frozen=True, gc=False):
     agent: int
     started_at: float
     expires_at: float
-    tenant: int = 0  # the agent's instance
+    tenant: int = 0  # the agent's tenant
     fingerprint: int = 0  # of the last verdict that the agent was told, or is being told
 
 
@@ -41,7 +41,7 @@ _ByAgent: TypeAlias = dict[int, Subscription]  # oldest first
 class Subscriptions:
     """The subscribers of each subject, in bounded memory.
 
-    Beyond ``max_per_subject``, or the room of instance 0, the oldest subscription there is evicted.
+    Beyond ``max_per_subject``, or the room of tenant 0, the oldest subscription there is evicted.
     An agent with ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody
     else's. Nor does a tenant without room.
 
@@ -49,7 +49,7 @@ class Subscriptions:
         room: Its capacity may be changed.
         evicted: The number of evictions.
         evicted_at: The time of the last one.
-        refused: The number of subscriptions beyond the limit of their agent or its instance.
+        refused: The number of subscriptions beyond the limit of their agent or its tenant.
     """
 
     def __init__(

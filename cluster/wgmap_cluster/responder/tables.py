@@ -28,7 +28,7 @@ MAX_SCANNED_PREFIXES = 256  # in one search; the next prefix is assumed to be an
 
 
 class AddressSpace:
-    """The prefixes of one instance and address family.
+    """The prefixes of one tenant and address family.
 
     A trie holds the mappings that are wider than a host. Nearly all mappings are single hosts,
     which ``Tables`` finds by an exact match instead.
@@ -124,24 +124,24 @@ class Tables(State):
     def __init__(self) -> None:
         super().__init__()
         self.index = 0
-        self._spaces: dict[tuple[int, int], AddressSpace] = {}  # by instance and address size
+        self._spaces: dict[tuple[int, int], AddressSpace] = {}  # by tenant and address size
 
     def _index_mapping(self, place: Place, old: Mapping | None, new: Mapping | None) -> None:
         super()._index_mapping(place, old, new)
         if is_host(place[1]):
             return
         if new is not None:
-            self.space(new.instance, len(new.prefix) - 1).put(new)
+            self.space(new.tenant, len(new.prefix) - 1).put(new)
         elif old is not None:
-            self.space(old.instance, len(old.prefix) - 1).remove(old.prefix)
+            self.space(old.tenant, len(old.prefix) - 1).remove(old.prefix)
 
-    def space(self, instance: int, size: int) -> AddressSpace:
-        """Return the address space of an instance, for addresses of ``size`` bytes."""
-        space = self._spaces.get((instance, size))
+    def space(self, tenant: int, size: int) -> AddressSpace:
+        """Return the address space of a tenant, for addresses of ``size`` bytes."""
+        space = self._spaces.get((tenant, size))
         if space is None:
-            owners = self._owners.setdefault(instance, {})
-            space = AddressSpace(size, owners, self._sorted_prefixes[instance, size])
-            self._spaces[instance, size] = space
+            owners = self._owners.setdefault(tenant, {})
+            space = AddressSpace(size, owners, self._sorted_prefixes[tenant, size])
+            self._spaces[tenant, size] = space
         return space
 
     def peer_at(self, address: str) -> Peer | None:
@@ -156,62 +156,62 @@ class Tables(State):
             return None
         return peer if peer.control_key else None
 
-    def peer_by_dns_name(self, name: str, instance: int) -> Peer | None:
-        """Return the peer of an instance with this name, ignoring case (RFC 4343)."""
-        peer = self.peer(name, instance)
+    def peer_by_dns_name(self, name: str, tenant: int) -> Peer | None:
+        """Return the peer of a tenant with this name, ignoring case (RFC 4343)."""
+        peer = self.peer(name, tenant)
         return None if peer is None or peer.revoked else peer
 
     def invitation_at(self, address: str) -> str | None:
         """Return the ID of the invitation that has a tunnel with this control address."""
         return self.invited.get(_pack_address(address))
 
-    def instance_at(self, address: str) -> int:
-        """Return the instance of the peer or invitation with this control address, or else 0."""
+    def tenant_at(self, address: str) -> int:
+        """Return the tenant of the peer or invitation with this control address, or else 0."""
         packed = _pack_address(address)
         if peer := self.peers.get(self.addresses.get(packed, 0)):
-            return peer.instance
+            return peer.tenant
         invitation = self.invitations.get(self.invited.get(packed, ""))
-        return invitation.instance if invitation else 0
+        return invitation.tenant if invitation else 0
 
-    def instance_of(self, number: int) -> int:
-        """Return the instance of the peer with this number, or else 0."""
+    def tenant_of(self, number: int) -> int:
+        """Return the tenant of the peer with this number, or else 0."""
         peer = self.peers.get(number)
-        return peer.instance if peer else 0
+        return peer.tenant if peer else 0
 
-    def numbers_in(self, instance: int) -> list[int]:
-        """Return the numbers of an instance's peers."""
-        return list(self.names.get(instance, {}).values())
+    def numbers_in(self, tenant: int) -> list[int]:
+        """Return the numbers of a tenant's peers."""
+        return list(self.names.get(tenant, {}).values())
 
     def gateway_of(self, peer: Peer) -> Peer | None:
         """Return a peer's group if that is a gateway for devices."""
         group = self.group_of(peer)
         return group if group and group.spec.pools else None
 
-    def gateway_addresses(self, instance: int) -> set[bytes]:
-        """Return the control addresses of the members of an instance's gateways."""
-        peers = (self.peers[number] for number in self.numbers_in(instance))
+    def gateway_addresses(self, tenant: int) -> set[bytes]:
+        """Return the control addresses of the members of a tenant's gateways."""
+        peers = (self.peers[number] for number in self.numbers_in(tenant))
         return {
             peer.control_address for peer in peers if peer.control_key and self.gateway_of(peer)
         }
 
-    def control_addresses(self, instance: int) -> list[bytes]:
-        """Return the addresses of the control tunnels of an instance's peers and invitations."""
-        peers = (self.peers[number] for number in self.numbers_in(instance))
+    def control_addresses(self, tenant: int) -> list[bytes]:
+        """Return the addresses of the control tunnels of a tenant's peers and invitations."""
+        peers = (self.peers[number] for number in self.numbers_in(tenant))
         addresses = [peer.control_address for peer in peers if peer.control_key]
         for invitation in self.invitations.values():
-            if invitation.instance == instance:
+            if invitation.tenant == tenant:
                 addresses += invitation.addresses
         return addresses
 
-    def last_revocation(self, instance: int, before: float = inf) -> int:
-        """Return the number of an instance's last revocation below a number, or else 0."""
-        numbers = self.revocation_numbers.get(instance)
+    def last_revocation(self, tenant: int, before: float = inf) -> int:
+        """Return the number of a tenant's last revocation below a number, or else 0."""
+        numbers = self.revocation_numbers.get(tenant)
         position = numbers.bisect_left(before) if numbers else 0
         return int(numbers[position - 1]) if numbers and position else 0
 
-    def revocations_after(self, instance: int, number: int) -> Iterator[Revocation]:
-        """Yield an instance's revocations after a number, the oldest first."""
-        if numbers := self.revocation_numbers.get(instance):
+    def revocations_after(self, tenant: int, number: int) -> Iterator[Revocation]:
+        """Yield a tenant's revocations after a number, the oldest first."""
+        if numbers := self.revocation_numbers.get(tenant):
             yield from (self.revocations[later] for later in numbers.irange(number + 1))
 
     def mappings_of(self, peer: int) -> Collection[Mapping]:
@@ -233,8 +233,8 @@ class Tables(State):
         mapping = self.mappings.get(eid)
         if mapping is not None:
             return mapping
-        instance, prefix = eid
-        mapping = self.space(instance, len(prefix) - 1).longest_match(prefix[1:])
+        tenant, prefix = eid
+        mapping = self.space(tenant, len(prefix) - 1).longest_match(prefix[1:])
         return mapping if mapping and self.serves(mapping, eid) else None
 
     def covering_mappings(self, place: Place) -> list[Mapping]:

@@ -1,4 +1,4 @@
-"""The verdicts of the instances' policies about pairs of peers (``wgmap_cluster.policy``)."""
+"""The verdicts of the tenants' policies about pairs of peers (``wgmap_cluster.policy``)."""
 
 from typing import NamedTuple
 
@@ -10,11 +10,11 @@ from wgmap_cluster.state.policies import content
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import Peer
 
-MAIN_CACHE_SIZE = 1 << 16  # for instance 0; each of thousands of tenants gets the default
+MAIN_CACHE_SIZE = 1 << 16  # for tenant 0; each of thousands of tenants gets the default
 
 
 class _Judged(NamedTuple):
-    """The policy of an instance, and the peers that were judged under it, by number."""
+    """The policy of a tenant, and the peers that were judged under it, by number."""
 
     access: Access
     parties: dict[int, Party]
@@ -26,32 +26,32 @@ class Verdicts:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        self._instances: dict[int, _Judged] = {}
+        self._tenants: dict[int, _Judged] = {}
 
-    def invalidate_instance(self, instance: int) -> None:
-        """Forget an instance's policy, after it has changed."""
-        self._instances.pop(instance, None)
+    def invalidate_tenant(self, tenant: int) -> None:
+        """Forget a tenant's policy, after it has changed."""
+        self._tenants.pop(tenant, None)
 
-    def invalidate_peer(self, instance: int, peer: int) -> None:
-        """Forget a peer of an instance, after its row, its group or its devices have changed."""
-        if judged := self._instances.get(instance):
+    def invalidate_peer(self, tenant: int, peer: int) -> None:
+        """Forget a peer of a tenant, after its row, its group or its devices have changed."""
+        if judged := self._tenants.get(tenant):
             judged.parties.pop(peer, None)
             judged.pools.pop(peer, None)
 
-    def access(self, instance: int) -> Access | None:
-        """Return the policy of an instance, if it has one."""
-        if instance not in self._tables.policies:
+    def access(self, tenant: int) -> Access | None:
+        """Return the policy of a tenant, if it has one."""
+        if tenant not in self._tables.policies:
             return None
-        return (self._instances.get(instance) or self._load(instance)).access
+        return (self._tenants.get(tenant) or self._load(tenant)).access
 
     def about(self, subject: Peer, agent: Peer) -> Verdict | None:
         """Return the verdict about a peer for an agent, or None if the two may not meet."""
-        instance = agent.instance
-        if instance != subject.instance:
+        tenant = agent.tenant
+        if tenant != subject.tenant:
             return None
-        if instance not in self._tables.policies or subject.number == agent.number:
+        if tenant not in self._tables.policies or subject.number == agent.number:
             return UNRESTRICTED
-        judged = self._instances.get(instance) or self._load(instance)
+        judged = self._tenants.get(tenant) or self._load(tenant)
         access, parties, pools = judged
         if subject.number not in parties:
             self._judge(judged, subject)
@@ -77,12 +77,12 @@ class Verdicts:
         if pool := pool_of(judged.access, self._tables, peer):
             judged.pools[peer.number] = pool
 
-    def _load(self, instance: int) -> _Judged:
-        data = content(self._tables, instance, self._tables.policies[instance].digest)
-        cache_size = DEFAULT_CACHE_SIZE if instance else MAIN_CACHE_SIZE
+    def _load(self, tenant: int) -> _Judged:
+        data = content(self._tables, tenant, self._tables.policies[tenant].digest)
+        cache_size = DEFAULT_CACHE_SIZE if tenant else MAIN_CACHE_SIZE
         access = Access(Document.decode(data).rule_set, cache_size)
-        self._instances[instance] = _Judged(access, {}, {})
-        return self._instances[instance]
+        self._tenants[tenant] = _Judged(access, {}, {})
+        return self._tenants[tenant]
 
 
 def _sides(judged: _Judged, peer: Peer) -> tuple[Party | Pool, ...]:

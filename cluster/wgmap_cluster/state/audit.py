@@ -1,6 +1,6 @@
 """The audit trail: numbered rows that record operators' actions and cloned hosts.
 
-Each instance has one *account* of rows for each ``Author``, and no account can remove a row of
+Each tenant has one *account* of rows for each ``Author``, and no account can remove a row of
 another before that is KEPT_S old. A full account loses its own oldest rows, except a tenant's:
 the tenant could so erase what it did, and is refused instead.
 
@@ -15,15 +15,15 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from wgmap_cluster.state.commands import Applied, Note, Origin, Reason, RefusedError
-from wgmap_cluster.state.rows import Audit, Author, Cluster, Instance, Row, tombstone
+from wgmap_cluster.state.rows import Audit, Author, Cluster, Row, Tenant, tombstone
 from wgmap_cluster.state.state import State
 
 KEPT_DAYS = 30
 KEPT_S = KEPT_DAYS * 86_400.0
 MAX_ROWS = 50_000  # of one account; also of all accounts of an author, as far as KEPT_S allows
 TENANT_ROWS = 10_000  # that a tenant may add within KEPT_S
-TENANT_ROWS_PER_PEER = 3  # of its instance's ``max_peers``, if that gives more
-MAX_CLONE_ROWS = 1000  # of one instance
+TENANT_ROWS_PER_PEER = 3  # of its tenant's ``max_peers``, if that gives more
+MAX_CLONE_ROWS = 1000  # of one tenant
 MAX_DETAIL = 400  # characters, as in the journal; a peer's prefixes and tags could take 7 KB
 CONTINUED = "continued"  # the action of the rows that have the rest of a longer detail
 # A tenant can always shut out a stolen host. Each of these actions ends something that a tenant
@@ -33,7 +33,7 @@ CLONED = "cloned"  # the action recorded when an agent reports that two hosts ha
 # A clone is shown for this long after its report. A clone that remains is detected at each renewal
 # (300 s), and recorded again.
 CLONE_SHOWN_S = 900.0
-# The action, the subject and the detail, and the instance unless the whole cluster is concerned.
+# The action, the subject and the detail, and the tenant unless the whole cluster is concerned.
 Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
 
 
@@ -50,15 +50,15 @@ def record(
     unnumbered = (row for entry in entries for row in _rows(cluster.clock, origin, entry))
     added = [replace(row, number=number) for number, row in enumerate(unnumbered, last + 1)]
     removed = set(_expired(state, state.audit_authors.get(origin.author, ()), MAX_ROWS, len(added)))
-    for instance, count in Counter(row.instance for row in added).items():
-        tenant = state.instance(instance) if instance and origin.author is Author.TENANT else None
-        if tenant is None:
-            removed.update(_surplus(state, origin.author, instance, count))
+    for tenant, count in Counter(row.tenant for row in added).items():
+        author = state.tenant(tenant) if tenant and origin.author is Author.TENANT else None
+        if author is None:
+            removed.update(_surplus(state, origin.author, tenant, count))
             continue
-        account = state.audit_accounts.get((Author.TENANT, instance), ())
-        removed.update(_expired(state, account, _share(tenant), count))
+        account = state.audit_accounts.get((Author.TENANT, tenant), ())
+        removed.update(_expired(state, account, _share(author), count))
         if any(row.action not in NEVER_REFUSED for row in added):
-            _check_share(state, tenant, count)
+            _check_share(state, author, count)
     yield from added
     yield from (tombstone(state.audit[number]) for number in sorted(removed))
     yield replace(cluster, last_audit=last + len(added))
@@ -83,18 +83,18 @@ def _expired(state: State, numbers: Collection[int], capacity: int, added: int) 
     return takewhile(lambda number: _is_old(state, number), islice(numbers, min(excess, 2 * added)))
 
 
-def _surplus(state: State, author: Author, instance: int | None, added: int) -> Iterator[int]:
+def _surplus(state: State, author: Author, tenant: int | None, added: int) -> Iterator[int]:
     """Yield the oldest rows of an account, as far as the new ones need their room."""
-    numbers = state.audit_accounts.get((author, instance), ())
+    numbers = state.audit_accounts.get((author, tenant), ())
     capacity = MAX_CLONE_ROWS if author is Author.CLONE else MAX_ROWS
     return islice(numbers, max(0, len(numbers) + added - capacity))
 
 
-def _share(tenant: Instance) -> int:
+def _share(tenant: Tenant) -> int:
     return max(TENANT_ROWS, TENANT_ROWS_PER_PEER * tenant.max_peers)
 
 
-def _check_share(state: State, tenant: Instance, added: int) -> None:
+def _check_share(state: State, tenant: Tenant, added: int) -> None:
     """Raise RefusedError unless a tenant may add this many rows."""
 
     def counts(number: int) -> bool:
@@ -106,27 +106,27 @@ def _check_share(state: State, tenant: Instance, added: int) -> None:
     if added > share or (excess > 0 and counts(numbers[excess - 1])):
         raise RefusedError(
             Reason.LIMIT,
-            f"instance {tenant.label} may add {share} entries to the audit trail in {KEPT_DAYS}"
+            f"tenant {tenant.label} may add {share} entries to the audit trail in {KEPT_DAYS}"
             " days; wait, or ask the cluster's operator to raise its --max-peers",
         )
 
 
 def note(state: State, command: Note) -> Applied:
     """Record an event that changes no other row."""
-    entry = command.action, command.subject, command.detail, command.instance
+    entry = command.action, command.subject, command.detail, command.tenant
     author = Author.CLONE if command.action == CLONED else command.origin.author
     return Applied(tuple(record(state, replace(command.origin, author=author), entry)))
 
 
 def clones(
-    state: State, within_s: float = CLONE_SHOWN_S, instance: int | None = None
+    state: State, within_s: float = CLONE_SHOWN_S, tenant: int | None = None
 ) -> dict[tuple[int, str], str]:
-    """Return the recently reported clones: by instance and name, a description of the two hosts."""
-    if instance is None:
+    """Return the recently reported clones: by tenant and name, a description of the two hosts."""
+    if tenant is None:
         numbers = state.audit_authors.get(Author.CLONE, ())
     else:
-        numbers = state.audit_accounts.get((Author.CLONE, instance), ())
+        numbers = state.audit_accounts.get((Author.CLONE, tenant), ())
     since = state.cluster.clock - within_s
     newest_first = (state.audit[number] for number in reversed(numbers))
     recent = list(takewhile(lambda row: row.clock > since, newest_first))
-    return {(row.instance or 0, row.subject): row.detail for row in reversed(recent)}
+    return {(row.tenant or 0, row.subject): row.detail for row in reversed(recent)}

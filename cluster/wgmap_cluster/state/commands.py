@@ -55,7 +55,7 @@ MAX_ENROLLED = 500  # peers in one command
 # Of a tenant's peers in one command. Heartbeats wait while it is applied, for up to about 0.1 s.
 MAX_ENROLLED_WEIGHT = 1500
 MAX_INVITATIONS = 256  # that one command lists
-MAX_DELETED = 500  # rows in one DeleteInstance
+MAX_DELETED = 500  # rows in one DeleteTenant
 MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it at the same time
 MAX_REPORTS = 32  # in one RecordReports; each has up to 700 bytes
 MAX_BATCH = 2048  # peers in one Renew or Expire
@@ -138,7 +138,7 @@ class NewPeer(Struct, frozen=True, array_like=True):
     """
 
     name: Name
-    instance: Word
+    tenant: Word
     spec: PeerSpec
     control_key: Key = b""
     control_address: Address = b""  # only without a key, from which it is otherwise derived
@@ -170,7 +170,7 @@ class SetPeer(Command, frozen=True, tag=3):
     revision. It names the peer by number, because by then a name may belong to another peer.
 
     A new control key removes the peer's mappings and its last nonce. A new name affects neither.
-    For the peers of its former instance, a move to another one is like a deletion.
+    For the peers of its former tenant, a move to another one is like a deletion.
     """
 
     number: Long
@@ -179,7 +179,7 @@ class SetPeer(Command, frozen=True, tag=3):
     spec: PeerSpec
     origin: Origin
     if_match: Long | None = None
-    move_to: Word | None = None  # an instance
+    move_to: Word | None = None  # a tenant
     host_number: HostNumber = 0
 
     def __post_init__(self) -> None:
@@ -198,14 +198,14 @@ class Revoke(Command, frozen=True, tag=4):
     name: Name
     origin: Origin
     if_match: Long | None = None
-    instance: Word = 0
+    tenant: Word = 0
 
 
 class SetSuspended(Command, frozen=True, tag=18):
     """Suspend or resume a peer; with ``if_match`` only at that revision."""
 
     name: Name
-    instance: Word
+    tenant: Word
     suspended: bool
     origin: Origin
     if_match: Long | None = None
@@ -215,7 +215,7 @@ class DeletePeer(Command, frozen=True, tag=19):
     """Delete a peer; with ``if_match`` only at that revision."""
 
     name: Name
-    instance: Word
+    tenant: Word
     origin: Origin
     if_match: Long | None = None
     if_abandoned: bool = False  # only if it is ephemeral, and its host is still gone
@@ -234,7 +234,7 @@ class Register(Command, frozen=True, tag=5):
 
     control_address: Address  # the source address, which the control tunnel proves
     nonce: Nonce
-    instance: Word
+    tenant: Word
     data_key: Key  # b"" for a plain LISP client
     offers: Annotated[tuple[Offer, ...], Meta(max_length=MAX_PREFIXES)]
 
@@ -247,7 +247,7 @@ class Register(Command, frozen=True, tag=5):
     def digest(self) -> bytes:
         """Return a 16-byte hash of the content, by which a repeated registration is recognised."""
         offers = sorted(self.offers, key=lambda offer: offer.prefix)
-        content = msgspec.msgpack.encode((self.instance, self.data_key, offers))
+        content = msgspec.msgpack.encode((self.tenant, self.data_key, offers))
         return sha256(content).digest()[:16]
 
 
@@ -335,13 +335,13 @@ class RemoveServer(Command, frozen=True, tag=9):
     origin: Origin
 
 
-class SetInstance(Command, frozen=True, tag=10):
-    """Create or change an instance. None keeps a value; empty or 0 selects the default.
+class SetTenant(Command, frozen=True, tag=10):
+    """Create or change a tenant. None keeps a value; empty or 0 selects the default.
 
-    With ``if_match`` it takes effect only if the settings have that ETag (``instances.etag``).
+    With ``if_match`` it takes effect only if the settings have that ETag (``tenants.etag``).
     """
 
-    instance: Word | None  # None: add the instance ``name`` under the next free number
+    tenant: Word | None  # None: add the tenant ``name`` under the next free number
     origin: Origin
     overlay: Prefixes | None = None
     max_mappings: Word | None = None
@@ -352,25 +352,25 @@ class SetInstance(Command, frozen=True, tag=10):
     max_peers: Word | None = None
     domain: Text | None = None
     max_bytes: Long | None = None
-    free_number: Word = 0  # for a new instance, as the proposer has found it
+    free_number: Word = 0  # for a new tenant, as the proposer has found it
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
         check(prefixes=(*(self.overlay or ()), *(self.pool or ())))
 
 
-class SuspendInstance(Command, frozen=True, tag=50):
-    """Suspend or resume an instance with all its peers."""
+class SuspendTenant(Command, frozen=True, tag=50):
+    """Suspend or resume a tenant with all its peers."""
 
-    instance: Word
+    tenant: Word
     suspended: bool
     origin: Origin
 
 
-class DeleteInstance(Command, frozen=True, tag=20):
-    """Delete about ``max_rows`` rows of an instance, or its last ones and the instance itself."""
+class DeleteTenant(Command, frozen=True, tag=20):
+    """Delete about ``max_rows`` rows of a tenant, or its last ones and the tenant itself."""
 
-    instance: Word
+    tenant: Word
     origin: Origin
     with_peers: bool = False  # It may have peers, if it is suspended.
     max_rows: Annotated[int, Meta(ge=1, le=MAX_DELETED)] = MAX_DELETED
@@ -407,7 +407,7 @@ class PutPolicyPiece(Command, frozen=True, tag=25):
 class SetPolicy(Command, frozen=True, tag=26):
     """Put an uploaded policy in force; with ``if_match`` only if the present one has that ETag."""
 
-    instance: Word
+    tenant: Word
     digest: Annotated[bytes, Meta(max_length=32)]  # b"": remove the policy
     summary: Text  # of the change, for the audit trail
     origin: Origin
@@ -446,7 +446,7 @@ class Note(Command, frozen=True, tag=14):
     subject: Text
     detail: Text
     origin: Origin
-    instance: Word | None = None
+    tenant: Word | None = None
 
 
 class Invite(Command, frozen=True, tag=15):
@@ -454,7 +454,7 @@ class Invite(Command, frozen=True, tag=15):
 
     id: Name
     name: Text
-    instance: Word
+    tenant: Word
     spec: PeerSpec
     keys: Annotated[tuple[Key, ...], Meta(min_length=1, max_length=MAX_TUNNELS)]
     valid_s: Time
@@ -596,7 +596,7 @@ class Reason(StrEnum):
     NOT_FOUNDED = "this server has not received the cluster's data yet"
     UNKNOWN_PEER = "no such peer"
     UNKNOWN_SERVER = "no such server"
-    UNKNOWN_INSTANCE = "no such instance"
+    UNKNOWN_TENANT = "no such tenant"
     UNKNOWN_TOKEN = "no such token"  # noqa: S105  # a message
     TOKEN_REVOKED = "the token has just been revoked"  # noqa: S105  # a message
     RACED = "other requests keep taking the next free number; try again"
@@ -604,8 +604,8 @@ class Reason(StrEnum):
     REVOKED = "the peer is revoked"
     SUSPENDED = "the peer is suspended"
     LOCKED = "the cluster's operator has suspended the peer"
-    INSTANCE_SUSPENDED = "the instance is suspended"
-    DELETING = "the instance is partly deleted"
+    TENANT_SUSPENDED = "the tenant is suspended"
+    DELETING = "the tenant is partly deleted"
     NAME_TAKEN = "the name is taken"
     KEY_TAKEN = "the control key is taken"
     STOCK_KEY_TAKEN = "the key is taken"  # of a device or a gateway

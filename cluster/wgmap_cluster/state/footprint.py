@@ -31,7 +31,7 @@ PricedRow = Peer | Mapping | Revocation | Invitation | Policy | PolicyPiece
 
 @dataclass(slots=True)
 class Footprint:
-    """The sum of one instance's rows."""
+    """The sum of one tenant's rows."""
 
     paid_bytes: int = 0
     unpaid_mappings: int = 0  # negative while peers have paid for more mappings than there are

@@ -14,17 +14,17 @@ class DisjointPrefixes:
 
     def __init__(self) -> None:
         """Start without any prefix."""
-        self._peers = SortedDict()  # by instance, size, address and length
+        self._peers = SortedDict()  # by tenant, size, address and length
 
-    def add(self, instance: int, prefixes: Iterable[bytes], peer: int) -> None:
+    def add(self, tenant: int, prefixes: Iterable[bytes], peer: int) -> None:
         """Add the prefixes of a peer."""
         for prefix in prefixes:
-            self._peers[place_order((instance, prefix))] = peer
+            self._peers[place_order((tenant, prefix))] = peer
 
-    def remove(self, instance: int, prefixes: Iterable[bytes]) -> None:
+    def remove(self, tenant: int, prefixes: Iterable[bytes]) -> None:
         """Remove prefixes."""
         for prefix in prefixes:
-            self._peers.pop(place_order((instance, prefix)), None)
+            self._peers.pop(place_order((tenant, prefix)), None)
 
     def prefix_at(self, place: Place) -> bytes:
         """Return the prefix that contains or equals this one, or b""."""
@@ -95,7 +95,7 @@ class GroupIndex:
         """Add a peer. A host without a group leaves no trace."""
         if pools := peer.spec.pools:
             self.gateway_keys[peer.spec.stock_key] = peer.number
-            self.pools.add(peer.instance, pools, peer.number)
+            self.pools.add(peer.tenant, pools, peer.number)
         group = peer.spec.group
         if not group:
             return
@@ -105,13 +105,13 @@ class GroupIndex:
         self._devices.setdefault(group, set()).add(peer.number)
         self._device_tags.setdefault(group, Counter()).update(peer.spec.tags)
         self.device_keys[peer.spec.device_key] = peer.number
-        self.device_prefixes.add(peer.instance, peer.spec.prefixes, peer.number)
+        self.device_prefixes.add(peer.tenant, peer.spec.prefixes, peer.number)
 
     def remove(self, peer: Peer) -> None:
         """Remove a peer that was added."""
         if pools := peer.spec.pools:
             self.gateway_keys.pop(peer.spec.stock_key, None)
-            self.pools.remove(peer.instance, pools)
+            self.pools.remove(peer.tenant, pools)
         group = peer.spec.group
         if not group:
             return
@@ -129,7 +129,7 @@ class GroupIndex:
         if group not in self._devices:
             del self._device_tags[group]
         self.device_keys.pop(peer.spec.device_key, None)
-        self.device_prefixes.remove(peer.instance, peer.spec.prefixes)
+        self.device_prefixes.remove(peer.tenant, peer.spec.prefixes)
 
     def members(self, group: int) -> Collection[int]:
         """Return the hosts that may hold a group's prefixes."""

@@ -1,6 +1,6 @@
 """Rules for groups, their members and their devices (ADR 26). ``peers`` calls them.
 
-They keep three things true. A member or a device refers to a group of its own instance. No two
+They keep three things true. A member or a device refers to a group of its own tenant. No two
 pools overlap. A device's prefixes lie inside a pool of its group, and overlap neither another
 device's nor any prefix that is enrolled inside that pool.
 """
@@ -95,7 +95,7 @@ def check_unused(state: State, group: Peer) -> None:
 
 def forget_allocation(state: State, group: Peer) -> list[Row]:
     """Return the tombstone of a group's ``Allocation``, if it has one."""
-    allocation = state.allocations.get(allocation_key(group.instance, group.number))
+    allocation = state.allocations.get(allocation_key(group.tenant, group.number))
     return [tombstone(allocation)] if allocation else []
 
 
@@ -112,7 +112,7 @@ def check_key_is_free(state: State, peer: Peer, key: bytes, reason: Reason) -> N
     Keys are unique in the cluster, but a refusal says nothing about a peer of another tenant.
     """
     if revocation := state.barred.get(key):
-        if revocation.instance != peer.instance:
+        if revocation.tenant != peer.tenant:
             raise RefusedError(reason)
         raise RefusedError(Reason.REVOKED, f"this was the key of {revocation.name}")
     indexes = state.keys, state.groups.device_keys, state.groups.gateway_keys
@@ -125,7 +125,7 @@ def check_key_is_free(state: State, peer: Peer, key: bytes, reason: Reason) -> N
 def _refuse_other_owner(state: State, peer: Peer, owners: Iterable[int], reason: Reason) -> None:
     for owner in filter(None, map(state.peers.get, owners)):
         if owner.number != peer.number:
-            is_neighbour = owner.instance == peer.instance
+            is_neighbour = owner.tenant == peer.tenant
             raise RefusedError(reason, f"by peer {owner.name}" if is_neighbour else "")
 
 
@@ -154,7 +154,7 @@ class Admission:
         Raises RefusedError.
         """
         check_kind(peer, old)
-        if old is not None and old.instance != peer.instance:
+        if old is not None and old.tenant != peer.tenant:
             check_unused(self._state, old)
         self._check_key(peer, old)
         if peer.spec.is_device:
@@ -179,7 +179,7 @@ class Admission:
     def _require_group(self, peer: Peer) -> Peer:
         group = self._state.group_of(peer)
         if group is None:
-            detail = f"{peer.name}: its instance has no such group; see wgmap group list"
+            detail = f"{peer.name}: its tenant has no such group; see wgmap group list"
             raise RefusedError(Reason.INVALID, detail)
         return group
 
@@ -191,7 +191,7 @@ class Admission:
 
     def _check_pools(self, group: Peer, old: Peer | None) -> None:
         for pool in group.spec.pools:
-            place = group.instance, pool
+            place = group.tenant, pool
             indexes = self._state.groups, self._earlier
             if any(index.pools.overlapping(place, group.number) for index in indexes):
                 detail = f"the pool {text(pool)} overlaps the pool of another group"
@@ -205,14 +205,14 @@ class Admission:
             if not is_covered(pool, group.spec.pools):
                 detail = f"{old.name} has devices, so its pool {text(pool)} can only grow"
                 raise RefusedError(Reason.IN_USE, detail)
-            for (_, wider), owner in self._state.owners((old.instance, pool)):
+            for (_, wider), owner in self._state.owners((old.tenant, pool)):
                 if owner != old.number and is_covered(wider, group.spec.pools):
                     raise self._overlap(wider, owner)
 
     def _check_clear_of_devices(self, peer: Peer) -> None:
         """Refuse a prefix that would take addresses from a device."""
         pools = peer.spec.pools
-        places = ((peer.instance, prefix) for prefix in peer.spec.prefixes if prefix not in pools)
+        places = ((peer.tenant, prefix) for prefix in peer.spec.prefixes if prefix not in pools)
         in_pools = [
             place
             for place in places
@@ -254,7 +254,7 @@ class Admission:
         advice = "widen its pool with wgmap group set --prefix, or delete devices"
         if_full = f"no address of group {group.name} is free; {advice}"
         addresses, number = self._numbering(group, device).take(host_number, if_full)
-        self._allocations[group.number] = Allocation(group.instance, number, group.number)
+        self._allocations[group.number] = Allocation(group.tenant, number, group.number)
         spec = replace(device.spec, prefixes=(*device.spec.prefixes, *addresses))
         return replace(device, spec=spec.normalize())
 
@@ -268,7 +268,7 @@ class Admission:
                 networks = describe_prefixes(pools)
                 detail = f"{text(prefix)} is outside the pools of group {group.name} ({networks})"
                 raise RefusedError(Reason.PREFIX_RESERVED, detail)
-            place = device.instance, prefix
+            place = device.tenant, prefix
             self._check_no_device(place, device.number)
             for state in (self._state, self._earlier_prefixes):
                 (_, around), owner = state.owner(place)
@@ -279,7 +279,7 @@ class Admission:
 
     def _numbering(self, group: Peer, device: Peer) -> Numbering:
         """Return the numbering of a group's pools, in which a device's own networks are taken."""
-        key = allocation_key(group.instance, group.number)
+        key = allocation_key(group.tenant, group.number)
         allocation = self._allocations.get(group.number) or self._state.allocations.get(key)
         pools = group.spec.pools
         return Numbering(
@@ -293,7 +293,7 @@ class Admission:
         for network in device.spec.prefixes:
             if covers(network, address):
                 return count_from(address, network)
-        place = device.instance, address
+        place = device.tenant, address
         for index in (self._state.groups, self._earlier):
             if count := index.device_prefixes.count_taken(place):
                 return count

@@ -19,7 +19,7 @@ def group_mappings(state: State, group: Peer | None) -> list[Mapping]:
     """Return the mappings of a group's prefixes; none for any other peer, or without a holder."""
     if group is None or group.spec.as_group is None:
         return []
-    mappings = (state.mappings.get((group.instance, prefix)) for prefix in group.spec.prefixes)
+    mappings = (state.mappings.get((group.tenant, prefix)) for prefix in group.spec.prefixes)
     return [mapping for mapping in mappings if mapping is not None]
 
 
@@ -34,7 +34,7 @@ def own_mappings(state: State, peer: Peer) -> dict[Place, Mapping]:
 def copies_for_group(state: State, group: Peer, model: Mapping) -> Iterator[Mapping]:
     """Yield the rows that make the mappings of a group's prefixes equal to a member's ``model``."""
     for prefix in group.spec.prefixes:
-        place = group.instance, prefix
+        place = group.tenant, prefix
         current = state.mappings.get(place)
         version = current.version if current else state.last_version(place)
         new = replace(model, prefix=prefix, version=version)
@@ -44,7 +44,7 @@ def copies_for_group(state: State, group: Peer, model: Mapping) -> Iterator[Mapp
 
 def held_version(state: State, group: Peer) -> int:
     """Return the Map-Version of a group's first prefix, which changes with its holder."""
-    mapping = state.mappings.get((group.instance, group.spec.prefixes[0]))
+    mapping = state.mappings.get((group.tenant, group.spec.prefixes[0]))
     return mapping.version if mapping else NO_VERSION
 
 

@@ -16,24 +16,24 @@ class InvitationIndex:
 
     def __init__(self) -> None:
         """Start without any invitation."""
-        self.keys = Counter[int]()  # by instance
-        self.open_keys = Counter[int]()  # by instance
+        self.keys = Counter[int]()  # by tenant
+        self.open_keys = Counter[int]()  # by tenant
         self.all_open_keys = 0
-        self._by_instance = SortedList()  # instance, whether it is open, expiry, ID
+        self._by_tenant = SortedList()  # tenant, whether it is open, expiry, ID
         self._closed = SortedList()  # expiry, ID
         self._open_by_target: dict[object, set[str]] = {}
 
     def update(self, row: Invitation, delta: int) -> None:
         """Record that a row was added (``delta`` is 1) or removed (-1)."""
         change = SortedList.add if delta > 0 else SortedList.remove
-        change(self._by_instance, (row.instance, not row.is_closed, row.expires, row.id))
-        self.keys[row.instance] += delta * len(row.keys)
+        change(self._by_tenant, (row.tenant, not row.is_closed, row.expires, row.id))
+        self.keys[row.tenant] += delta * len(row.keys)
         if row.is_closed:
             change(self._closed, (row.expires, row.id))
             return
-        self.open_keys[row.instance] += delta * len(row.keys)
+        self.open_keys[row.tenant] += delta * len(row.keys)
         self.all_open_keys += delta * len(row.keys)
-        for target in _targets(None if row.for_server else row.instance, row.name, row.replaces):
+        for target in _targets(None if row.for_server else row.tenant, row.name, row.replaces):
             ids = self._open_by_target.setdefault(target, set())
             if delta > 0:
                 ids.add(row.id)
@@ -42,24 +42,24 @@ class InvitationIndex:
             if not ids:
                 del self._open_by_target[target]
 
-    def of_instance(self, instance: int) -> Iterator[str]:
-        """Yield all invitations of an instance."""
-        return (key[-1] for key in self._by_instance.irange((instance,), (instance + 1,)))
+    def of_tenant(self, tenant: int) -> Iterator[str]:
+        """Yield all invitations of a tenant."""
+        return (key[-1] for key in self._by_tenant.irange((tenant,), (tenant + 1,)))
 
-    def closed(self, instance: int | None = None) -> Iterator[str]:
-        """Yield the closed invitations of one instance or of all, in the order of their expiry."""
-        if instance is None:
+    def closed(self, tenant: int | None = None) -> Iterator[str]:
+        """Yield the closed invitations of one tenant or of all, in the order of their expiry."""
+        if tenant is None:
             return (key[-1] for key in self._closed)
-        return (key[-1] for key in self._by_instance.irange((instance,), (instance, True)))
+        return (key[-1] for key in self._by_tenant.irange((tenant,), (tenant, True)))
 
-    def open_for(self, instance: int | None, name: str, peer: int = 0) -> list[str]:
-        """Return the open invitations for a name or a peer. A server has no instance."""
-        found = (self._open_by_target.get(target, ()) for target in _targets(instance, name, peer))
+    def open_for(self, tenant: int | None, name: str, peer: int = 0) -> list[str]:
+        """Return the open invitations for a name or a peer. A server has no tenant."""
+        found = (self._open_by_target.get(target, ()) for target in _targets(tenant, name, peer))
         return sorted(set[str]().union(*found))
 
 
-def _targets(instance: int | None, name: str, peer: int) -> Iterator[object]:
+def _targets(tenant: int | None, name: str, peer: int) -> Iterator[object]:
     if "{" not in name:
-        yield instance, name if instance is None else name.lower()
+        yield tenant, name if tenant is None else name.lower()
     if peer:
-        yield instance, peer
+        yield tenant, peer

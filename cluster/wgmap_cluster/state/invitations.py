@@ -19,7 +19,7 @@ from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.pools import host_numbering, pool_of
 from wgmap_cluster.state.rows import (
-    DEFAULT_INSTANCE,
+    DEFAULT_TENANT,
     Allocation,
     Author,
     Invitation,
@@ -55,11 +55,11 @@ def invite(state: State, command: commands.Invite) -> Applied:
         _check_share(state, command, replaced)
         options = *spec.describe_options(), *groups.describe_group(state, spec)
         detail = "; ".join((f"{name}, {command.uses} to join", *options))
-        entry = ("invite", command.id, detail, command.instance)
+        entry = ("invite", command.id, detail, command.tenant)
     invitation = Invitation(
         id=command.id,
         name=name,
-        instance=command.instance,
+        tenant=command.tenant,
         spec=spec,
         keys=command.keys,
         addresses=tuple(peers.derive_address(state, key) for key in command.keys),
@@ -100,7 +100,7 @@ def _check_host_invitation(
     A revoked peer gets no new key. Its successor is a new peer with the same settings.
     """
     name = command.name
-    existing = state.peer(name, command.instance)
+    existing = state.peer(name, command.tenant)
     if command.replaces and existing is None:
         raise RefusedError(Reason.UNKNOWN_PEER, name)
     if existing is not None and not (existing.revoked or command.replaces):
@@ -120,50 +120,50 @@ def _check_host_invitation(
         spec = existing.spec
         if command.origin.author is Author.TENANT:  # The operator allowed those to one peer only.
             spec = replace(spec, allowed_endpoints=())
-    families = len(pool_of(state, command.instance).families)
+    families = len(pool_of(state, command.tenant).families)
     if not spec.prefixes and spec.effective_limit < families:
         detail = f"a host gets {families} addresses; raise --limit, or give --prefix"
         raise RefusedError(Reason.LIMIT, detail)
-    future = Peer(0, name, b"", b"", command.instance, spec)
+    future = Peer(0, name, b"", b"", command.tenant, spec)
     peers.check_conflicts(state, future)
     groups.Admission(state).admit(future)
-    peers.check_room(state, command.instance)
+    peers.check_room(state, command.tenant)
     return None, spec
 
 
 def _check_share(state: State, command: commands.Invite, replaced: Peer | None) -> None:
     """Keep a tenant from taking the room for invitations that others need."""
     index = state.invitation_index
-    if index.open_keys[command.instance] + len(command.keys) > _share(state, command.instance):
+    if index.open_keys[command.tenant] + len(command.keys) > _share(state, command.tenant):
         raise RefusedError(Reason.INVITATIONS, _NO_ROOM_ADVICE)
-    rivals = index.open_for(command.instance, command.name, replaced.number if replaced else 0)
+    rivals = index.open_for(command.tenant, command.name, replaced.number if replaced else 0)
     if len(rivals) >= MAX_FOR_ONE_PEER:
         detail = f"{command.name} has {len(rivals)}; withdraw some (wgmap invitation list)"
         raise RefusedError(Reason.INVITATIONS, detail)
 
 
-def _share(state: State, instance: int) -> int:
-    """Return how many keys an instance's invitations may have."""
-    if state.instances.keys() <= {DEFAULT_INSTANCE.number}:
+def _share(state: State, tenant: int) -> int:
+    """Return how many keys a tenant's invitations may have."""
+    if state.tenants.keys() <= {DEFAULT_TENANT.number}:
         return MAX_KEYS  # There are no others.
     index = state.invitation_index
-    others = index.all_open_keys - index.open_keys[instance]
+    others = index.all_open_keys - index.open_keys[tenant]
     return (MAX_KEYS - others) // TENANT_SHARE
 
 
 def _make_room(state: State, new: Invitation) -> Iterator[Tombstone]:
     """Return tombstones for closed invitations until the new one fits; raises RefusedError.
 
-    An instance beyond its share gives up its own. The hosts of others may still need their tunnels,
+    A tenant beyond its share gives up its own. The hosts of others may still need their tunnels,
     to ask again for an answer that was lost.
     """
     index = state.invitation_index
     needed = len(new.keys)
-    beyond_share = min(needed, index.keys[new.instance] + needed - _share(state, new.instance))
+    beyond_share = min(needed, index.keys[new.tenant] + needed - _share(state, new.tenant))
     beyond_limit = len(state.invited) + needed - MAX_KEYS
     freed: dict[str, int] = {}  # keys, by invitation
-    for excess, instance in ((beyond_share, new.instance), (beyond_limit, None)):
-        for closed in index.closed(instance):
+    for excess, tenant in ((beyond_share, new.tenant), (beyond_limit, None)):
+        for closed in index.closed(tenant):
             if sum(freed.values()) >= excess:
                 break
             freed[closed] = len(state.invitations[closed].keys)
@@ -179,13 +179,13 @@ def withdraw(state: State, command: commands.Withdraw) -> Applied:
         raise RefusedError(Reason.NO_INVITATION, command.invitation)
     if not invitation.uses:
         return Applied(subjects=0)
-    entry = ("withdraw invitation", invitation.id, invitation.name, instance_of(invitation))
+    entry = ("withdraw invitation", invitation.id, invitation.name, tenant_of(invitation))
     return Applied((_withdrawn(state, invitation), *record(state, command.origin, entry)))
 
 
-def withdraw_for(state: State, instance: int | None, name: str, peer: int = 0) -> list[Invitation]:
-    """Return the rows that end the invitations for a name or a peer. A server has no instance."""
-    found = state.invitation_index.open_for(instance, name, peer)
+def withdraw_for(state: State, tenant: int | None, name: str, peer: int = 0) -> list[Invitation]:
+    """Return the rows that end the invitations for a name or a peer. A server has no tenant."""
+    found = state.invitation_index.open_for(tenant, name, peer)
     return [_withdrawn(state, state.invitations[invitation]) for invitation in found]
 
 
@@ -195,13 +195,13 @@ def keep(state: State, command: commands.KeepInvitations) -> Applied:
     kept = [replace(row, token=None) for row in listed if row.token and not end_reason(state, row)]
     if not kept:
         return Applied(subjects=0)
-    entries = (("keep invitation", row.id, row.name, instance_of(row)) for row in kept)
+    entries = (("keep invitation", row.id, row.name, tenant_of(row)) for row in kept)
     return Applied((*kept, *record(state, command.origin, *entries)), len(kept))
 
 
-def instance_of(invitation: Invitation) -> int | None:
-    """Return the instance that may see an invitation, or None if it is for a map server."""
-    return None if invitation.for_server else invitation.instance
+def tenant_of(invitation: Invitation) -> int | None:
+    """Return the tenant that may see an invitation, or None if it is for a map server."""
+    return None if invitation.for_server else invitation.tenant
 
 
 def _withdrawn(state: State, invitation: Invitation) -> Invitation:
@@ -263,15 +263,15 @@ def join(state: State, command: commands.Join) -> Applied:
     if known is None or known.invitation != invitation.id or is_taken_back:
         require_open(state, invitation, command.wall_s)
     if known is not None:
-        # Anybody may know a public key, so it must reveal nothing about another instance.
-        if known.instance != invitation.instance:
+        # Anybody may know a public key, so it must reveal nothing about another tenant.
+        if known.tenant != invitation.tenant:
             raise RefusedError(Reason.KEY_TAKEN)
         if known.revoked:
             raise RefusedError(Reason.REVOKED, known.name)
         return Applied(subjects=0)
     if invitation.replaces:
         peer = state.peers.get(invitation.replaces)  # Another peer may have its former name.
-        if peer is None or peer.instance != invitation.instance:
+        if peer is None or peer.tenant != invitation.tenant:
             raise RefusedError(Reason.UNKNOWN_PEER, invitation.name)
         name = peer.name
         change = commands.SetPeer(peer.number, name, command.control_key, peer.spec, command.origin)
@@ -290,15 +290,15 @@ def _enrol_host(
     host_number = 1
     allocation: tuple[Allocation, ...] = ()
     if not spec.prefixes:
-        label = state.instance_label(invitation.instance)
-        advice = f"add a range with wgmap instance set {label} --pool, or delete peers"
-        if_full = f"no address of instance {label} is free; {advice}"
-        numbering = host_numbering(state, invitation.instance)
+        label = state.tenant_label(invitation.tenant)
+        advice = f"add a range with wgmap tenant set {label} --pool, or delete peers"
+        if_full = f"no address of tenant {label} is free; {advice}"
+        numbering = host_numbering(state, invitation.tenant)
         prefixes, host_number = numbering.take(command.host_number, if_full)
         spec = replace(spec, prefixes=prefixes)
-        allocation = (Allocation(invitation.instance, host_number),)
+        allocation = (Allocation(invitation.tenant, host_number),)
     name = _expand_name(state, invitation, command, host_number)
-    peer = commands.NewPeer(name, invitation.instance, spec, command.control_key)
+    peer = commands.NewPeer(name, invitation.tenant, spec, command.control_key)
     enrolled = peers.enrol(state, commands.Enrol((peer,), command.origin))
     return name, (*enrolled.rows, *allocation)
 
@@ -309,7 +309,7 @@ def _expand_name(state: State, invitation: Invitation, command: commands.Join, n
         return invitation.name
 
     def is_free(name: str) -> bool:
-        holder = state.peer(name, invitation.instance)
+        holder = state.peer(name, invitation.tenant)
         is_reserved = name in state.servers or name.lower() in RESERVED_NAMES
         return not is_reserved and (holder is None or holder.revoked)
 

@@ -29,7 +29,7 @@ _ACTIONS = {Cause.REVOKED: "revoke", Cause.SUSPENDED: "suspend", Cause.DELETED: 
 
 def revoke(state: State, command: commands.Revoke) -> Applied:
     """Revoke a peer permanently."""
-    peer = _find(state, command.name, command.instance)
+    peer = _find(state, command.name, command.tenant)
     if peer.revoked:
         return Applied(subjects=0)
     check_revision(peer, command.if_match)
@@ -39,7 +39,7 @@ def revoke(state: State, command: commands.Revoke) -> Applied:
 
 def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
     """Suspend a peer, or resume it under a new ID. The cluster's operators also lock it."""
-    peer = _find(state, command.name, command.instance)
+    peer = _find(state, command.name, command.tenant)
     if peer.revoked:
         raise RefusedError(Reason.REVOKED, f"{peer.name}; invite its host again")
     locked = command.suspended and (peer.locked or tenant_of(state, command) is None)
@@ -48,22 +48,22 @@ def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
     check_revision(peer, command.if_match)
     new = replace(peer, suspended=command.suspended, locked=locked, revision=peer.revision + 1)
     if command.suspended and peer.suspended:  # Only the lock is new.
-        entry = "suspend", peer.name, "locked", peer.instance
+        entry = "suspend", peer.name, "locked", peer.tenant
         return Applied((new, *record(state, command.origin, entry)))
     if command.suspended:
         return _end(state, peer, new, Cause.SUSPENDED, command.origin)
     new = with_new_id(state, replace(new, enrolled_at=state.cluster.clock))
-    return Applied((new, *record(state, command.origin, ("resume", peer.name, "", peer.instance))))
+    return Applied((new, *record(state, command.origin, ("resume", peer.name, "", peer.tenant))))
 
 
 def delete_peer(state: State, command: commands.DeletePeer) -> Applied:
     """Delete a peer. If it was revoked, its key stays barred."""
-    peer = _find(state, command.name, command.instance)
+    peer = _find(state, command.name, command.tenant)
     check_revision(peer, command.if_match)
     if command.if_abandoned and not is_abandoned(state, peer, state.cluster.clock):
         return Applied(subjects=0)
     if peer.revoked:
-        entry = "delete", peer.name, "", peer.instance
+        entry = "delete", peer.name, "", peer.tenant
         return Applied((tombstone(peer), *record(state, command.origin, entry)))
     return _end(state, peer, tombstone(peer), Cause.DELETED, command.origin)
 
@@ -77,8 +77,8 @@ def is_abandoned(state: State, peer: Peer, clock: float, since: float = 0.0) -> 
     if not (peer.spec.ephemeral and state.is_active(peer)):
         return False
     last = state.registrations.get(peer.number)
-    instance = state.instance(peer.instance)
-    resumed_at = instance.resumed_at if instance else 0.0
+    tenant = state.tenant(peer.tenant)
+    resumed_at = tenant.resumed_at if tenant else 0.0
     seen = max(since, resumed_at, peer.enrolled_at, last.seen if last else 0.0)
     grace_s = EPHEMERAL_GRACE_S
     if last is not None and last.ttl_minutes:
@@ -92,13 +92,13 @@ def _end(state: State, peer: Peer, new: Row, cause: Cause, origin: Origin) -> Ap
     rows.append(new)
     if cause is not Cause.SUSPENDED:
         # With an invitation for this name, the host could come back under another key.
-        rows += withdraw_for(state, peer.instance, peer.name, peer.number)
-    entry = _ACTIONS[cause], peer.name, f"number {cluster.last_revocation}", peer.instance
+        rows += withdraw_for(state, peer.tenant, peer.name, peer.number)
+    entry = _ACTIONS[cause], peer.name, f"number {cluster.last_revocation}", peer.tenant
     return Applied((*rows, *record(state, origin, entry, cluster=cluster)))
 
 
-def _find(state: State, name: str, instance: int) -> Peer:
-    peer = state.peer(name, instance)
+def _find(state: State, name: str, tenant: int) -> Peer:
+    peer = state.peer(name, tenant)
     if peer is None:
         raise RefusedError(Reason.UNKNOWN_PEER, name)
     return peer

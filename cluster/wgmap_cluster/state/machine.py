@@ -13,7 +13,6 @@ from wgmap_cluster.state import (
     cluster,
     commands,
     holding,
-    instances,
     invitations,
     life_cycle,
     peers,
@@ -24,6 +23,7 @@ from wgmap_cluster.state import (
     servers,
     signing_keys,
     suspension,
+    tenants,
     tokens,
 )
 from wgmap_cluster.state.commands import Applied, Done, Reason, Refused, RefusedError
@@ -53,9 +53,9 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.SetObserved: servers.set_observed,
     commands.RemoveServer: servers.remove_server,
     commands.RotateKey: signing_keys.rotate,
-    commands.SetInstance: instances.set_instance,
-    commands.SuspendInstance: suspension.suspend_instance,
-    commands.DeleteInstance: instances.delete_instance,
+    commands.SetTenant: tenants.set_tenant,
+    commands.SuspendTenant: suspension.suspend_tenant,
+    commands.DeleteTenant: tenants.delete_tenant,
     commands.CreateToken: tokens.create_token,
     commands.RevokeToken: tokens.revoke_token,
     commands.PutPolicyPiece: policies.put_piece,
@@ -275,11 +275,11 @@ def decide(state: State, command: commands.Command) -> Applied:
         raise RefusedError(Reason.TOKEN_REVOKED)
     tenant = suspension.tenant_of(state, command)
     if tenant is not None:
-        suspension.check_instance(state, tenant)
+        suspension.check_tenant(state, tenant)
     applied = RULES[type(command)](state, command)
     if tenant is not None:
         suspension.check_rows(state, applied.rows)
-    if not state.cluster.restoring:  # A backup may have an instance whose limit was lowered.
+    if not state.cluster.restoring:  # A backup may have a tenant whose limit was lowered.
         quota.check(state, applied.rows)
     return applied
 

@@ -1,7 +1,7 @@
 """The settings of a peer, declared once for its row, for commands and for invitations.
 
 A new setting needs changes only in this file of the package: see "Add a field to a peer" in
-CONTRIBUTING.md. A peer's identity (name, instance, control key and address) is not a setting.
+CONTRIBUTING.md. A peer's identity (name, tenant, control key and address) is not a setting.
 """
 
 from collections.abc import Iterable, Iterator

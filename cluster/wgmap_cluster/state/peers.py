@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from wgmap_cluster.state import commands, groups, holding
 from wgmap_cluster.state.audit import Entry, record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
-from wgmap_cluster.state.instances import require_instance
 from wgmap_cluster.state.peer_spec import describe_prefixes
 from wgmap_cluster.state.prefixes import covers, is_covered, is_host, last_address, problem, text
 from wgmap_cluster.state.quota import peer_limit
@@ -32,11 +31,12 @@ from wgmap_cluster.state.rows import (
     tombstone,
 )
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.tenants import require_tenant
 
-# Of each instance. An agent that has missed more learns of the rest when it looks its peers up.
+# Of each tenant. An agent that has missed more learns of the rest when it looks its peers up.
 MAX_REVOCATIONS = 10_000
 MAX_DISPLACED = 512  # mappings that one command may take from other peers
-MAX_SPARE_FLOORS = 10_000  # of each instance: version floors beyond its number of prefixes
+MAX_SPARE_FLOORS = 10_000  # of each tenant: version floors beyond its number of prefixes
 
 
 def enrol(state: State, command: commands.Enrol) -> Applied:
@@ -47,7 +47,7 @@ def enrol(state: State, command: commands.Enrol) -> Applied:
         raise RefusedError(Reason.LIMIT, f"a batch may have {limit}; send smaller ones")
     added: list[Peer] = []
     claimed = set[object]()
-    growth = Counter[int]()  # by instance
+    growth = Counter[int]()  # by tenant
     last_number = state.cluster.last_peer
     admission = groups.Admission(state)
     for position, requested in enumerate(command.peers):
@@ -55,8 +55,8 @@ def enrol(state: State, command: commands.Enrol) -> Applied:
             peer = _admit(state, requested, last_number + 1, admission)
             claim_in_batch(peer, claimed)
             if peer.number > last_number:
-                growth[peer.instance] += 1
-                check_room(state, peer.instance, growth[peer.instance])
+                growth[peer.tenant] += 1
+                check_room(state, peer.tenant, growth[peer.tenant])
         except RefusedError as error:
             raise RefusedError(error.refused.reason, error.refused.detail, position) from error
         if peer.number > last_number:  # Otherwise it is enrolled already.
@@ -86,7 +86,7 @@ def new_row(state: State, requested: commands.NewPeer, number: int) -> Peer:
         requested.name,
         requested.control_key,
         control_address,
-        requested.instance,
+        requested.tenant,
         groups.with_gateway_addresses(requested.spec),
         revision=first_revision(state.cluster.id, number),
         id=peer_id(state.cluster.id, number),
@@ -99,9 +99,9 @@ def _admit(
 ) -> Peer:
     """Return the row for a new peer, or the existing row if it has the same values."""
     peer = new_row(state, requested, number)
-    existing = state.peer(peer.name, peer.instance)
+    existing = state.peer(peer.name, peer.tenant)
     if existing is None or existing.revoked:
-        require_instance(state, peer.instance)
+        require_tenant(state, peer.tenant)
         peer = admission.admit(peer, host_number=requested.host_number)
         check_conflicts(state, peer)
         return peer
@@ -117,7 +117,7 @@ def _admit(
 
 def _claim_name(state: State, peer: Peer) -> list[Row]:
     """Return the tombstone of a revoked peer with this name; raises RefusedError for any other."""
-    holder = state.peer(peer.name, peer.instance)
+    holder = state.peer(peer.name, peer.tenant)
     if holder is None or holder.number == peer.number:
         return []
     if not holder.revoked:
@@ -128,16 +128,16 @@ def _claim_name(state: State, peer: Peer) -> list[Row]:
 def _enrolment_entry(state: State, peer: Peer) -> Entry:
     options = *peer.spec.describe_options(), *groups.describe_group(state, peer.spec)
     detail = "; ".join((describe_prefixes(peer.spec.prefixes), *options))
-    return "enrol", peer.name, detail, peer.instance
+    return "enrol", peer.name, detail, peer.tenant
 
 
-def check_room(state: State, instance: int, new_peers: int = 1) -> None:
-    """Raise RefusedError unless an instance exists, and has room for so many more peers."""
-    row = require_instance(state, instance)
+def check_room(state: State, tenant: int, new_peers: int = 1) -> None:
+    """Raise RefusedError unless a tenant exists, and has room for so many more peers."""
+    row = require_tenant(state, tenant)
     limit = peer_limit(row)
-    if limit is not None and state.peer_counts[instance] + new_peers > limit:
+    if limit is not None and state.peer_counts[tenant] + new_peers > limit:
         advice = "delete some, or have its --max-peers raised"
-        detail = f"instance {row.label} is limited to {limit} peers; {advice}"
+        detail = f"tenant {row.label} is limited to {limit} peers; {advice}"
         raise RefusedError(Reason.LIMIT, detail)
 
 
@@ -178,32 +178,32 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
     if old.revoked:
         raise RefusedError(Reason.REVOKED, old.name)
     check_revision(old, command.if_match)
-    instance = old.instance if command.move_to is None else command.move_to
+    tenant = old.tenant if command.move_to is None else command.move_to
     spec = groups.with_gateway_addresses(command.spec)
-    new = replace(old, name=command.name, instance=instance, spec=spec)
+    new = replace(old, name=command.name, tenant=tenant, spec=spec)
     has_new_key = command.control_key != old.control_key
     if has_new_key:
         new = _with_control_key(state, new, command.control_key)
     if new == old:
         return Applied(subjects=0)
     new = replace(new, revision=old.revision + 1)
-    if has_new_key or new.instance != old.instance:
+    if has_new_key or new.tenant != old.tenant:
         # Its registration goes, without which an ephemeral peer would count as long gone.
         new = replace(new, enrolled_at=state.cluster.clock)
     rows = _claim_name(state, new)
-    if new.instance != old.instance and (group := state.group_of(old)) and new.spec.group:
+    if new.tenant != old.tenant and (group := state.group_of(old)) and new.spec.group:
         raise RefusedError(Reason.IN_USE, f"{old.name} must leave group {group.name} first")
     admission = groups.Admission(state)
     new = admission.admit(new, old, command.host_number)
     rows += admission.rows()
     check_conflicts(state, new)
-    if new.instance != old.instance:
+    if new.tenant != old.tenant:
         return Applied((*rows, *_move(state, old, new, command.origin)))
     rows += _with_mappings(state, old, new)
     rows += _forget_spare_floors(state, old, new)
     if has_new_key and old.number in state.registrations:
         rows.append(tombstone(state.registrations[old.number]))
-    entry = "set", old.name, _describe_change(state, old, new), new.instance
+    entry = "set", old.name, _describe_change(state, old, new), new.tenant
     return Applied((*rows, *record(state, command.origin, entry)))
 
 
@@ -246,19 +246,19 @@ def record_reports(state: State, command: commands.RecordReports) -> Applied:
     for address, report in dict(command.reports).items():
         peer = state.peers.get(state.addresses.get(address, 0))
         if peer is not None and not peer.revoked and peer.report != report:
-            moved_from = () if report.instance == peer.instance else peer.moved_from
+            moved_from = () if report.tenant == peer.tenant else peer.moved_from
             rows.append(replace(peer, report=report, moved_from=moved_from))
     return Applied(tuple(rows), len(rows))
 
 
 def _move(state: State, old: Peer, new: Peer, origin: commands.Origin) -> list[Row]:
-    """Return the rows that move a peer. Neither instance's audit trail names the other."""
-    check_room(state, new.instance)
+    """Return the rows that move a peer. Neither tenant's audit trail names the other."""
+    check_room(state, new.tenant)
     rows, cluster = cut_off(state, old, Cause.MOVED)
-    moved_from = (*new.moved_from, old.instance)[-MAX_MISSED_MOVES:]
+    moved_from = (*new.moved_from, old.tenant)[-MAX_MISSED_MOVES:]
     moved = with_new_id(state, replace(new, moved_from=moved_from))
     rows += [*withdraw(state, _displaced_by(state, new)), moved]
-    left = "move away", old.name, f"number {cluster.last_revocation}", old.instance
+    left = "move away", old.name, f"number {cluster.last_revocation}", old.tenant
     return [*rows, *record(state, origin, left, _enrolment_entry(state, new), cluster=cluster)]
 
 
@@ -278,7 +278,7 @@ def cut_off(state: State, peer: Peer, cause: Cause) -> tuple[list[Row], Cluster]
 
     Returns the changed rows, which lack the peer's own, and the cluster's row for ``record``.
     """
-    rows = list(_forget_old_revocations(state, peer.instance))
+    rows = list(_forget_old_revocations(state, peer.tenant))
     if cause is not Cause.SUSPENDED:
         groups.check_unused(state, peer)
         rows += groups.forget_allocation(state, peer)
@@ -299,7 +299,7 @@ def revocation_of(peer: Peer, number: int, data_key: bytes, cause: Cause) -> Rev
     return Revocation(
         number=number,
         peer=peer.number,
-        instance=peer.instance,
+        tenant=peer.tenant,
         prefixes=peer.spec.prefixes,
         data_key=data_key or peer.spec.stock_key,
         peer_id=peer.id,
@@ -310,17 +310,17 @@ def revocation_of(peer: Peer, number: int, data_key: bytes, cause: Cause) -> Rev
     )
 
 
-def _forget_old_revocations(state: State, instance: int) -> Iterator[Row]:
+def _forget_old_revocations(state: State, tenant: int) -> Iterator[Row]:
     """Yield tombstones for the revocations that must make room, and for their remains."""
-    numbers = state.revocation_numbers.get(instance, ())
+    numbers = state.revocation_numbers.get(tenant, ())
     for number in islice(numbers, max(len(numbers) + 1 - MAX_REVOCATIONS, 0)):
         revocation = state.revocations[number]
         yield tombstone(revocation)
         if revocation.cause is Cause.REVOKED and revocation.peer in state.peers:
             yield tombstone(state.peers[revocation.peer])
         for prefix in revocation.prefixes:
-            floor = state.version_floors.get((instance, prefix))
-            if floor is not None and prefix not in state.enrolled_prefixes(instance):
+            floor = state.version_floors.get((tenant, prefix))
+            if floor is not None and prefix not in state.enrolled_prefixes(tenant):
                 yield tombstone(floor)
 
 
@@ -329,11 +329,11 @@ def _forget_spare_floors(state: State, old: Peer, new: Peer) -> list[Row]:
 
     No revocation would ever remove them, so endless renumbering would grow the state.
     """
-    spare = state.floor_counts[old.instance] - len(state.enrolled_prefixes(old.instance))
+    spare = state.floor_counts[old.tenant] - len(state.enrolled_prefixes(old.tenant))
     if spare < MAX_SPARE_FLOORS:
         return []
     given_up = (prefix for prefix in old.spec.prefixes if prefix not in new.spec.prefixes)
-    return [tombstone(VersionFloor(old.instance, prefix, 1)) for prefix in given_up]
+    return [tombstone(VersionFloor(old.tenant, prefix, 1)) for prefix in given_up]
 
 
 def check_revision(peer: Peer, if_match: int | None) -> None:
@@ -347,12 +347,12 @@ def claim_in_batch(peer: Peer, claimed: set[object]) -> None:
 
     Raises RefusedError if an earlier peer of the batch has one of them.
     """
-    claims: list[tuple[Reason, object]] = [(Reason.NAME_TAKEN, (peer.instance, peer.name.lower()))]
+    claims: list[tuple[Reason, object]] = [(Reason.NAME_TAKEN, (peer.tenant, peer.name.lower()))]
     if key := peer.control_key or peer.spec.stock_key:
         claims.append((Reason.KEY_TAKEN, key))
     if peer.control_address:
         claims.append((Reason.ADDRESS_TAKEN, peer.control_address))
-    claims += [(Reason.PREFIX_TAKEN, (peer.instance, prefix)) for prefix in peer.spec.prefixes]
+    claims += [(Reason.PREFIX_TAKEN, (peer.tenant, prefix)) for prefix in peer.spec.prefixes]
     for reason, value in claims:
         if (reason, value) in claimed:
             is_stock_key = value == peer.spec.stock_key
@@ -363,7 +363,7 @@ def claim_in_batch(peer: Peer, claimed: set[object]) -> None:
 
 def check_conflicts(state: State, peer: Peer) -> None:
     """Raise RefusedError if a peer conflicts with a server, an invitation or another peer."""
-    require_instance(state, peer.instance)
+    require_tenant(state, peer.tenant)
     _check_identity(state, peer)
     _check_prefixes(state, peer)
 
@@ -376,7 +376,7 @@ def _check_identity(state: State, peer: Peer) -> None:
         groups.check_key_is_free(state, peer, peer.spec.stock_key, Reason.STOCK_KEY_TAKEN)
     holder = state.peers.get(state.addresses.get(peer.control_address, 0))
     if holder is not None and holder.number != peer.number:
-        is_neighbour = holder.instance == peer.instance
+        is_neighbour = holder.tenant == peer.tenant
         raise RefusedError(Reason.ADDRESS_TAKEN, f"by peer {holder.name}" if is_neighbour else "")
     if peer.control_address in state.invited:  # Both would share one control tunnel.
         raise RefusedError(Reason.KEY_TAKEN, "by an invitation")
@@ -391,17 +391,17 @@ def _check_prefixes(state: State, peer: Peer) -> None:
         detail = f"{peer.name}: {len(spec.prefixes)} prefixes, its limit is {spec.effective_limit}"
         raise RefusedError(Reason.LIMIT, detail)
     reserved = tuple(state.reserved())
-    overlay = state.overlay(peer.instance)
+    overlay = state.overlay(peer.tenant)
     for prefix in spec.prefixes:
         if reason := problem(prefix, reserved):
             raise RefusedError(Reason.PREFIX_RESERVED, reason)
         if overlay and not is_covered(prefix, overlay):
             detail = (
                 f"{text(prefix)} is outside the overlay ({describe_prefixes(overlay)}), so no host"
-                " would send to it; extend that first, with wgmap instance set --overlay"
+                " would send to it; extend that first, with wgmap tenant set --overlay"
             )
             raise RefusedError(Reason.PREFIX_RESERVED, detail)
-        owner = state.enrolled_prefixes(peer.instance).get(prefix, peer.number)
+        owner = state.enrolled_prefixes(peer.tenant).get(prefix, peer.number)
         if owner != peer.number:
             detail = f"{text(prefix)} by peer {state.peers[owner].name}"
             raise RefusedError(Reason.PREFIX_TAKEN, detail)
@@ -452,7 +452,7 @@ def _mappings_inside(state: State, peer: Peer, prefix: bytes) -> dict[Place, Map
 
     Peers with still wider prefixes can have no mapping there, and narrower prefixes keep theirs.
     """
-    (_, wider), owner = state.owner((peer.instance, prefix))
+    (_, wider), owner = state.owner((peer.tenant, prefix))
     mappings = state.peer_mappings.get(owner)
     if owner == peer.number or not mappings:
         return {}

@@ -1,7 +1,7 @@
-"""Rules for the policies of instances. ``wgmap_cluster.policy`` gives their bytes a meaning.
+"""Rules for the policies of tenants. ``wgmap_cluster.policy`` gives their bytes a meaning.
 
 A policy is larger than a command, so it is uploaded in pieces, which have no effect. One last
-command switches the instance to them. An instance keeps the pieces of its policy, and those of the
+command switches the tenant to them. A tenant keeps the pieces of its policy, and those of the
 latest upload.
 """
 
@@ -10,44 +10,44 @@ from hashlib import sha256
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
-from wgmap_cluster.state.instances import ETAG_BYTES, require_instance
 from wgmap_cluster.state.rows import Policy, Row, tombstone
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.tenants import ETAG_BYTES, require_tenant
 
-NO_POLICY = 0  # the ETag of an instance without a policy
+NO_POLICY = 0  # the ETag of a tenant without a policy
 
 
 def etag(policy: Policy | None) -> int:
-    """Return the ETag of an instance's policy."""
+    """Return the ETag of a tenant's policy."""
     return NO_POLICY if policy is None else int.from_bytes(policy.digest[:ETAG_BYTES]) + 1
 
 
-def content(state: State, instance: int, digest: bytes) -> bytes:
+def content(state: State, tenant: int, digest: bytes) -> bytes:
     """Return the joined pieces of a policy or an upload."""
-    return b"".join(row.data for row in state.pieces_of(instance) if row.digest == digest)
+    return b"".join(row.data for row in state.pieces_of(tenant) if row.digest == digest)
 
 
 def put_piece(state: State, command: commands.PutPolicyPiece) -> Applied:
-    """Store a piece of an upload, and discard any other upload of its instance."""
+    """Store a piece of an upload, and discard any other upload of its tenant."""
     piece = command.piece
-    require_instance(state, piece.instance)
-    current = state.policies.get(piece.instance)
+    require_tenant(state, piece.tenant)
+    current = state.policies.get(piece.tenant)
     is_in_force = current is not None and current.digest == piece.digest
-    if is_in_force or piece in state.pieces_of(piece.instance):
+    if is_in_force or piece in state.pieces_of(piece.tenant):
         return Applied(subjects=0)
     kept = {piece.digest, current.digest if current else b""}
-    return Applied((*_discard_pieces(state, piece.instance, kept), piece))
+    return Applied((*_discard_pieces(state, piece.tenant, kept), piece))
 
 
 def set_policy(state: State, command: commands.SetPolicy) -> Applied:
-    """Switch an instance to the policy that was uploaded, or remove its policy."""
-    number = command.instance
-    instance = require_instance(state, number)
+    """Switch a tenant to the policy that was uploaded, or remove its policy."""
+    number = command.tenant
+    tenant = require_tenant(state, number)
     old = state.policies.get(number)
     if command.digest == (old.digest if old else b""):
         return Applied(subjects=0)
     if command.if_match not in {None, etag(old)}:
-        detail = f"the policy of instance {instance.label}; compare with it again"
+        detail = f"the policy of tenant {tenant.label}; compare with it again"
         raise RefusedError(Reason.CHANGED, detail)
     origin = command.origin
     row: Row
@@ -58,9 +58,9 @@ def set_policy(state: State, command: commands.SetPolicy) -> Applied:
     else:
         raise RefusedError(Reason.CHANGED, "another policy was uploaded at the same time; retry")
     action = "apply policy" if command.digest else "remove policy"
-    audit_rows = record(state, origin, (action, instance.label, command.summary, number))
+    audit_rows = record(state, origin, (action, tenant.label, command.summary, number))
     return Applied((row, *_discard_pieces(state, number, {command.digest}), *audit_rows))
 
 
-def _discard_pieces(state: State, instance: int, kept: set[bytes]) -> list[Row]:
-    return [tombstone(row) for row in state.pieces_of(instance) if row.digest not in kept]
+def _discard_pieces(state: State, tenant: int, kept: set[bytes]) -> list[Row]:
+    return [tombstone(row) for row in state.pieces_of(tenant) if row.digest not in kept]

@@ -19,7 +19,7 @@ Search: TypeAlias = Generator[None, None, Result]  # It pauses after each bounde
 
 
 class Pool(NamedTuple):
-    """The ranges of an instance, by family. The family with the fewest addresses comes first."""
+    """The ranges of a tenant, by family. The family with the fewest addresses comes first."""
 
     families: tuple[Prefixes, ...]
 
@@ -90,26 +90,26 @@ class Numbering(NamedTuple):
         return max(min(self.count_taken(address), left) for address, left in located)
 
 
-def pool_of(state: State, instance: int) -> Pool:
-    """Return an instance's pool: its own, or else the first prefix of each family of its overlay.
+def pool_of(state: State, tenant: int) -> Pool:
+    """Return a tenant's pool: its own, or else the first prefix of each family of its overlay.
 
     Further prefixes of an overlay are usually networks behind routers.
     """
-    row = state.instance(instance)
+    row = state.tenant(tenant)
     ranges = row.pool if row else ()
     if not ranges:
         ranges = tuple(
-            {len(prefix): prefix for prefix in reversed(state.overlay(instance))}.values()
+            {len(prefix): prefix for prefix in reversed(state.overlay(tenant))}.values()
         )
     return Pool.of(ranges)
 
 
-def host_numbering(state: State, instance: int) -> Numbering:
-    """Return the numbering of the hosts that join an instance."""
+def host_numbering(state: State, tenant: int) -> Numbering:
+    """Return the numbering of the hosts that join a tenant."""
     return Numbering(
-        pool_of(state, instance),
-        state.allocations.get(instance, Allocation(instance, 0)).last,
-        lambda address: _count_taken(state, (instance, address)),
+        pool_of(state, tenant),
+        state.allocations.get(tenant, Allocation(tenant, 0)).last,
+        lambda address: _count_taken(state, (tenant, address)),
     )
 
 

@@ -16,7 +16,7 @@ FAMILY_BY_SIZE = {4: AF_INET, 16: AF_INET6}
 
 
 class Networks:
-    """The prefixes of a table that are wider than a host, in a trie for each instance and family.
+    """The prefixes of a table that are wider than a host, in a trie for each tenant and family.
 
     Nearly all prefixes are hosts, which the table itself finds by an exact match.
     """
@@ -27,14 +27,14 @@ class Networks:
 
     def update(self, place: Place, delta: int) -> None:
         """Record that a prefix was added (``delta`` is 1) or removed (-1)."""
-        instance, prefix = place
+        tenant, prefix = place
         if is_host(prefix):
             return
         address = prefix[1:]
-        trie = self._tries.get((instance, len(address)))
+        trie = self._tries.get((tenant, len(address)))
         if trie is None:
             trie = pytricia.PyTricia(8 * len(address), FAMILY_BY_SIZE[len(address)], True)
-            self._tries[instance, len(address)] = trie
+            self._tries[tenant, len(address)] = trie
         if delta > 0:
             trie.insert(address, prefix[0], prefix)
         elif trie.has_key((address, prefix[0])):
@@ -43,11 +43,11 @@ class Networks:
     def covering(self, place: Place) -> Iterator[Place]:
         """Yield the prefix itself, and then the table's networks around it, the longest first."""
         yield place
-        instance, prefix = place
+        tenant, prefix = place
         address = prefix[1:]
-        trie = self._tries.get((instance, len(address)))
+        trie = self._tries.get((tenant, len(address)))
         while trie is not None and prefix[0] and (prefix := trie.get((address, prefix[0] - 1))):
-            yield instance, prefix
+            yield tenant, prefix
 
 
 def sort_key(prefix: bytes) -> bytes:

@@ -13,7 +13,7 @@ from wgmap_cluster.state.rows import Mapping, Peer, Place, Registration, Row, ne
 from wgmap_cluster.state.state import State
 
 GRACE_TTLS = 3  # A peer's mappings expire after this many TTLs without a registration.
-INSTANCE_MAPPINGS = 1_000_000  # the default limit; all servers need the same value
+TENANT_MAPPINGS = 1_000_000  # the default limit; all servers need the same value
 
 
 class Effect(StrEnum):
@@ -29,17 +29,17 @@ def expires_at(last: Registration) -> float:
     return last.seen + GRACE_TTLS * 60 * last.ttl_minutes
 
 
-def instance_limit(state: State, instance: int) -> int:
-    """Return how many mappings an instance may have."""
-    row = state.instances.get(instance)
-    return (row.max_mappings if row else 0) or INSTANCE_MAPPINGS
+def tenant_limit(state: State, tenant: int) -> int:
+    """Return how many mappings a tenant may have."""
+    row = state.tenants.get(tenant)
+    return (row.max_mappings if row else 0) or TENANT_MAPPINGS
 
 
 def find_peer(state: State, command: commands.Register) -> Peer:
     """Validate a registration and return the peer that sent it; raises RefusedError.
 
     A prefix belongs to the peer with the longest enrolled prefix that covers it. A data key belongs
-    to the peer of the instance that registered it first, because agents identify WireGuard peers by
+    to the peer of the tenant that registered it first, because agents identify WireGuard peers by
     their keys. The responder calls this too, so that it proposes nothing that would be refused.
     """
     peer = state.peers.get(state.addresses.get(command.control_address, 0))
@@ -57,11 +57,11 @@ def find_peer(state: State, command: commands.Register) -> Peer:
     if keyless and not all(offer.locators for offer in keyless):  # It cannot be relayed either.
         raise RefusedError(Reason.INVALID, f"{peer.name}: a mapping without endpoints")
     holders = filter(None, map(state.peers.get, state.data_keys.get(command.data_key, ())))
-    if any(other.instance == peer.instance and other.number != peer.number for other in holders):
+    if any(other.tenant == peer.tenant and other.number != peer.number for other in holders):
         raise RefusedError(Reason.DATA_KEY_TAKEN, peer.name)
     for offer in command.offers:
-        if state.owner((command.instance, offer.prefix))[1] != peer.number:
-            detail = f"{peer.name}: {text(offer.prefix)} in instance {command.instance}"
+        if state.owner((command.tenant, offer.prefix))[1] != peer.number:
+            detail = f"{peer.name}: {text(offer.prefix)} in tenant {command.tenant}"
             raise RefusedError(Reason.NOT_OWNER, detail)
     return peer
 
@@ -101,7 +101,7 @@ def register(state: State, command: commands.Register) -> Applied:
     if classify(state, peer, command) is Effect.OUTDATED:
         return Applied(subjects=0)
     rows, mappings = _plan_mappings(state, peer, command)
-    _check_limits(state, peer, command.instance, len(mappings))
+    _check_limits(state, peer, command.tenant, len(mappings))
     new = Registration(
         peer.number,
         command.nonce,
@@ -145,7 +145,7 @@ def _plan_mappings(
 ) -> tuple[list[Row], dict[Place, Mapping]]:
     """Return the changes to the peer's and its group's mappings, and its own ones afterwards."""
     mappings = holding.own_mappings(state, peer)
-    offers = {(command.instance, offer.prefix): offer for offer in command.offers}
+    offers = {(command.tenant, offer.prefix): offer for offer in command.offers}
     removed = [
         place for place, offer in offers.items() if not offer.ttl_minutes and place in mappings
     ]
@@ -176,7 +176,7 @@ def _next_mapping(
     return new if new == current else replace(new, version=next_version(version))
 
 
-def _check_limits(state: State, peer: Peer, instance: int, count: int) -> None:
+def _check_limits(state: State, peer: Peer, tenant: int, count: int) -> None:
     """Refuse to add mappings beyond a limit; a registration that adds none always passes."""
     added = count - len(holding.own_mappings(state, peer))
     if added <= 0:
@@ -185,6 +185,6 @@ def _check_limits(state: State, peer: Peer, instance: int, count: int) -> None:
     if count > limit:
         detail = f"{peer.name}: {count} mappings, its limit is {limit}"
         raise RefusedError(Reason.LIMIT, detail)
-    limit = instance_limit(state, instance)
-    if state.mapping_counts[instance] + added > limit:
-        raise RefusedError(Reason.LIMIT, f"{peer.name}: instance {instance} is limited to {limit}")
+    limit = tenant_limit(state, tenant)
+    if state.mapping_counts[tenant] + added > limit:
+        raise RefusedError(Reason.LIMIT, f"{peer.name}: tenant {tenant} is limited to {limit}")

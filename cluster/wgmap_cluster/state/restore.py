@@ -18,7 +18,6 @@ from wgmap_cluster.state.rows import (
     Allocation,
     Audit,
     Cluster,
-    Instance,
     Invitation,
     Mapping,
     Peer,
@@ -29,6 +28,7 @@ from wgmap_cluster.state.rows import (
     Row,
     Server,
     SigningKey,
+    Tenant,
     Token,
     Tombstone,
     VersionFloor,
@@ -41,7 +41,7 @@ MAX_FRESH_AUDIT = 1000  # audit rows that an empty cluster may have; a restore d
 # The fields of the Cluster row that are taken from the backup.
 RESTORED_FIELDS = (
     "overlay",
-    "last_instance",
+    "last_tenant",
     "last_peer",
     "last_revocation",
     "last_audit",
@@ -63,7 +63,7 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         ("peers", state.peers),
         ("versions of earlier mappings", state.version_floors),
         ("revocations", state.revocations),
-        ("instances", state.instances),
+        ("tenants", state.tenants),
         ("a policy", state.policies),
     ):
         if table:
@@ -151,7 +151,7 @@ def _check(row: Row) -> None:
             check((locator.address for locator in row.locators), (row.prefix,), (row.data_key,))
         case Cluster(overlay=prefixes):
             check(prefixes=prefixes)
-        case Instance():
+        case Tenant():
             check(prefixes=(*row.overlay, *row.pool))
         case Revocation():
             check(prefixes=row.prefixes, keys=(row.data_key, row.barred_key))

@@ -31,7 +31,7 @@ Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]  # SHA-256
 POLICY_PIECE_BYTES = 16 * 1024
 MAX_POLICY_PIECES = 128
 MAX_LOCATORS = 8  # of a mapping
-MAX_MISSED_MOVES = 8  # between instances; a host that was offline during more must join again
+MAX_MISSED_MOVES = 8  # between tenants; a host that was offline during more must join again
 # The format pins these two limits, whatever ``wgmap.addresses`` allows.
 MAX_ENDPOINTS = 4  # of a server
 Host = Annotated[str, Meta(min_length=1, max_length=128)]  # an address or a DNS name
@@ -40,7 +40,7 @@ NO_VERSION = 0  # the null Map-Version, which means "unknown"
 HIGHEST_VERSION = 4095
 _HALF_RANGE = 2048  # A version that is at most this far ahead is newer.
 _MSGPACK_ARRAY_32 = b"\xdd"  # followed by the number of items, in 32 bits
-Place: TypeAlias = tuple[int, bytes]  # an instance, and a prefix or an address in it
+Place: TypeAlias = tuple[int, bytes]  # a tenant, and a prefix or an address in it
 
 
 class Base(Struct, frozen=True, gc=False, array_like=True):
@@ -54,7 +54,7 @@ class Cluster(Base, frozen=True, tag=0):
 
     id: bytes = b""  # 16 bytes; empty before the bootstrap
     control_prefix: bytes = b""  # a /64
-    overlay: Prefixes = ()  # of instances that have none of their own
+    overlay: Prefixes = ()  # of tenants that have none of their own
     clock: float = 0.0  # the replicated clock, in seconds; it never goes back
     last_peer: Long = 0  # this and the next two are the last numbers assigned
     last_revocation: Long = 0
@@ -63,7 +63,7 @@ class Cluster(Base, frozen=True, tag=0):
     restoring: bytes = b""  # digest of the backup that is being restored
     restored: Word = 0  # the number of its pieces that have been applied
     restored_from: bytes = b""  # digest of the backup that this cluster was made from
-    last_instance: Word = 0  # the last number that was chosen for a new instance
+    last_tenant: Word = 0  # the last number that was chosen for a new tenant
 
     key = property(lambda _: 0)
 
@@ -103,11 +103,11 @@ class HostReport(Struct, frozen=True, gc=False, array_like=True):
     routes: Prefixes  # the networks to which it offers to forward
     digest: Annotated[bytes, Meta(max_length=16)]  # of the last assignment that it has received
     refusal: Annotated[str, Meta(max_length=300)]  # why it has not applied all of that
-    instance: Word = 0  # in which the host is
+    tenant: Word = 0  # in which the host is
 
 
 class Peer(Base, frozen=True, tag=2):
-    """An enrolled host, group or device. Its name is unique in its instance, whatever the case.
+    """An enrolled host, group or device. Its name is unique in its tenant, whatever the case.
 
     A revoked peer's row stays for operators to see, until another peer needs its name.
     """
@@ -116,7 +116,7 @@ class Peer(Base, frozen=True, tag=2):
     name: Name
     control_key: Key  # b"" for a plain LISP client, a group and a device
     control_address: Address  # b"" for a group and a device
-    instance: Word
+    tenant: Word
     spec: PeerSpec
     revoked: bool = False
     revision: Long = 1  # rises from ``peers.first_revision`` with every change by an operator
@@ -126,13 +126,13 @@ class Peer(Base, frozen=True, tag=2):
     report: HostReport | None = None  # A new report does not change the revision.
     invitation: str = ""  # the ID of the invitation with which its host has joined
     # The consent of the cluster's operators that the host with ``control_key`` leaves one of these
-    # instances for this one. It ends with that key, and when the host reports that it has arrived.
+    # tenants for this one. It ends with that key, and when the host reports that it has arrived.
     moved_from: Annotated[tuple[Word, ...], Meta(max_length=MAX_MISSED_MOVES)] = ()
     locked: bool = False  # The cluster's operators have suspended it; its tenant cannot change it.
 
     @property
     def is_active(self) -> bool:
-        """Whether the peer itself may take part. ``State.is_active`` also asks its instance."""
+        """Whether the peer itself may take part. ``State.is_active`` also asks its tenant."""
         return not (self.revoked or self.suspended)
 
 
@@ -163,7 +163,7 @@ class Locator(Struct, frozen=True, gc=False, array_like=True):
 class Mapping(Base, frozen=True, tag=4):
     """The data key and the endpoints that a lookup of a prefix returns."""
 
-    instance: Word
+    tenant: Word
     prefix: Prefix
     peer: Long
     data_key: Key  # b"" for a plain LISP client
@@ -171,24 +171,24 @@ class Mapping(Base, frozen=True, tag=4):
     ttl_minutes: Word
     version: Annotated[int, Meta(ge=NO_VERSION, le=HIGHEST_VERSION)]
 
-    key = property(attrgetter("instance", "prefix"))
+    key = property(attrgetter("tenant", "prefix"))
 
 
 class VersionFloor(Base, frozen=True, tag=5):
     """The newest version of any removed mapping inside an enrolled prefix."""
 
-    instance: Word
+    tenant: Word
     prefix: Prefix
     version: Annotated[int, Meta(ge=1, le=HIGHEST_VERSION)]
 
-    key = property(attrgetter("instance", "prefix"))
+    key = property(attrgetter("tenant", "prefix"))
 
 
 class Author(IntEnum):
     """The party that has caused an entry of the audit trail."""
 
     OPERATOR = 0  # an operator of the whole cluster, or a server
-    TENANT = 1  # a token of one instance, or a host that joins or is abandoned
+    TENANT = 1  # a token of one tenant, or a host that joins or is abandoned
     CLONE = 2  # a host that reports another with its keys
 
 
@@ -203,7 +203,7 @@ class Audit(Base, frozen=True, tag=6):
     action: str
     subject: str
     detail: str
-    instance: Word | None = None  # None: it concerns the whole cluster
+    tenant: Word | None = None  # None: it concerns the whole cluster
     address: str = ""  # ``Origin.address``
     author: Author = Author.OPERATOR
 
@@ -214,7 +214,7 @@ class Cause(StrEnum):
     REVOKED = "revoked"
     SUSPENDED = "suspended"
     DELETED = "deleted"
-    MOVED = "moved"  # to another instance
+    MOVED = "moved"  # to another tenant
 
 
 class Revocation(Base, frozen=True, tag=7):
@@ -222,7 +222,7 @@ class Revocation(Base, frozen=True, tag=7):
 
     number: Long
     peer: Long
-    instance: Word
+    tenant: Word
     prefixes: Prefixes  # its enrolled prefixes, which covered its mappings
     data_key: Key  # the last one, for operators; b"" where the peer never had any
     peer_id: Long = 0  # agents use only this, because the peer could not choose it
@@ -232,8 +232,8 @@ class Revocation(Base, frozen=True, tag=7):
     is_for_agents: bool = True  # No agent has ever seen the ID of a group or a device.
 
 
-class Instance(Base, frozen=True, tag=8):
-    """A tenant: a virtual network with its own addresses and names. Instance 0 needs no row."""
+class Tenant(Base, frozen=True, tag=8):
+    """A tenant: a virtual network with its own addresses and names. Tenant 0 needs no row."""
 
     number: Word
     overlay: Prefixes = ()  # empty: the cluster's
@@ -243,7 +243,7 @@ class Instance(Base, frozen=True, tag=8):
     name: str = ""  # empty if it was made by its number
     max_peers: Word = 0  # 0: the default (``quota.peer_limit``)
     domain: str = ""  # of its peers' names; empty: "wgmap"
-    first_audit: Long = 0  # Earlier audit rows belong to a deleted instance of this number.
+    first_audit: Long = 0  # Earlier audit rows belong to a deleted tenant of this number.
     max_bytes: Long = 0  # 0: the default (``quota.byte_limit``)
     suspended: bool = False  # None of its peers is served, and its tokens change nothing.
     resumed_at: float = 0.0  # replicated clock
@@ -255,7 +255,7 @@ class Instance(Base, frozen=True, tag=8):
         return self.name or str(self.number)
 
 
-DEFAULT_INSTANCE = Instance(0, name="default")
+DEFAULT_TENANT = Tenant(0, name="default")
 
 
 class TokenId(Struct, frozen=True, gc=False, array_like=True):
@@ -270,7 +270,7 @@ class Invitation(Base, frozen=True, tag=9):
 
     id: Name
     name: str  # for new peers: {host} is the host's name, {n} the number in its addresses
-    instance: Word
+    tenant: Word
     spec: PeerSpec  # of each host that joins; without prefixes it gets the next free addresses
     keys: tuple[Key, ...]  # the public keys of its temporary control tunnels
     addresses: tuple[Address, ...]  # the control addresses of those keys
@@ -293,18 +293,18 @@ class Invitation(Base, frozen=True, tag=9):
 
 
 class Allocation(Base, frozen=True, tag=10):
-    """The position at which the search for an instance's or a group's next addresses starts."""
+    """The position at which the search for a tenant's or a group's next addresses starts."""
 
-    number: Word  # of the instance
+    number: Word  # of the tenant
     last: Long  # the last host number that was assigned
     group: Long = 0  # the group whose devices it numbers; 0: it numbers the hosts that join
 
     key = property(lambda row: allocation_key(row.number, row.group))
 
 
-def allocation_key(instance: int, group: int) -> int | tuple[int, bytes]:
+def allocation_key(tenant: int, group: int) -> int | tuple[int, bytes]:
     """Return the primary key of an ``Allocation``, in a form that a tombstone can hold."""
-    return (instance, group.to_bytes(8)) if group else instance
+    return (tenant, group.to_bytes(8)) if group else tenant
 
 
 class SigningKey(Base, frozen=True, tag=11):
@@ -335,7 +335,7 @@ class Token(Base, frozen=True, tag=12):
     name: Name
     digest: Digest  # of its text
     role: Role
-    instance: Word | None = None  # the only instance that it sees; None: the whole cluster
+    tenant: Word | None = None  # the only tenant that it sees; None: the whole cluster
     expires_at: Long | None = None  # Unix time
 
     key = property(attrgetter("name"))
@@ -352,25 +352,25 @@ class Token(Base, frozen=True, tag=12):
 
 
 class Policy(Base, frozen=True, tag=13):
-    """The access rules that are in force in an instance. Their content is in ``PolicyPiece``."""
+    """The access rules that are in force in a tenant. Their content is in ``PolicyPiece``."""
 
-    instance: Word
+    tenant: Word
     digest: Digest  # SHA-256 of the joined pieces
     applied_at: str  # ``Origin.wall``
     operator: str
 
-    key = property(attrgetter("instance"))
+    key = property(attrgetter("tenant"))
 
 
 class PolicyPiece(Base, frozen=True, tag=14):
     """A part of an encoded policy, which is in force or being uploaded."""
 
-    instance: Word
+    tenant: Word
     digest: Digest  # of the whole policy
     number: Annotated[int, Meta(ge=0, lt=MAX_POLICY_PIECES)]
     data: Annotated[bytes, Meta(max_length=POLICY_PIECE_BYTES)]
 
-    key = property(lambda row: (row.instance, row.digest + bytes((row.number,))))
+    key = property(lambda row: (row.tenant, row.digest + bytes((row.number,))))
 
 
 class Tombstone(Base, frozen=True, tag=255):
@@ -391,7 +391,7 @@ Row: TypeAlias = (
     | VersionFloor
     | Audit
     | Revocation
-    | Instance
+    | Tenant
     | Invitation
     | Allocation
     | SigningKey
@@ -407,9 +407,9 @@ table_of = TABLES.index
 
 
 def place_order(place: Place) -> tuple[int, int, bytes, int]:
-    """Return a sort key of instance, address family, address and prefix length."""
-    instance, prefix = place
-    return instance, len(prefix), prefix[1:], prefix[0]
+    """Return a sort key of tenant, address family, address and prefix length."""
+    tenant, prefix = place
+    return tenant, len(prefix), prefix[1:], prefix[0]
 
 
 def filter_rows(rows: Iterable[Row], kinds: Container[type[Row]]) -> list[Row]:

@@ -17,8 +17,8 @@ from wgmap_cluster.state.commands import (
     Expire,
     Join,
     RefusedError,
-    SetInstance,
     SetPeer,
+    SetTenant,
 )
 from wgmap_cluster.state.pools import STEPS_PER_PIECE, Search
 from wgmap_cluster.state.state import State
@@ -34,8 +34,8 @@ def complete(state: State, command: Command) -> Search[Command]:
                 return (yield from _renumber_device(state, command))
             case Join():
                 return (yield from _number_host(state, command))
-            case SetInstance(instance=None):
-                return _number_instance(state, command)
+            case SetTenant(tenant=None):
+                return _number_tenant(state, command)
             case Expire():
                 return (yield from _list_due_invitations(state, command))
             case _:
@@ -61,7 +61,7 @@ def _number_devices(state: State, command: Enrol) -> Search[Enrol]:
     # The devices before an invalid peer keep their numbers, so that the rule refuses that peer.
     with suppress(RefusedError):
         for position, requested in enumerate(command.peers):
-            existing = state.peer(requested.name, requested.instance)
+            existing = state.peer(requested.name, requested.tenant)
             if existing is None or existing.revoked:
                 peer = peers.new_row(state, requested, state.cluster.last_peer + 1 + position)
                 number = yield from admission.search(peer)
@@ -75,9 +75,9 @@ def _renumber_device(state: State, command: SetPeer) -> Search[SetPeer]:
     old = state.peers.get(command.number)
     if old is None:
         return command
-    instance = old.instance if command.move_to is None else command.move_to
+    tenant = old.tenant if command.move_to is None else command.move_to
     number = yield from groups.Admission(state).search(
-        replace(old, instance=instance, spec=command.spec)
+        replace(old, tenant=tenant, spec=command.spec)
     )
     return replace(command, host_number=number)
 
@@ -88,13 +88,13 @@ def _number_host(state: State, command: Join) -> Search[Join]:
         return command
     if command.control_key in state.keys or invitations.end_reason(state, invitation):
         return command
-    number = yield from pools.host_numbering(state, invitation.instance).search()
+    number = yield from pools.host_numbering(state, invitation.tenant).search()
     return replace(command, host_number=number)
 
 
-def _number_instance(state: State, command: SetInstance) -> SetInstance:
-    number = state.cluster.last_instance + 1
-    while number in state.instances:  # An operator has made this instance by its number.
+def _number_tenant(state: State, command: SetTenant) -> SetTenant:
+    number = state.cluster.last_tenant + 1
+    while number in state.tenants:  # An operator has made this tenant by its number.
         number += 1
     return replace(command, free_number=number)
 

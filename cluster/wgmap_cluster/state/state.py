@@ -14,7 +14,6 @@ from sortedcontainers import SortedDict, SortedList
 
 from wgmap_cluster.state.footprint import Footprint, PricedRow
 from wgmap_cluster.state.group_index import GroupIndex
-from wgmap_cluster.state.instance_index import InstanceIndex
 from wgmap_cluster.state.invitation_index import InvitationIndex
 from wgmap_cluster.state.prefix_index import (
     FAMILY_BY_SIZE,
@@ -25,14 +24,13 @@ from wgmap_cluster.state.prefix_index import (
 )
 from wgmap_cluster.state.prefixes import MESH_BITS, around, covers
 from wgmap_cluster.state.rows import (
-    DEFAULT_INSTANCE,
+    DEFAULT_TENANT,
     NO_VERSION,
     TABLES,
     Allocation,
     Audit,
     Author,
     Cluster,
-    Instance,
     Invitation,
     Mapping,
     Peer,
@@ -44,6 +42,7 @@ from wgmap_cluster.state.rows import (
     Row,
     Server,
     SigningKey,
+    Tenant,
     Token,
     TokenId,
     Tombstone,
@@ -51,9 +50,10 @@ from wgmap_cluster.state.rows import (
     newest,
     table_of,
 )
+from wgmap_cluster.state.tenant_index import TenantIndex
 
 _NUMBERS_PER_STEP = 256
-_BY_INSTANCE = attrgetter("instance")
+_BY_TENANT = attrgetter("tenant")
 
 
 class Counts(NamedTuple):
@@ -97,14 +97,14 @@ class State:
         self.audit: dict[int, Audit] = self._audit
         self._revocations = SortedDict()
         self.revocations: dict[int, Revocation] = self._revocations
-        self.instances: dict[int, Instance] = {}
+        self.tenants: dict[int, Tenant] = {}
         self.invitations: dict[str, Invitation] = {}
         self.allocations: dict[int | tuple[int, bytes], Allocation] = {}
         self._signing_keys = SortedDict()
         self.signing_keys: dict[int, SigningKey] = self._signing_keys
         self.tokens: dict[str, Token] = {}
-        self.policies: dict[int, Policy] = {}  # by instance
-        self._policy_pieces = SortedDict()  # by instance, then by digest and number
+        self.policies: dict[int, Policy] = {}  # by tenant
+        self._policy_pieces = SortedDict()  # by tenant, then by digest and number
         self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
             {},  # the single Cluster row
             self.servers,
@@ -114,7 +114,7 @@ class State:
             self.version_floors,
             self.audit,
             self.revocations,
-            self.instances,
+            self.tenants,
             self.invitations,
             self.allocations,
             self.signing_keys,
@@ -122,30 +122,30 @@ class State:
             self.policies,
             self._policy_pieces,
         )
-        # Peer numbers by instance, then by name in lower case. Revoked peers are included.
+        # Peer numbers by tenant, then by name in lower case. Revoked peers are included.
         self.names: dict[int, dict[str, int]] = {}
         self.barred: dict[bytes, Revocation] = {}  # by the barred key
-        self.audit_numbers: dict[int | None, SortedList] = {}  # by instance
+        self.audit_numbers: dict[int | None, SortedList] = {}  # by tenant
         self.audit_authors: dict[Author, SortedList] = {}  # the same numbers by author
         self.audit_accounts: dict[tuple[Author, int | None], SortedList] = {}  # and by both
-        self.revocation_numbers: dict[int | None, SortedList] = {}  # by instance
+        self.revocation_numbers: dict[int | None, SortedList] = {}  # by tenant
         self.keys: dict[bytes, int] = {}  # peer numbers by control key
         self.addresses: dict[bytes, int] = {}  # peer numbers by control address
         self.invited: dict[bytes, str] = {}  # invitation IDs by control address
-        # Peer numbers by their last registered data key. They are all of different instances.
+        # Peer numbers by their last registered data key. They are all of different tenants.
         self.data_keys: dict[bytes, tuple[int, ...]] = {}
         self.peer_mappings: dict[int, dict[Place, Mapping]] = {}  # by peer number
-        self.peer_counts: Counter[int] = Counter()  # by instance, without revoked peers
-        self.mapping_counts: Counter[int] = Counter()  # by instance
-        self.floor_counts: Counter[int] = Counter()  # by instance: the number of version floors
+        self.peer_counts: Counter[int] = Counter()  # by tenant, without revoked peers
+        self.mapping_counts: Counter[int] = Counter()  # by tenant
+        self.floor_counts: Counter[int] = Counter()  # by tenant: the number of version floors
         self.groups = GroupIndex()
-        self._footprints = defaultdict[int, Footprint](Footprint)  # by instance
+        self._footprints = defaultdict[int, Footprint](Footprint)  # by tenant
         self.invitation_index = InvitationIndex()
-        self._instance_names = {DEFAULT_INSTANCE.name: DEFAULT_INSTANCE.number}
-        self.instance_index = InstanceIndex()
+        self._tenant_names = {DEFAULT_TENANT.name: DEFAULT_TENANT.number}
+        self.tenant_index = TenantIndex()
         self._numbers = SortedList()  # of all peers
-        self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
-        # The ``sort_key`` of each enrolled prefix, by instance and bytes in an address.
+        self._owners: dict[int, dict[bytes, int]] = {}  # by tenant, then by prefix
+        # The ``sort_key`` of each enrolled prefix, by tenant and bytes in an address.
         self._sorted_prefixes = defaultdict[tuple[int, int], SortedList](SortedList)
         self._enrolled_networks = Networks()
         self._mapping_networks = Networks()
@@ -172,11 +172,11 @@ class State:
         if old is not None or new is not None:
             self._index_row(kind, key, old, new)
         if isinstance(old, PricedRow):
-            self._footprints[old.instance].count(old, -1)
+            self._footprints[old.tenant].count(old, -1)
         if isinstance(new, PricedRow):
-            self._footprints[new.instance].count(new, 1)
+            self._footprints[new.tenant].count(new, 1)
         if kind in (Peer, VersionFloor, Token):
-            self.instance_index.replace(old, new)
+            self.tenant_index.replace(old, new)
 
     def _index_row(self, kind: type[Row], key: Any, old: Any, new: Any) -> None:
         if kind is Registration:
@@ -190,12 +190,12 @@ class State:
             self.cluster = new or Cluster()
         elif kind is Invitation:
             self._index_invitation(old, new)
-        elif kind is Instance:
-            self._index_instance(old, new)
+        elif kind is Tenant:
+            self._index_tenant(old, new)
         elif kind is Audit:
             _index_number(self.audit_numbers, old, new)
             _index_number(self.audit_authors, old, new, attrgetter("author"))
-            _index_number(self.audit_accounts, old, new, attrgetter("author", "instance"))
+            _index_number(self.audit_accounts, old, new, attrgetter("author", "tenant"))
         elif kind is Revocation:
             self._index_revocation(old, new)
         elif kind is VersionFloor and (old is None) != (new is None):
@@ -244,11 +244,11 @@ class State:
             self.invitation_index.update(new, 1)
             self.invited |= dict.fromkeys(new.addresses, new.id)
 
-    def _index_instance(self, old: Instance | None, new: Instance | None) -> None:
+    def _index_tenant(self, old: Tenant | None, new: Tenant | None) -> None:
         if old is not None and old.number:
-            self._instance_names.pop(old.name, None)
+            self._tenant_names.pop(old.name, None)
         if new is not None and new.name:
-            self._instance_names[new.name] = new.number
+            self._tenant_names[new.name] = new.number
 
     def _index_revocation(self, old: Revocation | None, new: Revocation | None) -> None:
         _index_number(self.revocation_numbers, old, new)
@@ -266,7 +266,7 @@ class State:
             self._numbers.add(peer.number)
         name = peer.name if peer.name.islower() else peer.name.lower()  # This saves a copy.
         indexes: tuple[tuple[dict[Any, int], str | bytes], ...] = (
-            (self.names.setdefault(peer.instance, {}), name),
+            (self.names.setdefault(peer.tenant, {}), name),
             (self.addresses, peer.control_address),
             (self.keys, peer.control_key),
         )
@@ -279,17 +279,17 @@ class State:
             self._index_enrolment(peer, delta)
 
     def _index_enrolment(self, peer: Peer, delta: int) -> None:
-        self.peer_counts[peer.instance] += delta
+        self.peer_counts[peer.tenant] += delta
         if delta < 0:
             self.groups.remove(peer)
         else:
             self.groups.add(peer)
         if peer.spec.is_device:
             return
-        owners = self._owners.setdefault(peer.instance, {})
+        owners = self._owners.setdefault(peer.tenant, {})
         for prefix in peer.spec.prefixes:
-            self._enrolled_networks.update((peer.instance, prefix), delta)
-            in_order = self._sorted_prefixes[peer.instance, len(prefix) - 1]
+            self._enrolled_networks.update((peer.tenant, prefix), delta)
+            in_order = self._sorted_prefixes[peer.tenant, len(prefix) - 1]
             if owners.pop(prefix, None) is not None:
                 in_order.remove(sort_key(prefix))
             if delta > 0:
@@ -339,15 +339,15 @@ class State:
             yield from numbers
             last = numbers[-1]
 
-    def peer(self, name: str, instance: int = 0) -> Peer | None:
-        """Return the peer of an instance with a name, ignoring case. It may be revoked."""
-        number = self.names.get(instance, {}).get(name.lower())
+    def peer(self, name: str, tenant: int = 0) -> Peer | None:
+        """Return the peer of a tenant with a name, ignoring case. It may be revoked."""
+        number = self.names.get(tenant, {}).get(name.lower())
         return None if number is None else self.peers[number]
 
     def holder(self, group: Peer) -> Peer | None:
         """Return the member that holds a group's prefixes, and thus has their mappings, if any."""
         for prefix in group.spec.prefixes[:1]:
-            if mapping := self.mappings.get((group.instance, prefix)):
+            if mapping := self.mappings.get((group.tenant, prefix)):
                 return self.peers.get(mapping.peer)
         return None
 
@@ -356,7 +356,7 @@ class State:
         group = self.peers.get(peer.spec.group)
         if group is None or group.spec.as_group is None or group.revoked:
             return None
-        return group if group.instance == peer.instance else None
+        return group if group.tenant == peer.tenant else None
 
     def is_exit(self, peer: Peer) -> bool:
         """Return whether an operator has made a host, or its group, an exit."""
@@ -375,60 +375,60 @@ class State:
         group = self.held_group(peer) if peer else None
         return (number, group.number) if group else (number,)
 
-    def instance(self, number: int) -> Instance | None:
-        """Return an instance, or None if it does not exist. Instance 0 always exists."""
-        return self.instances.get(number, None if number else DEFAULT_INSTANCE)
+    def tenant(self, number: int) -> Tenant | None:
+        """Return a tenant, or None if it does not exist. Tenant 0 always exists."""
+        return self.tenants.get(number, None if number else DEFAULT_TENANT)
 
-    def is_suspended(self, instance: int) -> bool:
-        """Return whether a whole instance is suspended."""
-        row = self.instances.get(instance)
+    def is_suspended(self, tenant: int) -> bool:
+        """Return whether a whole tenant is suspended."""
+        row = self.tenants.get(tenant)
         return row is not None and row.suspended
 
     def is_active(self, peer: Peer) -> bool:
         """Return whether a peer may register, and look others up."""
-        return peer.is_active and not self.is_suspended(peer.instance)
+        return peer.is_active and not self.is_suspended(peer.tenant)
 
-    def all_instances(self) -> list[Instance]:
-        """Return all instances, in the order of their numbers."""
-        rows = {0: DEFAULT_INSTANCE} | self.instances
+    def all_tenants(self) -> list[Tenant]:
+        """Return all tenants, in the order of their numbers."""
+        rows = {0: DEFAULT_TENANT} | self.tenants
         return [rows[number] for number in sorted(rows)]
 
-    def instance_named(self, name: str) -> Instance | None:
-        """Return the instance with a name, or None."""
-        number = self._instance_names.get(name)
-        return None if number is None else self.instance(number)
+    def tenant_named(self, name: str) -> Tenant | None:
+        """Return the tenant with a name, or None."""
+        number = self._tenant_names.get(name)
+        return None if number is None else self.tenant(number)
 
     def token(self, token_id: TokenId) -> Token | None:
         """Return a token, or None if it was revoked. It may have expired."""
         token = self.tokens.get(token_id.name)
         return token if token is not None and token.digest == token_id.digest else None
 
-    def instance_label(self, number: int) -> str:
-        """Return the name of an instance, or else its number."""
-        row = self.instance(number)
+    def tenant_label(self, number: int) -> str:
+        """Return the name of a tenant, or else its number."""
+        row = self.tenant(number)
         return row.label if row else str(number)
 
-    def footprint(self, instance: int) -> Footprint:
-        """Return the memory that an instance's rows take on a server."""
-        return self._footprints.get(instance) or Footprint()
+    def footprint(self, tenant: int) -> Footprint:
+        """Return the memory that a tenant's rows take on a server."""
+        return self._footprints.get(tenant) or Footprint()
 
-    def pieces_of(self, instance: int) -> list[PolicyPiece]:
-        """Return the pieces of an instance's policy, and those of its latest upload."""
-        keys = self._policy_pieces.irange((instance, b""), (instance + 1, b""))
+    def pieces_of(self, tenant: int) -> list[PolicyPiece]:
+        """Return the pieces of a tenant's policy, and those of its latest upload."""
+        keys = self._policy_pieces.irange((tenant, b""), (tenant + 1, b""))
         return [self._policy_pieces[key] for key in keys]
 
-    def audit_trail(self, after: int = 0, instance: int | None = None) -> Trail:
-        """Return the audit rows after a number: all of them, or those of one instance."""
-        if instance is None:
+    def audit_trail(self, after: int = 0, tenant: int | None = None) -> Trail:
+        """Return the audit rows after a number: all of them, or those of one tenant."""
+        if tenant is None:
             return Trail(self.audit, self._audit.keys(), self._audit.bisect_right(after))
-        row = self.instance(instance)
-        numbers = (row and self.audit_numbers.get(instance)) or SortedList()
+        row = self.tenant(tenant)
+        numbers = (row and self.audit_numbers.get(tenant)) or SortedList()
         after = max(after, row.first_audit - 1 if row else 0)
         return Trail(self.audit, numbers, numbers.bisect_right(after))
 
-    def overlay(self, instance: int) -> tuple[bytes, ...]:
-        """Return the prefixes of an instance's overlay."""
-        row = self.instances.get(instance)
+    def overlay(self, tenant: int) -> tuple[bytes, ...]:
+        """Return the prefixes of a tenant's overlay."""
+        row = self.tenants.get(tenant)
         return (row.overlay if row else ()) or self.cluster.overlay
 
     def reserved(self) -> Iterator[bytes]:
@@ -438,9 +438,9 @@ class State:
         for server in self.servers.values():
             yield around(server.mesh_address, MESH_BITS[len(server.mesh_address)])
 
-    def enrolled_prefixes(self, instance: int) -> dict[bytes, int]:
-        """Return the enrolled prefixes of an instance, each with the number of its peer."""
-        return self._owners.get(instance, {})
+    def enrolled_prefixes(self, tenant: int) -> dict[bytes, int]:
+        """Return the enrolled prefixes of a tenant, each with the number of its peer."""
+        return self._owners.get(tenant, {})
 
     def owners(self, place: Place) -> Iterator[tuple[Place, int]]:
         """Yield each enrolled prefix that covers a prefix, with its peer, the longest first."""
@@ -459,24 +459,24 @@ class State:
 
     def first_owner_inside(self, place: Place) -> int:
         """Return the peer of the first enrolled prefix that a network contains or equals, or 0."""
-        instance, network = place
-        first = self._first_prefix_from(instance, sort_key(network))
-        return self._owners[instance][first] if covers(network, first) else 0
+        tenant, network = place
+        first = self._first_prefix_from(tenant, sort_key(network))
+        return self._owners[tenant][first] if covers(network, first) else 0
 
-    def first_prefix_outside(self, instance: int, networks: Collection[bytes]) -> bytes:
+    def first_prefix_outside(self, tenant: int, networks: Collection[bytes]) -> bytes:
         """Return an enrolled prefix that none of the networks contains or equals, or b""."""
         for address_bytes in FAMILY_BY_SIZE:
             start = bytes(address_bytes + 1)
-            while prefix := self._first_prefix_from(instance, start):
+            while prefix := self._first_prefix_from(tenant, start):
                 covering = [network for network in networks if covers(network, prefix)]
                 if not covering:
                     return prefix
                 start = upper_bound(covering[0])
         return b""
 
-    def _first_prefix_from(self, instance: int, start: bytes) -> bytes:
+    def _first_prefix_from(self, tenant: int, start: bytes) -> bytes:
         """Return the first enrolled prefix of a family from a ``sort_key`` on, or b""."""
-        return prefix_of(next(self._sorted_prefixes[instance, len(start) - 1].irange(start), b""))
+        return prefix_of(next(self._sorted_prefixes[tenant, len(start) - 1].irange(start), b""))
 
     def match(self, place: Place) -> Mapping | None:
         """Return the most specific mapping that covers a prefix, if it applies to that prefix."""
@@ -535,7 +535,7 @@ def _index_number(
     index: dict[Any, SortedList],
     old: Audit | Revocation | None,
     new: Audit | Revocation | None,
-    key: Callable[[Row], object] = _BY_INSTANCE,
+    key: Callable[[Row], object] = _BY_TENANT,
 ) -> None:
     """Keep the numbers of a table's rows by a key. No list in the index is empty."""
     if old is not None:

@@ -1,6 +1,6 @@
-"""The last word of the cluster's operators: a suspended instance, and a locked peer (ADR 24).
+"""The last word of the cluster's operators: a suspended tenant, and a locked peer (ADR 24).
 
-To suspend an instance changes only its own row. Whoever serves a peer asks ``State.is_active``, and
+To suspend a tenant changes only its own row. Whoever serves a peer asks ``State.is_active``, and
 each host drops its tunnels when its assignment says that it is suspended.
 
 A tenant undoes neither suspension. ``check_rows`` judges the rows that a command would change, and
@@ -14,47 +14,47 @@ from msgspec.structs import replace
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
-from wgmap_cluster.state.instances import require_instance
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Invitation, Peer, Row, filter_rows
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.tenants import require_tenant
 
 _ADVICE = "ask the cluster's operator to resume it"
 
 
-def suspend_instance(state: State, command: commands.SuspendInstance) -> Applied:
-    """Suspend or resume an instance. Peers that are suspended themselves stay so."""
-    old = require_instance(state, command.instance)
+def suspend_tenant(state: State, command: commands.SuspendTenant) -> Applied:
+    """Suspend or resume a tenant. Peers that are suspended themselves stay so."""
+    old = require_tenant(state, command.tenant)
     if old.suspended == command.suspended:
         return Applied(subjects=0)
     if old.deleting:
-        advice = f"finish that with wgmap instance delete {old.label} --with-peers"
+        advice = f"finish that with wgmap tenant delete {old.label} --with-peers"
         raise RefusedError(Reason.DELETING, advice)
     if command.suspended:
         new = replace(old, suspended=True)
     else:
         new = replace(old, suspended=False, resumed_at=state.cluster.clock)
-    action = "suspend instance" if command.suspended else "resume instance"
+    action = "suspend tenant" if command.suspended else "resume tenant"
     return Applied((new, *record(state, command.origin, (action, old.label, "", old.number))))
 
 
 def tenant_of(state: State, command: commands.Command) -> int | None:
-    """Return the instance whose token or invitation gives a command; None for all others."""
+    """Return the tenant whose token or invitation gives a command; None for all others."""
     if isinstance(command, commands.Join):
         invitation = state.invitations.get(command.invitation)
-        return invitation.instance if invitation else None
+        return invitation.tenant if invitation else None
     origin: commands.Origin | None = getattr(command, "origin", None)
     token = state.token(origin.token) if origin and origin.token else None
-    return token.instance if token else None
+    return token.tenant if token else None
 
 
-def check_instance(state: State, tenant: int) -> None:
+def check_tenant(state: State, tenant: int) -> None:
     """Raise RefusedError if a tenant is suspended, for it may then change nothing.
 
     Not even a deletion is harmless: it takes the control tunnel through which a host is told.
     """
     if state.is_suspended(tenant):
-        raise RefusedError(Reason.INSTANCE_SUSPENDED, _ADVICE)
+        raise RefusedError(Reason.TENANT_SUSPENDED, _ADVICE)
 
 
 def check_rows(state: State, rows: Collection[Row]) -> None:
@@ -68,7 +68,7 @@ def check_rows(state: State, rows: Collection[Row]) -> None:
             old = state.peers.get(row.number)
             added = set(row.spec.prefixes).difference(old.spec.prefixes if old else ())
             for prefix in sorted(added):
-                _, owner = state.owner((row.instance, prefix))
+                _, owner = state.owner((row.tenant, prefix))
                 _refuse_locked(state, owner, prefix)
 
 

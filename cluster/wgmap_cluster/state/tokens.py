@@ -3,9 +3,9 @@
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
-from wgmap_cluster.state.instances import require_instance
 from wgmap_cluster.state.rows import tombstone
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.tenants import require_tenant
 
 MAX_TOKENS = 16_384
 
@@ -20,9 +20,9 @@ def create_token(state: State, command: commands.CreateToken) -> Applied:
         raise RefusedError(Reason.NAME_TAKEN, f"token {token.name} exists; {advice}")
     if len(state.tokens) >= MAX_TOKENS:
         raise RefusedError(Reason.LIMIT, f"more than {MAX_TOKENS} tokens; revoke the expired ones")
-    if token.instance is not None:
-        require_instance(state, token.instance)
-    entry = "create token", token.name, f"role {token.role.name.lower()}", token.instance
+    if token.tenant is not None:
+        require_tenant(state, token.tenant)
+    entry = "create token", token.name, f"role {token.role.name.lower()}", token.tenant
     return Applied((token, *record(state, command.origin, entry)))
 
 
@@ -31,5 +31,5 @@ def revoke_token(state: State, command: commands.RevokeToken) -> Applied:
     token = state.tokens.get(command.name)
     if token is None:
         raise RefusedError(Reason.UNKNOWN_TOKEN, f"{command.name}; see wgmap token list")
-    audit_rows = record(state, command.origin, ("revoke token", token.name, "", token.instance))
+    audit_rows = record(state, command.origin, ("revoke token", token.name, "", token.tenant))
     return Applied((tombstone(token), *audit_rows))

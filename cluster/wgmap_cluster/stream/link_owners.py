@@ -1,4 +1,4 @@
-"""The replica tells the TLS listener to which instance each link belongs.
+"""The replica tells the TLS listener to which tenant each link belongs.
 
 The listener has no key, so it cannot see who is in a tunnel. The control interface can: the
 endpoint of such a peer is the link's socket on loopback. The replica repeats all these endpoints
@@ -20,7 +20,7 @@ from wgmap.net import unix
 SOCKET_NAME = "tls.sock"  # in the state directory
 # WireGuard limits handshakes by address, so each source gets an address of its own in this network.
 SOURCE_NETWORK = IPv4Network("127.128.0.0/10")
-_OWNER = struct.Struct("!IHI")  # address, port, instance
+_OWNER = struct.Struct("!IHI")  # address, port, tenant
 _OWNERS_PER_DATAGRAM = 4096
 MAX_DATAGRAM_BYTES = _OWNERS_PER_DATAGRAM * _OWNER.size
 
@@ -44,10 +44,10 @@ def listen(directory: Path) -> socket.socket:
 
 
 def send(directory: Path, owners: Iterable[tuple[Endpoint, int]]) -> None:
-    """Send the instances of those endpoints that are links. A busy listener gets them next time."""
+    """Send the tenants of those endpoints that are links. A busy listener gets them next time."""
     entries = (
-        _OWNER.pack(int(address), port, instance)
-        for (address, port), instance in owners
+        _OWNER.pack(int(address), port, tenant)
+        for (address, port), tenant in owners
         if address in SOURCE_NETWORK
     )
     with suppress(OSError), _open() as sock, unix.short_path(directory / SOCKET_NAME) as name:
@@ -56,9 +56,9 @@ def send(directory: Path, owners: Iterable[tuple[Endpoint, int]]) -> None:
 
 
 def decode(datagram: bytes) -> dict[Endpoint, int]:
-    """Return the instances in a datagram, by endpoint."""
+    """Return the tenants in a datagram, by endpoint."""
     entries = _OWNER.iter_unpack(datagram)
-    return {Endpoint(IPv4Address(address), port): instance for address, port, instance in entries}
+    return {Endpoint(IPv4Address(address), port): tenant for address, port, tenant in entries}
 
 
 def _open() -> socket.socket:

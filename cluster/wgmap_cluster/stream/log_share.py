@@ -18,7 +18,7 @@ from wgmap_cluster.state.quota import scale
 from wgmap_cluster.state.rows import Peer, Row
 from wgmap_cluster.state.state import State
 
-# Bytes per second and burst, at all servers together. They grow with the instance's limit of bytes.
+# Bytes per second and burst, at all servers together. They grow with the tenant's limit of bytes.
 TENANT_RATE = (7000.0, 6_000_000)
 ENTRY_PRICE = 250  # the bytes that etcd stores for an entry, beside its command
 ROW_PRICE = 16  # for the time that a changed row takes in each process of every server
@@ -33,7 +33,7 @@ def price_of(command: Command, rows: Collection[Row]) -> int:
 
 
 class LogShare:
-    """The accounts of all instances but 0. Half of each is reserved for urgent commands."""
+    """The accounts of all tenants but 0. Half of each is reserved for urgent commands."""
 
     def __init__(self) -> None:
         rate, burst = TENANT_RATE
@@ -42,8 +42,8 @@ class LogShare:
         self._max_cost = burst // 4  # so that the largest command passes in the largest cluster
 
     def take(self, state: State, number: int, price: int, now: float, *, is_urgent: bool) -> float:
-        """Charge an instance and return 0, or return the seconds until it can pay the price."""
-        if state.instance(number) is None or not number:
+        """Charge a tenant and return 0, or return the seconds until it can pay the price."""
+        if state.tenant(number) is None or not number:
             return 0.0
         cost = min(ceil(price * max(1, len(state.servers)) / scale(state, number)), self._max_cost)
         accounts = [self._whole] if is_urgent else [self._whole, self._unreserved]

@@ -139,10 +139,10 @@ class ContactsReply(Message, frozen=True, tag=9):
 
 
 class PairsQuery(Message, frozen=True, tag=17):
-    """Replica: a request for a page of the pairs of an instance that are in contact."""
+    """Replica: a request for a page of the pairs of a tenant that are in contact."""
 
     number: int
-    instance: int
+    tenant: int
     after: tuple[int, int] = (0, 0)  # from the last page
 
 

@@ -6,7 +6,7 @@ clients displace only each other. ``rate_limit.source_of`` defines a *source*.
 
 A tenant may have many sources, and one key can get any number of connections admitted. So an
 admitted connection is *unclaimed*, and the first to be displaced, until the replica has named its
-instance (``stream.link_owners``). A tenant keeps at most a quarter of the places.
+tenant (``stream.link_owners``). A tenant keeps at most a quarter of the places.
 """
 
 import errno
@@ -47,7 +47,7 @@ class Connection(socket.socket):
         super().__init__(fileno=accepted.detach())
         self.source = source
         self.endpoint: Endpoint | None = None  # from which WireGuard gets its messages
-        self.instance = 0  # until it is claimed
+        self.tenant = 0  # until it is claimed
         self.credit_bytes = ANONYMOUS_CREDIT_BYTES
         self.expires_at = 0.0
         self._on_close = on_close
@@ -151,16 +151,16 @@ class Connections:
             credit_bytes = connection.credit_bytes + size + FRAMING_BYTES
             connection.credit_bytes = min(credit_bytes, ADMITTED_CREDIT_BYTES)
 
-    def on_owners(self, instances: Mapping[Endpoint, int]) -> None:
-        """Assign unclaimed connections to their instances, and end those beyond a share."""
-        held = Counter(connection.instance for connection in self._admitted.all())
+    def on_owners(self, tenants: Mapping[Endpoint, int]) -> None:
+        """Assign unclaimed connections to their tenants, and end those beyond a share."""
+        held = Counter(connection.tenant for connection in self._admitted.all())
         for connection in self._unclaimed.all():
-            if connection.endpoint is None or connection.endpoint not in instances:
+            if connection.endpoint is None or connection.endpoint not in tenants:
                 continue
             self._unclaimed.discard(connection)
-            instance = connection.instance = instances[connection.endpoint]
-            held[instance] += 1
-            if instance and TENANT_SHARE * held[instance] > self._max_admitted:
+            tenant = connection.tenant = tenants[connection.endpoint]
+            held[tenant] += 1
+            if tenant and TENANT_SHARE * held[tenant] > self._max_admitted:
                 self._end(connection)
 
     def expire(self, now: float) -> None:

@@ -127,7 +127,7 @@ class Listener:
     async def _on_client_message(self, connection: Connection, message: bytes) -> None:
         self._connections.on_client_message(connection, len(message))
         cost = 1 if message.startswith(tls_link.DATA) else HANDSHAKE_COST
-        payer = connection.instance or connection.source
+        payer = connection.tenant or connection.source
         self._message_limit.charge(payer, now(), cost)
         if debt_s := self._message_limit.debt_s(payer, now()):
             await asyncio.sleep(debt_s)  # The unread messages make TCP slow the client down.

@@ -40,13 +40,13 @@ class Assignment(Struct, frozen=True, array_like=True):
     """The settings of a host that the log decides."""
 
     name: str
-    instance: int
+    tenant: int
     peer_id: int  # It changes when the peer is resumed or moved.
     suspended: bool
     prefixes: Annotated[tuple[_Prefix, ...], Meta(max_length=64)]  # addresses and routed networks
     overlay: Annotated[tuple[_Prefix, ...], Meta(max_length=128)]
     domain: str  # empty: the default
-    moved_from: tuple[int, ...] = ()  # A host leaves its instance only if that is one of these.
+    moved_from: tuple[int, ...] = ()  # A host leaves its tenant only if that is one of these.
     has_policy: bool = False  # Then a peer may open only what its records grant.
     is_exit: bool = False  # The peer or its group may forward to the Internet.
     group: Membership | None = None
@@ -65,7 +65,7 @@ class Report(Struct, frozen=True, array_like=True, tag=1):
     digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)] = b""  # of its last assignment, if any
     # Why it has not applied all of that assignment; empty if it has.
     refusal: Annotated[str, Meta(max_length=MAX_REFUSAL, pattern=r"\A[ -~]*\Z")] = ""
-    instance: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  # in which the host is
+    tenant: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  # in which the host is
 
 
 class Answer(Struct, frozen=True, array_like=True, tag=2):

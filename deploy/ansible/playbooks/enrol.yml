@@ -31,10 +31,10 @@
         apply: {tags: [agents, enrol]}
       tags: [agents, enrol]
 
-    - name: Set up the instances
+    - name: Set up the tenants
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
-        tasks_from: instances
+        tasks_from: tenants
         apply: {tags: [agents, enrol]}
       tags: [agents, enrol]
 

@@ -1,7 +1,7 @@
 ---
 # After the loss of all map servers: -e backup_dir=DIR, as backup.yml wrote it. Encrypted backups need
 # -e backup_key=FILE (the private half of backup_encrypt_to); the servers get their old keys and agents
-# come back by themselves. With -e backup_revoked=FILE (one [INSTANCE/]NAME a line) peers that were
+# come back by themselves. With -e backup_revoked=FILE (one [TENANT/]NAME a line) peers that were
 # revoked after the backup stay revoked. On etcd, map_server_etcd_prefix must be unused.
 - name: Validate the inventory
   import_playbook: validate.yml

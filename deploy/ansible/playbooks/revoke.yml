@@ -1,5 +1,5 @@
 ---
-# Revokes an agent for good: -e peer=NAME, and -e instance=INSTANCE if several have that name. Ends
+# Revokes an agent for good: -e peer=NAME, and -e tenant=TENANT if several have that name. Ends
 # when every server has applied it, or says which have not.
 - name: Set the common facts
   import_playbook: facts.yml
@@ -26,7 +26,7 @@
       ansible.builtin.command:
         argv: >-
           {{ [common_bin ~ '/wgmap', 'peer', 'revoke', peer | string, '--yes']
-             + (['--instance=' ~ instance] if instance is defined else []) }}
+             + (['--tenant=' ~ tenant] if tenant is defined else []) }}
       delegate_to: "{{ agent_answers[0].item }}"
       run_once: true
       register: revoke_outcome

@@ -88,14 +88,14 @@ class Site:
         own = control_address(CONTROL.prefix, key.public)
         self.spec = TunnelSpec(bed.name("c"), key, CONTROL_PORT, own, CONTROL.prefix)
 
-    async def agent(self, name: str, network: str, instance: int = 0) -> Agent:
+    async def agent(self, name: str, network: str, tenant: int = 0) -> Agent:
         """Create an agent, and wait until its tunnel works."""
         namespace = self.bed.namespace(name)
         key = PrivateKey.generate()
         ends = [f"{network}.1/24"], [f"{network}.2/24"]
         self.bed.veth(self.server, namespace, *ends, label=name)
         control = control_address(CONTROL.prefix, key.public)
-        relay = relay_address(self.spec.key.public, control, instance)
+        relay = relay_address(self.spec.key.public, control, tenant)
         with self.server.entered():
             device = await self.backend.open(self.spec.interface)
         peer = PeerConfig(key.public, allowed_ips=(host_prefix(control), host_prefix(relay)))
@@ -172,13 +172,13 @@ async def test_the_relay_passes_data_tunnels_and_nothing_else(site: Site) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("instance", [1, 1 << 8, 1 << 16, 1 << 31])
-async def test_the_relay_compares_every_byte_of_the_instance(site: Site, instance: int) -> None:
+@pytest.mark.parametrize("tenant", [1, 1 << 8, 1 << 16, 1 << 31])
+async def test_the_relay_compares_every_byte_of_the_tenant(site: Site, tenant: int) -> None:
     """These agents accept any relay address, so only the server separates them."""
     firewall = await site.firewall()
     stranger = await site.agent("a", "192.0.2")
-    member = await site.agent("b", "198.51.100", instance)
-    target = await site.agent("d", "203.0.113", instance)
+    member = await site.agent("b", "198.51.100", tenant)
+    target = await site.agent("d", "203.0.113", tenant)
     with target.udp(target.relay, DATA_PORT) as receiver:
         with stranger.udp(stranger.relay, DATA_PORT) as sender:
             sender.sendto(b"stranger", receiver.getsockname())

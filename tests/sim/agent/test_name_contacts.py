@@ -8,7 +8,7 @@ from dns.rcode import NXDOMAIN
 from dns.rdatatype import AAAA, MX, PTR, A, RdataType
 
 from support.builders.policies import policy_commands, rule
-from support.builders.state_machine import set_instance
+from support.builders.state_machine import set_tenant
 from support.sim.agents.device import POOL
 from support.sim.agents.host import Host
 from support.sim.agents.lab import GATEWAY_GROUP, ROUNDING_S, Lab, start_lab
@@ -195,10 +195,10 @@ def test_a_server_without_a_lease_only_answers_the_name() -> None:
     assert_no_tunnels(lab)
 
 
-@pytest.mark.parametrize("scope", ["host", "instance"])
+@pytest.mark.parametrize("scope", ["host", "tenant"])
 def test_without_early_packets_a_name_begins_no_contact(scope: str) -> None:
     lab = Lab(delay=DELAY_S, servers=1, settings=Settings(early_packets=scope != "host"))
-    lab.apply(set_instance(0, early_packets=scope != "instance"))
+    lab.apply(set_tenant(0, early_packets=scope != "tenant"))
     lab.start()
     alice, bob = lab.hosts
     assert resolve(lab, alice, bob.name).answer

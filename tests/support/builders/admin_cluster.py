@@ -18,7 +18,7 @@ from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.cli.main import main
 from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.log.voters import Member
-from wgmap_cluster.state.commands import Command, SetInstance, encode
+from wgmap_cluster.state.commands import Command, SetTenant, encode
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state_dir import make_keys
 from wgmap_cluster.stream.proposer import ServerNote
@@ -47,10 +47,10 @@ class Cluster:
     async def apply(self, command: Command) -> None:
         await self.log.propose(encode(command))
 
-    async def set_instance(self, number: int, *overlay: str, name: str | None = None) -> None:
-        """Make or change an instance. Without an overlay it has the cluster's."""
+    async def set_tenant(self, number: int, *overlay: str, name: str | None = None) -> None:
+        """Make or change a tenant. Without an overlay it has the cluster's."""
         prefixes = tuple(map(state_machine.prefix, overlay))
-        await self.apply(SetInstance(number, state_machine.ORIGIN, prefixes, name=name))
+        await self.apply(SetTenant(number, state_machine.ORIGIN, prefixes, name=name))
 
 
 @dataclass(frozen=True)

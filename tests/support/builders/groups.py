@@ -15,8 +15,8 @@ GATEWAY = GroupSpec(FLOATING.packed, key(900))
 LONG_NETWORKS = [f"fd77:1111:2222:3333:4444:5555:6666:{n:x}00/120" for n in range(16, 78)]
 
 
-def group(name: str, *prefixes: str, settings: GroupSpec = GATEWAY, instance: int = 0) -> NewPeer:
-    return NewPeer(name, instance, PeerSpec(tuple(map(prefix, prefixes)), as_group=settings))
+def group(name: str, *prefixes: str, settings: GroupSpec = GATEWAY, tenant: int = 0) -> NewPeer:
+    return NewPeer(name, tenant, PeerSpec(tuple(map(prefix, prefixes)), as_group=settings))
 
 
 def member(name: str, number: int, *prefixes: str, of: int = 1) -> NewPeer:
@@ -24,10 +24,10 @@ def member(name: str, number: int, *prefixes: str, of: int = 1) -> NewPeer:
 
 
 def device(
-    name: str, number: int, *prefixes: str, of: int = 1, instance: int = 0, **settings: Any
+    name: str, number: int, *prefixes: str, of: int = 1, tenant: int = 0, **settings: Any
 ) -> NewPeer:
     spec = PeerSpec(tuple(map(prefix, prefixes)), group=of, device_key=key(number), **settings)
-    return NewPeer(name, instance, spec)
+    return NewPeer(name, tenant, spec)
 
 
 def add(*peers: NewPeer) -> Enrol:

@@ -31,7 +31,7 @@ nonces = st.integers(0, (1 << 64) - 1)
 addresses_4: st.SearchStrategy[IPAddress] = st.integers(0, (1 << 32) - 1).map(IPv4Address)
 addresses_6: st.SearchStrategy[IPAddress] = st.integers(0, (1 << 128) - 1).map(IPv6Address)
 addresses = addresses_4 | addresses_6
-instances = st.just(0) | st.integers(0, (1 << 32) - 1)
+tenants = st.just(0) | st.integers(0, (1 << 32) - 1)
 xtrs = st.none() | st.builds(
     XtrId, st.binary(min_size=16, max_size=16), st.binary(min_size=8, max_size=8)
 )
@@ -45,8 +45,8 @@ def prefixes(draw: st.DrawFn) -> IPNetwork:
     return ipaddress.ip_network((address, length), strict=False)
 
 
-eids = st.builds(Eid, prefixes(), instances)
-host_eids = st.builds(Eid, st.builds(ipaddress.ip_network, addresses), instances)
+eids = st.builds(Eid, prefixes(), tenants)
+host_eids = st.builds(Eid, st.builds(ipaddress.ip_network, addresses), tenants)
 
 
 @st.composite

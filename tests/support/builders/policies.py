@@ -17,23 +17,23 @@ def rule(name: str, source: str, destination: str, *ports: str, same: Sequence[s
     return f"[rules.{name}]\n{''.join(lines)}"
 
 
-def pieces(text: str, instance: int = 0) -> list[PolicyPiece]:
+def pieces(text: str, tenant: int = 0) -> list[PolicyPiece]:
     data = file.parse(text).document.encode()
     digest = sha256(data).digest()
     return [
-        PolicyPiece(instance, digest, number, data[start : start + POLICY_PIECE_BYTES])
+        PolicyPiece(tenant, digest, number, data[start : start + POLICY_PIECE_BYTES])
         for number, start in enumerate(range(0, len(data), POLICY_PIECE_BYTES))
     ]
 
 
-def policy_rows(text: str, instance: int = 0) -> list[Row]:
+def policy_rows(text: str, tenant: int = 0) -> list[Row]:
     """Return the rows of a policy that is in force."""
-    rows = pieces(text, instance)
-    return [*rows, Policy(instance, rows[0].digest, ORIGIN.wall, ORIGIN.operator)]
+    rows = pieces(text, tenant)
+    return [*rows, Policy(tenant, rows[0].digest, ORIGIN.wall, ORIGIN.operator)]
 
 
-def policy_commands(text: str, instance: int = 0) -> list[Command]:
+def policy_commands(text: str, tenant: int = 0) -> list[Command]:
     """Return the commands that upload a policy; the last one puts it in force."""
-    rows = pieces(text, instance)
+    rows = pieces(text, tenant)
     uploads = [PutPolicyPiece(row, ORIGIN) for row in rows]
-    return [*uploads, SetPolicy(instance, rows[0].digest, "", ORIGIN)]
+    return [*uploads, SetPolicy(tenant, rows[0].digest, "", ORIGIN)]

@@ -22,8 +22,8 @@ from wgmap_cluster.state.commands import (
     Reason,
     Refused,
     Register,
-    SetInstance,
     SetPeer,
+    SetTenant,
     encode,
 )
 from wgmap_cluster.state.machine import Machine
@@ -88,17 +88,17 @@ def join_server(row: Server, invitation: str = "") -> JoinServer:
     )
 
 
-def set_instance(number: int, *overlay: str, **settings: Any) -> SetInstance:
-    """Return the command that makes or changes an instance. Without prefixes the overlay stays."""
-    return SetInstance(number, ORIGIN, tuple(map(prefix, overlay)) or None, **settings)
+def set_tenant(number: int, *overlay: str, **settings: Any) -> SetTenant:
+    """Return the command that makes or changes a tenant. Without prefixes the overlay stays."""
+    return SetTenant(number, ORIGIN, tuple(map(prefix, overlay)) or None, **settings)
 
 
-def enrol(name: str, number: int, *prefixes: str, instance: int = 0) -> Enrol:
-    return Enrol((new(name, number, *prefixes, instance=instance),), ORIGIN)
+def enrol(name: str, number: int, *prefixes: str, tenant: int = 0) -> Enrol:
+    return Enrol((new(name, number, *prefixes, tenant=tenant),), ORIGIN)
 
 
-def new(name: str, number: int, *prefixes: str, instance: int = 0) -> NewPeer:
-    return NewPeer(name, instance, PeerSpec(tuple(map(prefix, prefixes))), key(number))
+def new(name: str, number: int, *prefixes: str, tenant: int = 0) -> NewPeer:
+    return NewPeer(name, tenant, PeerSpec(tuple(map(prefix, prefixes))), key(number))
 
 
 def revision(count: int, peer: int = 1) -> int:
@@ -113,12 +113,12 @@ def set_peer(
     new_name: str = "",
     control_key: bytes = b"",
     if_match: int | None = None,
-    instance: int = 0,
+    tenant: int = 0,
     move_to: int | None = None,
     **settings: Any,
 ) -> SetPeer:
     """Return the command that changes some of a peer's current values; the peer need not exist."""
-    peer = machine.state.peer(name, instance) or Peer(0, name, b"", b"", 0, PeerSpec())
+    peer = machine.state.peer(name, tenant) or Peer(0, name, b"", b"", 0, PeerSpec())
     spec = replace(peer.spec, **settings)
     control_key = control_key or peer.control_key
     return SetPeer(peer.number, new_name or name, control_key, spec, ORIGIN, if_match, move_to)
@@ -141,12 +141,12 @@ def register(
     data: int = 0,
     ttl: int = 60,
     at: str = "192.0.2.11",
-    instance: int = 0,
+    tenant: int = 0,
 ) -> Register:
     return Register(
         control_address=address_of(key(number)),
         nonce=nonce,
-        instance=instance,
+        tenant=tenant,
         data_key=key(data or 100 - number),
         offers=tuple(Offer(prefix(each), (locator(at),), ttl) for each in prefixes),
     )

@@ -72,7 +72,7 @@ def own_prefixes(name: str) -> tuple[str, ...]:
 def enrolled(
     name: str,
     *prefixes: str,
-    instance: int = 0,
+    tenant: int = 0,
     revoked: bool = False,
     plain: bool = False,
 ) -> Peer:
@@ -81,7 +81,7 @@ def enrolled(
         name,
         b"" if plain else key("control " + name),
         packed(control(name)),
-        instance,
+        tenant,
         PeerSpec(tuple(map(prefix, prefixes or own_prefixes(name)))),
         revoked=revoked,
         id=number(name),
@@ -92,7 +92,7 @@ def mapped(
     name: str,
     where: str,
     *,
-    instance: int = 0,
+    tenant: int = 0,
     version: int = 1,
     ttl_minutes: int = 60,
     rloc: str | None = None,
@@ -100,11 +100,11 @@ def mapped(
 ) -> Mapping:
     at = Locator(packed(rloc or f"192.0.2.{number(name)}"), 51820, 1, 100)
     data_key = b"" if plain else key(name)
-    return Mapping(instance, prefix(where), number(name), data_key, (at,), ttl_minutes, version)
+    return Mapping(tenant, prefix(where), number(name), data_key, (at,), ttl_minutes, version)
 
 
-def unmapped(where: str, instance: int = 0) -> Tombstone:
-    return Tombstone(table_of(Mapping), (instance, prefix(where)))
+def unmapped(where: str, tenant: int = 0) -> Tombstone:
+    return Tombstone(table_of(Mapping), (tenant, prefix(where)))
 
 
 def revocation(count: int, name: str, *prefixes: str) -> Revocation:
@@ -149,7 +149,7 @@ def record(row: Mapping) -> Record:
         )
         for at in row.locators
     )
-    eid = Eid(prefix_from_bytes(row.prefix), row.instance)
+    eid = Eid(prefix_from_bytes(row.prefix), row.tenant)
     return Record(eid, locators, row.ttl_minutes, authoritative=True, version=row.version)
 
 
@@ -207,9 +207,9 @@ class Network:
         return rest
 
     def ask(
-        self, name: str, *eids: str, instance: int = 0, refresh: bool = False, nonce: int = NONCE
+        self, name: str, *eids: str, tenant: int = 0, refresh: bool = False, nonce: int = NONCE
     ) -> list[Action]:
-        return self.send(name, request(*eids, instance=instance, refresh=refresh, nonce=nonce))
+        return self.send(name, request(*eids, tenant=tenant, refresh=refresh, nonce=nonce))
 
     def tick(self, seconds: float) -> list[Action]:
         """Advance time, ticking the service whenever it is due."""
@@ -233,8 +233,8 @@ class Network:
         return following
 
 
-def request(*eids: str, instance: int = 0, refresh: bool = False, nonce: int = NONCE) -> bytes:
-    records = tuple(RequestRecord(Eid(ipaddress.ip_network(eid), instance)) for eid in eids)
+def request(*eids: str, tenant: int = 0, refresh: bool = False, nonce: int = NONCE) -> bytes:
+    records = tuple(RequestRecord(Eid(ipaddress.ip_network(eid), tenant)) for eid in eids)
     rloc = ipaddress.ip_address("fd77:676d:6170::1")
     return encode(MapRequest(nonce, (rloc,), records, smr_invoked=refresh))
 

@@ -75,9 +75,9 @@ def free_port() -> int:
         return port
 
 
-async def issue(cluster: Cluster, name: str, role: Role, instance: int | None = None) -> str:
+async def issue(cluster: Cluster, name: str, role: Role, tenant: int | None = None) -> str:
     """Put a new token into the log, and return its text."""
-    text, token = tokens.make(name, role, instance)
+    text, token = tokens.make(name, role, tenant)
     await cluster.apply(CreateToken(token, ORIGIN))
     return text
 

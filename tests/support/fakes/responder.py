@@ -139,8 +139,8 @@ def map_register(
     at: str = "127.0.0.1",
     ttl: int = 60,
     data: int = 99,
-    instance: int = 0,
+    tenant: int = 0,
 ) -> bytes:
     locators = (Locator(ipaddress.ip_address(at), 51820, key(data)),) if ttl else ()
-    records = tuple(Record(Eid(ipaddress.ip_network(p), instance), locators, ttl) for p in prefixes)
+    records = tuple(Record(Eid(ipaddress.ip_network(p), tenant), locators, ttl) for p in prefixes)
     return encode(MapRegister(nonce, records))

@@ -3,7 +3,7 @@
 It prints its URL, and then answers each command of its standard input with one line. ``lose NAME``
 and ``hear NAME`` disconnect and reconnect a server, ``enrol NAME NUMBER`` enrols a peer,
 ``tag NAME TAG`` tags it, and ``tell AGENT SUBJECT STATE`` records a notification. ``tenants`` adds
-the instances acme and globex, and ``token ROLE INSTANCE`` prints a new token.
+the tenants acme and globex, and ``token ROLE TENANT`` prints a new token.
 """
 
 import asyncio
@@ -79,11 +79,11 @@ def past(minutes: int = 60) -> list[Sample]:
 
 
 async def add_tenants(cluster: Cluster) -> None:
-    """Add two instances whose peers share a name and an address. The pool of globex is empty."""
+    """Add two tenants whose peers share a name and an address. The pool of globex is empty."""
     whole_pool = "10.66.100.4/30"
-    await cluster.apply(state_machine.set_instance(1, name="acme"))
+    await cluster.apply(state_machine.set_tenant(1, name="acme"))
     pool = (state_machine.prefix(whole_pool),)
-    await cluster.apply(state_machine.set_instance(2, name="globex", pool=pool))
+    await cluster.apply(state_machine.set_tenant(2, name="globex", pool=pool))
     peers = (
         (1, "router-office", "10.66.100.7/32"),
         (2, "router-office", whole_pool),
@@ -91,8 +91,8 @@ async def add_tenants(cluster: Cluster) -> None:
         (1, "cpe-9", "10.66.100.9/32"),
         (1, LONG_NAME, "fd66::1111:2222:3333:4444/128"),
     )
-    for number, (instance, name, prefix) in enumerate(peers, 30):
-        await cluster.apply(state_machine.enrol(name, number, prefix, instance=instance))
+    for number, (tenant, name, prefix) in enumerate(peers, 30):
+        await cluster.apply(state_machine.enrol(name, number, prefix, tenant=tenant))
     state = cluster.machine.state
     peer = state.peer(LONG_NAME, 1)
     assert peer is not None
@@ -103,8 +103,8 @@ async def _obey(cluster: Cluster, line: str) -> str:
     match line.split():
         case ["tenants"]:
             await add_tenants(cluster)
-        case ["token", role, instance]:
-            return await issue(cluster, f"{role}-{instance}", Role[role.upper()], int(instance))
+        case ["token", role, tenant]:
+            return await issue(cluster, f"{role}-{tenant}", Role[role.upper()], int(tenant))
         case ["lose", name]:
             cluster.log.lose(name)
         case ["hear", name]:

@@ -217,12 +217,12 @@ class Life:
             for _ in range(choices.number(3))
         )
         prefix = choices.one(PREFIXES)
-        instance = choices.one((7, 7, 7, 0))
+        tenant = choices.one((7, 7, 7, 0))
         ttl_minutes = choices.one((60, 1, 0))
         action = choices.one(tuple(Action))
         fresh = choices.number(3) > 0
         version = choices.one((0, 1, 4095))
-        eid = Eid(prefix, instance)
+        eid = Eid(prefix, tenant)
         record = Record(eid, locators, ttl_minutes, action, authoritative=fresh, version=version)
         return replace(record, peer_id=choices.number(4), partial=choices.number(4) == 1)
 

@@ -304,7 +304,7 @@ def test_a_hostile_peer_without_effect_proves_nothing(history: History) -> None:
         ((shown(1, 1.0, Op.NOTIFIED, is_foreign=True),), "BROKEN"),
     ],
 )
-def test_no_client_sees_a_key_of_another_instance(calls: tuple[Call, ...], word: str) -> None:
+def test_no_client_sees_a_key_of_another_tenant(calls: tuple[Call, ...], word: str) -> None:
     assert tenants.check(told(*calls)).word == word
 
 

@@ -21,8 +21,8 @@ from support.builders.state_machine import (
     new,
     prefix,
     register,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
@@ -42,7 +42,7 @@ from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
-from wgmap_cluster.state.rows import Author, HostReport, Instance, Invitation, Role
+from wgmap_cluster.state.rows import Author, HostReport, Invitation, Role, Tenant
 from wgmap_cluster.stream.messages import Barrier, Propose, ProposeResult
 
 HOSTILE = 1
@@ -55,26 +55,26 @@ VICTIM_TUNNEL = "fd77:676d:6170::b0"
 @pytest.fixture
 def driver() -> Driver:
     made = Driver()
-    made.done(set_instance(HOSTILE))
-    made.done(set_instance(VICTIM))
+    made.done(set_tenant(HOSTILE))
+    made.done(set_tenant(VICTIM))
     return made
 
 
 @pytest.fixture
 def network() -> tables.Network:
-    instances = dict.fromkeys(HOSTILE_TUNNELS, HOSTILE) | {VICTIM_TUNNEL: VICTIM}
+    tenants = dict.fromkeys(HOSTILE_TUNNELS, HOSTILE) | {VICTIM_TUNNEL: VICTIM}
     template = Invitation("", "{host}", 0, PeerSpec(), (), (), 3600.0, 1000, replaces=0)
     invitations = [
         replace(
             template,
             id=address[-2:],
-            instance=instance,
+            tenant=tenant,
             keys=(tables.key(address),),
             addresses=(tables.packed(address),),
         )
-        for address, instance in instances.items()
+        for address, tenant in tenants.items()
     ]
-    return tables.Network(tables.server("ms1"), Instance(HOSTILE), Instance(VICTIM), *invitations)
+    return tables.Network(tables.server("ms1"), Tenant(HOSTILE), Tenant(VICTIM), *invitations)
 
 
 def join(network: tables.Network, tunnel: str, host: str) -> bool:
@@ -89,28 +89,28 @@ def make_work_cost(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
 
 
 def test_a_former_neighbour_cannot_lock_a_moved_host_out(driver: Driver) -> None:
-    driver.done(enrol("thief", 1, "10.66.0.1/32", instance=HOSTILE))
-    driver.done(enrol("host", 2, "10.66.0.2/32", instance=HOSTILE))
-    driver.done(register(2, 1, "10.66.0.2/32", data=50, instance=HOSTILE))
-    driver.done(set_peer(driver.machine, "host", instance=HOSTILE, move_to=VICTIM))
-    driver.done(register(1, 1, "10.66.0.1/32", data=50, instance=HOSTILE))
-    driver.done(register(2, 2, "10.66.0.2/32", data=50, instance=VICTIM))
+    driver.done(enrol("thief", 1, "10.66.0.1/32", tenant=HOSTILE))
+    driver.done(enrol("host", 2, "10.66.0.2/32", tenant=HOSTILE))
+    driver.done(register(2, 1, "10.66.0.2/32", data=50, tenant=HOSTILE))
+    driver.done(set_peer(driver.machine, "host", tenant=HOSTILE, move_to=VICTIM))
+    driver.done(register(1, 1, "10.66.0.1/32", data=50, tenant=HOSTILE))
+    driver.done(register(2, 2, "10.66.0.2/32", data=50, tenant=VICTIM))
 
-    # The key stays the host's own in its new instance when the thief gives it up.
-    driver.done(register(1, 2, "10.66.0.1/32", data=51, instance=HOSTILE))
-    driver.done(enrol("other", 3, "10.66.0.3/32", instance=VICTIM))
-    copy = register(3, 1, "10.66.0.3/32", data=50, instance=VICTIM)
+    # The key stays the host's own in its new tenant when the thief gives it up.
+    driver.done(register(1, 2, "10.66.0.1/32", data=51, tenant=HOSTILE))
+    driver.done(enrol("other", 3, "10.66.0.3/32", tenant=VICTIM))
+    copy = register(3, 1, "10.66.0.3/32", data=50, tenant=VICTIM)
     assert driver.refused(copy) is Reason.DATA_KEY_TAKEN
 
 
 def test_a_tenant_has_a_limit_on_peers_by_default(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quota, "INSTANCE_PEERS", 1)
-    driver.done(enrol("a1", 1, "10.66.0.1/32", instance=HOSTILE))
-    second = enrol("a2", 2, "10.66.0.2/32", instance=HOSTILE)
+    monkeypatch.setattr(quota, "TENANT_PEERS", 1)
+    driver.done(enrol("a1", 1, "10.66.0.1/32", tenant=HOSTILE))
+    second = enrol("a2", 2, "10.66.0.2/32", tenant=HOSTILE)
     assert driver.refused(second) is Reason.LIMIT
-    driver.done(set_instance(HOSTILE, max_peers=2))
+    driver.done(set_tenant(HOSTILE, max_peers=2))
     driver.done(second)
 
 
@@ -118,11 +118,11 @@ def test_endless_renumbering_does_not_grow_the_state(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers, "MAX_SPARE_FLOORS", 5)
-    driver.done(enrol("a1", 1, "10.66.0.1/32", instance=HOSTILE))
+    driver.done(enrol("a1", 1, "10.66.0.1/32", tenant=HOSTILE))
     for number in range(1, 30):
-        driver.done(register(1, number, f"10.66.0.{number}/32", instance=HOSTILE))
+        driver.done(register(1, number, f"10.66.0.{number}/32", tenant=HOSTILE))
         following = (prefix(f"10.66.0.{number + 1}/32"),)
-        driver.done(set_peer(driver.machine, "a1", instance=HOSTILE, prefixes=following))
+        driver.done(set_peer(driver.machine, "a1", tenant=HOSTILE, prefixes=following))
     assert len(driver.machine.state.version_floors) == 6
 
 
@@ -131,13 +131,13 @@ def test_nested_prefixes_do_not_multiply_the_work_of_an_enrolment(
 ) -> None:
     mappings_each = 8
     for length in range(65, 100):
-        driver.done(enrol(f"a{length}", length, f"fd66::/{length}", instance=HOSTILE))
+        driver.done(enrol(f"a{length}", length, f"fd66::/{length}", tenant=HOSTILE))
         upper_half = (0xFD66 << 112) + (1 << (127 - length))
         hosts = (prefixes.host((upper_half + each).to_bytes(16)) for each in range(mappings_each))
-        driver.done(register(length, 1, *map(prefixes.text, hosts), instance=HOSTILE))
+        driver.done(register(length, 1, *map(prefixes.text, hosts), tenant=HOSTILE))
     covers = Mock(wraps=prefixes.covers)
     monkeypatch.setattr(peers, "covers", covers)
-    driver.done(enrol("innermost", 1, "fd66::1/128", instance=HOSTILE))
+    driver.done(enrol("innermost", 1, "fd66::1/128", tenant=HOSTILE))
     assert covers.call_count <= mappings_each
 
 
@@ -163,21 +163,21 @@ def test_many_senders_leave_room_for_the_refreshes_of_another_tenant(
     assert len(refreshes) == lookups.TENANT_REFRESHES + 1
 
 
-def test_only_a_move_lets_a_host_follow_into_another_instance(driver: Driver) -> None:
+def test_only_a_move_lets_a_host_follow_into_another_tenant(driver: Driver) -> None:
     state = driver.machine.state
-    driver.done(enrol("host", 2, "10.66.0.2/32", instance=VICTIM))
+    driver.done(enrol("host", 2, "10.66.0.2/32", tenant=VICTIM))
     driver.done(DeletePeer("host", VICTIM, ORIGIN))
-    driver.done(enrol("host", 2, "10.66.0.2/32", instance=HOSTILE))
+    driver.done(enrol("host", 2, "10.66.0.2/32", tenant=HOSTILE))
     assert [assignment(peer, state).moved_from for peer in state.peers.values()] == [()]
-    driver.done(set_peer(driver.machine, "host", instance=HOSTILE, move_to=VICTIM))
+    driver.done(set_peer(driver.machine, "host", tenant=HOSTILE, move_to=VICTIM))
     assert [assignment(peer, state).moved_from for peer in state.peers.values()] == [(HOSTILE,)]
 
 
 def test_the_consent_to_a_move_does_not_pass_to_another_key(driver: Driver) -> None:
     state = driver.machine.state
-    driver.done(enrol("host", 2, "10.66.0.2/32", instance=VICTIM))
-    driver.done(set_peer(driver.machine, "host", instance=VICTIM, move_to=HOSTILE))
-    driver.done(set_peer(driver.machine, "host", instance=HOSTILE, control_key=key(3)))
+    driver.done(enrol("host", 2, "10.66.0.2/32", tenant=VICTIM))
+    driver.done(set_peer(driver.machine, "host", tenant=VICTIM, move_to=HOSTILE))
+    driver.done(set_peer(driver.machine, "host", tenant=HOSTILE, control_key=key(3)))
     assert assignment(state.peers[1], state).moved_from == ()
 
 
@@ -185,7 +185,7 @@ def test_the_consent_to_a_move_lasts_until_the_host_has_arrived(driver: Driver) 
     state = driver.machine.state
     driver.done(enrol("host", 2, "10.66.0.2/32"))
     driver.done(set_peer(driver.machine, "host", move_to=VICTIM))
-    driver.done(set_peer(driver.machine, "host", instance=VICTIM, move_to=HOSTILE))
+    driver.done(set_peer(driver.machine, "host", tenant=VICTIM, move_to=HOSTILE))
     for reported, consent in ((0, (0, VICTIM)), (HOSTILE, ())):
         report = HostReport("1", (), b"", "", reported)
         driver.done(RecordReports(((state.peers[1].control_address, report),)))
@@ -205,10 +205,10 @@ def crowd(size: int) -> tuple[tables.Network, list[str], str]:
     """Return a network, the names of the hostile tenant's peers, and that of its victim's peer."""
     names = [f"a{number}" for number in range(1, size + 2)]
     rows = (
-        tables.enrolled(name, own_address(name), instance=VICTIM if name == "a1" else HOSTILE)
+        tables.enrolled(name, own_address(name), tenant=VICTIM if name == "a1" else HOSTILE)
         for name in names
     )
-    return tables.Network(Instance(HOSTILE), Instance(VICTIM), *rows), names[1:], names[0]
+    return tables.Network(Tenant(HOSTILE), Tenant(VICTIM), *rows), names[1:], names[0]
 
 
 def own_address(name: str) -> str:
@@ -217,7 +217,7 @@ def own_address(name: str) -> str:
 
 def test_a_queued_registration_without_room_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     network, _, name = crowd(0)
-    first, second = (map_register(nonce, own_address(name), instance=VICTIM) for nonce in (1, 2))
+    first, second = (map_register(nonce, own_address(name), tenant=VICTIM) for nonce in (1, 2))
     (proposal,) = tables.told(network.send(name, first))
     assert isinstance(proposal, Propose)
     network.send(name, second)
@@ -248,7 +248,7 @@ def test_the_search_of_a_crowded_pool_goes_on_in_the_background(
     make_work_cost(monkeypatch, 0.0)
     monkeypatch.setattr(pools, "STEPS_PER_PIECE", 20)
     taken = (f"10.66.0.{host}/32" for host in range(1, 60))
-    network.change(tables.enrolled("a1", *taken, instance=HOSTILE))
+    network.change(tables.enrolled("a1", *taken, tenant=HOSTILE))
     assert not join(network, HOSTILE_TUNNELS[0], "hostile")
     assert join(network, VICTIM_TUNNEL, "victim")
     assert network.service.next_tick(network.now) <= network.now
@@ -261,7 +261,7 @@ def test_the_search_of_a_crowded_pool_goes_on_in_the_background(
 
 def test_a_batch_has_a_limited_number_of_prefixes(driver: Driver) -> None:
     batch = tuple(
-        new(f"a{row}", row, *(f"10.66.{row}.{host}/32" for host in range(60)), instance=HOSTILE)
+        new(f"a{row}", row, *(f"10.66.{row}.{host}/32" for host in range(60)), tenant=HOSTILE)
         for row in range(1, commands.MAX_ENROLLED_WEIGHT // 60 + 2)
     )
     origin = replace(ORIGIN, author=Author.TENANT)
@@ -273,18 +273,18 @@ def test_a_short_command_cannot_displace_many_mappings(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers, "MAX_DISPLACED", 2)
-    driver.done(enrol("wide", 1, "10.66.0.0/24", instance=HOSTILE))
-    driver.done(register(1, 1, *(f"10.66.0.{host}/32" for host in range(4)), instance=HOSTILE))
-    assert driver.refused(enrol("a", 2, "10.66.0.0/30", instance=HOSTILE)) is Reason.LIMIT
-    driver.done(enrol("a", 2, "10.66.0.0/31", instance=HOSTILE))
+    driver.done(enrol("wide", 1, "10.66.0.0/24", tenant=HOSTILE))
+    driver.done(register(1, 1, *(f"10.66.0.{host}/32" for host in range(4)), tenant=HOSTILE))
+    assert driver.refused(enrol("a", 2, "10.66.0.0/30", tenant=HOSTILE)) is Reason.LIMIT
+    driver.done(enrol("a", 2, "10.66.0.0/31", tenant=HOSTILE))
     assert len(driver.machine.state.mappings) == 2
 
 
 def test_padding_hides_no_change_from_the_audit_trail(driver: Driver) -> None:
-    driver.done(enrol("a1", 1, instance=HOSTILE))
+    driver.done(enrol("a1", 1, tenant=HOSTILE))
     before = driver.machine.state.cluster.last_audit
     padding = tuple(prefix(f"fd66::{host}:1/128") for host in range(64))
-    driver.done(set_peer(driver.machine, "a1", instance=HOSTILE, prefixes=padding, tags=("root",)))
+    driver.done(set_peer(driver.machine, "a1", tenant=HOSTILE, prefixes=padding, tags=("root",)))
     details = [row.detail for row in driver.machine.state.audit_trail(before, HOSTILE).first(9)]
     assert "".join(details).endswith("; tags root")
     assert max(map(len, details)) == audit.MAX_DETAIL
@@ -292,9 +292,9 @@ def test_padding_hides_no_change_from_the_audit_trail(driver: Driver) -> None:
 
 def test_a_tenant_cannot_copy_the_endpoints_that_one_peer_was_allowed(driver: Driver) -> None:
     allowed = (prefix("203.0.113.0/24"),)
-    driver.done(enrol("a1", 1, "10.66.0.1/32", instance=HOSTILE))
-    driver.done(set_peer(driver.machine, "a1", instance=HOSTILE, allowed_endpoints=allowed))
-    driver.done(commands.Revoke("a1", ORIGIN, instance=HOSTILE))
+    driver.done(enrol("a1", 1, "10.66.0.1/32", tenant=HOSTILE))
+    driver.done(set_peer(driver.machine, "a1", tenant=HOSTILE, allowed_endpoints=allowed))
+    driver.done(commands.Revoke("a1", ORIGIN, tenant=HOSTILE))
     for author in (Author.TENANT, Author.OPERATOR):
         origin = replace(ORIGIN, author=author)
         keys = (tables.key(author.name),)
@@ -305,11 +305,11 @@ def test_a_tenant_cannot_copy_the_endpoints_that_one_peer_was_allowed(driver: Dr
     assert [row.spec.allowed_endpoints for row in invitations] == [(), allowed]
 
 
-def test_one_expiry_ends_few_mappings_and_the_instances_take_turns(driver: Driver) -> None:
-    for number, instance in enumerate((*10 * [HOSTILE], VICTIM), 1):
+def test_one_expiry_ends_few_mappings_and_the_tenants_take_turns(driver: Driver) -> None:
+    for number, tenant in enumerate((*10 * [HOSTILE], VICTIM), 1):
         owned = [f"10.66.{number}.{host}/32" for host in range(64)]
-        driver.done(enrol(f"a{number}", number, *owned, instance=instance))
-        driver.done(register(number, 1, *owned, ttl=1, instance=instance))
+        driver.done(enrol(f"a{number}", number, *owned, tenant=tenant))
+        driver.done(register(number, 1, *owned, ttl=1, tenant=tenant))
     clock = expiry.LeaderClock()
     *_, command = (clock.tick(time, 1, driver.machine.state) for time in range(0, 200, 5))
     assert command is not None
@@ -352,16 +352,16 @@ def test_cached_verdicts_keep_neither_large_pools_nor_a_replaced_policy() -> Non
 
 async def test_many_unheld_groups_hide_none_of_another_tenant(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "admin.sock")
-    for number, instance in enumerate((*metrics.MAX_INSTANCES * [HOSTILE], VICTIM), 1):
-        await cluster.apply(set_instance(instance))
-        unheld = group(f"g{number}", f"fd66::{number}/128", settings=GroupSpec(), instance=instance)
+    for number, tenant in enumerate((*metrics.MAX_TENANTS * [HOSTILE], VICTIM), 1):
+        await cluster.apply(set_tenant(tenant))
+        unheld = group(f"g{number}", f"fd66::{number}/128", settings=GroupSpec(), tenant=tenant)
         await cluster.apply(add(unheld))
         host = member(f"a{number}", 1000 + number, of=cluster.machine.state.cluster.last_peer)
-        await cluster.apply(add(replace(host, instance=instance)))
+        await cluster.apply(add(replace(host, tenant=tenant)))
     await cluster.api.fleet.settle()
     assert metrics._unheld_groups(cluster.api.fleet)[str(VICTIM)] == 1
     warnings = cluster.api.fleet_summary.summarize()["warnings"]
-    assert VICTIM in [warning["instance"] for warning in warnings]
+    assert VICTIM in [warning["tenant"] for warning in warnings]
 
 
 async def test_a_tenant_cannot_use_up_the_numbers_of_revocations(
@@ -369,8 +369,8 @@ async def test_a_tenant_cannot_use_up_the_numbers_of_revocations(
 ) -> None:
     monkeypatch.setattr(revocations, "TENANT_RATE", (0.001, 1))
     async with opening(tmp_path) as opened:
-        await opened.cluster.apply(set_instance(HOSTILE))
-        await opened.cluster.apply(enrol("cpe", 77, "10.66.0.1/32", instance=HOSTILE))
+        await opened.cluster.apply(set_tenant(HOSTILE))
+        await opened.cluster.apply(enrol("cpe", 77, "10.66.0.1/32", tenant=HOSTILE))
         hostile = await issue(opened.cluster, "hostile", Role.OPERATE, HOSTILE)
         callers = hostile, hostile, opened.tokens["operate"]
         path = "/v1/peers/cpe/suspend"

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from support.builders import tables
 from support.builders.admin_cluster import found
-from support.builders.state_machine import ORIGIN, enrol, set_instance
+from support.builders.state_machine import ORIGIN, enrol, set_tenant
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
 from wgmap.lisp.codec import decode, encode
@@ -29,7 +29,7 @@ from wgmap_cluster.responder.registrations import CLONE_NOTE_PRICE
 from wgmap_cluster.state import commands, quota
 from wgmap_cluster.state.machine import decide
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
-from wgmap_cluster.state.rows import Instance, Peer, Role
+from wgmap_cluster.state.rows import Peer, Role, Tenant
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream import log_share
 from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult
@@ -39,10 +39,10 @@ OTHER = 2
 ETCD_QUOTA = 2 << 30
 
 
-def admitted_in_an_hour(instance: Instance, servers: int) -> int:
+def admitted_in_an_hour(tenant: Tenant, servers: int) -> int:
     """Return the bytes that one kind of process admits, at all servers together."""
     state = State()
-    state.put(instance)
+    state.put(tenant)
     for number in range(1, servers + 1):
         state.put(tables.server(f"ms{number}"))
     share = log_share.LogShare()
@@ -56,22 +56,22 @@ def admitted_in_an_hour(instance: Instance, servers: int) -> int:
 
 @pytest.mark.parametrize("servers", [1, 3, commands.MAX_SERVERS])
 def test_tokens_and_hosts_at_all_servers_take_a_tenth_of_etcd(servers: int) -> None:
-    history = 2 * admitted_in_an_hour(Instance(ACME), servers) * (1 + SNAPSHOT_DIVISOR)
+    history = 2 * admitted_in_an_hour(Tenant(ACME), servers) * (1 + SNAPSHOT_DIVISOR)
     assert ETCD_QUOTA / 20 < history < ETCD_QUOTA / 10
 
 
 def test_a_larger_tenant_has_a_larger_share() -> None:
-    large = admitted_in_an_hour(Instance(ACME, max_peers=5 * quota.INSTANCE_PEERS), 3)
-    assert large / admitted_in_an_hour(Instance(ACME), 3) == pytest.approx(5, rel=0.01)
+    large = admitted_in_an_hour(Tenant(ACME, max_peers=5 * quota.TENANT_PEERS), 3)
+    assert large / admitted_in_an_hour(Tenant(ACME), 3) == pytest.approx(5, rel=0.01)
 
 
 def fleet(size: int) -> tables.Network:
     """Return a responder with the host a1 of OTHER, and ``size`` hosts of ACME from a2 on."""
     peers = (
-        tables.enrolled(f"a{host}", f"fd66::{host}/128", instance=ACME if host > 1 else OTHER)
+        tables.enrolled(f"a{host}", f"fd66::{host}/128", tenant=ACME if host > 1 else OTHER)
         for host in range(1, size + 2)
     )
-    return tables.Network(Instance(ACME), Instance(OTHER), *peers)
+    return tables.Network(Tenant(ACME), Tenant(OTHER), *peers)
 
 
 def proposals(actions: list[Action]) -> list[Propose]:
@@ -80,8 +80,8 @@ def proposals(actions: list[Action]) -> list[Propose]:
 
 def register(network: tables.Network, host: int, nonce: int = 1) -> bool:
     """Send a registration, commit it if it is proposed, and return whether it was."""
-    instance = ACME if host > 1 else OTHER
-    data = map_register(nonce, f"fd66::{host}/128", data=host, instance=instance)
+    tenant = ACME if host > 1 else OTHER
+    data = map_register(nonce, f"fd66::{host}/128", data=host, tenant=tenant)
     proposed = proposals(network.send(f"a{host}", data))
     for proposal in proposed:
         network.change(*decide(network.service.follower.tables, proposal.command).rows)
@@ -132,7 +132,7 @@ def test_notes_about_clones_count_against_the_share(monkeypatch: pytest.MonkeyPa
         assert register(network, host)
     network.now += 1000
     for host in range(2, 12):
-        renewal = decode(map_register(1, f"fd66::{host}/128", data=host, instance=ACME))
+        renewal = decode(map_register(1, f"fd66::{host}/128", data=host, tenant=ACME))
         assert isinstance(renewal, MapRegister)
         cloned = dataclasses.replace(renewal, xtr=SyncToken(UNKNOWN, 0, CLONED).xtr())
         actions += network.send(f"a{host}", encode(cloned))
@@ -151,7 +151,7 @@ def test_holds_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
         member = network.service.follower.tables.peers[host]
         member = replace(member, spec=replace(member.spec, group=group.number))
         network.change(
-            group, member, tables.mapped(member.name, f"fd66::{host}/128", instance=ACME)
+            group, member, tables.mapped(member.name, f"fd66::{host}/128", tenant=ACME)
         )
         proposed += proposals(network.send(member.name, claim))
     assert [type(proposal.command) for proposal in proposed] == 4 * [commands.Hold]
@@ -160,7 +160,7 @@ def test_holds_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_registration_beyond_a_limit_is_not_proposed() -> None:
     network = fleet(2)
-    network.change(Instance(ACME, max_mappings=1))
+    network.change(Tenant(ACME, max_mappings=1))
     assert [register(network, host) for host in (2, 3)] == [True, False]
     assert network.service.counters["rejected.limit"] == 1
 
@@ -182,8 +182,8 @@ async def test_a_token_beyond_the_share_waits_but_can_revoke(
     monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
     monkeypatch.setattr(client, "time", Mock(sleep=waits_s.append))
     async with opening(tmp_path) as opened:
-        await opened.cluster.apply(set_instance(ACME))
-        await opened.cluster.apply(enrol("cpe", 7, "10.66.0.1/32", instance=ACME))
+        await opened.cluster.apply(set_tenant(ACME))
+        await opened.cluster.apply(enrol("cpe", 7, "10.66.0.1/32", tenant=ACME))
         token = await issue(opened.cluster, "acme", Role.OPERATE, ACME)
         path = "/v1/peers/cpe"
         callers = [*5 * [token], opened.tokens["operate"]]
@@ -209,7 +209,7 @@ async def test_an_upload_of_a_policy_goes_on_where_the_share_has_stopped_it(
     monkeypatch.setattr(client, "time", Mock(sleep=waits_s.append))
     text = "".join(f"# {sha256(bytes(number)).hexdigest()}\n" for number in range(1000))
     async with opening(tmp_path) as opened:
-        await opened.cluster.apply(set_instance(ACME))
+        await opened.cluster.apply(set_tenant(ACME))
         token = await issue(opened.cluster, "acme", Role.OPERATE, ACME)
         target = client.UrlTarget("127.0.0.1", opened.port, opened.trusting)
         patient = client.Client([target], token=token)
@@ -222,7 +222,7 @@ async def test_an_operator_waits_behind_one_command_of_a_tenant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = await found(tmp_path / "admin.sock")
-    await cluster.apply(set_instance(ACME))
+    await cluster.apply(set_tenant(ACME))
     await issue(cluster, "acme", Role.OPERATE, ACME)
     state = cluster.machine.state
     propose = cluster.log.propose
@@ -234,7 +234,7 @@ async def test_an_operator_waits_behind_one_command_of_a_tenant(
     monkeypatch.setattr(cluster.log, "propose", propose_later)
     origin = replace(ORIGIN, token=state.tokens["acme"].id)
     flood = [
-        replace(enrol(f"a{host}", host, f"10.66.0.{host}/32", instance=ACME), origin=origin)
+        replace(enrol(f"a{host}", host, f"10.66.0.{host}/32", tenant=ACME), origin=origin)
         for host in range(1, 5)
     ]
     execute = executor.Executor("ms1", cluster.machine, cluster.log).execute

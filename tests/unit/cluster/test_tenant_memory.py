@@ -34,11 +34,11 @@ def entry_bytes(add: Callable[[int], object]) -> float:
 
 def network() -> tables.Network:
     """Return a responder that knows a registered router for each number of the sample."""
-    made: list[rows.Row] = [rows.Instance(ACME)]
+    made: list[rows.Row] = [rows.Tenant(ACME)]
     for number in SAMPLE:
-        made.append(tables.enrolled(f"a{number}", f"fd66::{number}:0/112", instance=ACME))
+        made.append(tables.enrolled(f"a{number}", f"fd66::{number}:0/112", tenant=ACME))
         made.append(
-            tables.mapped(f"a{number}", f"fd66::{number}:0/112", instance=ACME, rloc="192.0.2.9")
+            tables.mapped(f"a{number}", f"fd66::{number}:0/112", tenant=ACME, rloc="192.0.2.9")
         )
     return tables.Network(*made)
 
@@ -53,7 +53,7 @@ def audit_bytes() -> float:
         (piece,) = rows.pack([row], 1 << 20)
         state.put(*rows.unpack(piece))
 
-    never_refused = 3 * quota.INSTANCE_PEERS  # Each is suspended, revoked and deleted.
+    never_refused = 3 * quota.TENANT_PEERS  # Each is suspended, revoked and deleted.
     count = audit.TENANT_ROWS + never_refused + audit.MAX_CLONE_ROWS
     return 2 * count * entry_bytes(add)  # in the replica and in the admin process
 
@@ -70,7 +70,7 @@ def subscription_bytes() -> float:
 
 def notification_bytes() -> float:
     outboxes = network().service._notifier.outboxes
-    agents = SAMPLE[: len(SAMPLE) * quota.INSTANCE_PEERS // outbox.TENANT_PENDING]
+    agents = SAMPLE[: len(SAMPLE) * quota.TENANT_PEERS // outbox.TENANT_PENDING]
 
     def add(number: int) -> None:
         outboxes.send(outboxes.get_or_add(agents[number % len(agents)], number), 1.0)
@@ -119,12 +119,12 @@ def cache_bytes() -> float:
         renewals.put(follower.tables, peers[number], b"", registrations.RenewalResult(b"", 0))
 
     counted = answers.TENANT_CACHED_BYTES + registrations.TENANT_CACHED_BYTES
-    return counted + quota.INSTANCE_PEERS * entry_bytes(add)
+    return counted + quota.TENANT_PEERS * entry_bytes(add)
 
 
 def test_the_default_shares_add_up_to_a_tenth_of_the_smallest_server() -> None:
     used = {
-        "rows": quota.INSTANCE_BYTES,
+        "rows": quota.TENANT_BYTES,
         "audit": audit_bytes(),
         "subscriptions": subscription_bytes(),
         "notifications": notification_bytes(),

@@ -54,7 +54,7 @@ class RequestEncoder:
         return MapRequest(
             nonce,
             itr_rlocs=(self._identity.control_address,),
-            records=(RequestRecord(Eid(prefix, self._identity.instance)),),
+            records=(RequestRecord(Eid(prefix, self._identity.tenant)),),
             source_eid=self._source_eid(prefix.version),
             smr_invoked=purpose_of(nonce) is Purpose.REVALIDATE,
             xtr=_BLANK_TOKEN.xtr(),
@@ -65,7 +65,7 @@ class RequestEncoder:
         for prefix in reversed(self._identity.prefixes):
             if prefix.version == version:
                 first_host = prefix[1] if prefix.num_addresses > 2 else prefix[0]
-                return Eid(host_prefix(first_host), self._identity.instance)
+                return Eid(host_prefix(first_host), self._identity.tenant)
         return None
 
     def _make_template(self, prefix: IPNetwork, nonce: int) -> _Template:

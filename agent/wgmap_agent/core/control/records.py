@@ -1,7 +1,7 @@
 """Turns the mapping records of a message (RFC 9301, section 5.4) into one ``Mapping`` per peer.
 
 A record is rejected, and counted as ``record_rejected_<reason>``, if it belongs to another
-instance, lies outside the overlay, overlaps our own prefixes, has our own key, names a revoked
+tenant, lies outside the overlay, overlaps our own prefixes, has our own key, names a revoked
 peer, or has no locator that WireGuard can use. A suspended host takes all peers for revoked. Only
 map servers send records. These checks keep even a faulty server from diverting our traffic.
 
@@ -68,8 +68,8 @@ class RecordReader:
         update = MappingUpdate()
         records_by_peer: dict[int | bytes | None, list[Record]] = {}
         for record in records:
-            if record.eid.instance != self._identity.instance:
-                self._counters["record_rejected_other_instance"] += 1
+            if record.eid.instance != self._identity.tenant:
+                self._counters["record_rejected_other_tenant"] += 1
             elif record.peer_id and record.action in _DENYING_ACTIONS:
                 is_denial = record.action is Action.POLICY_DENIED
                 (update.denied if is_denial else update.revoked).add(record.peer_id)
@@ -148,7 +148,7 @@ class RecordReader:
 
     def _check_peer(self, peer_id: int, locators: list[Locator]) -> str | None:
         """Return the reason for rejecting a peer with these usable locators, or None."""
-        # A server that lags behind, or is cut off, still serves the hosts of a suspended instance.
+        # A server that lags behind, or is cut off, still serves the hosts of a suspended tenant.
         if peer_id in self._revoked or self._saved.is_suspended:
             return "revoked_key"
         if not locators:

@@ -266,7 +266,7 @@ class Registration:
         self._offered |= {_endpoint_of(locator): own for own, locator in locators.items()}
         all_locators = (*locators.values(), *self._relay_locators())
         records = tuple(
-            Record(Eid(prefix, identity.instance), all_locators, identity.ttl_minutes)
+            Record(Eid(prefix, identity.tenant), all_locators, identity.ttl_minutes)
             for prefix in identity.prefixes
         )
         authentication = Authentication(data=nat_probe.encode_proofs(proofs.values()))

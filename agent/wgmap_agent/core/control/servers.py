@@ -441,7 +441,7 @@ class Servers:
         peers = {}
         for server in self.all:
             key = server.info.control_key
-            relay = relay_prefix(key, self._identity.instance)
+            relay = relay_prefix(key, self._identity.tenant)
             allowed_ips = host_prefix(server.info.control_address), relay
             endpoint = server.tls_endpoint or server.endpoint
             entry = PeerEntry(endpoint, allowed_ips, self._keepalive_s, server.resets)
@@ -643,7 +643,7 @@ class Servers:
         is_other_host = prefix.num_addresses == 1 and identity.control_address not in prefix
         if not is_other_host or not is_inside(prefix, identity.control_prefix):
             return None
-        if record.eid.instance != identity.instance or not record.ttl_minutes:
+        if record.eid.instance != identity.tenant or not record.ttl_minutes:
             return None
         locators = [locator for locator in record.locators if not locator.key_revoked]
         # Families that the host lacks are kept, because its next network may have them.
@@ -691,7 +691,7 @@ class Servers:
             self._context.events.append(ServersChanged(lost=removed))
         self._attachment.relays.clear()
         for server in self.all:
-            relay = relay_prefix(server.info.control_key, self._identity.instance)
+            relay = relay_prefix(server.info.control_key, self._identity.tenant)
             self._attachment.relays.add(relay.network_address.packed[:8])
 
 

@@ -88,7 +88,7 @@ class Flows:
 
     @property
     def allows_early(self) -> bool:
-        """Whether both this host and its instance allow early packets."""
+        """Whether both this host and its tenant allow early packets."""
         return self._settings.early_packets and self._saved.early
 
     def queued(self) -> int:

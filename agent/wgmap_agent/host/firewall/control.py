@@ -29,9 +29,9 @@ def control_chains(
     """Return the chains for an agent with this control address, and servers with these keys."""
     name = config.control.interface
     prefix = config.control.prefix
-    instance = config.agent.instance
-    relay_addresses = [relay_address(key, address, instance) for key in server_keys]
-    relay_prefixes = [relay_prefix(key, instance) for key in server_keys]
+    tenant = config.agent.tenant
+    relay_addresses = [relay_address(key, address, tenant) for key in server_keys]
+    relay_prefixes = [relay_prefix(key, tenant) for key in server_keys]
     interface = InnerInterface(_LABEL, name, (address, *relay_addresses), (prefix, *relay_prefixes))
 
     own_ports = f"{{ {LISP_PORT}, {GATEWAY_PORT} }}" if config.gateway.key_file else str(LISP_PORT)

@@ -16,7 +16,7 @@ from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.hostile_tenant import estate
 from wgmap_chaos.workloads.hostile_tenant.portal import Portal
 
-NAME = "bystander"  # of the instance, and of its router
+NAME = "bystander"  # of the tenant, and of its router
 PREFIXES = 24  # Their registration does not fit into one packet.
 
 

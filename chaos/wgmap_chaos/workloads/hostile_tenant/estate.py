@@ -46,10 +46,10 @@ def largest_peer(name: str, block: int) -> Json:
     return {"name": name, "control_key": new_key(), "prefixes": addresses(block), "tags": TAGS}
 
 
-def routers(instance: int) -> list[Identity]:
+def routers(tenant: int) -> list[Identity]:
     """Return new identities for the hosts that send messages."""
     return [
-        Identity(f"t-router{number}", BLOCKS[number][0], client_host.ADDRESS, instance=instance)
+        Identity(f"t-router{number}", BLOCKS[number][0], client_host.ADDRESS, tenant=tenant)
         for number in range(ROUTERS)
     ]
 

@@ -84,7 +84,7 @@ def kind_of(data: bytes) -> int | bytes:
 
 def plain_lookup(host: Identity) -> bytes:
     """Return a cheap Map-Request, whose answer shows that a server hears the host."""
-    record = RequestRecord(Eid(host_prefix(estate.OVERLAY[-1]), host.instance))
+    record = RequestRecord(Eid(host_prefix(estate.OVERLAY[-1]), host.tenant))
     return codec.encode(MapRequest(next(_SERIALS), (host.control,), (record,)))
 
 
@@ -92,7 +92,7 @@ def _request(host: Identity, questions: int, *, is_refresh: bool = False) -> Map
     """Ask for routers, have them notified, and claim to have missed every revocation."""
     others = [block for block in estate.BLOCKS[: estate.ROUTERS] if host.eid not in block]
     prefixes = (host_prefix(others[number % len(others)][number]) for number in range(questions))
-    records = tuple(RequestRecord(Eid(each, host.instance), subscribe=True) for each in prefixes)
+    records = tuple(RequestRecord(Eid(each, host.tenant), subscribe=True) for each in prefixes)
     nonce = NOTIFIES | BEGINS | next(_SERIALS) << 16
     token = SyncToken(bytes(16), 0, TRACED).xtr()
     return MapRequest(nonce, (host.control,), records, smr_invoked=is_refresh, xtr=token)
@@ -120,7 +120,7 @@ def _encode_registration(host: Identity, weight: int) -> bytes:
     ports = range(DATA_PORT, DATA_PORT + MAX_LOCATORS)
     key = host.control.packed * 2
     locators = tuple(Locator(host.underlay, port, key, weight=weight) for port in ports)
-    eids = (Eid(prefix, host.instance) for prefix in estate.prefixes_of(host))
+    eids = (Eid(prefix, host.tenant) for prefix in estate.prefixes_of(host))
     return codec.encode(MapRegister(0, tuple(Record(eid, locators, TTL_MINUTES) for eid in eids)))
 
 
@@ -178,7 +178,7 @@ def _search(ends: Ends) -> bytes:
 
 
 def _relayed(ends: Ends) -> bytes:
-    own = relay_address(ends.server.key, ends.host.control, ends.host.instance)
+    own = relay_address(ends.server.key, ends.host.control, ends.host.tenant)
     return inner.datagram(own, own, (DATA_PORT, DATA_PORT), bytes(FULL_BYTES))
 
 

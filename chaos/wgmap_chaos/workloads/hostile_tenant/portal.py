@@ -43,9 +43,9 @@ class Answer(NamedTuple):
 class Portal:
     """Sends requests with the token of one tenant."""
 
-    def __init__(self, lab: Lab, instance: int, session: aiohttp.ClientSession) -> None:
+    def __init__(self, lab: Lab, tenant: int, session: aiohttp.ClientSession) -> None:
         """Use ``new_tenant``."""
-        self.instance = instance
+        self.tenant = tenant
         self._lab = lab
         self._session = session
 
@@ -96,9 +96,9 @@ async def open_api(lab: Lab) -> None:
     await asyncio.to_thread(lab.wait_until_healthy)
 
 
-def _create_token(lab: Lab, instance: str) -> str | None:
+def _create_token(lab: Lab, tenant: str) -> str | None:
     """Try once, under a new name: an attempt that got no answer may have taken the last one."""
-    rights = {"name": lab.unique_name(), "role": "operate", "instance": instance}
+    rights = {"name": lab.unique_name(), "role": "operate", "tenant": tenant}
     client = Client(lab.file.servers[0].admin_socket)
     with suppress(UnavailableError):
         return str(client.change("POST", "/v1/tokens", rights)["token"])
@@ -107,9 +107,9 @@ def _create_token(lab: Lab, instance: str) -> str | None:
 
 @asynccontextmanager
 async def new_tenant(lab: Lab, netns: str, name: str) -> AsyncIterator[Portal]:
-    """Add an instance with the default limits, and use its token during the block."""
+    """Add a tenant with the default limits, and use its token during the block."""
     settings = {"name": name, "overlay": [str(OVERLAY)], "pool": [str(POOL.supernet())]}
-    added = await lab.change("POST", "/v1/instances", settings)
+    added = await lab.change("POST", "/v1/tenants", settings)
     token = await until(lambda: asyncio.to_thread(_create_token, lab, name), f"a token for {name}")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.load_verify_locations(Authority(lab.directory).certificate(AUTHORITY))
@@ -118,4 +118,4 @@ async def new_tenant(lab: Lab, netns: str, name: str) -> AsyncIterator[Portal]:
     )
     headers = {"Authorization": f"Bearer {token}"}
     async with aiohttp.ClientSession(connector=connector, headers=headers, timeout=TIMEOUT) as http:
-        yield Portal(lab, added["instance"], http)
+        yield Portal(lab, added["tenant"], http)

@@ -144,7 +144,7 @@ class HostileTenant:
         api = await stack.enter_async_context(
             portal.new_tenant(self._lab, self._netns, bystander.NAME)
         )
-        identity = replace(estate.routers(api.instance)[0], name=bystander.NAME)
+        identity = replace(estate.routers(api.tenant)[0], name=bystander.NAME)
         router = SimulatedClient(identity, self._netns, servers, self._rng, lambda _: None)
         self._clients.append(stack.enter_context(closing(router)))
         honest = Bystander(self._lab, api, router, self._record)
@@ -155,7 +155,7 @@ class HostileTenant:
         self, stack: AsyncExitStack, servers: Sequence[ServerEndpoint], api: Portal
     ) -> list[Host]:
         """Enrol all that the tenant owns; return the holder of an invitation, and the routers."""
-        routers = estate.routers(api.instance)
+        routers = estate.routers(api.tenant)
         for path, body in estate.enrolments(routers):
             await api.create(path, body)
         for router in routers:

@@ -9,7 +9,7 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import InstanceRef, Number
+from wgmap_cluster.admin.api.fields import Number, TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Audit, Author, Role
@@ -31,7 +31,7 @@ class AuditView(TypedDict):
     server: str
     operator: str
     address: str | None  # of a client over TCP; a tenant sees only those of its own tokens
-    instance: int | None  # null if the whole cluster is concerned
+    tenant: int | None  # null if the whole cluster is concerned
     action: str
     subject: str
     detail: str
@@ -51,13 +51,13 @@ class AuditTrail:
         self,
         since: Number | None = None,
         since_time: UnixTime | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         limit: AuditLimit = 100,
         caller: Caller = ROOT,
     ) -> Iterator[AuditView]:
         """List the operators' actions: the first after a number or a time, or else the newest."""
         state = self._machine.state
-        trail = state.audit_trail(since or 0, caller.select_instance(state, instance))
+        trail = state.audit_trail(since or 0, caller.select_tenant(state, tenant))
         if since_time is not None:
             wall = datetime.fromtimestamp(since_time, UTC).isoformat()
             start = bisect_left(
@@ -78,7 +78,7 @@ def _audit_view(row: Audit, caller: Caller) -> AuditView:
         "server": row.server,
         "operator": row.operator,
         "address": row.address if row.address and shows_address else None,
-        "instance": row.instance,
+        "tenant": row.tenant,
         "action": row.action,
         "subject": row.subject,
         "detail": row.detail,

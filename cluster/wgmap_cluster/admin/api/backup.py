@@ -43,7 +43,7 @@ MAX_ATTEMPTS = 10  # for each command of a restore; an attempt takes up to 1.5 s
 RETRY_S = 0.2
 MAX_OPTIONS_BYTES = 1 << 20
 _LOG = Log("admin.backup")
-# A peer as [INSTANCE/]NAME.
+# A peer as [TENANT/]NAME.
 PeerPath = Annotated[str, StringConstraints(pattern=f"^({NAME_PATTERN}/)?{NAME_PATTERN}$")]
 
 

@@ -1,6 +1,6 @@
 """The caller of a request, and the part of the cluster that it may see.
 
-A tenant's token is bound to one instance. Handlers find instances and peers only through the
+A tenant's token is bound to one tenant. Handlers find tenants and peers only through the
 ``Caller``, to which another tenant's look exactly like those that do not exist.
 """
 
@@ -13,56 +13,56 @@ from wgmap_cluster.state.state import State
 
 
 class Caller(NamedTuple):
-    """The rights of a request. Instances are given by name or by number, or as None."""
+    """The rights of a request. Tenants are given by name or by number, or as None."""
 
     role: Role
-    instance: int | None = None  # the only one that it sees; None: the whole cluster
+    tenant: int | None = None  # the only one that it sees; None: the whole cluster
 
     @property
     def is_tenant(self) -> bool:
-        """Whether the caller is limited to one instance."""
-        return self.instance is not None
+        """Whether the caller is limited to one tenant."""
+        return self.tenant is not None
 
-    def sees(self, instance: int | None) -> bool:
-        """Return whether a row of an instance is visible. None stands for the cluster's rows."""
-        return self.instance is None or instance == self.instance
+    def sees(self, tenant: int | None) -> bool:
+        """Return whether a row of a tenant is visible. None stands for the cluster's rows."""
+        return self.tenant is None or tenant == self.tenant
 
-    def select_instance(self, state: State, given: int | str | None) -> int | None:
-        """Return the instance to list, or None for all of them. Raises NotFoundError."""
+    def select_tenant(self, state: State, given: int | str | None) -> int | None:
+        """Return the tenant to list, or None for all of them. Raises NotFoundError."""
         if given is None:
-            return self.instance
-        row = state.instance(given) if isinstance(given, int) else state.instance_named(given)
+            return self.tenant
+        row = state.tenant(given) if isinstance(given, int) else state.tenant_named(given)
         if row is None or not self.sees(row.number):
-            raise NotFoundError(f"no instance {given}; see wgmap instance list")
+            raise NotFoundError(f"no tenant {given}; see wgmap tenant list")
         return row.number
 
-    def find_instance(self, state: State, given: int | str | None) -> int:
-        """Return the instance to use: by default the caller's, or 0. Raises NotFoundError."""
-        return self.select_instance(state, given) or 0
+    def find_tenant(self, state: State, given: int | str | None) -> int:
+        """Return the tenant to use: by default the caller's, or 0. Raises NotFoundError."""
+        return self.select_tenant(state, given) or 0
 
     def find_peer(
         self, state: State, name: str, given: int | str | None, kind: PeerKind | None = None
     ) -> Peer:
-        """Return a peer. The instance may be left out if only one has a peer of that name.
+        """Return a peer. The tenant may be left out if only one has a peer of that name.
 
         With ``kind``, other peers are ignored. Raises NotFoundError, or ConflictError if the name
         is ambiguous.
         """
-        instance = self.select_instance(state, given)
-        candidates = sorted(state.names) if instance is None else [instance]
+        tenant = self.select_tenant(state, given)
+        candidates = sorted(state.names) if tenant is None else [tenant]
         peers = [peer for number in candidates if (peer := state.peer(name, number))]
         peers = [peer for peer in peers if kind in (None, peer.spec.kind)]
         if not peers:
             raise NotFoundError(f"no {kind or 'peer'} named {name!r}")
         if len(peers) > 1:
-            labels = " and ".join(state.instance_label(peer.instance) for peer in peers[:2])
-            raise ConflictError(f"the instances {labels} both have a peer {name}; give --instance")
+            labels = " and ".join(state.tenant_label(peer.tenant) for peer in peers[:2])
+            raise ConflictError(f"the tenants {labels} both have a peer {name}; give --tenant")
         return peers[0]
 
     def forbid_tenant(self, what: str) -> None:
         """Raise ForbiddenError for a tenant. ``what`` completes "it may not"."""
         if self.is_tenant:
-            raise ForbiddenError(f"this token is limited to one instance, so it may not {what}")
+            raise ForbiddenError(f"this token is limited to one tenant, so it may not {what}")
 
 
 ROOT = Caller(Role.ADMIN)

@@ -15,7 +15,7 @@ from typing_extensions import TypedDict
 
 from wgmap.errors import ConfigError, NotFoundError
 from wgmap_cluster.admin.api.caller import ROOT
-from wgmap_cluster.admin.api.fields import InstanceRef
+from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.machine import Machine
@@ -44,7 +44,7 @@ class ContactView(TypedDict):
 
     peer: str
     notified_about: str
-    instance: int
+    tenant: int
     notifications: list[NotificationView]  # the newest first
 
 
@@ -73,7 +73,7 @@ class Contacts:
         peer: PeerName = "",
         other: PeerName = "",
         limit: Pairs = 100,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
     ) -> ContactsView:
         """Show which peer was notified about which: the newest pairs, those of a peer, or one pair.
 
@@ -83,7 +83,7 @@ class Contacts:
         """
         if other and not peer:
             raise ConfigError("other: requires peer")
-        numbers = self._peer_number(peer, instance), self._peer_number(other, instance)
+        numbers = self._peer_number(peer, tenant), self._peer_number(other, tenant)
         request = msgspec.msgpack.encode((*numbers, limit))
         others = self._log.status().others
         servers = [self._name, *(name for name, status in others.items() if status.connected)]
@@ -101,9 +101,9 @@ class Contacts:
             "contacts": self._merge(reports)[:limit],
         }
 
-    def _peer_number(self, name: str, instance: int | str | None) -> int:
+    def _peer_number(self, name: str, tenant: int | str | None) -> int:
         try:
-            return ROOT.find_peer(self._machine.state, name, instance).number if name else ANY_PEER
+            return ROOT.find_peer(self._machine.state, name, tenant).number if name else ANY_PEER
         except NotFoundError:
             return UNKNOWN_PEER
 
@@ -123,7 +123,7 @@ class Contacts:
             {
                 "peer": peers[agent].name,
                 "notified_about": peers[subject].name,
-                "instance": peers[agent].instance,
+                "tenant": peers[agent].tenant,
                 "notifications": sorted(notifications, key=itemgetter("age_s")),
             }
             for (agent, subject), notifications in pairs.items()

@@ -13,7 +13,7 @@ from wgmap.errors import ConfigError, ConflictError
 from wgmap_cluster.admin import device_config
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import catch_up
-from wgmap_cluster.admin.api.fields import InstanceRef, Prefixes, pack_prefixes
+from wgmap_cluster.admin.api.fields import Prefixes, TenantRef, pack_prefixes
 from wgmap_cluster.admin.api.peers import Peers, PeerView, Tags, find_group
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import GATEWAY, Fleet
@@ -34,11 +34,11 @@ class NewDevice(Section):
 
     name: NameField
     key: KeyField  # its public key
-    group: NameField | None = None  # by default the instance's only group with a gateway key
+    group: NameField | None = None  # by default the tenant's only group with a gateway key
     prefixes: Prefixes = ()  # fixed addresses, and the networks behind it; all inside a pool
     exit: StrictBool = False  # whether its file sends all traffic to the gateway
     tags: Tags = ()
-    instance: InstanceRef | None = None  # by default the token's instance, or else 0
+    tenant: TenantRef | None = None  # by default the token's tenant, or else 0
     endpoint: FileEndpoint | None = None  # It is not stored.
 
 
@@ -77,8 +77,8 @@ class Devices:
     ) -> AddedDeviceView:
         """Enrol a device by its public key, and return its file: 201, or 200 if it exists."""
         await catch_up(self._machine, self._log)  # Another server may just have set the group up.
-        instance = caller.find_instance(self._machine.state, body.instance)
-        group = await self._choose_group(body.group, instance)
+        tenant = caller.find_tenant(self._machine.state, body.tenant)
+        group = await self._choose_group(body.group, tenant)
         spec = PeerSpec(
             prefixes=pack_prefixes(body.prefixes),
             tags=body.tags,
@@ -86,19 +86,19 @@ class Devices:
             group=group.number,
             device_key=bytes(body.key),
         )
-        changed = await self._peers.enrol(NewPeer(body.name, instance, spec), origin)
-        return {**self.show_device(body.name, instance, body.endpoint, caller), "changed": changed}
+        changed = await self._peers.enrol(NewPeer(body.name, tenant, spec), origin)
+        return {**self.show_device(body.name, tenant, body.endpoint, caller), "changed": changed}
 
     def show_device(
         self,
         name: NameField,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         endpoint: FileEndpoint | None = None,
         caller: Caller = ROOT,
     ) -> DeviceView:
         """Show a device with its file, which lacks the private key."""
         state = self._machine.state
-        device = caller.find_peer(state, name, instance, "device")
+        device = caller.find_peer(state, name, tenant, "device")
         if device.revoked:
             raise ConflictError(f"{Reason.REVOKED}: {device.name}; add it again, with a new key")
         if state.group_of(device) is None:
@@ -110,16 +110,16 @@ class Devices:
             "warnings": group_warnings(state, device.spec.group),
         }
 
-    async def _choose_group(self, name: str | None, instance: int) -> Peer:
+    async def _choose_group(self, name: str | None, tenant: int) -> Peer:
         """Return the named group, or the only gateway. Raises NotFoundError or ConfigError."""
         if name is not None:
-            return find_group(self._machine.state, instance, name)
-        await self._fleet.settle(instance)
-        gateways = self._fleet.first(GATEWAY, instance, 2)
-        label = self._machine.state.instance_label(instance)
+            return find_group(self._machine.state, tenant, name)
+        await self._fleet.settle(tenant)
+        gateways = self._fleet.first(GATEWAY, tenant, 2)
+        label = self._machine.state.tenant_label(tenant)
         if not gateways:
-            advice = "choose another with --instance, or use wgmap group add (docs/devices.md)"
-            raise ConfigError(f"no group of instance {label} has a gateway key; {advice}")
+            advice = "choose another with --tenant, or use wgmap group add (docs/devices.md)"
+            raise ConfigError(f"no group of tenant {label} has a gateway key; {advice}")
         if len(gateways) > 1:
             names = " and ".join(gateway.name for gateway in gateways)
             raise ConfigError(f"group: it is needed, because {names} both have a gateway key")

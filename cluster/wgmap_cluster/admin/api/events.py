@@ -1,6 +1,6 @@
 """The stream of events: changes of the state, of the leader, and of the servers' reachability.
 
-Every server reports all commands that it applies. Each instance has a feed of its own, besides that
+Every server reports all commands that it applies. Each tenant has a feed of its own, besides that
 of the whole cluster, so a busy tenant displaces no other's events. Feeds are bounded, and a slow
 client is dropped, so clients never delay the server. Only the audit trail is a lasting record.
 """
@@ -19,7 +19,7 @@ from typing_extensions import TypedDict
 
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import InstanceRef
+from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import JSON_LINES, Pieces, Route
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.state.audit import CONTINUED
@@ -29,11 +29,11 @@ from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import (
     Audit,
     Cluster,
-    Instance,
     Mapping,
     Registration,
     Role,
     Row,
+    Tenant,
     Tombstone,
     table_of,
 )
@@ -42,7 +42,7 @@ from wgmap_cluster.stream.proposer import ClusterTime
 from wgmap_cluster.stream.watch import follow
 
 MAX_RECENT = 1000  # events in the cluster's feed; a client that falls further behind is dropped
-MAX_RECENT_OF_INSTANCE = 200
+MAX_RECENT_OF_TENANT = 200
 MAX_PER_CALLER = 8  # streams of one token or user. No limit is shared, so none can be used up.
 KEEPALIVE_S = 5.0  # without events a blank line is sent, which detects a client that has gone
 POLL_S = 0.2  # between two checks of the log's status
@@ -60,13 +60,13 @@ _EVENT_OF_AUDIT_ACTION = {
     "add server": "server added",
     "retire server": "server retiring",
     "remove server": "server removed",
-    "add instance": "instance added",
-    "suspend instance": "instance suspended",
-    "resume instance": "instance resumed",
-    "delete instance": "instance deleted",
+    "add tenant": "tenant added",
+    "suspend tenant": "tenant suspended",
+    "resume tenant": "tenant resumed",
+    "delete tenant": "tenant deleted",
     "create token": "token created",
     "revoke token": "token revoked",
-    "set instance": "instance changed",
+    "set tenant": "tenant changed",
     "apply policy": "policy applied",
     "remove policy": "policy removed",
     "restore": "restored",
@@ -82,32 +82,32 @@ Follow: TypeAlias = Annotated[
 class Event(TypedDict):
     """One line of the stream."""
 
-    index: int  # in the log; 0 if no command caused the event, and in the feed of an instance
+    index: int  # in the log; 0 if no command caused the event, and in the feed of a tenant
     time: str  # the cluster's, when this server saw the event
     event: str
     subject: str
     detail: str
-    instance: int | None  # null if the whole cluster is concerned
+    tenant: int | None  # null if the whole cluster is concerned
 
 
 class SavedFeeds(NamedTuple):
     """The events that one admin process hands to the next."""
 
-    last_audit: int  # An instance that was made after this audit row has none of these events.
-    feeds: list[tuple[int | None, list[Event]]]  # by instance; None is the cluster
+    last_audit: int  # A tenant that was made after this audit row has none of these events.
+    feeds: list[tuple[int | None, list[Event]]]  # by tenant; None is the cluster
 
 
 class _Change(NamedTuple):
     event: str
     subject: str
     detail: str = ""
-    instance: int | None = None
+    tenant: int | None = None
 
 
 class Feed:
-    """The recent events of the cluster or of one instance, which streams read at their own pace."""
+    """The recent events of the cluster or of one tenant, which streams read at their own pace."""
 
-    def __init__(self, size: int = MAX_RECENT_OF_INSTANCE) -> None:
+    def __init__(self, size: int = MAX_RECENT_OF_TENANT) -> None:
         self.recent: deque[Event] = deque(maxlen=size)  # oldest first
         self.published = 0  # the number of events so far; each stream counts how many it has sent
         self._wakeup = asyncio.Event()
@@ -156,14 +156,14 @@ class EventHub:
         self,
         origin: Origin,
         follow: Follow = False,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> Pieces:
         """Return the recent events as JSON lines, or stream new events.
 
         A client that reads too slowly gets the event "dropped", and its stream ends.
         """
-        feed = self._feeds[caller.select_instance(self._machine.state, instance)]
+        feed = self._feeds[caller.select_tenant(self._machine.state, tenant)]
         if not follow:
             yield _json_lines(feed.recent)
             return
@@ -196,15 +196,15 @@ class EventHub:
 
     def save(self) -> SavedFeeds:
         """Return the events of all feeds, for ``resume``."""
-        feeds = [(instance, list(feed.recent)) for instance, feed in self._feeds.items()]
+        feeds = [(tenant, list(feed.recent)) for tenant, feed in self._feeds.items()]
         return SavedFeeds(self._last_audit, feeds)
 
     def resume(self, saved: SavedFeeds) -> None:
         """Continue the feeds of the previous process."""
         self._last_audit = saved.last_audit
-        for instance, events in saved.feeds:
-            self._feeds[instance].recent.extend(events)
-        self._forget_instances(self._vanished_instances())
+        for tenant, events in saved.feeds:
+            self._feeds[tenant].recent.extend(events)
+        self._forget_tenants(self._vanished_tenants())
 
     async def run(self) -> None:
         """Collect events until cancelled."""
@@ -216,26 +216,26 @@ class EventHub:
         async for change in follow(self._machine, index=0):
             if change is None:
                 self._publish(0, _Change("snapshot installed", "", "the whole state was replaced"))
-                self._forget_instances(self._vanished_instances())
+                self._forget_tenants(self._vanished_tenants())
             elif len(change.rows) > 1 or type(change.rows[0]) is not Registration:
                 # A registration alone has changed no mapping.
                 for derived in _derive_events(self._machine.state, change.rows):
                     self._publish(change.index, derived)
-                self._forget_instances(row.key for row in change.rows if _deletes_instance(row))
+                self._forget_tenants(row.key for row in change.rows if _deletes_tenant(row))
             self._last_audit = self._machine.state.cluster.last_audit
 
-    def _vanished_instances(self) -> Iterator[int]:
-        """Yield the instances that were deleted, and perhaps made again, in changes not seen."""
-        for instance in self._feeds:
-            if instance is not None:
-                row = self._machine.state.instance(instance)
+    def _vanished_tenants(self) -> Iterator[int]:
+        """Yield the tenants that were deleted, and perhaps made again, in changes not seen."""
+        for tenant in self._feeds:
+            if tenant is not None:
+                row = self._machine.state.tenant(tenant)
                 if row is None or row.first_audit > self._last_audit:
-                    yield instance
+                    yield tenant
 
-    def _forget_instances(self, instances: Iterable[int | None]) -> None:
+    def _forget_tenants(self, tenants: Iterable[int | None]) -> None:
         """Empty their feeds, because another tenant may get one of these numbers."""
-        for instance in instances:
-            self._feeds[instance].recent.clear()
+        for tenant in tenants:
+            self._feeds[tenant].recent.clear()
 
     async def _poll_log_status(self) -> None:
         while True:
@@ -263,15 +263,15 @@ class EventHub:
             event=change.event,
             subject=change.subject,
             detail=change.detail,
-            instance=change.instance,
+            tenant=change.tenant,
         )
         self._feeds[None].add(event)
-        if change.instance is not None:  # The index would show how busy the other tenants are.
-            self._feeds[change.instance].add({**event, "index": 0})
+        if change.tenant is not None:  # The index would show how busy the other tenants are.
+            self._feeds[change.tenant].add({**event, "index": 0})
 
 
-def _deletes_instance(row: Row) -> bool:
-    return isinstance(row, Tombstone) and row.table == table_of(Instance)
+def _deletes_tenant(row: Row) -> bool:
+    return isinstance(row, Tombstone) and row.table == table_of(Tenant)
 
 
 def _json_lines(events: Iterable[object]) -> bytes:
@@ -284,32 +284,32 @@ def _derive_events(state: State, rows: Sequence[Row]) -> Iterator[_Change]:
     if cluster is not None and cluster.restored:
         return  # These rows come from a backup, so their events are long past.
     entries = [row for row in rows if isinstance(row, Audit) and row.action != CONTINUED]
-    # An import is one event for each instance, or it would displace all others.
-    for (action, instance), group in groupby(entries, attrgetter("action", "instance")):
+    # An import is one event for each tenant, or it would displace all others.
+    for (action, tenant), group in groupby(entries, attrgetter("action", "tenant")):
         first, *others = group
         detail = f"and {len(others)} more" if others else first.detail
-        yield _Change(_EVENT_OF_AUDIT_ACTION.get(action, action), first.subject, detail, instance)
+        yield _Change(_EVENT_OF_AUDIT_ACTION.get(action, action), first.subject, detail, tenant)
     if not entries:
         yield from _mapping_events(state, rows, is_expiry=cluster is not None)
 
 
 def _mapping_events(state: State, rows: Sequence[Row], *, is_expiry: bool) -> Iterator[_Change]:
     """Expire advances the clock in the cluster's row, by which it differs from a withdrawal."""
-    instance = 0
+    tenant = 0
     added: list[bytes] = []
     removed: list[bytes] = []
     for row in rows:
         match row:
-            case Mapping(instance, prefix):
+            case Mapping(tenant, prefix):
                 added.append(prefix)
-            case Tombstone(table, (int(instance), bytes(prefix))) if table == table_of(Mapping):
+            case Tombstone(table, (int(tenant), bytes(prefix))) if table == table_of(Mapping):
                 removed.append(prefix)
             case Registration(number):  # This row follows the mappings of its peer.
                 peer = state.peers.get(number)  # It may have been deleted or moved since.
                 events = ("registered", added), ("expired" if is_expiry else "withdrawn", removed)
                 for event, prefixes in events:
-                    if prefixes and peer is not None and peer.instance == instance:
-                        yield _Change(event, peer.name, " ".join(map(text, prefixes)), instance)
+                    if prefixes and peer is not None and peer.tenant == tenant:
+                        yield _Change(event, peer.name, " ".join(map(text, prefixes)), tenant)
                 added = []
                 removed = []
             case _:

@@ -59,14 +59,14 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
     Reason.LIMIT: LimitError,
     Reason.INVITATIONS: LimitError,
     Reason.LOCKED: ForbiddenError,
-    Reason.INSTANCE_SUSPENDED: ForbiddenError,
+    Reason.TENANT_SUSPENDED: ForbiddenError,
     Reason.CHANGED: ChangedError,
     Reason.TOKEN_REVOKED: ForbiddenError,
     Reason.RACED: UnavailableError,
     Reason.RESTORING: UnavailableError,
     Reason.UNKNOWN_PEER: NotFoundError,
     Reason.UNKNOWN_SERVER: NotFoundError,
-    Reason.UNKNOWN_INSTANCE: NotFoundError,
+    Reason.UNKNOWN_TENANT: NotFoundError,
     Reason.UNKNOWN_TOKEN: NotFoundError,
     Reason.NO_INVITATION: NotFoundError,
     Reason.NOT_FOUNDED: UnavailableError,
@@ -124,7 +124,7 @@ class Executor:
     def _pay(self, tenant: int, price: int, *, is_urgent: bool) -> None:
         wait_s = self._share.take(self._machine.state, tenant, price, now(), is_urgent=is_urgent)
         if wait_s:
-            raise TooFastError("this instance has used up its share of changes", ceil(wait_s))
+            raise TooFastError("this tenant has used up its share of changes", ceil(wait_s))
 
     async def _commit(self, command: Command) -> Done | Refused:
         proposal = await self._proposer.propose(command)

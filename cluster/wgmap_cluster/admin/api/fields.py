@@ -16,29 +16,29 @@ from wgmap_cluster.state.state import State
 
 Number: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 63)]  # of a row or a sample
 Prefixes: TypeAlias = Annotated[tuple[NetworkField, ...], Field(max_length=MAX_PREFIXES)]
-INSTANCE_NAME_PATTERN = "[a-z0-9][a-z0-9_.-]{0,62}"
-MAX_INSTANCE = (1 << 32) - 1
+TENANT_NAME_PATTERN = "[a-z0-9][a-z0-9_.-]{0,62}"
+MAX_TENANT = (1 << 32) - 1
 
 
-def _parse_instance(value: object) -> int | str:
-    if isinstance(value, str) and re.fullmatch(INSTANCE_NAME_PATTERN, value):
+def _parse_tenant(value: object) -> int | str:
+    if isinstance(value, str) and re.fullmatch(TENANT_NAME_PATTERN, value):
         if not value.isdigit():
             return value
         value = int(value)  # Paths and queries are text.
-    if type(value) is int and 0 <= value <= MAX_INSTANCE:
+    if type(value) is int and 0 <= value <= MAX_TENANT:
         return value
-    raise ValueError(f"{value!r:.80} is neither the name nor the number of an instance")
+    raise ValueError(f"{value!r:.80} is neither the name nor the number of a tenant")
 
 
-InstanceRef: TypeAlias = Annotated[
+TenantRef: TypeAlias = Annotated[
     int | str,
-    PlainValidator(_parse_instance),
+    PlainValidator(_parse_tenant),
     WithJsonSchema(
         {
-            "description": "The name or the number of an instance.",
+            "description": "The name or the number of a tenant.",
             "anyOf": [
-                {"type": "integer", "minimum": 0, "maximum": MAX_INSTANCE},
-                {"type": "string", "pattern": f"^{INSTANCE_NAME_PATTERN}$"},
+                {"type": "integer", "minimum": 0, "maximum": MAX_TENANT},
+                {"type": "string", "pattern": f"^{TENANT_NAME_PATTERN}$"},
             ],
         }
     ),

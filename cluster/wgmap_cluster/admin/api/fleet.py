@@ -5,7 +5,7 @@ from operator import attrgetter, itemgetter
 from typing_extensions import TypedDict
 
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import InstanceRef
+from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import DEVICES, OFFLINE, ONLINE, UNHELD, Fleet, group_facet
 from wgmap_cluster.admin.health import unheld_problem
@@ -21,7 +21,7 @@ MAX_WARNINGS = 20
 class WarningView(TypedDict):
     """Something that needs an operator soon, although the cluster is healthy."""
 
-    instance: int
+    tenant: int
     what: str
     fix: str
 
@@ -50,11 +50,11 @@ class FleetSummary:
         return [Route("GET", "/v1/fleet", self.show_fleet, Role.READ)]
 
     async def show_fleet(
-        self, instance: InstanceRef | None = None, caller: Caller = ROOT
+        self, tenant: TenantRef | None = None, caller: Caller = ROOT
     ) -> FleetView:
-        """Count the peers of all instances or of one, and warn of groups and pools that fail."""
-        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
-        return self.summarize(caller.select_instance(self._machine.state, instance))
+        """Count the peers of all tenants or of one, and warn of groups and pools that fail."""
+        await self._fleet.settle(caller.select_tenant(self._machine.state, tenant))
+        return self.summarize(caller.select_tenant(self._machine.state, tenant))
 
     def group_problems(self) -> list[Problem]:
         """Describe the groups that nobody holds. Tenants' and empty ones are only warnings."""
@@ -63,42 +63,42 @@ class FleetSummary:
         used = (group for group in groups if self._fleet.count(group_facet(group.number)))
         return [unheld_problem(self._machine.state, group) for group in used]
 
-    def summarize(self, instance: int | None = None) -> FleetView:
+    def summarize(self, tenant: int | None = None) -> FleetView:
         """Return the figures without waiting. Just after a start they may be incomplete."""
         fleet = self._fleet
-        fleet.step(instance)
+        fleet.step(tenant)
         warnings: list[WarningView] = []
-        instances = fleet.instances_with(UNHELD)[:MAX_WARNINGS] if instance is None else [instance]
-        unheld = (group for each in instances for group in fleet.first(UNHELD, each, MAX_WARNINGS))
-        for group in in_turns(unheld, attrgetter("instance"))[:MAX_WARNINGS]:
+        tenants = fleet.tenants_with(UNHELD)[:MAX_WARNINGS] if tenant is None else [tenant]
+        unheld = (group for each in tenants for group in fleet.first(UNHELD, each, MAX_WARNINGS))
+        for group in in_turns(unheld, attrgetter("tenant"))[:MAX_WARNINGS]:
             what, fix = unheld_problem(self._machine.state, group)
-            warnings.append({"instance": group.instance, "what": what, "fix": fix})
-        warnings += in_turns(self._clone_warnings(instance), itemgetter("instance"))[:MAX_WARNINGS]
-        for usage in fleet.low_pools(instance)[:MAX_WARNINGS]:
-            label = self._machine.state.instance_label(usage.instance)
+            warnings.append({"tenant": group.tenant, "what": what, "fix": fix})
+        warnings += in_turns(self._clone_warnings(tenant), itemgetter("tenant"))[:MAX_WARNINGS]
+        for usage in fleet.low_pools(tenant)[:MAX_WARNINGS]:
+            label = self._machine.state.tenant_label(usage.tenant)
             level = f"has {usage.free} of {usage.capacity} addresses left"
-            what = f"the pool of instance {label} {level if usage.free else 'is empty'}"
-            fix = f"add a range: wgmap instance set {label} --pool PRESENT --pool NEW"
-            warnings.append({"instance": usage.instance, "what": what, "fix": fix})
-        online = fleet.count(ONLINE, instance)
-        offline = fleet.count(OFFLINE, instance)
+            what = f"the pool of tenant {label} {level if usage.free else 'is empty'}"
+            fix = f"add a range: wgmap tenant set {label} --pool PRESENT --pool NEW"
+            warnings.append({"tenant": usage.tenant, "what": what, "fix": fix})
+        online = fleet.count(ONLINE, tenant)
+        offline = fleet.count(OFFLINE, tenant)
         return {
             "peers": online + offline,
             "online": online,
             "offline": offline,
-            "devices": fleet.count(DEVICES, instance),
-            "suspended": fleet.count("suspended", instance),
-            "revoked": fleet.count("revoked", instance),
+            "devices": fleet.count(DEVICES, tenant),
+            "suspended": fleet.count("suspended", tenant),
+            "revoked": fleet.count("revoked", tenant),
             "warnings": warnings,
         }
 
-    def _clone_warnings(self, instance: int | None) -> list[WarningView]:
+    def _clone_warnings(self, tenant: int | None) -> list[WarningView]:
         """Describe cloned hosts. They are no problem of the cluster: any host can claim that."""
         state = self._machine.state
         warnings: list[WarningView] = []
-        for (number, name), detail in sorted(clones(state, instance=instance).items()):
-            peer = f"{name} of {state.instance_label(number)}" if number else name
+        for (number, name), detail in sorted(clones(state, tenant=tenant).items()):
+            peer = f"{name} of {state.tenant_label(number)}" if number else name
             what = f"{peer} is cloned; {detail}"
             fix = f"run wgmap-agent join --new on the copy of {peer}"
-            warnings.append({"instance": number, "what": what, "fix": fix})
+            warnings.append({"tenant": number, "what": what, "fix": fix})
         return warnings

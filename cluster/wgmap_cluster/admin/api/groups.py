@@ -15,7 +15,7 @@ from typing_extensions import TypedDict
 
 from wgmap.config import AddressField, KeyField, NameField, Section
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import InstanceRef, format_key, format_prefixes, pack_prefixes
+from wgmap_cluster.admin.api.fields import TenantRef, format_key, format_prefixes, pack_prefixes
 from wgmap_cluster.admin.api.peers import OwnPrefixes, Peers, Tags
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import Fleet, PeerState, peer_state
@@ -64,15 +64,15 @@ class NewGroup(GroupChange):
 
     name: NameField
     prefixes: OwnPrefixes
-    instance: InstanceRef | None = None  # by default the token's instance, or else 0
+    tenant: TenantRef | None = None  # by default the token's tenant, or else 0
 
 
 class GroupView(TypedDict):
     """A group in ``wgmap group list`` and ``wgmap group show``."""
 
     name: str
-    instance: int
-    instance_name: str | None
+    tenant: int
+    tenant_name: str | None
     state: PeerState
     prefixes: list[str]
     address: str | None
@@ -115,36 +115,36 @@ class Groups:
         ]
 
     async def list_groups(
-        self, instance: InstanceRef | None = None, caller: Caller = ROOT
+        self, tenant: TenantRef | None = None, caller: Caller = ROOT
     ) -> Iterator[GroupView]:
         """List the groups in the natural order of their names."""
-        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
-        selected = caller.select_instance(self._machine.state, instance)
+        await self._fleet.settle(caller.select_tenant(self._machine.state, tenant))
+        selected = caller.select_tenant(self._machine.state, tenant)
         entries = await self._fleet.select(["group"], selected)
         # The response is streamed, and meanwhile a group may be deleted or moved.
         groups = map(self._machine.state.peers.get, [entry.peer.number for entry in entries])
         return (
-            self._view(group) for group in groups if group and selected in (None, group.instance)
+            self._view(group) for group in groups if group and selected in (None, group.tenant)
         )
 
     async def show_group(
-        self, name: NameField, instance: InstanceRef | None = None, caller: Caller = ROOT
+        self, name: NameField, tenant: TenantRef | None = None, caller: Caller = ROOT
     ) -> GroupView:
         """Show a group with its members and its pool. The ETag is its revision."""
-        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
-        return self._view(caller.find_peer(self._machine.state, name, instance, "group"))
+        await self._fleet.settle(caller.select_tenant(self._machine.state, tenant))
+        return self._view(caller.find_peer(self._machine.state, name, tenant, "group"))
 
     async def add_group(
         self, body: NewGroup, origin: Origin, caller: Caller = ROOT
     ) -> ChangedGroupView:
         """Add a group: 201, or 200 if it already exists with these settings."""
-        instance = caller.find_instance(self._machine.state, body.instance)
-        new = NewPeer(body.name, instance, body.merge_into(PeerSpec()))
+        tenant = caller.find_tenant(self._machine.state, body.tenant)
+        new = NewPeer(body.name, tenant, body.merge_into(PeerSpec()))
         changed = await self._peers.enrol(new, origin)
         state = self._machine.state
-        warnings = group_warnings(state, caller.find_peer(state, body.name, instance).number)
+        warnings = group_warnings(state, caller.find_peer(state, body.name, tenant).number)
         return {
-            **await self.show_group(body.name, instance, caller),
+            **await self.show_group(body.name, tenant, caller),
             "changed": changed,
             "warnings": warnings,
         }
@@ -155,13 +155,13 @@ class Groups:
         body: GroupChange,
         origin: Origin,
         revision: int | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> ChangedGroupView:
         """Change a group. After a new address, key or port, each device needs a new file."""
 
         def find() -> Peer:
-            return caller.find_peer(self._machine.state, name, instance, "group")
+            return caller.find_peer(self._machine.state, name, tenant, "group")
 
         def command(group: Peer) -> SetPeer:
             spec = body.merge_into(group.spec)
@@ -178,14 +178,14 @@ class Groups:
         state = self._machine.state
         settings = group.spec.as_group
         assert settings is not None, "it was found as a group"
-        instance = state.instance(group.instance)
+        tenant = state.tenant(group.tenant)
         holder = state.holder(group)
         usage = self._fleet.device_pool_usage(group)
         members = (state.peers[number].name for number in state.groups.members(group.number))
         return {
             "name": group.name,
-            "instance": group.instance,
-            "instance_name": (instance and instance.name) or None,
+            "tenant": group.tenant,
+            "tenant_name": (tenant and tenant.name) or None,
             "state": peer_state(state, group),
             "prefixes": format_prefixes(group.spec.prefixes),
             "address": str(ip_address(settings.address)) if settings.address else None,

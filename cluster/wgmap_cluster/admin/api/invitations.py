@@ -13,14 +13,14 @@ from wgmap.protocol import joining
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.cluster_key import current_key
 from wgmap_cluster.admin.api.executor import Execute
-from wgmap_cluster.admin.api.fields import InstanceRef, Prefixes, validity
+from wgmap_cluster.admin.api.fields import Prefixes, TenantRef, validity
 from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, group_finder, settings_view
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.endpoints import invited_server
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
-from wgmap_cluster.state.invitations import end_reason, instance_of
+from wgmap_cluster.state.invitations import end_reason, tenant_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Role
@@ -44,7 +44,7 @@ class Invitation(PeerSettings):
 
     name: NameTemplate = "{host}"
     prefixes: Prefixes | None = None  # without any, each host gets the next free addresses
-    instance: InstanceRef | None = None  # by default the token's instance, or else 0
+    tenant: TenantRef | None = None  # by default the token's tenant, or else 0
     uses: Annotated[int, Field(strict=True, ge=1, le=MAX_USES)] = 1
     valid_s: ValidField = 3600
     replace: StrictBool = False  # the peer of this name gets the host's key and keeps its settings
@@ -56,7 +56,7 @@ class InvitationView(SettingsView):
     id: str
     name: str
     for_server: bool
-    instance: int
+    tenant: int
     state: str  # open | used | expired | withdrawn
     uses: int
     joined: int
@@ -98,10 +98,10 @@ class Invitations:
         body.check_rights(caller)
         state = self._machine.state
         if body.replace:
-            instance = caller.find_peer(state, body.name, body.instance).instance
+            tenant = caller.find_peer(state, body.name, body.tenant).tenant
         else:
-            instance = caller.find_instance(state, body.instance)
-        return await self._create(body, origin, instance)
+            tenant = caller.find_tenant(state, body.tenant)
+        return await self._create(body, origin, tenant)
 
     async def invite_server(self, name: str, valid_s: int, origin: Origin) -> InvitedView:
         """Create the invitation of a map server, which supersedes any earlier one for its name."""
@@ -109,7 +109,7 @@ class Invitations:
         return await self._create(body, origin, server=name)
 
     async def _create(
-        self, body: Invitation, origin: Origin, instance: int = 0, server: str = ""
+        self, body: Invitation, origin: Origin, tenant: int = 0, server: str = ""
     ) -> InvitedView:
         cluster_key = await current_key(self._machine, self._log, self._execute)
         state = self._machine.state
@@ -139,8 +139,8 @@ class Invitations:
         command = Invite(
             id=secrets.token_hex(4),
             name=body.name,
-            instance=instance,
-            spec=body.merge_into(PeerSpec(), group_finder(state, instance)),
+            tenant=tenant,
+            spec=body.merge_into(PeerSpec(), group_finder(state, tenant)),
             keys=tuple(bytes(key.public) for key in invitation.private_keys()),
             valid_s=valid_s,
             uses=body.uses,
@@ -152,15 +152,15 @@ class Invitations:
         return {"id": command.id, "invitation": invitation.write(), "valid_s": valid_s}
 
     def list_invitations(
-        self, instance: InstanceRef | None = None, caller: Caller = ROOT
+        self, tenant: TenantRef | None = None, caller: Caller = ROOT
     ) -> Iterator[InvitationView]:
         """List the open invitations, and those that ended within the last day."""
         state = self._machine.state
-        selected = caller.select_instance(state, instance)
+        selected = caller.select_tenant(state, tenant)
         return (
             self._view(row)
             for row in list(state.invitations.values())
-            if selected is None or instance_of(row) == selected
+            if selected is None or tenant_of(row) == selected
         )
 
     async def withdraw_invitation(
@@ -168,7 +168,7 @@ class Invitations:
     ) -> InvitationView:
         """Withdraw an invitation. Hosts that have joined with it stay enrolled."""
         row = self._machine.state.invitations.get(invitation)
-        if caller.is_tenant and (row is None or not caller.sees(instance_of(row))):
+        if caller.is_tenant and (row is None or not caller.sees(tenant_of(row))):
             raise NotFoundError(f"{Reason.NO_INVITATION}: {invitation}")
         await self._execute(Withdraw(invitation, origin))
         return self._view(self._machine.state.invitations[invitation])
@@ -180,7 +180,7 @@ class Invitations:
             "id": row.id,
             "name": row.name,
             "for_server": row.for_server,
-            "instance": row.instance,
+            "tenant": row.tenant,
             **settings_view(row.spec, state),
             "state": _STATES[closed[0]] if closed else "open",
             "uses": row.uses,

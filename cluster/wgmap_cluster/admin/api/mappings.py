@@ -16,7 +16,7 @@ from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
 from wgmap.config import AddressField, NetworkField
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import InstanceRef, format_key, peer_name
+from wgmap_cluster.admin.api.fields import TenantRef, format_key, peer_name
 from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, Cursor, Page, Search, SearchTerm, scan
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
@@ -41,9 +41,9 @@ class LocatorView(TypedDict):
 
 
 class MappingView(TypedDict):
-    """A mapping, with its instance and the peer that registered it."""
+    """A mapping, with its tenant and the peer that registered it."""
 
-    instance: int
+    tenant: int
     peer: str
     prefix: str
     key: str | None
@@ -55,7 +55,7 @@ class MappingView(TypedDict):
 class ResolveView(TypedDict):
     """The result of ``wgmap resolve``. ``prefix`` is the mapping's."""
 
-    instance: int
+    tenant: int
     eid: str
     found: bool
     authoritative: bool
@@ -71,7 +71,7 @@ class ResolveView(TypedDict):
 def mapping_view(row: Mapping, state: State) -> MappingView:
     """Convert a mapping to JSON; raises UnavailableError if its peer is not restored yet."""
     return {
-        "instance": row.instance,
+        "tenant": row.tenant,
         "peer": _owner_name(state, row),
         "prefix": str(prefix_from_bytes(row.prefix)),
         "key": format_key(row.data_key),
@@ -86,7 +86,7 @@ def _owner_name(state: State, row: Mapping) -> str:
     peer = state.peers.get(row.peer)
     if peer is None and state.cluster.restoring:
         raise UnavailableError(Reason.RESTORING)
-    return peer.name if peer and peer.instance == row.instance else ""
+    return peer.name if peer and peer.tenant == row.tenant else ""
 
 
 def _locator_views(locators: Iterable[Locator]) -> list[LocatorView]:
@@ -111,7 +111,7 @@ class Mappings:
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
-        path = "/v1/mappings/{instance}/{address}/{length}"
+        path = "/v1/mappings/{tenant}/{address}/{length}"
         return [
             Route("GET", "/v1/mappings", self.list_mappings, Role.READ, list[MappingView]),
             Route("GET", path, self.show_mapping, Role.READ, etag=itemgetter("version")),
@@ -121,7 +121,7 @@ class Mappings:
     async def list_mappings(
         self,
         search: Search = "",
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         after: Cursor | None = None,
         limit: MappingLimit = DEFAULT_PAGE_SIZE,
         caller: Caller = ROOT,
@@ -129,7 +129,7 @@ class Mappings:
         """List mappings by address: one page, or all of them."""
         state = self._machine.state
         term = SearchTerm(search)
-        selected = caller.select_instance(state, instance)
+        selected = caller.select_tenant(state, tenant)
         rows = list(state.mappings.values()) if selected is None else _mappings_of(state, selected)
 
         def matches(row: Mapping) -> bool:
@@ -146,12 +146,12 @@ class Mappings:
         if not limit:
             return (mapping_view(row, state) for row in matching)
         views = [mapping_view(row, state) for row in islice(matching, limit)]
-        cursor = f"{views[-1]['instance']},{views[-1]['prefix']}" if next(matching, None) else None
+        cursor = f"{views[-1]['tenant']},{views[-1]['prefix']}" if next(matching, None) else None
         return Page(views, total, cursor)
 
     def show_mapping(
         self,
-        instance: InstanceRef,
+        tenant: TenantRef,
         address: AddressField,
         length: PrefixLength,
         caller: Caller = ROOT,
@@ -162,27 +162,27 @@ class Mappings:
         except ValueError as error:
             raise ConfigError(f"prefix: {error}") from error
         state = self._machine.state
-        row = state.mappings.get((caller.find_instance(state, instance), prefix_to_bytes(prefix)))
+        row = state.mappings.get((caller.find_tenant(state, tenant), prefix_to_bytes(prefix)))
         if row is None:
-            raise NotFoundError(f"no mapping of {prefix} in instance {instance}")
+            raise NotFoundError(f"no mapping of {prefix} in tenant {tenant}")
         return mapping_view(row, state)
 
     async def resolve(
-        self, eid: NetworkField, instance: InstanceRef | None = None, caller: Caller = ROOT
+        self, eid: NetworkField, tenant: TenantRef | None = None, caller: Caller = ROOT
     ) -> ResolveView:
         """Show the most specific mapping that covers an address or prefix, as a lookup would."""
         authoritative = await self._log.read_barrier(self._staleness_s) is not None
         if not authoritative and self._log.status().removed:
             raise UnavailableError("this server was removed from the cluster: ask another server")
         state = self._machine.state
-        number = caller.find_instance(state, instance)
+        number = caller.find_tenant(state, tenant)
         place = (number, prefix_to_bytes(eid))
         row = state.match(place)
         _, enrolled = state.owner(place)
         peer = row.peer if row else enrolled
         owner = state.groups.device_at(place) or enrolled
         return {
-            "instance": number,
+            "tenant": number,
             "eid": str(eid if eid.num_addresses > 1 else eid.network_address),
             "found": row is not None,
             "authoritative": authoritative,
@@ -196,17 +196,17 @@ class Mappings:
         }
 
 
-def _mappings_of(state: State, instance: int) -> Iterator[Mapping]:
-    """Yield the mappings of an instance. Its peers may change or move away meanwhile."""
-    for peer in list(state.names.get(instance, {}).values()):
+def _mappings_of(state: State, tenant: int) -> Iterator[Mapping]:
+    """Yield the mappings of a tenant. Its peers may change or move away meanwhile."""
+    for peer in list(state.names.get(tenant, {}).values()):
         rows = state.peer_mappings.get(peer, {}).values()
-        yield from [row for row in rows if row.instance == instance]
+        yield from [row for row in rows if row.tenant == tenant]
 
 
 def _parse_cursor(cursor: str) -> Place:
-    """Parse ``INSTANCE,PREFIX``; raises ConfigError."""
-    instance, _, prefix = cursor.partition(",")
+    """Parse ``TENANT,PREFIX``; raises ConfigError."""
+    tenant, _, prefix = cursor.partition(",")
     try:
-        return int(instance), prefix_to_bytes(ipaddress.ip_network(prefix))
+        return int(tenant), prefix_to_bytes(ipaddress.ip_network(prefix))
     except ValueError as error:
         raise ConfigError(f"after: {error}") from error

@@ -20,9 +20,9 @@ from wgmap_cluster.admin import device_config
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import (
-    MAX_INSTANCE,
-    InstanceRef,
+    MAX_TENANT,
     Prefixes,
+    TenantRef,
     format_key,
     format_prefixes,
     pack_prefixes,
@@ -121,18 +121,18 @@ InGroup: TypeAlias = Annotated[NameField, Field(description="Only this group's h
 GroupFinder: TypeAlias = Callable[[str], int]  # from the name of a group to its number
 
 
-def find_group(state: State, instance: int, name: str) -> Peer:
-    """Return a group of an instance. Raises NotFoundError, also for one of another instance."""
-    group = state.peer(name, instance)
+def find_group(state: State, tenant: int, name: str) -> Peer:
+    """Return a group of a tenant. Raises NotFoundError, also for one of another tenant."""
+    group = state.peer(name, tenant)
     if group is None or group.revoked or group.spec.as_group is None:
-        label = state.instance_label(instance)
-        raise NotFoundError(f"instance {label} has no group named {name!r}; see wgmap group list")
+        label = state.tenant_label(tenant)
+        raise NotFoundError(f"tenant {label} has no group named {name!r}; see wgmap group list")
     return group
 
 
-def group_finder(state: State, instance: int) -> GroupFinder:
-    """Return the function that finds the groups of an instance, as ``find_group`` does."""
-    return lambda name: find_group(state, instance, name).number
+def group_finder(state: State, tenant: int) -> GroupFinder:
+    """Return the function that finds the groups of a tenant, as ``find_group`` does."""
+    return lambda name: find_group(state, tenant, name).number
 
 
 class PeerSettings(Section):
@@ -150,7 +150,7 @@ class PeerSettings(Section):
     exit: StrictBool | None = None  # A host or group is an exit node; a device uses its group's.
 
     def check_rights(self, caller: Caller) -> None:
-        """Raise ForbiddenError for a setting that reaches beyond the caller's instance."""
+        """Raise ForbiddenError for a setting that reaches beyond the caller's tenant."""
         if self.allowed_endpoints:  # The tenant's hosts would send to any victim.
             caller.forbid_tenant("set allowed endpoints")
 
@@ -202,7 +202,7 @@ class Enrolment(SettingsWithKeys):
     """A peer to enrol: an agent or a device by its key, or a plain LISP client by its address."""
 
     name: NameField
-    instance: InstanceRef | None = None  # by default the token's instance, or else 0
+    tenant: TenantRef | None = None  # by default the token's tenant, or else 0
     control_address: AddressField | None = None
 
     @model_validator(mode="after")
@@ -222,16 +222,16 @@ class Enrolment(SettingsWithKeys):
         return self
 
     def check_rights(self, caller: Caller) -> None:
-        """Refuse a control address as well, because all instances share those."""
+        """Refuse a control address as well, because all tenants share those."""
         super().check_rights(caller)
         if self.control_address is not None:
             caller.forbid_tenant("enrol a peer by its control address")
 
-    def peer(self, instance: int, groups: GroupFinder) -> NewPeer:
-        """Return the peer as an Enrol command carries it, given the number of its instance."""
+    def peer(self, tenant: int, groups: GroupFinder) -> NewPeer:
+        """Return the peer as an Enrol command carries it, given the number of its tenant."""
         return NewPeer(
             self.name,
-            instance,
+            tenant,
             self.merge_into(PeerSpec(), groups),
             control_key=bytes(self.control_key or b""),
             control_address=self.control_address.packed if self.control_address else b"",
@@ -242,7 +242,7 @@ class PeerChange(SettingsWithKeys):
     """Changes to a peer. Absent fields keep their values, and a list is replaced as a whole."""
 
     name: NameField | None = None
-    move_to: InstanceRef | None = None  # another instance
+    move_to: TenantRef | None = None  # another tenant
     routes: Prefixes | None = None  # They replace the prefixes that are wider than one address.
 
     def merge_into(self, spec: PeerSpec, groups: GroupFinder) -> PeerSpec:
@@ -259,15 +259,15 @@ class PeerChange(SettingsWithKeys):
         return replace(spec, prefixes=prefixes)
 
     def check_rights(self, caller: Caller) -> None:
-        """Refuse a move as well, because it concerns two instances."""
+        """Refuse a move as well, because it concerns two tenants."""
         super().check_rights(caller)
         if self.move_to is not None:
             caller.forbid_tenant("move a peer")
 
     def command(self, state: State, peer: Peer, origin: Origin) -> SetPeer:
         """Return the command that makes these changes, provided the row is still ``peer``."""
-        move_to = ROOT.select_instance(state, self.move_to)
-        groups = group_finder(state, peer.instance if move_to is None else move_to)
+        move_to = ROOT.select_tenant(state, self.move_to)
+        groups = group_finder(state, peer.tenant if move_to is None else move_to)
         return SetPeer(
             peer.number,
             self.name or peer.name,
@@ -318,15 +318,15 @@ class PeerView(SettingsView):
     """A peer in ``wgmap peer list``."""
 
     name: str
-    instance: int
-    instance_name: str | None
+    tenant: int
+    tenant_name: str | None
     kind: PeerKind
     control_key: str | None  # null for a plain LISP client, a group and a device
     control_address: str | None  # null for a group and a device
     device_key: str | None
     state: PeerState
     registered: bool
-    suspended: bool  # the peer itself; ``state`` also shows the suspension of its instance
+    suspended: bool  # the peer itself; ``state`` also shows the suspension of its tenant
     locked: bool  # suspended by the cluster's operators, so that its tenant cannot change it
     revoked: bool
     # Whether a server has heard from the host lately; it follows within 3 minutes. It is null for
@@ -386,26 +386,26 @@ def _connection(peer: Peer, state: State) -> Literal["direct", "nat", "relay"] |
 
 
 def _revocation_number(peer: Peer, state: State) -> int | None:
-    numbers = () if peer.is_active else state.revocation_numbers.get(peer.instance, ())
+    numbers = () if peer.is_active else state.revocation_numbers.get(peer.tenant, ())
     own = (number for number in reversed(numbers) if state.revocations[number].peer == peer.number)
     return next(own, None)
 
 
 def _parse_cursor(cursor: str) -> str:
-    """Convert ``NAME,INSTANCE`` to a position. A bare name is after all peers of that name."""
-    name, comma, instance = cursor.partition(",")
-    if comma and not (instance.isascii() and instance.isdigit()):
-        raise ConfigError("after: must be NAME or NAME,INSTANCE, with the instance's number")
-    return natural_order(name, int(instance) if comma else MAX_INSTANCE)
+    """Convert ``NAME,TENANT`` to a position. A bare name is after all peers of that name."""
+    name, comma, tenant = cursor.partition(",")
+    if comma and not (tenant.isascii() and tenant.isdigit()):
+        raise ConfigError("after: must be NAME or NAME,TENANT, with the tenant's number")
+    return natural_order(name, int(tenant) if comma else MAX_TENANT)
 
 
-def _identified_peers(state: State, term: SearchTerm, instance: int | None) -> Iterator[int]:
+def _identified_peers(state: State, term: SearchTerm, tenant: int | None) -> Iterator[int]:
     """Yield the numbers of the peers that have a key or an address, or are named like it."""
     yield state.keys.get(term.key or b"", 0)
     yield state.groups.device_keys.get(term.key or b"", 0)
     yield state.addresses.get(term.address or b"", 0)
     if term.prefix is not None:
-        for number in state.names if instance is None else [instance]:
+        for number in state.names if tenant is None else [tenant]:
             yield state.names.get(number, {}).get(term.text, 0)
             yield state.groups.device_at((number, term.prefix))
             yield from (owner for _, owner in state.owners((number, term.prefix)))
@@ -458,7 +458,7 @@ class Peers:
         *,
         search: Search = "",
         state: PeerState | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         tag: TagFilter = (),
         online: Online | None = None,
         kind: PeerKind | None = None,
@@ -471,7 +471,7 @@ class Peers:
 
         A search finds a part of a name or tag, a whole key, or the peers of an address or prefix.
         """
-        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
+        await self._fleet.settle(caller.select_tenant(self._machine.state, tenant))
         facets = list(map(tag_facet, tag))
         if state is not None:
             facets.append(state)
@@ -480,59 +480,59 @@ class Peers:
         if kind is not None:
             facets.append(kind)
         if group is not None:
-            found = caller.find_peer(self._machine.state, group, instance, "group")
+            found = caller.find_peer(self._machine.state, group, tenant, "group")
             facets.append(group_facet(found.number))
-        selected = caller.select_instance(self._machine.state, instance)
+        selected = caller.select_tenant(self._machine.state, tenant)
         order = _parse_cursor(after) if after else ""
         entries = await self._search(SearchTerm(search), facets, selected)
-        if not (search or facets) and (instance, after, limit) == (None, None, None):
+        if not (search or facets) and (tenant, after, limit) == (None, None, None):
             return (self.view(peer) for _, peer in self._remaining(entries.copy(), selected))
         remaining = self._remaining(entries_after(entries, order), selected)
         page = list(islice(remaining, limit or DEFAULT_PAGE_SIZE))
         cursor = None
         if next(remaining, None):
             last, _ = page[-1]
-            cursor = f"{last.peer.name},{last.peer.instance}"
+            cursor = f"{last.peer.name},{last.peer.tenant}"
         return Page((self.view(peer) for _, peer in page), len(entries), cursor)
 
     async def _search(
-        self, term: SearchTerm, facets: list[str], instance: int | None
+        self, term: SearchTerm, facets: list[str], tenant: int | None
     ) -> list[Entry]:
         # The tables index keys and addresses, but a revoked peer no longer owns its prefixes.
         is_address = term.prefix is not None and is_host(term.prefix)
         if term.key is not None or (is_address and "revoked" not in facets):
-            numbers = _identified_peers(self._machine.state, term, instance)
-            return self._fleet.select_among(numbers, facets, instance)
-        entries = await self._fleet.select(facets, instance)
+            numbers = _identified_peers(self._machine.state, term, tenant)
+            return self._fleet.select_among(numbers, facets, tenant)
+        entries = await self._fleet.select(facets, tenant)
         if term.prefix is not None:
             return await narrow(entries, partial(_overlapping, term))
         return await narrow(entries, partial(_containing, term.text)) if term.text else entries
 
     def _remaining(
-        self, entries: Iterable[Entry], instance: int | None
+        self, entries: Iterable[Entry], tenant: int | None
     ) -> Iterator[tuple[Entry, Peer]]:
         """Yield each entry with its current row, unless the peer was deleted or moved away."""
         for entry in entries:
             peer = self._machine.state.peers.get(entry.peer.number)
-            if peer is not None and instance in (None, peer.instance):
+            if peer is not None and tenant in (None, peer.tenant):
                 yield entry, peer
 
     def show_peer(
-        self, name: NameField, instance: InstanceRef | None = None, caller: Caller = ROOT
+        self, name: NameField, tenant: TenantRef | None = None, caller: Caller = ROOT
     ) -> PeerDetailView:
         """Show a peer with its mappings. The ETag is its revision."""
         state = self._machine.state
-        peer = caller.find_peer(state, name, instance)
-        self._fleet.step(peer.instance)
+        peer = caller.find_peer(state, name, tenant)
+        self._fleet.step(peer.tenant)
         report = None if peer.revoked else peer.report
-        # An outdated refusal may be about another instance, from which the peer was moved.
+        # An outdated refusal may be about another tenant, from which the peer was moved.
         current = None if agent_config.is_outdated(peer, state) else report
         return {
             **self.view(peer),
             "lisp_auth": LISP_AUTH_NAMES[peer.spec.lisp_auth] if peer.spec.lisp_key else None,
             "revision": peer.revision,
             "revocation": _revocation_number(peer, state),
-            "cloned": clones(state, instance=peer.instance).get((peer.instance, peer.name)),
+            "cloned": clones(state, tenant=peer.tenant).get((peer.tenant, peer.name)),
             "applied": None if report is None else current is not None and not current.refusal,
             "refusal": (current.refusal or None) if current else None,
             "offered_routes": format_prefixes(report.routes if report else ()),
@@ -544,7 +544,7 @@ class Peers:
         new = self._new_peer(body, caller)
         changed = await self.enrol(new, origin)
         state = self._machine.state
-        peer = caller.find_peer(state, new.name, new.instance)
+        peer = caller.find_peer(state, new.name, new.tenant)
         render = device_config.render if peer.spec.is_device else agent_config.render
         return {
             "peer": self.view(peer),
@@ -573,7 +573,7 @@ class Peers:
         body: PeerChange,
         origin: Origin,
         revision: int | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> SetView:
         """Change a peer. Absent fields keep their values.
@@ -583,7 +583,7 @@ class Peers:
         """
         body.check_rights(caller)
         new_name, home, changed, warnings = await self.change(
-            lambda: caller.find_peer(self._machine.state, name, instance),
+            lambda: caller.find_peer(self._machine.state, name, tenant),
             lambda peer: body.command(self._machine.state, peer, origin),
             revision,
         )
@@ -596,8 +596,8 @@ class Peers:
     def _new_peer(self, enrolment: Enrolment, caller: Caller) -> NewPeer:
         enrolment.check_rights(caller)
         state = self._machine.state
-        instance = caller.find_instance(state, enrolment.instance)
-        return enrolment.peer(instance, group_finder(state, instance))
+        tenant = caller.find_tenant(state, enrolment.tenant)
+        return enrolment.peer(tenant, group_finder(state, tenant))
 
     # The handlers of groups and devices use the following as well.
 
@@ -615,7 +615,7 @@ class Peers:
     ) -> tuple[str, int, bool, list[str]]:
         """Read a peer and apply the merged command, again if another request came in between.
 
-        Returns the peer's new name and instance, whether it has changed, and warnings. Raises
+        Returns the peer's new name and tenant, whether it has changed, and warnings. Raises
         ChangedError if ``revision`` is given, and is not the peer's.
         """
         for _ in range(MAX_MERGE_ATTEMPTS):
@@ -628,7 +628,7 @@ class Peers:
                 done = await self._execute(command)
             except ChangedError:
                 continue  # Another request changed the peer after it was read here.
-            home = peer.instance if command.move_to is None else command.move_to
+            home = peer.tenant if command.move_to is None else command.move_to
             groups = peer.number, peer.spec.group, command.spec.group
             return command.name, home, done.count > 0, group_warnings(self._machine.state, *groups)
         raise UnavailableError(f"not done: other requests keep changing {find().name}; try again")
@@ -636,14 +636,14 @@ class Peers:
     def view(self, peer: Peer) -> PeerView:
         """Convert a peer to JSON."""
         state = self._machine.state
-        instance = state.instance(peer.instance)
+        tenant = state.tenant(peer.tenant)
         last_seen_s = self._fleet.last_seen_s(peer)
         status = peer_state(state, peer)
         address = peer.control_address
         return {
             "name": peer.name,
-            "instance": peer.instance,
-            "instance_name": (instance and instance.name) or None,
+            "tenant": peer.tenant,
+            "tenant_name": (tenant and tenant.name) or None,
             "kind": peer.spec.kind,
             "control_key": format_key(peer.control_key),
             "control_address": str(ipaddress.ip_address(address)) if address else None,

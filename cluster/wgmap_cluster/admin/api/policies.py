@@ -1,4 +1,4 @@
-"""The access rules of an instance: show, compare, apply, remove and explain them."""
+"""The access rules of a tenant: show, compare, apply, remove and explain them."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -21,7 +21,7 @@ from wgmap_cluster.admin import policy_diff
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up, require_complete
-from wgmap_cluster.admin.api.fields import InstanceRef
+from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.admin.policy_child import PolicyChildren
@@ -60,9 +60,9 @@ class PolicyFile(Section):
 
 
 class PolicyView(TypedDict):
-    """The policy of an instance. Without one, ``etag`` is 0 and the fields after it are null."""
+    """The policy of a tenant. Without one, ``etag`` is 0 and the fields after it are null."""
 
-    instance: int
+    tenant: int
     etag: int
     text: str | None
     rules: int | None
@@ -73,7 +73,7 @@ class PolicyView(TypedDict):
 class DiffView(TypedDict):
     """The effects that a policy would have."""
 
-    instance: int
+    tenant: int
     etag: int  # of the policy with which it was compared; pass it as If-Match
     changed: bool  # false if this very file is in force
     rules: RuleChanges
@@ -93,7 +93,7 @@ class NearRuleView(TypedDict):
 class WhyView(TypedDict):
     """The decision about one connection."""
 
-    instance: int
+    tenant: int
     source: str  # the names of the two peers
     destination: str
     service: str | None
@@ -139,13 +139,13 @@ class Policies:
             Route("GET", f"{path}/why", self.explain_connection, Role.READ),
         ]
 
-    def show_policy(self, instance: InstanceRef | None = None, caller: Caller = ROOT) -> PolicyView:
-        """Show the policy of an instance, as it was written."""
-        number = self._find_instance(caller, instance)
+    def show_policy(self, tenant: TenantRef | None = None, caller: Caller = ROOT) -> PolicyView:
+        """Show the policy of a tenant, as it was written."""
+        number = self._find_tenant(caller, tenant)
         row = self._machine.state.policies.get(number)
         document = self._document(number)
         return {
-            "instance": number,
+            "tenant": number,
             "etag": policies.etag(row),
             "text": document.text if document else None,
             "rules": len(document.rule_set.rules) if document else None,
@@ -154,7 +154,7 @@ class Policies:
         }
 
     async def diff_policy(
-        self, body: PolicyFile, instance: InstanceRef | None = None, caller: Caller = ROOT
+        self, body: PolicyFile, tenant: TenantRef | None = None, caller: Caller = ROOT
     ) -> DiffView:
         """Check a policy, and show the rules that would change and the pairs that would be cut.
 
@@ -162,7 +162,7 @@ class Policies:
         """
         async with self._admitted(caller):
             await catch_up(self._machine, self._log)
-            number = self._find_instance(caller, instance)
+            number = self._find_tenant(caller, tenant)
             data = await self._parse(body, caller)
             new = _decode(data)
             state = self._machine.state
@@ -170,11 +170,11 @@ class Policies:
             old = self._document(number)
             peers = (state.peers[peer] for peer in state.names.get(number, {}).values())
             enrolled = [peer for peer in peers if not peer.revoked]
-            compare = partial(self._children.run, caller.instance, result_type=Compared)
+            compare = partial(self._children.run, caller.tenant, result_type=Compared)
             losses = policy_diff.Losses(state, number, self._content(number), data, compare)
             await losses.collect(self._log)
         return {
-            "instance": number,
+            "tenant": number,
             "etag": etag,
             "changed": old is None or old.text != new.text,
             "rules": policy_diff.compare_rules(old.rule_set if old else RuleSet(), new.rule_set),
@@ -189,17 +189,17 @@ class Policies:
         body: PolicyFile,
         origin: Origin,
         revision: int | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> ConfirmedView:
         """Put a policy in force, and list the servers that enforce it.
 
         If the file is invalid or one of its tests fails, the old policy stays. If-Match: "0" means
-        that the instance must have no policy yet.
+        that the tenant must have no policy yet.
         """
         async with self._admitted(caller):
             await catch_up(self._machine, self._log)
-            number = self._find_instance(caller, instance)
+            number = self._find_tenant(caller, tenant)
             data = await self._parse(body, caller)
             if len(data) > MAX_POLICY_PIECES * POLICY_PIECE_BYTES:
                 raise ConfigError("the policy is too large for the log; use fewer or wider rules")
@@ -216,12 +216,12 @@ class Policies:
         self,
         origin: Origin,
         revision: int | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> ConfirmedView:
-        """Remove the policy of an instance, after which every peer reaches every other."""
+        """Remove the policy of a tenant, after which every peer reaches every other."""
         async with self._admitted(caller):
-            number = self._find_instance(caller, instance)
+            number = self._find_tenant(caller, tenant)
             return await self._switch(SetPolicy(number, b"", "", origin, revision))
 
     async def explain_connection(
@@ -229,7 +229,7 @@ class Policies:
         source: EndName,
         destination: EndName,
         service: ServiceName = "",
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         *,
         exit_node: ExitName = "",
         caller: Caller = ROOT,
@@ -239,9 +239,9 @@ class Policies:
             wanted = Service.parse(service) if service else None
         except ValueError as error:
             raise ConfigError(f"service: {error}") from error
-        if instance is None and literal_address(source) is None:
-            instance = caller.find_peer(self._machine.state, source, None).instance
-        number = self._find_instance(caller, instance)
+        if tenant is None and literal_address(source) is None:
+            tenant = caller.find_peer(self._machine.state, source, None).tenant
+        number = self._find_tenant(caller, tenant)
         if exit_node:
             far_end = self._find_exit(number, exit_node, destination)
         else:
@@ -249,7 +249,7 @@ class Policies:
         ends = self._find_end(number, source), far_end
         policy = self._content(number)
         view: WhyView = {
-            "instance": number,
+            "tenant": number,
             "source": ends[0].name,
             "destination": ends[1].name,
             "service": service or None,
@@ -261,7 +261,7 @@ class Policies:
         if policy is None or ends[0].name == ends[1].name:
             return view
         job = Explain(policy, Subject.of(ends[0]), Subject.of(ends[1]), wanted)
-        result = await self._children.run(caller.instance, job, Explanation)
+        result = await self._children.run(caller.tenant, job, Explanation)
         view["allowed"] = bool(result.allowed_by)
         view["rules"] = result.allowed_by
         view["nearest"] = [{"rule": near.rule, "lacks": near.lacks} for near in result.nearest]
@@ -273,7 +273,7 @@ class Policies:
         if not caller.is_tenant:
             yield
             return
-        tenant = caller.instance
+        tenant = caller.tenant
         if tenant in self._busy_tenants or not self._tenant_limit.allows(tenant, now()):
             raise UnavailableError("not done: too many requests about this policy; try again")
         self._busy_tenants.add(tenant)
@@ -283,29 +283,29 @@ class Policies:
             self._busy_tenants.remove(tenant)
 
     async def _switch(self, command: SetPolicy) -> ConfirmedView:
-        name = f"the policy of instance {self._machine.state.instance_label(command.instance)}"
+        name = f"the policy of tenant {self._machine.state.tenant_label(command.tenant)}"
         return await self._confirmations.execute(command, name, for_agents=True)
 
-    def _find_instance(self, caller: Caller, instance: int | str | None) -> int:
+    def _find_tenant(self, caller: Caller, tenant: int | str | None) -> int:
         require_complete(self._machine.state)
-        return caller.find_instance(self._machine.state, instance)
+        return caller.find_tenant(self._machine.state, tenant)
 
     async def _parse(self, body: PolicyFile, caller: Caller) -> bytes:
         limits = file.TENANT_LIMITS if caller.is_tenant else file.OPERATOR_LIMITS
-        return await self._children.run(caller.instance, Parse(body.text, limits), bytes)
+        return await self._children.run(caller.tenant, Parse(body.text, limits), bytes)
 
-    def _content(self, instance: int) -> bytes | None:
+    def _content(self, tenant: int) -> bytes | None:
         state = self._machine.state
-        row = state.policies.get(instance)
-        return None if row is None else policies.content(state, instance, row.digest)
+        row = state.policies.get(tenant)
+        return None if row is None else policies.content(state, tenant, row.digest)
 
-    def _document(self, instance: int) -> Document | None:
-        content = self._content(instance)
+    def _document(self, tenant: int) -> Document | None:
+        content = self._content(tenant)
         return None if content is None else _decode(content)
 
-    def _find_exit(self, instance: int, name: str, destination: str) -> End:
+    def _find_exit(self, tenant: int, name: str, destination: str) -> End:
         """Return an address of the Internet behind an exit. Raises NotFoundError or ConfigError."""
-        end = self._find_end(instance, name)
+        end = self._find_end(tenant, name)
         if not end.spec.is_exit:
             raise ConfigError(f"{end.name} is not an exit; an operator makes it one with --exit")
         address = literal_address(destination)
@@ -313,18 +313,18 @@ class Policies:
             raise ConfigError(f"an exit forwards only to public addresses, not to {destination!r}")
         return end._replace(address=host(address.packed))
 
-    def _find_end(self, instance: int, given: str) -> End:
+    def _find_end(self, tenant: int, given: str) -> End:
         """Return the peer with a name, or the one that has an address. Raises NotFoundError."""
         state = self._machine.state
-        peer = state.peer(given, instance)
+        peer = state.peer(given, tenant)
         if peer is not None and not peer.revoked:
             return End.of(state, peer)
         if literal := literal_address(given):
             address = host(literal.packed)
-            if owner := peer_with(state, (instance, address)):
+            if owner := peer_with(state, (tenant, address)):
                 return End.of(state, owner, address)
-        label = state.instance_label(instance)
-        raise NotFoundError(f"no peer of instance {label} has the name or address {given!r}")
+        label = state.tenant_label(tenant)
+        raise NotFoundError(f"no peer of tenant {label} has the name or address {given!r}")
 
 
 def _summarize(old: RuleSet, new: RuleSet) -> str:

@@ -14,7 +14,7 @@ from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import catch_up
-from wgmap_cluster.admin.api.fields import InstanceRef, Number, format_key, format_prefixes
+from wgmap_cluster.admin.api.fields import Number, TenantRef, format_key, format_prefixes
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.health import group_warnings
 from wgmap_cluster.log.interface import OperatorsLog
@@ -35,7 +35,7 @@ class RevocationView(TypedDict):
 
     number: int
     peer: str
-    instance: int
+    tenant: int
     cause: str  # revoked | suspended | deleted | moved
     prefixes: list[str]
     key: str | None  # the peer's last data key
@@ -79,12 +79,12 @@ class Revocations:
         name: NameField,
         origin: Origin,
         revision: int | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> AccessView:
         """Cut a peer off until it is resumed. It keeps its name, its addresses and its key."""
-        peer = await self._find(caller, name, instance)
-        command = SetSuspended(peer.name, peer.instance, True, origin, revision)
+        peer = await self._find(caller, name, tenant)
+        command = SetSuspended(peer.name, peer.tenant, True, origin, revision)
         return await self._execute(command, peer)
 
     async def resume_peer(
@@ -92,12 +92,12 @@ class Revocations:
         name: NameField,
         origin: Origin,
         revision: int | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> AccessView:
         """Let a suspended peer take part again."""
-        peer = await self._find(caller, name, instance)
-        command = SetSuspended(peer.name, peer.instance, False, origin, revision)
+        peer = await self._find(caller, name, tenant)
+        command = SetSuspended(peer.name, peer.tenant, False, origin, revision)
         return await self._execute(command, peer)
 
     async def revoke_peer(
@@ -105,7 +105,7 @@ class Revocations:
         name: NameField,
         origin: Origin,
         revision: int | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> AccessView:
         """Bar a peer's key permanently, and list the servers that have applied the revocation.
@@ -113,8 +113,8 @@ class Revocations:
         The request ends when all servers have applied it, or after twice the staleness limit. By
         then a server that has not applied it no longer answers authoritatively.
         """
-        peer = await self._find(caller, name, instance)
-        command = Revoke(peer.name, origin, revision, peer.instance)
+        peer = await self._find(caller, name, tenant)
+        command = Revoke(peer.name, origin, revision, peer.tenant)
         return await self._execute(command, peer)
 
     async def delete_peer(
@@ -122,12 +122,12 @@ class Revocations:
         name: NameField,
         origin: Origin,
         revision: int | None = None,
-        instance: InstanceRef | None = None,
+        tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> AccessView:
         """Cut a peer off, and free its name and addresses. A repetition gets the status 404."""
-        peer = await self._find(caller, name, instance)
-        command = DeletePeer(peer.name, peer.instance, origin, revision)
+        peer = await self._find(caller, name, tenant)
+        command = DeletePeer(peer.name, peer.tenant, origin, revision)
         return await self._execute(command, peer)
 
     async def _execute(self, command: Command, peer: Peer) -> AccessView:
@@ -135,25 +135,25 @@ class Revocations:
         warnings = group_warnings(self._machine.state, peer.number, peer.spec.group)
         return {**result, "warnings": warnings}
 
-    async def _find(self, caller: Caller, name: str, instance: int | str | None) -> Peer:
+    async def _find(self, caller: Caller, name: str, tenant: int | str | None) -> Peer:
         """Charge a tenant for a request, and return the peer that it names."""
-        if caller.is_tenant and not self._tenant_limit.allows(caller.instance, now()):
+        if caller.is_tenant and not self._tenant_limit.allows(caller.tenant, now()):
             raise UnavailableError(
-                "not done: this instance suspends and deletes peers too often; try again later"
+                "not done: this tenant suspends and deletes peers too often; try again later"
             )
         try:
-            return caller.find_peer(self._machine.state, name, instance)
+            return caller.find_peer(self._machine.state, name, tenant)
         except NotFoundError:  # Another server may just have enrolled it.
             await catch_up(self._machine, self._log)
-            return caller.find_peer(self._machine.state, name, instance)
+            return caller.find_peer(self._machine.state, name, tenant)
 
     def list_revocations(
         self, since: Number = 0, limit: RevocationLimit = MAX_REVOCATIONS, caller: Caller = ROOT
     ) -> RevocationsView:
-        """List the revocations after a number, oldest first. Each instance keeps 10,000."""
+        """List the revocations after a number, oldest first. Each tenant keeps 10,000."""
         state = self._machine.state
         if caller.is_tenant:
-            numbers = state.revocation_numbers.get(caller.instance, [])
+            numbers = state.revocation_numbers.get(caller.tenant, [])
             start = bisect_right(numbers, since)
             rows = [state.revocations[number] for number in numbers[start : start + limit + 1]]
             last = numbers[-1] if numbers else 0
@@ -170,7 +170,7 @@ def _revocation_view(row: Revocation) -> RevocationView:
     return {
         "number": row.number,
         "peer": row.name,
-        "instance": row.instance,
+        "tenant": row.tenant,
         "cause": row.cause.value,
         "prefixes": format_prefixes(row.prefixes),
         "key": format_key(row.data_key),

@@ -17,7 +17,6 @@ from wgmap_cluster.admin.api.executor import BARRIER_TIMEOUT_S, Executor
 from wgmap_cluster.admin.api.fleet import FleetSummary
 from wgmap_cluster.admin.api.groups import Groups
 from wgmap_cluster.admin.api.history import History
-from wgmap_cluster.admin.api.instances import Instances
 from wgmap_cluster.admin.api.invitations import Invitations
 from wgmap_cluster.admin.api.mappings import Mappings
 from wgmap_cluster.admin.api.peers import Peers
@@ -26,6 +25,7 @@ from wgmap_cluster.admin.api.revocations import Revocations
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.api.servers import Servers
 from wgmap_cluster.admin.api.status import Status
+from wgmap_cluster.admin.api.tenants import Tenants
 from wgmap_cluster.admin.api.tokens import Tokens
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.admin.metering import Meter
@@ -78,7 +78,7 @@ class AdminApi:
         self.devices = Devices(machine, log, self.peers, self.fleet)
         self.revocations = Revocations(machine, log, confirmations)
         self.mappings = Mappings(machine, log, staleness_s)
-        self.instances = Instances(machine, log, execute, confirmations, self.fleet)
+        self.tenants = Tenants(machine, log, execute, confirmations, self.fleet)
         self.policies = Policies(machine, log, execute, confirmations, self.meter)
         self.tokens = Tokens(machine, log, execute, confirmations)
         self.invitations = Invitations(machine, log, execute)
@@ -108,7 +108,7 @@ class AdminApi:
                 *self.devices.routes(),
                 *self.revocations.routes(),
                 *self.mappings.routes(),
-                *self.instances.routes(),
+                *self.tenants.routes(),
                 *self.policies.routes(),
                 *self.invitations.routes(),
                 *self.tokens.routes(),

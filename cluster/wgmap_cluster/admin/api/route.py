@@ -59,7 +59,7 @@ class Route:
 
     @property
     def is_for_tenants(self) -> bool:
-        """Whether a token that is limited to one instance may use the route."""
+        """Whether a token that is limited to one tenant may use the route."""
         return "caller" in self.hints
 
     @cached_property

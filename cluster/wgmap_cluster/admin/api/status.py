@@ -102,7 +102,7 @@ class Status:
         counts = state.counts()
         fleet = self._fleet.summarize()
         expiring = certificate_problems(facts, certificates.WARNING_S)
-        warnings = [WarningView(instance=0, what=what, fix=fix) for what, fix in expiring]
+        warnings = [WarningView(tenant=0, what=what, fix=fix) for what, fix in expiring]
         warnings += fleet["warnings"]
         reported = {problem["what"] for problem in problems}
         return {

@@ -12,7 +12,7 @@ from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up
-from wgmap_cluster.admin.api.fields import InstanceRef, validity
+from wgmap_cluster.admin.api.fields import TenantRef, validity
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
@@ -45,11 +45,11 @@ KeepsInvitations: TypeAlias = Annotated[
 
 
 class NewToken(Section):
-    """A token to create. Without an instance it is for the whole cluster."""
+    """A token to create. Without a tenant it is for the whole cluster."""
 
     name: TokenName
     role: Literal["read", "operate", "admin"]
-    instance: InstanceRef | None = None
+    tenant: TenantRef | None = None
     valid_s: Annotated[int, Field(strict=True), validity(MAX_VALID_DAYS)] | None = None
 
 
@@ -58,8 +58,8 @@ class RightsView(TypedDict):
 
     name: str
     role: str  # read | operate | admin
-    instance: int | None  # the only one that it sees; null: the whole cluster
-    instance_name: str | None
+    tenant: int | None  # the only one that it sees; null: the whole cluster
+    tenant_name: str | None
 
 
 class TokenView(RightsView):
@@ -98,8 +98,8 @@ class Tokens:
         ]
 
     def show_caller(self, origin: Origin, caller: Caller = ROOT) -> RightsView:
-        """Show the name, the role and the instance of the caller."""
-        return self._rights_view(origin.operator, caller.role, caller.instance)
+        """Show the name, the role and the tenant of the caller."""
+        return self._rights_view(origin.operator, caller.role, caller.tenant)
 
     def list_tokens(self) -> list[TokenView]:
         """List the tokens, without their secrets."""
@@ -107,9 +107,9 @@ class Tokens:
 
     async def create_token(self, body: NewToken, origin: Origin) -> CreatedTokenView:
         """Create a token. The response is the only copy of its secret; a repetition gets 409."""
-        instance = ROOT.select_instance(self._machine.state, body.instance)
+        tenant = ROOT.select_tenant(self._machine.state, body.tenant)
         expires_at = None if body.valid_s is None else self._time.deadline(body.valid_s)
-        secret, token = tokens.make(body.name, tokens.ROLES[body.role], instance, expires_at)
+        secret, token = tokens.make(body.name, tokens.ROLES[body.role], tenant, expires_at)
         command = CreateToken(token, origin)
         result = await self._confirmations.execute(command, token.name, for_agents=False)
         return {**self._view(token), "token": secret, "unconfirmed": result["unconfirmed"]}
@@ -133,19 +133,19 @@ class Tokens:
         for start in range(0, len(made), MAX_INVITATIONS):
             await self._execute(KeepInvitations(made[start : start + MAX_INVITATIONS], origin))
 
-    def _rights_view(self, name: str, role: Role, instance: int | None) -> RightsView:
-        row = None if instance is None else self._machine.state.instance(instance)
+    def _rights_view(self, name: str, role: Role, tenant: int | None) -> RightsView:
+        row = None if tenant is None else self._machine.state.tenant(tenant)
         return {
             "name": name,
             "role": role.name.lower(),
-            "instance": instance,
-            "instance_name": (row and row.name) or None,
+            "tenant": tenant,
+            "tenant_name": (row and row.name) or None,
         }
 
     def _view(self, token: Token) -> TokenView:
         expires_at = token.expires_at
         return {
-            **self._rights_view(token.name, token.role, token.instance),
+            **self._rights_view(token.name, token.role, token.tenant),
             "expires": datetime.fromtimestamp(expires_at, UTC).isoformat() if expires_at else None,
             "expired": tokens.has_expired(token, self._time.unix_time()),
         }

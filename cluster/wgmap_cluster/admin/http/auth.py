@@ -78,25 +78,25 @@ class Guard:
         if refusal := self._check_limits(request, holder):
             return _too_many(refusal)
         request[TOKEN] = holder
-        request[CALLER] = Caller(holder.role, holder.instance)
+        request[CALLER] = Caller(holder.role, holder.tenant)
         request[AUTHORIZE] = lambda: self._authorize(holder, request.path)
         with self._connections.serving(request.protocol):
-            if holder.instance is None:
+            if holder.tenant is None:
                 return await handler(request)
             request[_IS_LAST] = self._connections.is_used_up(request.protocol)
-            return await self._meter.run(holder.instance, handler(request))
+            return await self._meter.run(holder.tenant, handler(request))
 
     def _check_limits(self, request: web.Request, holder: Token) -> str | None:
         """Count a request against its token's limits, and return why it is refused, or None."""
         if not self._requests.allows(holder.name, now()):
             return "too many requests with this token"
-        tenant = holder.instance
+        tenant = holder.tenant
         if tenant is not None and not self._tenant_requests.allows(tenant, now()):
-            return "too many requests with the tokens of this instance"
+            return "too many requests with the tokens of this tenant"
         if tenant is not None and self._meter.debt_s(tenant):
-            return "this instance's requests cause too much work; ask for fewer rows"
+            return "this tenant's requests cause too much work; ask for fewer rows"
         if not self._connections.claim(request.protocol, holder):
-            return f"this token has {MAX_PER_TOKEN} connections, or its instance {MAX_PER_TENANT}"
+            return f"this token has {MAX_PER_TOKEN} connections, or its tenant {MAX_PER_TENANT}"
         return None
 
     async def _authorize(self, holder: Token, path: str) -> None:

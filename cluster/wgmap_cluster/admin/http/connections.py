@@ -85,7 +85,7 @@ class _MeteredProtocol(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         connection = self._connection
-        tenant = connection.holder.instance if connection.holder else None
+        tenant = connection.holder.tenant if connection.holder else None
         if connection.holder is None or tenant is not None:
             connection.received_bytes += len(data)
         if connection.received_bytes > MAX_RECEIVED_BYTES:
@@ -194,16 +194,16 @@ class Connections:
             return True
         self._forget_finished()
         holders = (other.holder for other in self._open.values() if other is not connection)
-        names = [other.name for other in holders if other and other.instance == holder.instance]
+        names = [other.name for other in holders if other and other.tenant == holder.tenant]
         if names.count(holder.name) >= MAX_PER_TOKEN:
             return False
-        if holder.instance is not None and len(names) >= MAX_PER_TENANT:
+        if holder.tenant is not None and len(names) >= MAX_PER_TENANT:
             return False
         connection.holder = holder
-        if holder.instance is None:
+        if holder.tenant is None:
             self._remember_operator(connection.source)
         else:
-            self._meter.charge(holder.instance, HANDSHAKE_S)
+            self._meter.charge(holder.tenant, HANDSHAKE_S)
         return True
 
     def _remember_operator(self, source: bytes) -> None:

@@ -46,7 +46,7 @@ CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler run
 AUTHORIZE: web.RequestKey[Callable[[], Awaitable[None]]] = web.RequestKey("authorize")
 SERVER = web.AppKey("server", str)  # the name of this server
 TIME = web.AppKey("time", ClusterTime)
-REFUSALS = web.AppKey("refusals", RateLimiter)  # limits their lines in the journal, by instance
+REFUSALS = web.AppKey("refusals", RateLimiter)  # limits their lines in the journal, by tenant
 _LOG = Log("admin")
 
 
@@ -75,7 +75,7 @@ def _check_rights(route: Route, request: web.Request) -> None:
     caller = request[CALLER]
     if caller.role >= route.role and (route.is_for_tenants or not caller.is_tenant):
         return
-    if request.app[REFUSALS].allows(caller.instance, now()):
+    if request.app[REFUSALS].allows(caller.tenant, now()):
         _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
     if not route.is_for_tenants:
         caller.forbid_tenant(f"{route.method} {route.path}")

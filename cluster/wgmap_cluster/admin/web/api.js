@@ -73,9 +73,9 @@ export async function change(method, path, body = {}, revision = null) {
   return (await ask(path, { method, headers, body: JSON.stringify(body) })).json();
 }
 
-// Return the URL of a peer, or of an action on it. Names are unique only within an instance.
-export function peerPath({ name, instance }, action = "") {
-  return `/v1/peers/${encodeURIComponent(name)}${action}?instance=${instance}`;
+// Return the URL of a peer, or of an action on it. Names are unique only within a tenant.
+export function peerPath({ name, tenant }, action = "") {
+  return `/v1/peers/${encodeURIComponent(name)}${action}?tenant=${tenant}`;
 }
 
 // Fetch one page of a list: its rows, the total count, and the URL of the next page (or null).

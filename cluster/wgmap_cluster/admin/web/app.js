@@ -26,14 +26,14 @@ const HOUR_MS = 3_600_000; // of samples
 
 const main = document.getElementById("view");
 const chip = document.getElementById("health");
-const chooser = document.getElementById("instance");
+const chooser = document.getElementById("tenant");
 const known = { status: undefined, samples: [], events: [] }; // The status is null while the server does not answer.
 
 // By name, in the order of the navigation. `show` returns a view's elements, `refresh` asks the server again, and
 // `draw` shows what is `known`. A view needs only the first. Its `label` replaces its name in the navigation.
 let views = null;
 let wake = () => {}; // ends the wait for the next refresh
-let areInstancesStale = false;
+let areTenantsStale = false;
 
 function makeViews() {
   const peers = new Peers(panel.open);
@@ -59,14 +59,14 @@ function clusterParts() {
   return [
     ...cluster.show(known.status),
     make("h2", {}, "Failures and changes"),
-    timeline.show(known.events.filter((event) => event.instance === null), 6),
+    timeline.show(known.events.filter((event) => event.tenant === null), 6),
     make("h2", {}, "This server, the last hour"),
     charts.show(known.samples),
   ];
 }
 
 function chosenEvents() {
-  return known.events.filter((event) => session.chosen === null || event.instance === session.chosen);
+  return known.events.filter((event) => session.chosen === null || event.tenant === session.chosen);
 }
 
 function trouble() {
@@ -96,15 +96,15 @@ function draw() {
     if (chip.textContent !== word) chip.textContent = word; // A screen reader announces each assignment.
   }
   if (!session.isTenant()) {
-    update(chooser, options([["", "All instances"], ...session.choices()]));
+    update(chooser, options([["", "All tenants"], ...session.choices()]));
     if (chooser.value !== String(session.chosen ?? "")) chooser.value = session.chosen ?? "";
-    chooser.hidden = session.instances.size < 2;
+    chooser.hidden = session.tenants.size < 2;
   }
   views[viewName()].draw?.();
 }
 
-function choose(instance) {
-  session.choose(instance);
+function choose(tenant) {
+  session.choose(tenant);
   panel.close();
   render();
 }
@@ -130,15 +130,15 @@ async function keepRefreshing() {
 }
 
 async function refresh() {
-  if (areInstancesStale) await loadInstances();
+  if (areTenantsStale) await loadTenants();
   // A dialog may be renaming or deleting the panel's peer.
   await Promise.all([views[viewName()].refresh?.(), dialogs.isOpen() || panel.refresh()]);
   draw();
 }
 
-async function loadInstances() {
-  areInstancesStale = false;
-  await session.loadInstances().catch(() => (areInstancesStale = true));
+async function loadTenants() {
+  areTenantsStale = false;
+  await session.loadTenants().catch(() => (areTenantsStale = true));
 }
 
 async function keepAsking(ask, everyMs) {
@@ -167,13 +167,13 @@ function onEvent(event) {
   if (event.event === "dropped") return; // The stream ends, and the next one starts with the recent events.
   known.events.push(event);
   if (known.events.length > MAX_EVENTS) known.events.shift();
-  areInstancesStale ||= event.event.startsWith("instance ");
+  areTenantsStale ||= event.event.startsWith("tenant ");
   changed();
 }
 
 async function onConnection() {
   known.events = await api.recent().catch(() => []);
-  areInstancesStale = true;
+  areTenantsStale = true;
   changed();
 }
 
@@ -266,7 +266,7 @@ function showHeader() {
   const links = Object.keys(views).map((name) => make("a", { href: `#${name}`, "data-view": name }, views[name].label ?? name[0].toUpperCase() + name.slice(1)));
   document.querySelector("nav").replaceChildren(...links);
   chooser.addEventListener("change", () => choose(chooser.value ? Number(chooser.value) : null));
-  if (session.isTenant()) chip.replaceWith(make("span", { class: "chip plain", id: "tenant" }, session.title(session.chosen)));
+  if (session.isTenant()) chip.replaceWith(make("span", { class: "chip plain", id: "own-tenant" }, session.title(session.chosen)));
 }
 
 function onNavigation() {
@@ -289,7 +289,7 @@ if (api.hasCode()) await api.exchangeCode();
 window.addEventListener("hashchange", () => api.hasCode() && location.reload());
 api.onSignIn(signIn);
 await startSession();
-await loadInstances();
+await loadTenants();
 views = makeViews();
 showHeader();
 panel.onContacts(showContacts);

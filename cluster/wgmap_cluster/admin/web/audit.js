@@ -3,7 +3,7 @@
 import { get } from "./api.js";
 import { counted, dateAndTime, make, number } from "./dom.js";
 import * as session from "./session.js";
-import { List, instanceColumn } from "./tables.js";
+import { List, tenantColumn } from "./tables.js";
 
 const DEPTHS = [100, 1000, 10_000]; // The last is the most that the API returns.
 
@@ -11,7 +11,7 @@ export class Audit extends List {
   constructor() {
     const columns = [
       ["Time", (row) => make("time", { datetime: row.time, title: row.time, class: "soft" }, dateAndTime(row.time)), "bare short"],
-      ...instanceColumn(),
+      ...tenantColumn(),
       ["By", (row) => make("span", { title: row.address ?? "" }, row.operator)],
       ["Action", (row) => row.action, "bare short"],
       ["Subject", (row) => row.subject, "name"],

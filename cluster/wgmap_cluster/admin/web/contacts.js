@@ -6,7 +6,7 @@ import { get } from "./api.js";
 import { ago, chip, draw, make } from "./dom.js";
 import { redraw, walked } from "./rows.js";
 import * as session from "./session.js";
-import { instanceColumn, tableOf, tableRow } from "./tables.js";
+import { tenantColumn, tableOf, tableRow } from "./tables.js";
 
 const LIMIT = 300; // pairs in one request
 const NODES = 48; // peers that are drawn; the list has the others
@@ -24,7 +24,7 @@ export class Contacts {
     this.drawn = "";
     this.timer = null;
     this.asked = 0;
-    this.instance = null; // of the peer in the field, if its panel has put it there
+    this.tenant = null; // of the peer in the field, if its panel has put it there
     this.input = make("input", {
       type: "search",
       placeholder: "Around one peer: its name",
@@ -32,7 +32,7 @@ export class Contacts {
       autocomplete: "off",
       spellcheck: "false",
       oninput: () => {
-        this.instance = null;
+        this.tenant = null;
         this.soon();
       },
     });
@@ -42,7 +42,7 @@ export class Contacts {
     this.body = make("tbody");
     this.columns = [
       ["Peer", (contact) => contact.peer, "name"],
-      ...instanceColumn(),
+      ...tenantColumn(),
       ["Notified about", (contact) => contact.notified_about, "line"],
       ["When", (contact) => ago(contact.notifications[0].age_s), "short"],
       ["By server", (contact) => contact.notifications.map((notification) => notification.server).join(", ")],
@@ -65,8 +65,8 @@ export class Contacts {
     ];
   }
 
-  around({ name, instance }) {
-    this.instance = instance;
+  around({ name, tenant }) {
+    this.tenant = tenant;
     this.input.value = name;
     this.load();
   }
@@ -82,13 +82,13 @@ export class Contacts {
     const asked = ++this.asked;
     const query = new URLSearchParams({ limit: LIMIT });
     const peer = this.input.value.trim();
-    const instance = session.chosen ?? this.instance;
+    const tenant = session.chosen ?? this.tenant;
     if (peer) query.set("peer", peer);
-    if (instance !== null) query.set("instance", instance);
+    if (tenant !== null) query.set("tenant", tenant);
     try {
       const view = await get(`/v1/contacts?${query}`);
-      // The API uses the instance only to find the peer.
-      view.contacts = view.contacts.filter((contact) => instance === null || contact.instance === instance);
+      // The API uses the tenant only to find the peer.
+      view.contacts = view.contacts.filter((contact) => tenant === null || contact.tenant === tenant);
       if (asked === this.asked) this.display(peer, view);
     } catch (error) {
       this.caption.textContent = error.message;
@@ -103,7 +103,7 @@ export class Contacts {
     this.caption.textContent = view.unreachable_servers.length
       ? `Incomplete: ${view.unreachable_servers.join(", ")} did not respond.`
       : `Sent by ${view.servers.join(", ")} within the TTL.`;
-    const seen = JSON.stringify([peer, view.contacts.map((contact) => [contact.instance, contact.peer, contact.notified_about, contact.notifications.map((notification) => notification.state), isNew(contact)])]);
+    const seen = JSON.stringify([peer, view.contacts.map((contact) => [contact.tenant, contact.peer, contact.notified_about, contact.notifications.map((notification) => notification.state), isNew(contact)])]);
     if (seen !== this.drawn) {
       this.drawn = seen;
       this.picture.replaceChildren(this.map(peer, pairs));
@@ -112,13 +112,13 @@ export class Contacts {
   }
 
   row(contact) {
-    const key = `${contact.peer} ${contact.notified_about},${contact.instance}`;
-    return tableRow(this.columns, contact, key, () => this.open({ name: contact.peer, instance: contact.instance }));
+    const key = `${contact.peer} ${contact.notified_about},${contact.tenant}`;
+    return tableRow(this.columns, contact, key, () => this.open({ name: contact.peer, tenant: contact.tenant }));
   }
 
   map(peer, pairs) {
     if (!pairs.length) return make("div", { class: "empty" }, peer ? `No notifications to or about ${peer}.` : "No notifications yet.");
-    const places = placed(peer && nodeKey(peer, pairs[0].instance), pairs);
+    const places = placed(peer && nodeKey(peer, pairs[0].tenant), pairs);
     const drawn = pairs.filter((pair) => places.has(pair.first) && places.has(pair.second));
     const label = `${drawn.length} pairs of ${places.size} peers that talk, or wanted to`;
     const picture = draw("svg", { viewBox: `0 0 ${SIZE} ${SIZE}`, role: "img", "aria-label": label });
@@ -128,27 +128,27 @@ export class Contacts {
   }
 
   node(key, { x, y, turn }) {
-    const { name, instance } = nodePeer(key);
+    const { name, tenant } = nodePeer(key);
     const left = turn > 90 && turn < 270;
     const text = draw(
       "text",
       { x: turn === null ? 0 : left ? -10 : 10, y: turn === null ? -14 : 4, "text-anchor": turn === null ? "middle" : left ? "end" : "start", transform: turn === null ? "" : `rotate(${left ? turn - 180 : turn})` },
       name.length > 18 ? `${name.slice(0, 17)}…` : name,
     );
-    const node = draw("g", { class: "node", transform: `translate(${x.toFixed(1)} ${y.toFixed(1)})`, "data-peer": name }, draw("circle", { r: turn === null ? 8 : 5 }), text, draw("title", {}, `${name} of ${session.title(instance)}`));
-    node.addEventListener("click", () => this.open({ name, instance }));
+    const node = draw("g", { class: "node", transform: `translate(${x.toFixed(1)} ${y.toFixed(1)})`, "data-peer": name }, draw("circle", { r: turn === null ? 8 : 5 }), text, draw("title", {}, `${name} of ${session.title(tenant)}`));
+    node.addEventListener("click", () => this.open({ name, tenant }));
     return node;
   }
 }
 
-// Two instances may have peers of the same name. Keys sort by instance first, so tenants are apart on the map.
-function nodeKey(name, instance) {
-  return `${instance},${name}`;
+// Two tenants may have peers of the same name. Keys sort by tenant first, so tenants are apart on the map.
+function nodeKey(name, tenant) {
+  return `${tenant},${name}`;
 }
 
 function nodePeer(key) {
-  const [instance, name] = key.split(",");
-  return { name, instance: Number(instance) };
+  const [tenant, name] = key.split(",");
+  return { name, tenant: Number(tenant) };
 }
 
 function isNew(contact) {
@@ -160,9 +160,9 @@ function joined(contacts) {
   const pairs = new Map();
   const rank = { acknowledged: 0, pending: 1, timed_out: 2 };
   for (const contact of contacts) {
-    const [a, b] = [contact.peer, contact.notified_about].map((name) => nodeKey(name, contact.instance)).sort();
+    const [a, b] = [contact.peer, contact.notified_about].map((name) => nodeKey(name, contact.tenant)).sort();
     const state = contact.notifications.map((notification) => notification.state).sort((x, y) => rank[x] - rank[y])[0];
-    const pair = pairs.get(`${a} ${b}`) ?? { first: a, second: b, instance: contact.instance, age_s: Infinity, state };
+    const pair = pairs.get(`${a} ${b}`) ?? { first: a, second: b, tenant: contact.tenant, age_s: Infinity, state };
     pair.age_s = Math.min(pair.age_s, contact.notifications[0].age_s);
     if (rank[state] > rank[pair.state]) pair.state = state;
     pairs.set(`${a} ${b}`, pair);

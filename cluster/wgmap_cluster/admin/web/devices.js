@@ -30,8 +30,8 @@ async function add() {
     return tell("Add a device", make("p", {}, "Devices connect through a gateway, and there is none. Set one up with ", make("code", {}, "wgmap group add"), "."));
   }
   // With several tenants there is no default: a device in the wrong one would reach that tenant's hosts.
-  const hasTenants = session.chosen === null && session.instances.size > 1;
-  const choices = gateways.map((group, index) => [index, hasTenants ? `${group.name} in ${session.title(group.instance)}` : group.name]);
+  const hasTenants = session.chosen === null && session.tenants.size > 1;
+  const choices = gateways.map((group, index) => [index, hasTenants ? `${group.name} in ${session.title(group.tenant)}` : group.name]);
   const gateway = select({ id: "gateway", required: true }, hasTenants || gateways.length > 1 ? [["", "Choose…"], ...choices] : choices);
   const name = textInput("name", { required: true });
   const tags = textInput("tags", { placeholder: "owner=ada" });
@@ -54,7 +54,7 @@ async function add() {
         name: name.value.trim(),
         key: publicKey,
         group: group.name,
-        instance: group.instance,
+        tenant: group.tenant,
         tags: splitWords(tags.value),
         prefixes: splitWords(prefixes.value),
         exit: exit.checked,
@@ -89,8 +89,8 @@ export async function showFile(device) {
   else reveal(answer, null);
 }
 
-function devicePath({ name, instance }) {
-  return `/v1/devices/${encodeURIComponent(name)}?instance=${instance}`;
+function devicePath({ name, tenant }) {
+  return `/v1/devices/${encodeURIComponent(name)}?tenant=${tenant}`;
 }
 
 // Return the field for a device's own public key, and a function that returns that key or else a new pair.

@@ -1,4 +1,4 @@
-// The first page: how many peers are online, what needs an operator, and the instances.
+// The first page: how many peers are online, what needs an operator, and the tenants.
 
 import { get } from "./api.js";
 import { outcome } from "./dialogs.js";
@@ -9,7 +9,7 @@ import * as session from "./session.js";
 import { tableOf, tableRow } from "./tables.js";
 import * as timeline from "./timeline.js";
 
-const MAX_INSTANCES = 200; // in the table; the header's menu has all
+const MAX_TENANTS = 200; // in the table; the header's menu has all
 const MAX_CHANGES = 6;
 const FIGURES = [
   ["online", { online: "true" }],
@@ -19,7 +19,7 @@ const FIGURES = [
 ];
 const DEVICES = ["devices", { kind: "device" }];
 const COLUMNS = [
-  ["Instance", (row) => session.label(row.instance), "name line"],
+  ["Tenant", (row) => session.label(row.tenant), "name line"],
   ["State", state, "short"],
   ["Peers", peers, "short"],
   ["Online", (row) => number(row.online), "short"],
@@ -28,7 +28,7 @@ const COLUMNS = [
 ];
 
 export class Fleet {
-  // `showPeers` is called with the filters of a figure, and `choose` with an instance.
+  // `showPeers` is called with the filters of a figure, and `choose` with a tenant.
   constructor({ showPeers, choose }) {
     this.showPeers = showPeers;
     this.choose = choose;
@@ -37,7 +37,7 @@ export class Fleet {
     this.cluster = make("div", { class: "notices" });
     this.summary = make("div");
     this.body = make("tbody");
-    this.instances = make("section", { id: "instances" });
+    this.tenants = make("section", { id: "tenants" });
     this.table = make("div", { class: "sheet" }, tableOf(COLUMNS, this.body));
     this.changes = make("section");
   }
@@ -45,28 +45,28 @@ export class Fleet {
   show() {
     this.headline.textContent = "Fleet";
     this.summary.replaceChildren();
-    this.instances.replaceChildren();
+    this.tenants.replaceChildren();
     this.refresh();
     const { name, role } = session.rights;
-    const scope = session.chosen === null ? "All instances" : `Instance ${session.label(session.chosen)}`;
+    const scope = session.chosen === null ? "All tenants" : `Tenant ${session.label(session.chosen)}`;
     return [
       make("div", { class: "heading" }, this.headline, inviteButton()),
       make("p", { class: "soft", id: "caller" }, `${scope}. You are ${name}, with the role ${role}.`),
       this.cluster,
       this.summary,
-      this.instances,
+      this.tenants,
       this.changes,
     ];
   }
 
   async refresh() {
     const asked = ++this.asked;
-    const answer = await Promise.all([get(`/v1/fleet?${session.query()}`), session.loadInstances()]).catch((error) => error);
+    const answer = await Promise.all([get(`/v1/fleet?${session.query()}`), session.loadTenants()]).catch((error) => error);
     if (asked !== this.asked) return;
     if (answer instanceof Error) {
       this.headline.textContent = "Fleet";
       this.summary.replaceChildren(make("div", { class: "notices" }, outcome("bad", answer.message)));
-      this.instances.replaceChildren();
+      this.tenants.replaceChildren();
       return;
     }
     const [fleet] = answer;
@@ -75,32 +75,32 @@ export class Fleet {
       make("a", { href: "#peers", "data-figure": name, onclick: () => this.showPeers(filters) }, make("b", {}, number(fleet[name])), make("span", { class: "soft" }, name)),
     );
     update(this.summary, [make("div", { class: "notices", id: "warnings" }, fleet.warnings.map(warning)), make("div", { class: "figures" }, figures)]);
-    update(this.instances, session.chosen === null ? this.allInstances() : oneInstance(session.instances.get(session.chosen)));
+    update(this.tenants, session.chosen === null ? this.allTenants() : oneTenant(session.tenants.get(session.chosen)));
   }
 
   // Show what the page follows anyway. `trouble` is a sentence about an unhealthy cluster, or null.
   draw(trouble, events) {
     update(this.cluster, trouble ? [make("a", { class: "outcome bad", href: "#cluster" }, `Cluster: ${trouble}`)] : []);
-    const changes = events.filter((event) => event.instance !== null && !timeline.ROUTINE.has(event.event));
+    const changes = events.filter((event) => event.tenant !== null && !timeline.ROUTINE.has(event.event));
     update(this.changes, [make("h2", {}, "Recent changes"), timeline.show(changes, MAX_CHANGES)]);
   }
 
-  allInstances() {
-    const shown = session.choices().slice(0, MAX_INSTANCES);
-    redraw(this.body, shown.map(([instance]) => tableRow(COLUMNS, session.instances.get(instance), instance, () => this.choose(instance))));
-    const all = session.instances.size;
-    return [make("h2", {}, all > shown.length ? `The first ${shown.length} of ${number(all)} instances` : "Instances"), this.table];
+  allTenants() {
+    const shown = session.choices().slice(0, MAX_TENANTS);
+    redraw(this.body, shown.map(([tenant]) => tableRow(COLUMNS, session.tenants.get(tenant), tenant, () => this.choose(tenant))));
+    const all = session.tenants.size;
+    return [make("h2", {}, all > shown.length ? `The first ${shown.length} of ${number(all)} tenants` : "Tenants"), this.table];
   }
 }
 
 function warning({ what, fix }) {
-  // A tenant can repair its own groups, but cannot change its instance.
-  const needsOperator = session.isTenant() && fix.includes("wgmap instance");
+  // A tenant can repair its own groups, but cannot change its tenant.
+  const needsOperator = session.isTenant() && fix.includes("wgmap tenant");
   const advice = needsOperator ? "Ask the cluster's operator for more." : `To do: ${fix}`;
   return outcome("warn", [make("b", {}, `${what[0].toUpperCase()}${what.slice(1)}. `), advice]);
 }
 
-function oneInstance(row) {
+function oneTenant(row) {
   if (!row) return [];
   const pairs = [
     ["state", state(row)],
@@ -110,8 +110,8 @@ function oneInstance(row) {
     ["free addresses", freeAddresses(row)],
     ["domain", row.domain ?? "wgmap"],
   ];
-  const notice = outcome("warn", "The cluster's operator has suspended this instance. Its peers reach nobody, and its tokens can only read.");
-  return [make("h2", {}, "Instance"), ...(row.suspended ? [make("div", { class: "notices" }, notice)] : []), make("div", { class: "card" }, facts(pairs))];
+  const notice = outcome("warn", "The cluster's operator has suspended this tenant. Its peers reach nobody, and its tokens can only read.");
+  return [make("h2", {}, "Tenant"), ...(row.suspended ? [make("div", { class: "notices" }, notice)] : []), make("div", { class: "card" }, facts(pairs))];
 }
 
 function state(row) {

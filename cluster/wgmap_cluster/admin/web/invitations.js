@@ -4,7 +4,7 @@ import { change, get } from "./api.js";
 import { ask, close, field, outcome, tell, textInput } from "./dialogs.js";
 import { chip, counted, duration, make, mono, select, splitWords, words } from "./dom.js";
 import * as session from "./session.js";
-import { List, instanceColumn } from "./tables.js";
+import { List, tenantColumn } from "./tables.js";
 
 const VALIDITIES = [[3600, "1 hour"], [86400, "1 day"], [7 * 86400, "7 days"], [30 * 86400, "30 days"]];
 
@@ -13,7 +13,7 @@ export class Invitations extends List {
     const withdrawal = (row) => (row.state === "open" ? make("button", { type: "button", class: "small withdraw", onclick: () => withdraw(row) }, "Withdraw") : null);
     const columns = [
       ["For", (row) => (row.for_server ? `server ${row.name}` : row.name), "name"],
-      ...instanceColumn((row) => (row.for_server ? null : row.instance)),
+      ...tenantColumn((row) => (row.for_server ? null : row.tenant)),
       ["State", (row) => chip(row.state, row.state === "open" ? "good" : ""), "bare"],
       ["ID", (row) => mono(row.id), "short"],
       ["Gives", (row) => words([...row.prefixes, ...row.tags, ...(row.group ? [`(group ${row.group})`] : []), ...(row.exit ? ["(exit)"] : []), ...(row.ephemeral ? ["(ephemeral)"] : [])], "tag"), "bare line"],
@@ -47,10 +47,10 @@ export function inviteButton() {
 }
 
 function invite() {
-  const hasChoice = session.instances.size > 1;
+  const hasChoice = session.tenants.size > 1;
   // With several tenants there is no default: a host in the wrong one would reach that tenant's hosts.
-  const instance = select({ id: "into", required: true }, [["", "Choose…"], ...session.choices()]);
-  instance.value = session.chosen ?? "";
+  const tenant = select({ id: "into", required: true }, [["", "Choose…"], ...session.choices()]);
+  tenant.value = session.chosen ?? "";
   const name = textInput("name", { placeholder: "{host}" });
   const tags = textInput("tags", { placeholder: "site=berlin" });
   const prefixes = textInput("prefixes", { placeholder: "from the pool" });
@@ -60,7 +60,7 @@ function invite() {
   ask({
     title: "Invite a host",
     parts: [
-      hasChoice ? field("Instance", instance) : null,
+      hasChoice ? field("Tenant", tenant) : null,
       field("Name", name, "{host} stands for its host name, and {n} for the number in its addresses."),
       make("div", { class: "pair" }, field("Tags", tags), field("Prefixes", prefixes)),
       make("div", { class: "pair" }, field("Number of hosts", uses), field("Valid for", validity)),
@@ -69,7 +69,7 @@ function invite() {
     verb: "Invite",
     submit: async () => {
       const body = {
-        instance: hasChoice ? Number(instance.value) : session.chosen,
+        tenant: hasChoice ? Number(tenant.value) : session.chosen,
         name: name.value.trim() || "{host}",
         tags: splitWords(tags.value),
         prefixes: splitWords(prefixes.value),

@@ -2,7 +2,7 @@
 
 import { mono, words } from "./dom.js";
 import * as session from "./session.js";
-import { List, instanceColumn } from "./tables.js";
+import { List, tenantColumn } from "./tables.js";
 
 export function endpoints(mapping) {
   const texts = mapping.endpoints.map(({ address, port }) => (address.includes(":") ? `[${address}]:${port}` : `${address}:${port}`));
@@ -14,17 +14,17 @@ export class Mappings extends List {
   constructor(open) {
     const columns = [
       ["Prefix", (mapping) => mono(mapping.prefix), "name"],
-      ...instanceColumn(),
+      ...tenantColumn(),
       ["Peer", (mapping) => mapping.peer, "line"],
       ["Endpoints", endpoints, "line"],
       ["Version", (mapping) => mapping.version],
     ];
     const hint = "Search by peer, address, endpoint or key";
-    super({ title: "Mappings", noun: "mapping", hint, columns, open: ({ peer, instance }) => open({ name: peer, instance }) });
+    super({ title: "Mappings", noun: "mapping", hint, columns, open: ({ peer, tenant }) => open({ name: peer, tenant }) });
   }
 
   key(mapping) {
-    return `${mapping.instance},${mapping.prefix},${mapping.peer}`; // A kept row opens the peer that it was made for.
+    return `${mapping.tenant},${mapping.prefix},${mapping.peer}`; // A kept row opens the peer that it was made for.
   }
 
   path(limit) {

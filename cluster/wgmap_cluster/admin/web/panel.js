@@ -1,4 +1,4 @@
-// The side panel with a peer's details. A peer is given as an object with `name` and `instance`.
+// The side panel with a peer's details. A peer is given as an object with `name` and `tenant`.
 
 import { get, peerPath } from "./api.js";
 import { rekey, showFile } from "./devices.js";
@@ -48,10 +48,10 @@ export async function refresh() {
 }
 
 // Return a peer. A group also has `asGroup`, with its members and its pool.
-async function fetchDetails({ name, instance }) {
-  const peer = await get(peerPath({ name, instance }));
+async function fetchDetails({ name, tenant }) {
+  const peer = await get(peerPath({ name, tenant }));
   if (peer.kind !== "group") return peer;
-  return { ...peer, asGroup: await get(`/v1/groups/${encodeURIComponent(name)}?instance=${instance}`) };
+  return { ...peer, asGroup: await get(`/v1/groups/${encodeURIComponent(name)}?tenant=${tenant}`) };
 }
 
 function top(name) {
@@ -78,7 +78,7 @@ function content(peer) {
     make("div", { class: "actions" }, buttons(peer)),
     make("div", { class: "notices" }, alarms.filter(Boolean).map((text) => outcome("bad", text))),
     facts([
-      ["instance", session.label(peer.instance)],
+      ["tenant", session.label(peer.tenant)],
       ["prefixes", words(peer.prefixes, "mono")],
       ["tags", words(peer.tags, "tag")],
       ...unusual.filter(([, value]) => value !== null),

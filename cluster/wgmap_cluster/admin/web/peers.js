@@ -5,7 +5,7 @@ import { textInput } from "./dialogs.js";
 import { ago, chip, make, select, splitWords, words } from "./dom.js";
 import { inviteButton } from "./invitations.js";
 import * as session from "./session.js";
-import { List, instanceColumn } from "./tables.js";
+import { List, tenantColumn } from "./tables.js";
 
 const MAX_WORDS = 4; // prefixes or tags in a row; the panel has all
 const STATES = ["registered", "enrolled", "active", "suspended", "revoked"];
@@ -32,7 +32,7 @@ export class Peers extends List {
   constructor(open) {
     const columns = [
       ["Name", (peer) => peer.name, "name"],
-      ...instanceColumn(),
+      ...tenantColumn(),
       ["Host", presenceChip, "bare"],
       ["State", stateChip, "bare"],
       ["Prefixes", (peer) => words(peer.prefixes, "mono", MAX_WORDS), "bare line"],
@@ -66,7 +66,7 @@ export class Peers extends List {
   }
 
   key(peer) {
-    return `${peer.name},${peer.instance}`;
+    return `${peer.name},${peer.tenant}`;
   }
 
   path(limit) {

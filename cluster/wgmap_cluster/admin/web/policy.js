@@ -1,4 +1,4 @@
-// The access rules of one instance: its policy as it was written, an editor for it, and the question "why".
+// The access rules of one tenant: its policy as it was written, an editor for it, and the question "why".
 
 import { change, get } from "./api.js";
 import { outcome } from "./dialogs.js";
@@ -13,19 +13,19 @@ const EXAMPLE = '[rules.database]\nfrom = ["web env=prod"]\nto = ["db env=prod"]
 export class AccessRules {
   constructor() {
     this.label = TITLE;
-    this.pages = new Map(); // by instance, so that a draft survives a look at other views and instances
+    this.pages = new Map(); // by tenant, so that a draft survives a look at other views and tenants
     this.page = null;
   }
 
   show() {
-    const instance = session.chosen ?? (session.instances.size > 1 ? null : 0);
-    if (instance === null) {
+    const tenant = session.chosen ?? (session.tenants.size > 1 ? null : 0);
+    if (tenant === null) {
       this.page = null;
-      const advice = "Each instance has rules of its own. Choose one in the menu at the top.";
+      const advice = "Each tenant has rules of its own. Choose one in the menu at the top.";
       return [make("div", { class: "heading spaced" }, make("h1", {}, TITLE)), make("div", { class: "sheet empty" }, advice)];
     }
-    if (!this.pages.has(instance)) this.pages.set(instance, new PolicyPage(instance));
-    this.page = this.pages.get(instance);
+    if (!this.pages.has(tenant)) this.pages.set(tenant, new PolicyPage(tenant));
+    this.page = this.pages.get(tenant);
     return this.page.show();
   }
 
@@ -35,12 +35,12 @@ export class AccessRules {
 }
 
 class PolicyPage {
-  constructor(instance) {
-    this.instance = instance;
+  constructor(tenant) {
+    this.tenant = tenant;
     this.policy = null; // the last answer of /v1/policy
     this.draftBase = null; // the ETag of the policy from which the draft was made, or null without a draft
     this.asked = 0; // the number of requests; only the last one's answer is shown
-    this.why = new Why(instance);
+    this.why = new Why(tenant);
     this.notices = make("div", { class: "notices" });
     this.viewer = make("div", { id: "policy", class: "stack" });
     this.draft = make("textarea", { id: "draft", class: "mono", rows: 20, wrap: "off", placeholder: EXAMPLE, autocapitalize: "off", spellcheck: "false", "aria-label": "The policy, in TOML" });
@@ -59,7 +59,7 @@ class PolicyPage {
     this.refresh();
     const policy = make("section", {}, make("h2", {}, "Policy"), this.viewer, this.editor);
     return [
-      make("div", { class: "heading" }, make("h1", {}, TITLE), make("span", { class: "soft" }, session.title(this.instance))),
+      make("div", { class: "heading" }, make("h1", {}, TITLE), make("span", { class: "soft" }, session.title(this.tenant))),
       this.notices,
       make("div", { class: "beside" }, policy, this.why.element),
     ];
@@ -67,7 +67,7 @@ class PolicyPage {
 
   async refresh() {
     const request = ++this.asked;
-    const answer = await get(`/v1/policy?instance=${this.instance}`).catch((error) => error);
+    const answer = await get(`/v1/policy?tenant=${this.tenant}`).catch((error) => error);
     if (request !== this.asked) return;
     const hasFailed = answer instanceof Error;
     update(this.notices, hasFailed ? [outcome("bad", `The policy cannot be read, so this page may be out of date: ${answer.message}`)] : []);
@@ -117,7 +117,7 @@ class PolicyPage {
     const text = this.draft.value;
     this.failure.replaceChildren();
     this.compareButton.disabled = true;
-    const diff = await change("POST", `/v1/policy/diff?instance=${this.instance}`, { text }).catch((error) => error);
+    const diff = await change("POST", `/v1/policy/diff?tenant=${this.tenant}`, { text }).catch((error) => error);
     this.compareButton.disabled = false;
     if (!this.editor.isConnected || this.editor.hidden) return; // The operator has left meanwhile.
     if (diff instanceof Error) {

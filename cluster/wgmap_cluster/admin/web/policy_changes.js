@@ -13,13 +13,13 @@ export function confirmApply(text, diff, isOvertaken, done) {
   const overtaken = "Somebody else has changed the policy since you began to edit. Your text replaces theirs.";
   const warnings = [isOvertaken && overtaken, missingServers(diff.unreachable_servers), ...diff.warnings];
   ask({
-    title: `Apply this policy to ${session.title(diff.instance)}?`,
+    title: `Apply this policy to ${session.title(diff.tenant)}?`,
     parts: [ruleChanges(diff.rules), ...losses(diff), ...warnings.filter(Boolean).map((warning) => outcome("warn", warning))],
     verb: "Apply",
     isDangerous: diff.loss_count > 0,
     subject: "the policy",
     submit: async () => {
-      const answer = await change("PUT", `/v1/policy?instance=${diff.instance}`, { text }, diff.etag);
+      const answer = await change("PUT", `/v1/policy?tenant=${diff.tenant}`, { text }, diff.etag);
       await done();
       tell("The policy is in force", confirmations(answer));
     },
@@ -27,15 +27,15 @@ export function confirmApply(text, diff, isOvertaken, done) {
 }
 
 // Ask whether to remove a policy, which is an answer of /v1/policy, and call `done` after the change.
-export function confirmRemove({ instance, etag }, done) {
+export function confirmRemove({ tenant, etag }, done) {
   ask({
-    title: `Remove the policy of ${session.title(instance)}?`,
+    title: `Remove the policy of ${session.title(tenant)}?`,
     parts: [make("p", { class: "soft" }, "Every peer then reaches every port of every other one. The servers keep no copy of the text.")],
     verb: "Remove",
     isDangerous: true,
     subject: "the policy",
     submit: async () => {
-      const answer = await change("DELETE", `/v1/policy?instance=${instance}`, {}, etag);
+      const answer = await change("DELETE", `/v1/policy?tenant=${tenant}`, {}, etag);
       await done();
       tell("The policy is removed", confirmations(answer));
     },

@@ -9,10 +9,10 @@ const PAGE_SIZE = 60;
 const MAX_PAGE_SIZE = 1000; // of the API
 const WAIT_MS = 200; // after the last key, before the server is asked
 
-// A column is [heading, function from a row to its cell, optional class]. A tenant needs no column of instances.
-export function instanceColumn(instanceOf = (row) => row.instance) {
-  const cell = (row) => (instanceOf(row) === null ? null : session.label(instanceOf(row)));
-  return session.isTenant() ? [] : [["Instance", cell, "instance"]];
+// A column is [heading, function from a row to its cell, optional class]. A tenant needs no column of tenants.
+export function tenantColumn(tenantOf = (row) => row.tenant) {
+  const cell = (row) => (tenantOf(row) === null ? null : session.label(tenantOf(row)));
+  return session.isTenant() ? [] : [["Tenant", cell, "tenant"]];
 }
 
 export function tableOf(columns, body) {
@@ -65,7 +65,7 @@ export class List {
   }
 
   show() {
-    // The old rows may be those of another instance.
+    // The old rows may be those of another tenant.
     for (const part of [this.body, this.count, this.foot]) part.replaceChildren();
     this.load();
     return [

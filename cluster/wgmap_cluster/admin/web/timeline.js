@@ -14,8 +14,8 @@ const KINDS = {
   deleted: "bad",
   suspended: "warn",
   resumed: "good",
-  "instance suspended": "warn",
-  "instance resumed": "good",
+  "tenant suspended": "warn",
+  "tenant resumed": "good",
   expired: "warn",
   withdrawn: "warn",
   "server removed": "warn",
@@ -31,13 +31,13 @@ export function show(events, most) {
 }
 
 function item(event) {
-  const isAmbiguous = event.instance !== null && session.chosen === null && session.instances.size > 1;
+  const isAmbiguous = event.tenant !== null && session.chosen === null && session.tenants.size > 1;
   return make(
     "li",
     { class: KINDS[event.event] ?? "", "data-event": event.event },
     make("time", { datetime: event.time }, clock(event.time)),
     make("span", { class: "what" }, event.event),
     make("span", { class: "detail" }, make("b", {}, event.subject), event.detail ? ` ${event.detail}` : ""),
-    isAmbiguous ? make("span", { class: "soft instance" }, session.title(event.instance)) : null,
+    isAmbiguous ? make("span", { class: "soft tenant" }, session.title(event.tenant)) : null,
   );
 }

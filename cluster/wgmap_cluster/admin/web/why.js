@@ -5,7 +5,7 @@ import { field, outcome, textInput } from "./dialogs.js";
 import { make } from "./dom.js";
 
 export class Why {
-  constructor(instance) {
+  constructor(tenant) {
     this.question = null; // the query of the last request
     this.asked = 0; // the number of requests; only the last one's answer is shown
     this.answer = make("div", { id: "verdict", class: "stack", role: "status" });
@@ -15,7 +15,7 @@ export class Why {
     const service = textInput("service", { maxlength: 32, placeholder: "any" });
     const onsubmit = (event) => {
       event.preventDefault();
-      this.question = new URLSearchParams({ instance, source: source.value.trim(), destination: destination.value.trim(), service: serviceName(service.value.trim()) });
+      this.question = new URLSearchParams({ tenant, source: source.value.trim(), destination: destination.value.trim(), service: serviceName(service.value.trim()) });
       this.askAgain();
     };
     const form = make(

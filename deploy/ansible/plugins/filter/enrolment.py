@@ -10,8 +10,8 @@ DOCUMENTATION = """
 name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
-  - Compares agents (name, joined, instance, overlay, domain, prefixes, allowed_endpoints, tags,
-    policy, exit, group) with the peers and the instances of the cluster.
+  - Compares agents (name, joined, tenant, overlay, domain, prefixes, allowed_endpoints, tags,
+    policy, exit, group) with the peers and the tenants of the cluster.
 options:
   _input:
     description: The agents.
@@ -22,23 +22,23 @@ options:
     description: The output of C(wgmap --json peer list --kind=host).
     type: str
     required: true
-  instances:
-    description: The output of C(wgmap --json instance list).
+  tenants:
+    description: The output of C(wgmap --json tenant list).
     type: str
     default: "[]"
 """
 
 EXAMPLES = """
-todo: "{{ agents | wgmap.rollout.enrolment(peers.stdout, instances.stdout) }}"
+todo: "{{ agents | wgmap.rollout.enrolment(peers.stdout, tenants.stdout) }}"
 """
 
 RETURN = """
 _value:
   description:
-    - C(instances) lists the arguments of C(wgmap instance) for each missing or changed one,
-      C(invitations) maps INSTANCE/NAME of each host that must join to the options of
+    - C(tenants) lists the arguments of C(wgmap tenant) for each missing or changed one,
+      C(invitations) maps TENANT/NAME of each host that must join to the options of
       C(wgmap invite), C(changed) lists the options of C(wgmap peer set) for peers that differ
-      from the inventory, C(policies) has C(instance), C(file) and C(is_new) for each instance with
+      from the inventory, C(policies) has C(tenant), C(file) and C(is_new) for each tenant with
       a policy file, C(has_groups) says whether a host is a member of one, and
       C(refused) has a sentence for each host that cannot join.
   type: dict
@@ -47,29 +47,29 @@ _value:
 DEFAULT_DOMAIN = "wgmap"
 
 
-def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -> dict[str, Any]:
-    """Return the changes of instances and peers, the invitations, policies and refused hosts.
+def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> dict[str, Any]:
+    """Return the changes of tenants and peers, the invitations, policies and refused hosts.
 
-    ``known`` is the output of ``wgmap --json peer list``, and ``instances`` that of
-    ``wgmap --json instance list``. An agent gives its instance by name or by number.
+    ``known`` is the output of ``wgmap --json peer list``, and ``tenants`` that of
+    ``wgmap --json tenant list``. An agent gives its tenant by name or by number.
     """
     numbers = {"0": 0}
-    rows = {row["instance"]: row for row in json.loads(instances)}
+    rows = {row["tenant"]: row for row in json.loads(tenants)}
     for row in rows.values():
-        for label in filter(None, (str(row["instance"]), row["name"])):
-            numbers[label] = row["instance"]
-    namesakes: dict[str, dict[int, dict[str, Any]]] = {}  # by name and instance
+        for label in filter(None, (str(row["tenant"]), row["name"])):
+            numbers[label] = row["tenant"]
+    namesakes: dict[str, dict[int, dict[str, Any]]] = {}  # by name and tenant
     for row in json.loads(known):
-        namesakes.setdefault(row["name"].lower(), {})[row["instance"]] = row
+        namesakes.setdefault(row["name"].lower(), {})[row["tenant"]] = row
     invitations = {}
     changed = []
     refused = []
     for agent in agents:
         name = agent["name"]
-        instance = str(agent["instance"])
-        selection = ["--instance", instance]
+        tenant = str(agent["tenant"])
+        selection = ["--tenant", tenant]
         peers = namesakes.get(name.lower(), {})
-        peer = peers.get(numbers[instance]) if instance in numbers else None
+        peer = peers.get(numbers[tenant]) if tenant in numbers else None
         if reason := _refusal(agent, peer, list(peers)):
             refused.append(f"{name}: {reason}")
         elif peer is None:
@@ -77,16 +77,16 @@ def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -
             tags = _repeat_option("--tag", agent["tags"])
             group = ["--group", agent["group"]["name"]] if agent["group"]["name"] else []
             exit_node = ["--exit"] if agent["exit"] else []
-            invitations[f"{instance}/{name}"] = [*selection, *prefixes, *tags, *group, *exit_node]
+            invitations[f"{tenant}/{name}"] = [*selection, *prefixes, *tags, *group, *exit_node]
         else:
             if not agent["joined"]:  # the machine was reinstalled
-                invitations[f"{instance}/{name}"] = [*selection, "--replace"]
+                invitations[f"{tenant}/{name}"] = [*selection, "--replace"]
             if arguments := _changes(agent, peer):
                 changed.append({"name": name, "arguments": [*selection, *arguments]})
-    commands, disagreements = _instances(agents, numbers, rows)
+    commands, disagreements = _tenants(agents, numbers, rows)
     policies, conflicts = _policies(agents, numbers)
     return {
-        "instances": commands,
+        "tenants": commands,
         "invitations": invitations,
         "changed": changed,
         "policies": policies,
@@ -95,36 +95,36 @@ def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -
     }
 
 
-def _instances(
+def _tenants(
     agents: list[dict[str, Any]], numbers: dict[str, int], rows: dict[int, dict[str, Any]]
 ) -> tuple[list[list[str]], list[str]]:
-    """Return the arguments of ``wgmap instance``, and a sentence for each host that disagrees."""
-    firsts: dict[int | str, dict[str, Any]] = {}  # by number, or by name for a new instance
+    """Return the arguments of ``wgmap tenant``, and a sentence for each host that disagrees."""
+    firsts: dict[int | str, dict[str, Any]] = {}  # by number, or by name for a new tenant
     disagreements = []
     for agent in agents:
-        instance = str(agent["instance"])
-        first = firsts.setdefault(numbers.get(instance, instance), agent)
+        tenant = str(agent["tenant"])
+        first = firsts.setdefault(numbers.get(tenant, tenant), agent)
         disagreements += [
             f"{agent['name']}: agent_{setting}: differs from that of {first['name']};"
-            f" set it once for all hosts of instance {instance}"
+            f" set it once for all hosts of tenant {tenant}"
             for setting in _differences(agent, first)
         ]
     commands = []
     for key, agent in firsts.items():
-        instance = str(agent["instance"])
+        tenant = str(agent["tenant"])
         options = {
             "overlay": _repeat_option("--overlay", agent["overlay"]),
             "domain": ["--domain", agent["domain"]],
         }
         if settings := _differences(agent, rows.get(key, {"overlay": [], "domain": None})):
-            verb = "set" if instance in numbers or instance.isdecimal() else "add"
+            verb = "set" if tenant in numbers or tenant.isdecimal() else "add"
             arguments = [word for setting in settings for word in options[setting]]
-            commands.append([verb, instance, *arguments])
+            commands.append([verb, tenant, *arguments])
     return commands, disagreements
 
 
 def _differences(agent: dict[str, Any], other: dict[str, Any]) -> list[str]:
-    """Return the settings of an agent's instance in which another agent or an instance differs."""
+    """Return the settings of an agent's tenant in which another agent or a tenant differs."""
     is_equal = {
         "overlay": _by_family(agent["overlay"]) == _by_family(other["overlay"]),
         "domain": agent["domain"] == (other["domain"] or DEFAULT_DOMAIN),
@@ -135,28 +135,28 @@ def _differences(agent: dict[str, Any], other: dict[str, Any]) -> list[str]:
 def _policies(
     agents: list[dict[str, Any]], numbers: dict[str, int]
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Return the policy file of each instance, and a sentence for each host that names another."""
-    policies: dict[int | str, dict[str, Any]] = {}  # by number, or by name for a new instance
+    """Return the policy file of each tenant, and a sentence for each host that names another."""
+    policies: dict[int | str, dict[str, Any]] = {}  # by number, or by name for a new tenant
     conflicts = []
     for agent in agents:
         if not agent["policy"]:
             continue
-        instance = str(agent["instance"])
-        wanted = {"instance": instance, "file": agent["policy"], "is_new": instance not in numbers}
-        first = policies.setdefault(numbers.get(instance, instance), wanted)
+        tenant = str(agent["tenant"])
+        wanted = {"tenant": tenant, "file": agent["policy"], "is_new": tenant not in numbers}
+        first = policies.setdefault(numbers.get(tenant, tenant), wanted)
         if first["file"] != wanted["file"]:
-            reason = f"another host of instance {instance} names {first['file']}"
+            reason = f"another host of tenant {tenant} names {first['file']}"
             conflicts.append(f"{agent['name']}: agent_policy: {reason}")
     return list(policies.values()), conflicts
 
 
 def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[int]) -> str:
-    """Return why an agent cannot be enrolled, or "". ``homes`` are the instances with its name."""
+    """Return why an agent cannot be enrolled, or "". ``homes`` are the tenants with its name."""
     if peer is not None and peer["revoked"]:
         return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"
     if peer is None and agent["joined"] and homes:
         advice = "move it with wgmap peer set --move-to"
-        return f"agent_instance: is enrolled in instance {homes[0]}; {advice}"
+        return f"agent_tenant: is enrolled in tenant {homes[0]}; {advice}"
     return ""
 
 

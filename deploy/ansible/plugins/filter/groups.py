@@ -18,7 +18,7 @@ description:
   - Compares the groups that agents name with those of the cluster. It removes none.
 options:
   _input:
-    description: The agents, each with C(name), C(instance) and C(group).
+    description: The agents, each with C(name), C(tenant) and C(group).
     type: list
     elements: dict
     required: true
@@ -48,29 +48,29 @@ def group_changes(agents: list[dict[str, Any]], known: str) -> dict[str, list[An
 
     ``known`` is the output of ``wgmap --json group list``.
     """
-    wanted: dict[tuple[str, str], dict[str, Any]] = {}  # by instance and name
+    wanted: dict[tuple[str, str], dict[str, Any]] = {}  # by tenant and name
     refused = []
     for agent in agents:
         group = agent["group"]
         if not group["name"]:
             continue
-        first = wanted.setdefault((str(agent["instance"]), group["name"].lower()), group)
+        first = wanted.setdefault((str(agent["tenant"]), group["name"].lower()), group)
         if differing := [setting for setting in group if group[setting] != first[setting]]:
             reason = f"another member of {group['name']} has another value for its {differing[0]}"
             refused.append(f"{agent['name']}: agent_group: {reason}")
     present = {
         (label, row["name"].lower()): row
         for row in json.loads(known)
-        for label in (str(row["instance"]), row["instance_name"])
+        for label in (str(row["tenant"]), row["tenant_name"])
     }
     commands = []
-    for (instance, name), group in wanted.items():
-        row = present.get((instance, name))
+    for (tenant, name), group in wanted.items():
+        row = present.get((tenant, name))
         if reason := _refusal(group, row):
             refused.append(f"group {group['name']}: {reason}")
         elif options := _options(group, row or _ABSENT):
             verb = "set" if row else "add"
-            commands.append([verb, group["name"], "--instance", instance, *options])
+            commands.append([verb, group["name"], "--tenant", tenant, *options])
     return {"commands": commands, "refused": refused}
 
 

@@ -35,7 +35,7 @@ _value:
 
 WHEELHOUSE = re.compile(r"wgmap-wheelhouse-[0-9][^-]*-cp3[0-9]+-[a-z0-9_]+\.tar")
 NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
-INSTANCE_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
+TENANT_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 TAG = re.compile(f"{NAME.pattern}(={NAME.pattern})?")
 MAX_TAGS = 32
 MAX_ENDPOINTS = 4
@@ -197,10 +197,10 @@ def _name(value: Any) -> str | None:
     return None if is_valid else f"{value} is not a name of letters, digits, . _ -"
 
 
-def _instance(value: Any) -> str | None:
+def _tenant(value: Any) -> str | None:
     if str(value).isdecimal():
         return _integer_check(0, (1 << 32) - 1)(value)
-    is_valid = isinstance(value, str) and INSTANCE_NAME.fullmatch(value)
+    is_valid = isinstance(value, str) and TENANT_NAME.fullmatch(value)
     return None if is_valid else f"{value} is neither a number nor a name in small letters"
 
 
@@ -343,7 +343,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_group_carrier_nats": _prefixes,
     "agent_domain": _domain,
     "agent_metrics": _listen,
-    "agent_instance": _instance,
+    "agent_tenant": _tenant,
     "agent_tun_mtu": _integer_check(1280, 65535),
     "agent_idle_timeout_s": _integer_check(180, 31_536_000),
     "agent_ready_timeout_s": _integer_check(1, 86400),

@@ -33,7 +33,7 @@ class Device(Machine):
         initiations: All that it has sent.
     """
 
-    instance = 0
+    tenant = 0
 
     def __init__(self, network: Network, number: int, eid: IPAddress, nat: str) -> None:
         """``number`` and ``nat`` describe its network (see ``Network.add_site``)."""

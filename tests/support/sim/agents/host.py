@@ -48,7 +48,7 @@ DATA_PORT = 51820
 CONTROL_PORT = 51822
 OVERLAY = ip_network("10.66.0.0/16")
 TTL_MINUTES = 60
-HOSTS_PER_TENANT = 20  # Host 21 in instance 1 has the overlay address of host 1 in instance 0.
+HOSTS_PER_TENANT = 20  # Host 21 in tenant 1 has the overlay address of host 1 in tenant 0.
 # The names of messages in ``Datagram.kind``, by their type.
 LISP_LABELS = {1: "request", 3: "register", 5: "ack", 15: "heartbeat"}
 DATA_PORT_KINDS = {
@@ -90,7 +90,7 @@ class Host(Machine):
         *,
         control_address: IPv6Address,
         servers: tuple[ServerInfo, ...],
-        instance: int = 0,
+        tenant: int = 0,
         cluster_key: ClusterKey | None = None,
         settings: Settings,
         check: "Callable[[Host], None]",
@@ -98,8 +98,8 @@ class Host(Machine):
         """``check`` is called after the agent's events, to assert invariants."""
         super().__init__(network, f"a{number}", addresses)
         self.number = number
-        self.instance = instance
-        own_number = number - HOSTS_PER_TENANT * instance
+        self.tenant = tenant
+        own_number = number - HOSTS_PER_TENANT * tenant
         self.eid = ip_address(f"10.66.{own_number % 256}.{1 + own_number // 256}")
         self.prefixes: tuple[IPNetwork, ...] = (ip_network(self.eid),)
         self.control_address = control_address
@@ -151,7 +151,7 @@ class Host(Machine):
 
     def identity(self) -> Identity:
         return Identity(
-            instance=self.instance,
+            tenant=self.tenant,
             prefixes=self.prefixes,
             overlay=(OVERLAY,),
             control_address=self.control_address,
@@ -177,7 +177,7 @@ class Host(Machine):
         prefixes = [str(prefix) for prefix in sorted(self.prefixes, key=prefix_to_bytes)]
         agent = {
             "name": self.name,
-            "instance": self.instance,
+            "tenant": self.tenant,
             "prefixes": prefixes,
             "overlay": [str(OVERLAY)],
         }
@@ -382,7 +382,7 @@ class Host(Machine):
         if server is None:
             super().send_udp(kind, port, destination, content, length, source=source)
         elif not self.kernel.is_blocked(address):
-            own = relay_address(server.key, self.control_address, self.instance)
+            own = relay_address(server.key, self.control_address, self.tenant)
             datagram = Datagram(kind, Endpoint(own, port), destination, content, length)
             self.control.send(Payload(own, address, datagram, "relay"))
 

@@ -118,7 +118,7 @@ class Lab:
         nat: str | None = None,
         subnets: Iterable[str] = (),
         settings: Settings | None = None,
-        instance: int = 0,
+        tenant: int = 0,
         kind: type[Host] = Host,
     ) -> Host:
         """Create and enrol a host. Its agent is not started yet.
@@ -129,7 +129,7 @@ class Lab:
             nat: Puts it into a network of its own instead (see ``Network.add_site``).
             subnets: Its overlay prefixes besides its address.
             settings: Those of its agent, if they differ from the lab's.
-            instance: Its tenant, which must exist.
+            tenant: Its tenant, which must exist.
             kind: Its class.
         """
         if nat is not None:
@@ -142,13 +142,13 @@ class Lab:
             control_address=_control_address(number),
             servers=tuple(server.info for server in self.servers),
             settings=settings or self.settings,
-            instance=instance,
+            tenant=tenant,
             check=self._check,
         )
         host.prefixes += tuple(map(ip_network, subnets))
         self.hosts.append(host)
-        if self.state.peer(host.name, instance) is None:  # Otherwise the host is a clone.
-            self.enrol(number, *map(str, host.prefixes), instance=instance)
+        if self.state.peer(host.name, tenant) is None:  # Otherwise the host is a clone.
+            self.enrol(number, *map(str, host.prefixes), tenant=tenant)
         for server in self.servers:
             server.admit(host)
         return host
@@ -159,9 +159,9 @@ class Lab:
         host.start()
         return host
 
-    def enrol(self, number: int, *prefixes: str, instance: int = 0) -> IPv6Address:
+    def enrol(self, number: int, *prefixes: str, tenant: int = 0) -> IPv6Address:
         """Enrol a peer without a host, and return its control address."""
-        peer = state_machine.new(f"a{number}", number, *prefixes, instance=instance)
+        peer = state_machine.new(f"a{number}", number, *prefixes, tenant=tenant)
         spec = structs.replace(peer.spec, allowed_endpoints=ANYWHERE)
         self._require(commands.Enrol((structs.replace(peer, spec=spec),), ORIGIN))
         return _control_address(number)
@@ -170,7 +170,7 @@ class Lab:
         """Change some fields of the ``PeerSpec`` of a host or device."""
         machine = self.driver.machine
         self._require(
-            state_machine.set_peer(machine, host.name, instance=host.instance, **settings)
+            state_machine.set_peer(machine, host.name, tenant=host.tenant, **settings)
         )
 
     def make_exit(self, host: Host) -> None:
@@ -216,7 +216,7 @@ class Lab:
         device = Device(self.network, number, eid, nat)
         prefixes = (prefix_to_bytes(ip_network(eid)),)
         spec = PeerSpec(prefixes, group=self._gateway_group_number(), device_key=bytes(device.key))
-        self._require(groups.add(commands.NewPeer(device.name, device.instance, spec)))
+        self._require(groups.add(commands.NewPeer(device.name, device.tenant, spec)))
         return device
 
     def _gateway_group_number(self) -> int:
@@ -333,7 +333,7 @@ class Lab:
 
     def registered_addresses(self, host: Host) -> list[str]:
         """Return the underlay addresses in the mapping of a host."""
-        mapping = self.state.mappings[host.instance, prefix_to_bytes(host.prefixes[0])]
+        mapping = self.state.mappings[host.tenant, prefix_to_bytes(host.prefixes[0])]
         return [str(ip_address(locator.address)) for locator in mapping.locators]
 
     def _peer_number(self, host: Host) -> int:

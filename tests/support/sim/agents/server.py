@@ -74,7 +74,7 @@ class ServerHost(Machine):
 
     def admit(self, host: Host) -> None:
         """Accept the control tunnel of a host."""
-        relay = relay_address(self.info.control_key, host.control_address, host.instance)
+        relay = relay_address(self.info.control_key, host.control_address, host.tenant)
         allowed_ips = host_prefix(host.control_address), host_prefix(relay)
         self.wireguard.configure(PeerConfig(host.control.key, None, allowed_ips))
 

@@ -15,7 +15,7 @@ from support.sim.agents.host import Host
 from support.sim.agents.lab import Node
 from support.sim.agents.network import Fault
 from support.sim.scenario.site import DEVICE_NATS, PRINTER, TAGS, TENANT, Rule, Site
-from wgmap_cluster.state.commands import Revoke, SetPolicy, SetSuspended, SuspendInstance
+from wgmap_cluster.state.commands import Revoke, SetPolicy, SetSuspended, SuspendTenant
 
 Action: TypeAlias = Callable[[Site, Host], object]
 PORTS = "tcp/22", "tcp/5432", "udp/53"
@@ -202,19 +202,19 @@ def toggle_quorum(site: Site, _: Host) -> object:
 
 
 def change_policy(site: Site, host: Host) -> object:
-    """Put up to four random rules in force in a host's instance, or remove its policy."""
+    """Put up to four random rules in force in a host's tenant, or remove its policy."""
     rng = site.rng
-    if host.instance in site.policies and rng.random() < 0.3:
-        del site.policies[host.instance]
-        site.commit(SetPolicy(host.instance, b"", "", ORIGIN))
-        return f"none in instance {host.instance}"
+    if host.tenant in site.policies and rng.random() < 0.3:
+        del site.policies[host.tenant]
+        site.commit(SetPolicy(host.tenant, b"", "", ORIGIN))
+        return f"none in tenant {host.tenant}"
     count = rng.choice((0, 2, 3, 4, 4))
     rules = [Rule(rng.choice(TAGS), rng.choice(TAGS), rng.choice(PORTS)) for _ in range(count)]
-    site.policies[host.instance] = rules
+    site.policies[host.tenant] = rules
     text = "".join(rule(f"r{number}", *each) for number, each in enumerate(rules))
-    for command in policy_commands(text, host.instance):
+    for command in policy_commands(text, host.tenant):
         site.commit(command)
-    return f"{rules} in instance {host.instance}"
+    return f"{rules} in tenant {host.tenant}"
 
 
 def change_tag(site: Site, node: Node) -> object:
@@ -225,7 +225,7 @@ def change_tag(site: Site, node: Node) -> object:
 def suspend(site: Site, node: Node) -> object:
     if node not in site.suspended_nodes:
         site.suspended_nodes.append(node)
-        site.commit(SetSuspended(node.name, node.instance, True, ORIGIN))
+        site.commit(SetSuspended(node.name, node.tenant, True, ORIGIN))
     return node
 
 
@@ -234,14 +234,14 @@ def resume_all(site: Site, _: Host) -> object:
     nodes = [node for node in site.suspended_nodes if node not in site.revoked]
     site.suspended_nodes.clear()
     for node in nodes:
-        site.commit(SetSuspended(node.name, node.instance, False, ORIGIN))
+        site.commit(SetSuspended(node.name, node.tenant, False, ORIGIN))
     return [node.name for node in nodes]
 
 
 def toggle_tenant(site: Site, _: Host) -> object:
-    site.suspended_instances ^= {TENANT}
-    is_suspended = TENANT in site.suspended_instances
-    site.commit(SuspendInstance(TENANT, is_suspended, ORIGIN))
+    site.suspended_tenants ^= {TENANT}
+    is_suspended = TENANT in site.suspended_tenants
+    site.commit(SuspendTenant(TENANT, is_suspended, ORIGIN))
     return f"suspended: {is_suspended}"
 
 

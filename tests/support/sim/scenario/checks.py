@@ -19,10 +19,10 @@ ANSWERED = 2  # The last pings must all be answered; earlier ones may have to re
 
 
 def check_tenants_apart(site: Site) -> None:
-    """10: no host has a peer of another instance, or has received a packet from one."""
+    """10: no host has a peer of another tenant, or has received a packet from one."""
     for host in site.lab.hosts:
         for stranger in site.lab.hosts:
-            if stranger.instance != host.instance:
+            if stranger.tenant != host.tenant:
                 assert stranger.data_key not in host.data.peers, f"{host} knows {stranger}"
                 leaked = stranger.app.pings.keys() & host.app.received
                 assert not leaked, f"{host} has packets of {stranger}"
@@ -127,7 +127,7 @@ def _check_answered(host: Node, peer: Node, numbers: list[int]) -> None:
 
 def _check_grants(site: Site, source: Host, destination: Host) -> None:
     """Compare a host's filter with the policy, for a peer and for the pool that the peer holds."""
-    has_policy = source.instance in site.policies
+    has_policy = source.tenant in site.policies
     assert destination.agent.access.is_enforced == has_policy, f"{destination} errs about a policy"
     if has_policy:
         _check_prefix(site, ip_network(source.eid), [source], destination)

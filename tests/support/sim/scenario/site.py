@@ -6,7 +6,7 @@ from ipaddress import ip_address, ip_network
 from random import Random
 from typing import NamedTuple
 
-from support.builders.state_machine import set_instance
+from support.builders.state_machine import set_tenant
 from support.sim.agents.device import GATEWAY_EID, POOL, Device
 from support.sim.agents.host import HOSTS_PER_TENANT, OVERLAY, Host
 from support.sim.agents.lab import Lab, Node
@@ -38,7 +38,7 @@ class Site:
         rng: Makes the scenario's choices. The network has its own, for loss and jitter.
         numbers: Unused numbers for keys and addresses.
         devices: All that were ever enrolled. A revoked one goes on as a thief's would.
-        policies: The rules of each instance that has a policy.
+        policies: The rules of each tenant that has a policy.
     """
 
     def __init__(self, seed: int) -> None:
@@ -49,11 +49,11 @@ class Site:
         self.tags: dict[Node, str] = {}
         self.revoked: list[Node] = []
         self.suspended_nodes: list[Node] = []
-        self.suspended_instances: set[int] = set()
+        self.suspended_tenants: set[int] = set()
         self.expired: list[Host] = []
         self.has_quorum = True
         self.lab.add_gateway_group(str(LAN))
-        self.commit(set_instance(TENANT, str(OVERLAY)))
+        self.commit(set_tenant(TENANT, str(OVERLAY)))
         self.members = [self.lab.add_member(number) for number in (1, 2)]
         self.clients = [self._add_host(number, self.rng.choice(NATS)) for number in (3, 4, 5)]
         for number in (3, 4):
@@ -85,8 +85,8 @@ class Site:
         device.up()
         return device
 
-    def _add_host(self, number: int, nat: str, instance: int = 0) -> Host:
-        host = self.lab.add_host(number, nat=nat, instance=instance)
+    def _add_host(self, number: int, nat: str, tenant: int = 0) -> Host:
+        host = self.lab.add_host(number, nat=nat, tenant=tenant)
         self.tag(host)
         return host
 
@@ -101,9 +101,9 @@ class Site:
         self.lab.set_peer(node, tags=(self.tags[node],))
 
     def neighbours(self, host: Host) -> list[Host]:
-        """Return the other hosts of a host's instance."""
+        """Return the other hosts of a host's tenant."""
         hosts = self.lab.hosts
-        return [other for other in hosts if other.instance == host.instance and other is not host]
+        return [other for other in hosts if other.tenant == host.tenant and other is not host]
 
     def device_pairs(self) -> list[tuple[Node, Node]]:
         """Return each client and server of which at least one is a device."""
@@ -118,14 +118,14 @@ class Site:
     def is_served(self, node: Node) -> bool:
         """Return whether a host or device is neither revoked nor suspended."""
         is_barred = node in self.revoked or node in self.suspended_nodes
-        return not is_barred and node.instance not in self.suspended_instances
+        return not is_barred and node.tenant not in self.suspended_tenants
 
     def ports(self, sources: Sequence[Node], destinations: Sequence[Node]) -> set[str]:
         """Return the ports that a policy opens from any of some nodes to any of some others."""
         return {
             rule.port
             for source, destination in itertools.product(sources, destinations)
-            for rule in self.policies[source.instance]
+            for rule in self.policies[source.tenant]
             if (rule.source, rule.destination) == (self.tags[source], self.tags[destination])
         }
 
@@ -134,10 +134,10 @@ class Site:
         return self.enrolled_devices if host in self.members else []
 
     def may_meet(self, first: Host, second: Host) -> bool:
-        """Return whether two hosts of one instance may have a tunnel."""
+        """Return whether two hosts of one tenant may have a tunnel."""
         if not (self.is_served(first) and self.is_served(second)):
             return False
-        if first.instance not in self.policies:
+        if first.tenant not in self.policies:
             return True
         near: list[Node] = [first, *self.pool_of(first)]
         far: list[Node] = [second, *self.pool_of(second)]

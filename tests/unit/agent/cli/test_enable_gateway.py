@@ -64,7 +64,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return made
 
 
-def test_the_resolver_forwards_none_of_the_instances_names(host: Host) -> None:
+def test_the_resolver_forwards_none_of_the_tenants_names(host: Host) -> None:
     gateway.enable(host.path, KEY.encode())
     lines = set(host.path.with_name("dnsmasq.conf").read_text().splitlines())
     assert {"local=/acme.internal/", "rev-server=172.16.0.0/12"} <= lines

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from support.builders.state_machine import set_instance
+from support.builders.state_machine import set_tenant
 from support.lanes import slow
 from support.sim.agents.application import Delivery
 from support.sim.agents.host import Host
@@ -96,7 +96,7 @@ def test_without_early_packets_the_first_packet_waits_for_the_tunnel(
 @each_delay
 def test_a_virtual_network_without_early_packets(delay: float) -> None:
     lab = Lab(delay=delay, servers=1)
-    lab.apply(set_instance(0, early_packets=False))
+    lab.apply(set_tenant(0, early_packets=False))
     lab.start()
     alice, bob = lab.hosts
     sent = lab.network.capture()

@@ -26,7 +26,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import policies
 from wgmap_cluster.admin.http import auth, ui_files
 from wgmap_cluster.admin.http.server import make_app
-from wgmap_cluster.state.commands import DeleteInstance, DeletePeer, Join, Note, Revoke
+from wgmap_cluster.state.commands import DeletePeer, DeleteTenant, Join, Note, Revoke
 from wgmap_cluster.state.rows import Role, Row
 
 ANYBODY = (None, "read", "operate", "admin")  # None: no token
@@ -52,19 +52,19 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("PATCH", "/v1/groups/{name}"): (OPERATORS, 400, 400),
     ("GET", "/v1/history"): (READERS, 200, 403),
     ("POST", "/v1/imports"): (OPERATORS, 400, 400),
-    ("GET", "/v1/instances"): (READERS, 200, 200),
-    ("POST", "/v1/instances"): (ADMINS, 400, 403),
-    ("GET", "/v1/instances/{instance}"): (READERS, 200, 200),
-    ("PATCH", "/v1/instances/{instance}"): (ADMINS, 400, 403),
-    ("DELETE", "/v1/instances/{instance}"): (ADMINS, 409, 403),  # it has a peer
-    ("POST", "/v1/instances/{instance}/resume"): (OPERATORS, 200, 403),
-    ("POST", "/v1/instances/{instance}/suspend"): (OPERATORS, 200, 403),
+    ("GET", "/v1/tenants"): (READERS, 200, 200),
+    ("POST", "/v1/tenants"): (ADMINS, 400, 403),
+    ("GET", "/v1/tenants/{tenant}"): (READERS, 200, 200),
+    ("PATCH", "/v1/tenants/{tenant}"): (ADMINS, 400, 403),
+    ("DELETE", "/v1/tenants/{tenant}"): (ADMINS, 409, 403),  # it has a peer
+    ("POST", "/v1/tenants/{tenant}/resume"): (OPERATORS, 200, 403),
+    ("POST", "/v1/tenants/{tenant}/suspend"): (OPERATORS, 200, 403),
     ("GET", "/v1/invitations"): (READERS, 200, 200),
     ("POST", "/v1/invitations"): (OPERATORS, 400, 400),
     ("DELETE", "/v1/invitations/{invitation}"): (OPERATORS, 404, 404),
     ("POST", "/v1/leader"): (ADMINS, 400, 403),
     ("GET", "/v1/mappings"): (READERS, 200, 200),
-    ("GET", "/v1/mappings/{instance}/{address}/{length}"): (READERS, 404, 404),
+    ("GET", "/v1/mappings/{tenant}/{address}/{length}"): (READERS, 404, 404),
     ("GET", "/v1/openapi.json"): (READERS, 200, 200),
     ("GET", "/v1/peers"): (READERS, 200, 200),
     ("POST", "/v1/peers"): (OPERATORS, 400, 400),
@@ -93,7 +93,7 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("DELETE", "/v1/tokens/{name}"): (ADMINS, 404, 403),
     ("GET", "/v1/whoami"): (READERS, 200, 200),
 }
-OWN = 7  # the instance of a1, and of the tenants' tokens
+OWN = 7  # the tenant of a1, and of the tenants' tokens
 OTHER = 8
 UNKNOWN_PATH = "/v1/unknown"
 # CONNECT names a host instead of a path (RFC 9110, 9.3.6), and has a test of its own.
@@ -101,7 +101,7 @@ METHODS = (*(method.value for method in HTTPMethod if method != "CONNECT"), "PRO
 PARAMETERS = {
     "name": "a1",
     "invitation": "a1",
-    "instance": OWN,
+    "tenant": OWN,
     "address": "10.66.1.1",
     "length": 32,
 }
@@ -114,7 +114,7 @@ async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(policies, "TENANT_RATE", (1.0, 10_000))
     monkeypatch.setattr(auth, "FAILURES", (1.0, 10_000))
     async with opening(tmp_path) as made:
-        await made.cluster.set_instance(OWN, name="own")
+        await made.cluster.set_tenant(OWN, name="own")
         await enrol_a1(made)
         yield made
 
@@ -124,7 +124,7 @@ async def enrol_a1(opened: Opened) -> None:
     cluster = opened.cluster
     if not cluster.machine.state.peer_counts[OWN]:
         key_number = 1000 + cluster.log.index
-        await cluster.apply(state_machine.enrol("a1", key_number, "10.66.1.1/32", instance=OWN))
+        await cluster.apply(state_machine.enrol("a1", key_number, "10.66.1.1/32", tenant=OWN))
 
 
 def routed(opened: Opened) -> set[tuple[str, str]]:
@@ -267,7 +267,7 @@ NEW_GROUP = {
 NEW_DEVICE = {"name": "d1", "key": str(PublicKey(state_machine.key(7)))}
 POLICY = 'rules.all = { from = ["secret"], to = ["*"], ports = ["*"] }'
 ELSEWHERE = ("other", OTHER, "default", 0)
-IN_OTHER = ("", *(f"?instance={instance}" for instance in ELSEWHERE))
+IN_OTHER = ("", *(f"?tenant={tenant}" for tenant in ELSEWHERE))
 SEARCHES = ("secret", "10.66.2.1", "10.66.0.0/16", "192.0.2.11", quote(OTHER_KEY, safe=""))
 FILTERS = (*IN_OTHER, *(f"?search={search}" for search in SEARCHES))
 # For each route of tenants, the targets and bodies that aim at another tenant's things. "~" stands
@@ -279,16 +279,16 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     },
     **{
         ("GET", f"/v1/{name}"): [("~", None)]
-        for name in ("instances", "openapi.json", "revocations", "whoami")
+        for name in ("tenants", "openapi.json", "revocations", "whoami")
     },
     ("GET", "/v1/audit"): [(f"~{query}", None) for query in (*IN_OTHER, "?since_time=0")],
-    ("GET", "/v1/instances/{instance}"): [(f"/v1/instances/{each}", None) for each in ELSEWHERE],
+    ("GET", "/v1/tenants/{tenant}"): [(f"/v1/tenants/{each}", None) for each in ELSEWHERE],
     ("GET", "/v1/mappings"): [(f"~{query}", None) for query in (*FILTERS, "?limit=0")],
-    ("GET", "/v1/mappings/{instance}/{address}/{length}"): [
-        (f"/v1/mappings/{instance}/10.66.2.1/32", None) for instance in (*ELSEWHERE, OWN)
+    ("GET", "/v1/mappings/{tenant}/{address}/{length}"): [
+        (f"/v1/mappings/{tenant}/10.66.2.1/32", None) for tenant in (*ELSEWHERE, OWN)
     ],
     ("GET", "/v1/resolve"): [
-        (f"~?eid=10.66.2.1&instance={instance}", None) for instance in (*ELSEWHERE, OWN)
+        (f"~?eid=10.66.2.1&tenant={tenant}", None) for tenant in (*ELSEWHERE, OWN)
     ],
     ("GET", "/v1/peers"): [
         (f"~{query}", None)
@@ -307,11 +307,11 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ("PATCH", "/v1/groups/{name}"): [
         (f"/v1/groups/gate{query}", {"exit": True}) for query in IN_OTHER
     ],
-    ("POST", "/v1/groups"): [("~", NEW_GROUP | {"instance": each}) for each in ELSEWHERE],
+    ("POST", "/v1/groups"): [("~", NEW_GROUP | {"tenant": each}) for each in ELSEWHERE],
     ("GET", "/v1/devices/{name}"): [(f"/v1/devices/phone{query}", None) for query in IN_OTHER],
     ("POST", "/v1/devices"): [
         ("~", NEW_DEVICE | {"group": "gate"}),
-        *(("~", NEW_DEVICE | {"instance": each}) for each in ELSEWHERE),
+        *(("~", NEW_DEVICE | {"tenant": each}) for each in ELSEWHERE),
     ],
     **{
         (method, f"/v1/peers/{{name}}{action}"): [
@@ -330,8 +330,8 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
         )
     },
     ("GET", "/v1/policy"): [(f"~{query}", None) for query in IN_OTHER],
-    ("PUT", "/v1/policy"): [(f"~?instance={each}", {"text": ""}) for each in ELSEWHERE],
-    ("DELETE", "/v1/policy"): [(f"~?instance={each}", None) for each in ELSEWHERE],
+    ("PUT", "/v1/policy"): [(f"~?tenant={each}", {"text": ""}) for each in ELSEWHERE],
+    ("DELETE", "/v1/policy"): [(f"~?tenant={each}", None) for each in ELSEWHERE],
     ("POST", "/v1/policy/diff"): [(f"~{query}", {"text": POLICY}) for query in IN_OTHER],
     ("GET", "/v1/policy/why"): [
         (f"~?source={source}&destination={destination}{query.replace('?', '&')}", None)
@@ -340,16 +340,16 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ],
     ("POST", "/v1/peers"): [
         ("~", NEW_PEER | {"group": "gate"}),
-        *(("~", NEW_PEER | {"instance": each}) for each in ELSEWHERE),
+        *(("~", NEW_PEER | {"tenant": each}) for each in ELSEWHERE),
     ],
     ("POST", "/v1/imports"): [
-        ("~", {"peers": [NEW_PEER | {"instance": each}]}) for each in ELSEWHERE
+        ("~", {"peers": [NEW_PEER | {"tenant": each}]}) for each in ELSEWHERE
     ],
     ("POST", "/v1/invitations"): [
         ("~", {"name": "secret", "replace": True}),
         ("~", {"group": "gate"}),
-        *(("~", {"instance": each}) for each in ELSEWHERE),
-        *(("~", {"name": "a1", "replace": True, "instance": each}) for each in ELSEWHERE),
+        *(("~", {"tenant": each}) for each in ELSEWHERE),
+        *(("~", {"name": "a1", "replace": True, "tenant": each}) for each in ELSEWHERE),
     ],
     ("DELETE", "/v1/invitations/{invitation}"): [("/v1/invitations/{id}", None)],
 }
@@ -367,19 +367,19 @@ async def populate_other_tenant(opened: Opened) -> str:
     """Give the other tenant one of everything, and return the ID of its invitation."""
     cluster = opened.cluster
     admin = opened.tokens["admin"]
-    await cluster.set_instance(OTHER, name="other")
+    await cluster.set_tenant(OTHER, name="other")
     for name, number in (("secret", 2), ("a1", 3), ("gone", 4)):
         own = f"10.66.{number}.1/32"
-        await cluster.apply(state_machine.enrol(name, number, own, instance=OTHER))
-    await cluster.apply(replace(state_machine.register(2, 1, "10.66.2.1/32"), instance=OTHER))
-    await cluster.apply(groups.add(groups.group("gate", "10.66.8.0/24", instance=OTHER)))
-    phone = {"name": "phone", "key": str(PublicKey(state_machine.key(8))), "instance": OTHER}
+        await cluster.apply(state_machine.enrol(name, number, own, tenant=OTHER))
+    await cluster.apply(replace(state_machine.register(2, 1, "10.66.2.1/32"), tenant=OTHER))
+    await cluster.apply(groups.add(groups.group("gate", "10.66.8.0/24", tenant=OTHER)))
+    phone = {"name": "phone", "key": str(PublicKey(state_machine.key(8))), "tenant": OTHER}
     assert (await opened.ask("POST", "/v1/devices", admin, json=phone))[0] == 201
-    await cluster.apply(Revoke("gone", ORIGIN, instance=OTHER))
+    await cluster.apply(Revoke("gone", ORIGIN, tenant=OTHER))
     await cluster.apply(Note("cloned", "a1", "two hosts have its keys", ORIGIN, OTHER))
     await opened.ask("PATCH", "/v1/peers/secret", admin, json={"tags": ["secret"]})
-    await opened.ask("PUT", f"/v1/policy?instance={OTHER}", admin, json={"text": POLICY})
-    _, invited = await opened.ask("POST", "/v1/invitations", admin, json={"instance": OTHER})
+    await opened.ask("PUT", f"/v1/policy?tenant={OTHER}", admin, json={"text": POLICY})
+    _, invited = await opened.ask("POST", "/v1/invitations", admin, json={"tenant": OTHER})
     await eventually(lambda: "invited" in [each["event"] for each in cluster.api.events.recent])
     assert len(cluster.machine.state.mappings) == len(cluster.machine.state.revocations) == 1
     return str(invited["id"])
@@ -405,18 +405,18 @@ async def test_to_a_tenant_another_is_like_one_that_does_not_exist(opened: Opene
         assert cluster.machine.copies() == before
         for name in ("secret", "a1", "phone", "gate"):
             await cluster.apply(DeletePeer(name, OTHER, ORIGIN))
-        await cluster.apply(DeleteInstance(OTHER, ORIGIN))
-        assert cluster.machine.state.instance(OTHER) is None
+        await cluster.apply(DeleteTenant(OTHER, ORIGIN))
+        assert cluster.machine.state.tenant(OTHER) is None
         for request, earlier in zip(requests, with_other, strict=True):
             assert earlier[0] in (200, 404), request
             assert await answer(session, request) == earlier, request
-            # The audit trail outlives an instance, so equal answers would not show its leak.
+            # The audit trail outlives a tenant, so equal answers would not show its leak.
             assert b"gone" not in earlier[2] or "openapi" in request[1], request
 
 
-def rows_of(opened: Opened, instance: int) -> list[Row]:
+def rows_of(opened: Opened, tenant: int) -> list[Row]:
     rows = (row for table in opened.cluster.machine.copies() for row in table)
-    return [row for row in rows if getattr(row, "instance", None) == instance]
+    return [row for row in rows if getattr(row, "tenant", None) == tenant]
 
 
 async def test_a_tenant_uses_the_names_and_addresses_of_another_and_touches_nothing(
@@ -462,19 +462,19 @@ async def test_a_tenants_stream_has_only_its_own_events(opened: Opened) -> None:
         await opened.cluster.apply(DeletePeer("a1", OWN, ORIGIN))
         line = await anext(line async for line in stream.content if line.strip())
     event = json.loads(line)
-    assert (event["event"], event["instance"], event["index"]) == ("deleted", OWN, 0)
+    assert (event["event"], event["tenant"], event["index"]) == ("deleted", OWN, 0)
 
 
 # Repetitions.
 
 # In order: a route, its parameter, its body, and the status of the request and of its repetition.
 REPEATED: list[tuple[str, str, str, object, int, int]] = [
-    ("POST", "/v1/instances", "", {"name": "acme", "pool": ["10.66.5.0/24"]}, 201, 200),
-    ("PATCH", "/v1/instances/{instance}", "acme", {"max_peers": 5}, 200, 200),
-    ("POST", "/v1/instances/{instance}/suspend", "acme", None, 200, 200),
-    ("POST", "/v1/instances/{instance}/resume", "acme", None, 200, 200),
-    ("POST", "/v1/tokens", "", {"name": "crm", "role": "read", "instance": "acme"}, 200, 409),
-    ("POST", "/v1/peers", "", NEW_PEER | {"instance": "acme"}, 201, 200),
+    ("POST", "/v1/tenants", "", {"name": "acme", "pool": ["10.66.5.0/24"]}, 201, 200),
+    ("PATCH", "/v1/tenants/{tenant}", "acme", {"max_peers": 5}, 200, 200),
+    ("POST", "/v1/tenants/{tenant}/suspend", "acme", None, 200, 200),
+    ("POST", "/v1/tenants/{tenant}/resume", "acme", None, 200, 200),
+    ("POST", "/v1/tokens", "", {"name": "crm", "role": "read", "tenant": "acme"}, 200, 409),
+    ("POST", "/v1/peers", "", NEW_PEER | {"tenant": "acme"}, 201, 200),
     ("PATCH", "/v1/peers/{name}", "b1", {"tags": ["gold"]}, 200, 200),
     ("PATCH", "/v1/peers/{name}", "b1", {"move_to": "own"}, 200, 200),
     ("POST", "/v1/peers/{name}/suspend", "b1", None, 200, 200),
@@ -490,7 +490,7 @@ REPEATED: list[tuple[str, str, str, object, int, int]] = [
     ("DELETE", "/v1/policy", "", None, 200, 200),
     ("DELETE", "/v1/invitations/{invitation}", "ms4", None, 200, 200),
     ("DELETE", "/v1/tokens/{name}", "crm", None, 200, 404),
-    ("DELETE", "/v1/instances/{instance}", "acme", None, 200, 404),
+    ("DELETE", "/v1/tenants/{tenant}", "acme", None, 200, 404),
 ]
 REPEATED_ELSEWHERE = {
     ("POST", "/v1/invitations"),  # below
@@ -510,7 +510,7 @@ async def test_a_repeated_change_changes_nothing(opened: Opened) -> None:
     await opened.cluster.apply(state_machine.invite_server("ms4"))
     async with opened.session(opened.tokens["admin"]) as session:
         for method, path, name, body, first, second in REPEATED:
-            request = method, path.format(name=name, instance=name, invitation=name), body
+            request = method, path.format(name=name, tenant=name, invitation=name), body
             before = machine.copies()
             assert (await answer(session, request))[0] == first, request
             after = machine.copies()

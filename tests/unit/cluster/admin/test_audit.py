@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from support.builders.state_machine import ORIGIN, Driver, enrol, set_instance
+from support.builders.state_machine import ORIGIN, Driver, enrol, set_tenant
 from support.builders.tls_api import issue, opening
 from wgmap_cluster.admin.audit_journal import ENTRIES_PER_TURN, AuditJournal
 from wgmap_cluster.admin.http import auth
@@ -16,8 +16,8 @@ from wgmap_cluster.state.rows import Role
 
 async def test_a_tenant_sees_the_addresses_of_its_own_clients_only(tmp_path: Path) -> None:
     async with opening(tmp_path) as opened:
-        await opened.cluster.apply(set_instance(1))
-        await opened.cluster.apply(enrol("cpe", 77, instance=1))
+        await opened.cluster.apply(set_tenant(1))
+        await opened.cluster.apply(enrol("cpe", 77, tenant=1))
         tenant = await issue(opened.cluster, "acme", Role.OPERATE, 1)
         isp = opened.tokens["operate"]
         await opened.ask("POST", "/v1/peers/cpe/suspend", tenant)
@@ -41,7 +41,7 @@ async def test_each_entry_is_one_line_of_the_journal_across_restarts(
     numbers = [f"number={number}" for number in driver.machine.state.audit]
     assert [line.split()[1] for line in lines] == numbers
     assert lines[-1].endswith(
-        r'client=192.0.2.7 instance=0 action=note subject="a b=c" detail="\"\n<3>forged"'
+        r'client=192.0.2.7 tenant=0 action=note subject="a b=c" detail="\"\n<3>forged"'
     )
 
 

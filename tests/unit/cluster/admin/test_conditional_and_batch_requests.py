@@ -53,7 +53,7 @@ async def test_etag_and_if_match(http: Http) -> None:
 
 @pytest.mark.parametrize(
     ("kind", "settings"),
-    [("peers", {"prefixes": ["10.66.2.1/32"], "control_address": "127.0.0.2"}), ("instances", {})],
+    [("peers", {"prefixes": ["10.66.2.1/32"], "control_address": "127.0.0.2"}), ("tenants", {})],
 )
 async def test_an_etag_does_not_fit_the_next_owner_of_the_name(
     http: Http, kind: str, settings: dict[str, object]
@@ -118,11 +118,11 @@ async def test_a_peer_that_took_over_the_name_keeps_its_own_key_and_prefixes(
     assert cluster.machine.state.peers[1].spec.limit == 0
 
 
-async def test_an_instance_is_changed_where_its_values_are_those_that_were_seen(
+async def test_a_tenant_is_changed_where_its_values_are_those_that_were_seen(
     cluster: Cluster, http: Http
 ) -> None:
-    await cluster.set_instance(7)
-    path = "/v1/instances/7"
+    await cluster.set_tenant(7)
+    path = "/v1/tenants/7"
     async with http.get(path) as response:
         first = response.headers["ETag"]
         view = await response.json()
@@ -132,8 +132,8 @@ async def test_an_instance_is_changed_where_its_values_are_those_that_were_seen(
             path, json={"max_mappings": status}, headers={"If-Match": first}
         ) as response:
             assert response.status == status
-    async with http.get("/v1/instances") as response:
-        (seven,) = [entry for entry in await response.json() if entry["instance"] == 7]
+    async with http.get("/v1/tenants") as response:
+        (seven,) = [entry for entry in await response.json() if entry["tenant"] == 7]
     assert seven["max_mappings"] == 200
     assert f'"{seven["etag"]}"' != first
     async with http.patch(path, json={"max_mappings": 0}, headers={"If-Match": "*"}) as response:
@@ -163,10 +163,10 @@ BAD: dict[str, tuple[str, str, object, int]] = {
     "true limit": ("PATCH", "/v1/peers/a1", {"limit": True}, 400),
     "no batch": ("POST", "/v1/imports", {"peers": []}, 400),
     "501 peers": ("POST", "/v1/imports", {"peers": [{}] * 501}, 400),
-    "instance": ("PATCH", "/v1/instances/X", {}, 400),
-    "no instance": ("PATCH", "/v1/instances/x", {}, 404),
-    "big instance": ("PATCH", "/v1/instances/4294967296", {}, 400),
-    "overlay": ("PATCH", "/v1/instances/1", {"overlay": ["ff00::/8"]}, 400),
+    "tenant": ("PATCH", "/v1/tenants/X", {}, 400),
+    "no tenant": ("PATCH", "/v1/tenants/x", {}, 404),
+    "big tenant": ("PATCH", "/v1/tenants/4294967296", {}, 400),
+    "overlay": ("PATCH", "/v1/tenants/1", {"overlay": ["ff00::/8"]}, 400),
     "since": ("GET", "/v1/audit?since=-1", None, 400),
     "limit": ("GET", "/v1/audit?limit=10001", None, 400),
     "word": ("GET", "/v1/audit?after=1", None, 400),
@@ -242,7 +242,7 @@ async def test_what_was_revoked_since(cluster: Cluster, http: Http) -> None:
     assert shown == {
         "number": 1,
         "peer": "a1",
-        "instance": 0,
+        "tenant": 0,
         "cause": "revoked",
         "prefixes": ["10.66.1.0/24"],
         "key": str(PublicKey(state_machine.key(42))),

@@ -66,7 +66,7 @@ async def test_operator_and_server_are_audited(cluster: Cluster) -> None:
         ({"name": "a2"}, ConflictError),  # the key is a1's
         ({"limit": 7}, ConflictError),  # the name is taken by other values
         ({"name": "A1", "control_key": PublicKey(state_machine.key(2))}, ConflictError),
-        ({"instance": 7}, NotFoundError),
+        ({"tenant": 7}, NotFoundError),
         (
             {"name": "a2", "control_key": PublicKey(state_machine.key(2))},
             ConflictError,
@@ -79,7 +79,7 @@ async def test_operator_and_server_are_audited(cluster: Cluster) -> None:
         "key",
         "other values",
         "case",
-        "instance",
+        "tenant",
         "prefix",
         "long name",
         "bad name",
@@ -124,12 +124,12 @@ async def test_more_specific_prefix_inside_another_peers_is_allowed(cluster: Clu
     )
 
 
-async def test_same_prefix_in_another_instance_is_allowed(cluster: Cluster) -> None:
+async def test_same_prefix_in_another_tenant_is_allowed(cluster: Cluster) -> None:
     await add(cluster)
-    await cluster.set_instance(2)
+    await cluster.set_tenant(2)
 
     assert await add(
-        cluster, like_a1(name="a2", control_key=PublicKey(state_machine.key(2)), instance=2)
+        cluster, like_a1(name="a2", control_key=PublicKey(state_machine.key(2)), tenant=2)
     )
 
 
@@ -318,10 +318,10 @@ async def test_enrolment_before_the_bootstrap(tmp_path: Path) -> None:
         await api.peers.add_peer(A1, ORIGIN)
 
 
-async def test_longest_prefix_of_the_instance_is_found(cluster: Cluster) -> None:
+async def test_longest_prefix_of_the_tenant_is_found(cluster: Cluster) -> None:
     await add(cluster, like_a1(prefixes=(ipaddress.ip_network("10.66.0.0/16"),)))
     await cluster.apply(state_machine.register(1, 1, "10.66.0.0/16", "10.66.5.0/24"))
-    await cluster.set_instance(1)
+    await cluster.set_tenant(1)
     resolve = cluster.api.mappings.resolve
 
     inner = await resolve(ipaddress.ip_network("10.66.5.9"))
@@ -329,8 +329,8 @@ async def test_longest_prefix_of_the_instance_is_found(cluster: Cluster) -> None
     assert (await resolve(ipaddress.ip_network("10.66.6.9")))["prefix"] == "10.66.0.0/16"
     assert (await resolve(ipaddress.ip_network("10.66.5.0/24")))["prefix"] == "10.66.5.0/24"
     assert (await resolve(ipaddress.ip_network("10.66.4.0/23")))["prefix"] == "10.66.0.0/16"
-    for instance, eid in ((1, "10.66.5.9"), (0, "10.67.0.1"), (0, "fd66::1")):
-        missing = await resolve(ipaddress.ip_network(eid), instance)
+    for tenant, eid in ((1, "10.66.5.9"), (0, "10.67.0.1"), (0, "fd66::1")):
+        missing = await resolve(ipaddress.ip_network(eid), tenant)
         assert (missing["found"], missing["key"], missing["endpoints"]) == (False, None, [])
 
 

@@ -19,7 +19,7 @@ from wgmap_cluster.admin import recent
 from wgmap_cluster.admin.api.events import MAX_PER_CALLER, MAX_RECENT
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.api.route import Pieces
-from wgmap_cluster.state.commands import DeleteInstance, Expire, Origin, Renew
+from wgmap_cluster.state.commands import DeleteTenant, Expire, Origin, Renew
 from wgmap_cluster.state.machine import Machine
 
 READER = Origin("ms1", "token grafana", "")
@@ -100,13 +100,13 @@ async def test_streams_are_limited_for_each_caller_and_no_limit_is_shared(cluste
     assert hub.followers.total() == 0
 
 
-async def subjects(api: AdminApi, instance: int) -> list[str]:
-    [lines] = [piece async for piece in api.events.stream_events(READER, instance=instance)]
+async def subjects(api: AdminApi, tenant: int) -> list[str]:
+    [lines] = [piece async for piece in api.events.stream_events(READER, tenant=tenant)]
     return [json.loads(line)["subject"] for line in lines.splitlines()]
 
 
 async def test_a_busy_tenant_displaces_no_events_of_another(cluster: Cluster) -> None:
-    await cluster.set_instance(7)
+    await cluster.set_tenant(7)
     for nonce in range(1, MAX_RECENT + 10):
         await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
     await eventually(lambda: len(cluster.api.events.recent) == MAX_RECENT)
@@ -117,13 +117,13 @@ async def test_events_and_charts_survive_a_restart_but_not_their_tenant(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     for number, name in ((7, "kept"), (8, "gone")):
-        await cluster.set_instance(number, name=name)
+        await cluster.set_tenant(number, name=name)
     await eventually(lambda: "gone" in [subject for _, subject, _ in events_of(cluster)])
     cluster.api.history.take_sample()
     recent.save(cluster.api, tmp_path)
     before = list(cluster.api.events.recent)
-    await cluster.apply(DeleteInstance(8, state_machine.ORIGIN))
-    await cluster.set_instance(8, name="successor")
+    await cluster.apply(DeleteTenant(8, state_machine.ORIGIN))
+    await cluster.set_tenant(8, name="successor")
 
     copy = Machine()  # A new admin process gets the whole state, and none of the earlier changes.
     load_snapshot(copy, cluster.machine.snapshot())

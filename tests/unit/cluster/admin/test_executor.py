@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.groups import add, device, group
-from support.builders.state_machine import ORIGIN, enrol, key, set_instance
+from support.builders.state_machine import ORIGIN, enrol, key, set_tenant
 from support.builders.tls_api import Opened, issue, opening
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.executor import Executor
@@ -35,7 +35,7 @@ TENANT = 1
 @pytest.fixture
 async def opened(tmp_path: Path) -> AsyncIterator[Opened]:
     async with opening(tmp_path) as made:
-        await made.cluster.apply(set_instance(TENANT))
+        await made.cluster.apply(set_tenant(TENANT))
         made.tokens["tenant"] = await issue(made.cluster, "tenant", Role.OPERATE, TENANT)
         yield made
 
@@ -52,7 +52,7 @@ def commit_elsewhere(opened: Opened, command: Command) -> Done | Refused:
 
 
 async def test_a_refused_request_does_not_enter_the_log(opened: Opened) -> None:
-    await opened.cluster.apply(add(group("gw", "10.66.0.0/30", instance=TENANT)))
+    await opened.cluster.apply(add(group("gw", "10.66.0.0/30", tenant=TENANT)))
     assert (await post(opened, "/v1/devices", name="a", key=format_key(key(1))))[0] == 201
     before = opened.cluster.log.index
     _, problem = await post(opened, "/v1/devices", name="b", key=format_key(key(2)))

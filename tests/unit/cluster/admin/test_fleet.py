@@ -39,16 +39,16 @@ from wgmap_cluster.state.commands import (
     Expire,
     NewPeer,
     Revoke,
-    SetInstance,
     SetPeer,
     SetSuspended,
+    SetTenant,
 )
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer, Role
 from wgmap_cluster.stream.messages import NO_PRESENCE, Presence
 
 NAMES = ("cpe", "cpe-1", "CPE-2", "cpe-7", "cpe-007", "cpe-10", "cpe-10a", "cpe1", "web")  # sorted
-INSTANCES = (0, 2, 10)
+TENANTS = (0, 2, 10)
 POOLS = ("10.66.0.0/28", "10.66.0.16/28")
 ACTIONS = (
     *("enrol", "enrol", "enrol", "change", "register", "hear", "wait", "suspend", "resume"),
@@ -59,13 +59,13 @@ STEPS = st.tuples(
     st.sampled_from(ACTIONS),
     st.integers(0, 50),  # chooses the peer, the time or the pool
     st.sampled_from(NAMES),
-    st.sampled_from(INSTANCES),
+    st.sampled_from(TENANTS),
     st.sampled_from([(), ("gold",), ("site=1",), ("gold", "site=2")]),
 )
 QUERIES = st.fixed_dictionaries(
     {},
     optional={
-        "instance": st.sampled_from(INSTANCES),
+        "tenant": st.sampled_from(TENANTS),
         "state": st.sampled_from(["registered", "enrolled", "suspended", "revoked"]),
         "online": st.booleans(),
         "tag": st.sampled_from([("gold",), ("site",), ("gold", "site=2")]),
@@ -83,8 +83,8 @@ class World:
         self.heard_at: dict[int, float] = {}
         self.presence = NO_PRESENCE
         self.machine = self.driver.machine
-        for instance in INSTANCES:
-            self.driver.done(SetInstance(instance, ORIGIN, pool=(prefix(POOLS[0]),)))
+        for tenant in TENANTS:
+            self.driver.done(SetTenant(tenant, ORIGIN, pool=(prefix(POOLS[0]),)))
 
     def start(self) -> None:
         self.fleet = Fleet(self.machine, lambda: self.presence)
@@ -94,18 +94,18 @@ class World:
         )
 
     def take(self, step: Step) -> None:
-        action, choice, name, instance, tags = step
+        action, choice, name, tenant, tags = step
         state = self.machine.state
         if action == "enrol":
             number = state.cluster.last_peer + 1  # It is also that of its key and its address.
             spec = PeerSpec((prefix(f"10.66.0.{number}/32"),), tags=tags)
-            self.driver.apply(Enrol((NewPeer(name, instance, spec, key(number)),), ORIGIN))
+            self.driver.apply(Enrol((NewPeer(name, tenant, spec, key(number)),), ORIGIN))
         elif action == "wait":
             self.time += 4 * choice
             self.driver.done(Expire(self.time, tuple(state.peers)))
             self.fleet.step()  # The index notes when the replicated clock moves.
         elif action == "pool":
-            self.driver.done(SetInstance(instance, ORIGIN, pool=(prefix(POOLS[choice % 2]),)))
+            self.driver.done(SetTenant(tenant, ORIGIN, pool=(prefix(POOLS[choice % 2]),)))
         elif action == "snapshot":
             load_snapshot(self.machine, self.machine.snapshot())
         elif action == "step":
@@ -114,16 +114,16 @@ class World:
             self.change(list(state.peers.values())[choice % len(state.peers)], step)
 
     def change(self, peer: Peer, step: Step) -> None:
-        action, _, name, instance, tags = step
+        action, _, name, tenant, tags = step
         spec = replace(peer.spec, tags=tags)
         registration = register(peer.number, 1, f"10.66.0.{peer.number}/32", ttl=1)
         commands: dict[str, Command] = {
-            "change": SetPeer(peer.number, name, peer.control_key, spec, ORIGIN, move_to=instance),
-            "register": replace(registration, instance=peer.instance),
-            "suspend": SetSuspended(peer.name, peer.instance, True, ORIGIN),
-            "resume": SetSuspended(peer.name, peer.instance, False, ORIGIN),
-            "revoke": Revoke(peer.name, ORIGIN, instance=peer.instance),
-            "delete": DeletePeer(peer.name, peer.instance, ORIGIN),
+            "change": SetPeer(peer.number, name, peer.control_key, spec, ORIGIN, move_to=tenant),
+            "register": replace(registration, tenant=peer.tenant),
+            "suspend": SetSuspended(peer.name, peer.tenant, True, ORIGIN),
+            "resume": SetSuspended(peer.name, peer.tenant, False, ORIGIN),
+            "revoke": Revoke(peer.name, ORIGIN, tenant=peer.tenant),
+            "delete": DeletePeer(peer.name, peer.tenant, ORIGIN),
         }
         if action in commands:
             self.driver.apply(commands[action])
@@ -148,7 +148,7 @@ class World:
         keys = [tag.partition("=")[0] for tag in peer.spec.tags]
         return (
             is_found
-            and query.get("instance") in (None, peer.instance)
+            and query.get("tenant") in (None, peer.tenant)
             and query.get("state") in (None, state)
             and query.get("online") in (None, None if peer.revoked else self.is_online(peer))
             and set(query.get("tag", ())) <= {*peer.spec.tags, *keys}
@@ -157,10 +157,10 @@ class World:
     async def check(self, queries: Sequence[dict[str, Any]]) -> None:
         await self.fleet.sweep()
         state = self.machine.state
-        peers = sorted(state.peers.values(), key=lambda row: (NAMES.index(row.name), row.instance))
+        peers = sorted(state.peers.values(), key=lambda row: (NAMES.index(row.name), row.tenant))
         for query in ({}, {"online": True}, *queries):
             expected = [
-                (peer.name, peer.instance, not peer.revoked and self.is_online(peer))
+                (peer.name, peer.tenant, not peer.revoked and self.is_online(peer))
                 for peer in peers
                 if self.matches(peer, query)
             ]
@@ -170,14 +170,14 @@ class World:
                 page = await self.peers.list_peers(**query, after=after, limit=2)
                 assert isinstance(page, Page)
                 assert page.total == len(expected), query
-                listed += [(row["name"], row["instance"], row["online"]) for row in page.rows]
+                listed += [(row["name"], row["tenant"], row["online"]) for row in page.rows]
                 after = page.after
             assert listed == expected, query
-        for instance in INSTANCES:
-            pool = prefix_from_bytes(state.instances[instance].pool[0])
-            own = (peer for peer in peers if peer.instance == instance and not peer.revoked)
+        for tenant in TENANTS:
+            pool = prefix_from_bytes(state.tenants[tenant].pool[0])
+            own = (peer for peer in peers if peer.tenant == tenant and not peer.revoked)
             used = sum(pool.overlaps(prefix_from_bytes(peer.spec.prefixes[0])) for peer in own)
-            assert self.fleet.pool_usage(instance) == (instance, 14, max(0, 14 - used))
+            assert self.fleet.pool_usage(tenant) == (tenant, 14, max(0, 14 - used))
 
 
 @settings(max_examples=40)
@@ -228,10 +228,10 @@ async def test_a_peer_that_moves_away_during_a_search_is_not_shown(
 
 async def test_a_pool_is_reported_before_it_is_empty(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "unused.sock")
-    await cluster.apply(SetInstance(7, ORIGIN, pool=(prefix("10.66.0.0/29"),), name="acme"))
+    await cluster.apply(SetTenant(7, ORIGIN, pool=(prefix("10.66.0.0/29"),), name="acme"))
     seen = []
     for number in range(1, 7):
-        await cluster.apply(enrol(f"a{number}", number, f"10.66.0.{number}/32", instance=7))
+        await cluster.apply(enrol(f"a{number}", number, f"10.66.0.{number}/32", tenant=7))
         status = cluster.api.status.show_status()
         *_, low_pools = metrics._fleet_families(cluster.api.fleet)
         seen += [
@@ -240,6 +240,6 @@ async def test_a_pool_is_reported_before_it_is_empty(tmp_path: Path) -> None:
         ]
         assert status["health"]["state"] == "healthy"
     assert seen == [
-        (5, "the pool of instance acme has 1 of 6 addresses left", 1),
-        (6, "the pool of instance acme is empty", 0),
+        (5, "the pool of tenant acme has 1 of 6 addresses left", 1),
+        (6, "the pool of tenant acme is empty", 0),
     ]

@@ -27,7 +27,7 @@ BODIES = {
     "too much": b" " * (1 << 17),
 }
 # Input that no route accepts; in a path, only the name is unknown.
-WRONG_VALUES = ("x=1", "instance=X", "limit=-1", "since=1e3", "follow=2", "encrypt_to=x")
+WRONG_VALUES = ("x=1", "tenant=X", "limit=-1", "since=1e3", "follow=2", "encrypt_to=x")
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ async def http(cluster: Cluster) -> AsyncIterator[aiohttp.ClientSession]:
 
 
 def path(route: Route) -> str:
-    return re.sub(r"\{(\w+)\}", lambda at: "1" if at[1] == "instance" else "a1", route.path)
+    return re.sub(r"\{(\w+)\}", lambda at: "1" if at[1] == "tenant" else "a1", route.path)
 
 
 async def refused(

@@ -31,7 +31,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         await cluster.apply(state_machine.register(2, 1, "10.66.2.0/24", "fd66::2/128"))
         await cluster.apply(state_machine.register(3, 1, "10.66.3.0/24"))
         await cluster.apply(Revoke("cpe-7", state_machine.ORIGIN))
-        await cluster.set_instance(1)
+        await cluster.set_tenant(1)
         yield cluster
 
 
@@ -81,12 +81,12 @@ async def test_pages_together_are_the_whole(
         ("search=nobody", ""),
         ("search=10.66.7.1&state=revoked", "7"),
         ("search=10.66.5.9&state=registered", ""),
-        ("search=10.66.5.9&instance=1", ""),
+        ("search=10.66.5.9&tenant=1", ""),
         ("state=revoked", "7"),
         ("state=registered", "23"),
         ("state=enrolled&limit=2", "14"),
-        ("instance=1", ""),
-        ("instance=0&search=cpe&after=cpe-5", "67"),
+        ("tenant=1", ""),
+        ("tenant=0&search=cpe&after=cpe-5", "67"),
     ],
 )
 async def test_search(cluster: Cluster, query: str, found: str) -> None:
@@ -173,7 +173,7 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
 
 async def test_long_lists_are_made_while_they_are_sent(cluster: Cluster) -> None:
     """Other tasks must run meanwhile, because each customer may have its own virtual network."""
-    assert next(await cluster.api.instances.list_instances())["instance"] == 0
+    assert next(await cluster.api.tenants.list_tenants())["tenant"] == 0
     mappings = await cluster.api.mappings.list_mappings(limit=0)
     assert isinstance(mappings, Iterator)
     assert [mapping["peer"] for mapping in mappings] == ["cpe-2", "cpe-3", "cpe-2"]

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from support.builders.state_machine import enrol, set_instance
+from support.builders.state_machine import enrol, set_tenant
 from support.builders.tls_api import issue, opening
 from wgmap.errors import ConfigError
 from wgmap_cluster.admin import policy_child, policy_jobs
@@ -88,9 +88,9 @@ async def test_a_tenant_pays_for_the_children_of_each_route(
     monkeypatch.setattr(Losses, "_pairs", one_pair)
     policy = {"text": ""}
     async with opening(tmp_path) as opened:
-        await opened.cluster.apply(set_instance(7))
-        await opened.cluster.apply(enrol("a1", 1, "10.66.0.1/32", instance=7))
-        await opened.cluster.apply(enrol("a2", 2, "10.66.0.2/32", instance=7))
+        await opened.cluster.apply(set_tenant(7))
+        await opened.cluster.apply(enrol("a1", 1, "10.66.0.1/32", tenant=7))
+        await opened.cluster.apply(enrol("a2", 2, "10.66.0.2/32", tenant=7))
         token = await issue(opened.cluster, "hostile", Role.OPERATE, 7)
         await opened.ask("PUT", "/v1/policy", token, json=policy)
         charge = Mock()

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import aiohttp
 import pytest
 
-from support.builders.state_machine import Driver, enrol, set_instance
+from support.builders.state_machine import Driver, enrol, set_tenant
 from support.builders.tls_api import Opened, issue, opening
 from wgmap import token_bucket
 from wgmap_cluster import rate_limit
@@ -39,9 +39,9 @@ def stopped_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
 async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Opened]:
     monkeypatch.setattr(auth, "TENANT_REQUESTS", (1.0, REQUESTS))
     async with opening(tmp_path) as made:
-        for name, instance in (("first", HOSTILE), ("second", HOSTILE), ("victim", VICTIM)):
-            await made.cluster.apply(set_instance(instance))
-            made.tokens[name] = await issue(made.cluster, name, Role.OPERATE, instance)
+        for name, tenant in (("first", HOSTILE), ("second", HOSTILE), ("victim", VICTIM)):
+            await made.cluster.apply(set_tenant(tenant))
+            made.tokens[name] = await issue(made.cluster, name, Role.OPERATE, tenant)
         yield made
 
 
@@ -146,9 +146,9 @@ async def test_each_tenant_pays_for_the_index_of_its_own_peers() -> None:
     measure = Mock(return_value=nullcontext())
     index = Fleet(driver.machine, lambda: NO_PRESENCE, measure)
     await index.settle()
-    for instance in (HOSTILE, VICTIM):
-        driver.done(set_instance(instance))
-        driver.done(enrol("a1", instance, instance=instance))
+    for tenant in (HOSTILE, VICTIM):
+        driver.done(set_tenant(tenant))
+        driver.done(enrol("a1", tenant, tenant=tenant))
     await FleetSummary(driver.machine, index).show_fleet(caller=Caller(Role.READ, VICTIM))
     assert (index.count(ALL, HOSTILE), index.count(ALL, VICTIM)) == (0, 1)
     await index.sweep()

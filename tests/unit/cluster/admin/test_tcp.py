@@ -85,11 +85,11 @@ async def test_the_audit_names_the_token(opened: Opened) -> None:
 
 async def test_a_token_from_its_creation_to_its_revocation(opened: Opened) -> None:
     admin = opened.tokens["admin"]
-    body = {"name": "crm", "role": "operate", "instance": 0}
+    body = {"name": "crm", "role": "operate", "tenant": 0}
     _, created = await opened.ask("POST", "/v1/tokens", admin, json=body)
     token = created["token"]
     assert token.partition(".")[2].encode() not in b"".join(opened.cluster.log.commands)
-    rights = {"name": "token crm", "role": "operate", "instance": 0, "instance_name": "default"}
+    rights = {"name": "token crm", "role": "operate", "tenant": 0, "tenant_name": "default"}
     assert await opened.ask("GET", "/v1/whoami", token) == (200, rights)
     await opened.ask("POST", "/v1/invitations", token, json={})
     _, revoked = await opened.ask("DELETE", "/v1/tokens/crm", admin)
@@ -153,7 +153,7 @@ async def test_without_a_quorum_a_token_gets_only_diagnoses(opened: Opened) -> N
         opened.cluster.log.quorum = False
         served = set()
         for route in opened.cluster.api.routes():
-            path = route.path.format(name="a", invitation="a", instance=0, address="::", length=0)
+            path = route.path.format(name="a", invitation="a", tenant=0, address="::", length=0)
             async with session.request(route.method, path) as response:
                 assert response.status in (200, 400, 503), path  # 400: a parameter is missing.
                 if response.status == 200:

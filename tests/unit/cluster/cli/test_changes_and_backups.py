@@ -1,4 +1,4 @@
-"""The commands `peer set`, `peer import`, `audit`, `instance`, `events`, `backup`, `restore`."""
+"""The commands `peer set`, `peer import`, `audit`, `tenant`, `events`, `backup`, `restore`."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from support.waiting import TIMEOUT_S
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import backup
-from wgmap_cluster.admin.api.instances import InstanceChange
+from wgmap_cluster.admin.api.tenants import TenantChange
 from wgmap_cluster.cli import backup_file
 from wgmap_cluster.state.commands import Note, Origin
 
@@ -100,9 +100,9 @@ async def test_a_bad_change(
 
 
 @pytest.fixture
-async def tenant(cluster: Cluster) -> None:
-    """Make the instance of ``lines``."""
-    await cluster.set_instance(5, "10.0.0.0/8", "2001:db8::/32")
+async def tenant_of_lines(cluster: Cluster) -> None:
+    """Make the tenant of ``lines``."""
+    await cluster.set_tenant(5, "10.0.0.0/8", "2001:db8::/32")
 
 
 def lines(count: int, first: int = 0) -> list[dict[str, object]]:
@@ -111,7 +111,7 @@ def lines(count: int, first: int = 0) -> list[dict[str, object]]:
             "name": f"p{number:05}",
             "control_key": str(PublicKey(number.to_bytes(4) + 28 * b"k")),
             "prefixes": [f"10.{64 + (number >> 16)}.{number >> 8 & 255}.{number & 255}/32"],
-            "instance": 5,
+            "tenant": 5,
         }
         for number in range(first, first + count)
     ]
@@ -122,10 +122,10 @@ def write(path: Path, peers: list[dict[str, object]]) -> str:
     return str(path)
 
 
-@pytest.mark.usefixtures("tenant")
+@pytest.mark.usefixtures("tenant_of_lines")
 async def test_ten_thousand_peers_in_one_run_and_again(cluster: Cluster, tmp_path: Path) -> None:
     file = write(tmp_path / "peers.jsonl", lines(10_000))
-    await good(cluster, "instance", "set", "5", "--max-peers", "10000")
+    await good(cluster, "tenant", "set", "5", "--max-peers", "10000")
     before = cluster.log.index
     assert await good(cluster, "peer", "import", file) == {"enrolled": 10_000, "unchanged": 0}
     assert cluster.log.index - before == 50, "commands"
@@ -144,7 +144,7 @@ BAD_LINES: dict[str, tuple[object, int, str]] = {
 
 
 @pytest.mark.parametrize(("bad", "code", "text"), BAD_LINES.values(), ids=BAD_LINES)
-@pytest.mark.usefixtures("tenant")
+@pytest.mark.usefixtures("tenant_of_lines")
 async def test_a_bad_line_is_named_and_its_batch_stays_out(
     cluster: Cluster, tmp_path: Path, bad: object, code: int, text: str
 ) -> None:
@@ -157,7 +157,7 @@ async def test_a_bad_line_is_named_and_its_batch_stays_out(
     assert len(cluster.machine.state.peers) == 1
 
 
-@pytest.mark.usefixtures("tenant")
+@pytest.mark.usefixtures("tenant_of_lines")
 async def test_batches_before_the_bad_one_are_in(cluster: Cluster, tmp_path: Path) -> None:
     peers = lines(450)
     peers[420]["prefixes"] = peers[0]["prefixes"]
@@ -168,7 +168,7 @@ async def test_batches_before_the_bad_one_are_in(cluster: Cluster, tmp_path: Pat
     assert len(cluster.machine.state.peers) == 401
 
 
-@pytest.mark.usefixtures("tenant")
+@pytest.mark.usefixtures("tenant_of_lines")
 async def test_the_largest_peers_fit_their_batches(cluster: Cluster, tmp_path: Path) -> None:
     peers: list[dict[str, object]] = []
     for peer in lines(60):
@@ -180,7 +180,7 @@ async def test_the_largest_peers_fit_their_batches(cluster: Cluster, tmp_path: P
     assert (await good(cluster, "peer", "import", file))["enrolled"] == 60
 
 
-@pytest.mark.usefixtures("tenant")
+@pytest.mark.usefixtures("tenant_of_lines")
 async def test_lines_without_a_space_fit_their_batches(cluster: Cluster, tmp_path: Path) -> None:
     """The client must not re-encode the lines, because batches are sized by line length."""
     file = tmp_path / "peers.jsonl"
@@ -195,7 +195,7 @@ async def test_a_file_that_is_not_there(cluster: Cluster, tmp_path: Path) -> Non
     check_refused(ended, 2, "none: No such file")
 
 
-# ------------------------------------------------------------------------ audit and instances
+# ------------------------------------------------------------------------ audit and tenants
 
 
 async def test_audit_shows_the_last_and_what_came_since(cluster: Cluster) -> None:
@@ -217,20 +217,20 @@ async def test_audit_shows_the_last_and_what_came_since(cluster: Cluster) -> Non
     assert "limit 5" in (await wgmap(cluster, "audit")).out
 
 
-async def test_audit_since_a_time_and_of_one_instance(cluster: Cluster) -> None:
+async def test_audit_since_a_time_and_of_one_tenant(cluster: Cluster) -> None:
     now = datetime.now(UTC)
-    await cluster.set_instance(7)
+    await cluster.set_tenant(7)
     for row in list(cluster.machine.state.audit.values()):  # Their fixed date may be recent.
         cluster.machine.state.put(replace(row, wall="2000-01-01T00:00:00+00:00"))
-    for hours, instance in ((100, None), (13, 7), (0, None)):
+    for hours, tenant in ((100, None), (13, 7), (0, None)):
         wall = (now - timedelta(hours=hours)).isoformat(timespec="seconds")
-        await cluster.apply(Note("note", f"{hours} h", "", Origin("ms1", "root", wall), instance))
+        await cluster.apply(Note("note", f"{hours} h", "", Origin("ms1", "root", wall), tenant))
     for options, subjects in (
         (("--since", "12h"), ["0 h"]),
         (("--since", "2d"), ["13 h", "0 h"]),
         (("--since", "yesterday"), ["13 h", "0 h"]),
         (("--since", (now - timedelta(days=3)).date().isoformat()), ["13 h", "0 h"]),
-        (("--since", "2d", "--instance", "7"), ["13 h"]),
+        (("--since", "2d", "--tenant", "7"), ["13 h"]),
     ):
         assert [row["subject"] for row in await good(cluster, "audit", *options)] == subjects
     cut_short = await wgmap(cluster, "audit", "--since", "2d", "--limit", "1")
@@ -254,13 +254,13 @@ async def test_status_and_list_show_what_is_revoked(cluster: Cluster) -> None:
     assert "revoked" in (await wgmap(cluster, "peer", "list")).out
 
 
-async def test_instances_with_overlays_of_their_own(cluster: Cluster) -> None:
+async def test_tenants_with_overlays_of_their_own(cluster: Cluster) -> None:
     overlays = ("--overlay", "172.16.0.0/12", "--overlay", "fd07::/16")
-    view = await good(cluster, "instance", "set", "7", *overlays)
+    view = await good(cluster, "tenant", "set", "7", *overlays)
     assert (view["overlay"], view["own_overlay"]) == (["172.16.0.0/12", "fd07::/16"], True)
-    await good(cluster, "instance", "set", "0", "--max-mappings", "9")
-    listed = await good(cluster, "instance", "list")
-    assert [(each["instance"], each["mappings"], each["max_mappings"]) for each in listed] == [
+    await good(cluster, "tenant", "set", "0", "--max-mappings", "9")
+    listed = await good(cluster, "tenant", "list")
+    assert [(each["tenant"], each["mappings"], each["max_mappings"]) for each in listed] == [
         (0, 2, 9),
         (7, 0, 1_000_000),
     ]
@@ -272,25 +272,25 @@ async def test_instances_with_overlays_of_their_own(cluster: Cluster) -> None:
         "b1",
         "--prefix",
         "172.16.1.1/32",
-        "--instance",
+        "--tenant",
         "7",
         "--control-key",
         key,
     )
     assert tomllib.loads(added.out)["agent"]["overlay"] == ["172.16.0.0/12", "fd07::/16"]
-    check_refused(await wgmap(cluster, "instance", "set", "7", "--no-overlay"), 1, "of peer b1")
+    check_refused(await wgmap(cluster, "tenant", "set", "7", "--no-overlay"), 1, "of peer b1")
     await good(cluster, "peer", "delete", "b1")
-    old = await wgmap(cluster, "instance", "set", "7", "--no-overlay", "--if-match", "1")
-    check_refused(old, 1, "instance 7 is at tag")
-    tag = str((await good(cluster, "instance", "list"))[1]["etag"])
-    await good(cluster, "instance", "set", "7", "--no-overlay", "--if-match", tag)
-    assert (await good(cluster, "instance", "list"))[1]["overlay"] == ["10.66.0.0/16", "fd66::/64"]
-    assert (await good(cluster, "instance", "list"))[0]["early_packets"]
-    off = await good(cluster, "instance", "set", "0", "--early-packets", "off")
+    old = await wgmap(cluster, "tenant", "set", "7", "--no-overlay", "--if-match", "1")
+    check_refused(old, 1, "tenant 7 is at tag")
+    tag = str((await good(cluster, "tenant", "list"))[1]["etag"])
+    await good(cluster, "tenant", "set", "7", "--no-overlay", "--if-match", tag)
+    assert (await good(cluster, "tenant", "list"))[1]["overlay"] == ["10.66.0.0/16", "fd66::/64"]
+    assert (await good(cluster, "tenant", "list"))[0]["early_packets"]
+    off = await good(cluster, "tenant", "set", "0", "--early-packets", "off")
     assert (off["early_packets"], off["max_mappings"]) == (False, 9)
-    assert (await good(cluster, "instance", "set", "0", "--early-packets", "on"))["early_packets"]
-    check_refused(await wgmap(cluster, "instance", "set", "7"), 2, "nothing to change")
-    control = await wgmap(cluster, "instance", "set", "7", "--overlay", str(state_machine.CONTROL))
+    assert (await good(cluster, "tenant", "set", "0", "--early-packets", "on"))["early_packets"]
+    check_refused(await wgmap(cluster, "tenant", "set", "7"), 2, "nothing to change")
+    control = await wgmap(cluster, "tenant", "set", "7", "--overlay", str(state_machine.CONTROL))
     check_refused(control, 2, "the cluster's own")
 
 
@@ -346,7 +346,7 @@ async def test_a_backup_comes_back_in_an_empty_cluster(cluster: Cluster, tmp_pat
     await wgmap(cluster, "peer", "set", "a1", "--limit", "9")
 
     async with serving(tmp_path / "new.sock") as other:
-        await other.api.instances.set_instance(0, InstanceChange(), state_machine.ORIGIN)
+        await other.api.tenants.set_tenant(0, TenantChange(), state_machine.ORIGIN)
         restored = await wgmap(other, "restore", str(file), "--json")
         assert restored.code == 0, restored.err
         assert "is not known here" in restored.err
@@ -397,7 +397,7 @@ async def test_a_damaged_backup_restores_nothing(
         assert other.machine.copies() == before
 
 
-@pytest.mark.usefixtures("tenant")
+@pytest.mark.usefixtures("tenant_of_lines")
 async def test_a_restore_that_was_broken_off_continues(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "wgmap.backup"
     await wgmap(cluster, "peer", "import", write(tmp_path / "peers.jsonl", lines(1000)))

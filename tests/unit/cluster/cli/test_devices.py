@@ -96,8 +96,8 @@ async def test_a_group_is_changed_shown_and_deleted(cluster: Cluster) -> None:
     assert await json_of(cluster, "group list") == [
         {
             "name": "access",
-            "instance": 0,
-            "instance_name": "default",
+            "tenant": 0,
+            "tenant_name": "default",
             "state": "active",
             "prefixes": ["10.66.128.0/24", "10.66.128.1/32", "fd66::1:0:0/96", "fd66::1:0:1/128"],
             "address": "192.0.2.100",
@@ -187,15 +187,15 @@ async def test_a_group_that_never_had_a_member_is_a_warning(cluster: Cluster) ->
 
 async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Cluster) -> None:
     await hold(cluster)
-    await cluster.set_instance(7, name="acme")
-    await run(cluster, "group add lan --prefix 10.66.7.0/24 --instance acme")
-    member = f"--prefix 10.66.1.1/32 --control-key {key(2)} --group lan --instance acme"
+    await cluster.set_tenant(7, name="acme")
+    await run(cluster, "group add lan --prefix 10.66.7.0/24 --tenant acme")
+    member = f"--prefix 10.66.1.1/32 --control-key {key(2)} --group lan --tenant acme"
     await run(cluster, f"peer add r1 {member}")
     status = await json_of(cluster, "status --check")
     families = {family.name: family for family in metrics._fleet_families(cluster.api.fleet)}
     samples = families["wgmap_server_groups_unheld"].samples
     assert {each.labels["instance_id"]: each.value for each in samples} == {"0": 0, "7": 1}
-    assert "holds the group lan of instance acme" in status["warnings"][0]["what"]
+    assert "holds the group lan of tenant acme" in status["warnings"][0]["what"]
 
 
 # Devices.
@@ -237,7 +237,7 @@ async def test_a_device_without_ipv4_gets_a_resolver_that_it_can_reach(cluster: 
 
 async def test_the_file_follows_the_settings(cluster: Cluster) -> None:
     await run(cluster, "group set access --exit --address 2001:db8::1 --port 443")
-    await run(cluster, "instance set 0 --domain corp.example")
+    await run(cluster, "tenant set 0 --domain corp.example")
     await run(cluster, "device add phone1 --exit")
     lines = (await run(cluster, "device show phone1")).splitlines()
     assert "AllowedIPs = 0.0.0.0/0, ::/0" in lines
@@ -253,7 +253,7 @@ async def test_the_file_follows_the_settings(cluster: Cluster) -> None:
 
 
 async def test_each_refusal_names_its_cause(cluster: Cluster) -> None:
-    await cluster.set_instance(7, name="acme")
+    await cluster.set_tenant(7, name="acme")
     await run(cluster, "group add lan --prefix 10.66.7.0/24")
     await run(cluster, f"device add phone1 --key {key(10)}")
     await run(cluster, f"device add stolen --key {key(11)}")
@@ -267,8 +267,8 @@ async def test_each_refusal_names_its_cause(cluster: Cluster) -> None:
         f"device add d --key {key(11)}": "this was the key of stolen",
         "device add d --prefix 10.66.9.0/24": "outside the pools of group access",
         "device add d --prefix 10.66.128.2/31": "overlaps a prefix of device phone1",
-        "device add d --group access --instance acme": "instance acme has no group named 'access'",
-        "device add d --instance acme": "no group of instance acme has a gateway key",
+        "device add d --group access --tenant acme": "tenant acme has no group named 'access'",
+        "device add d --tenant acme": "no group of tenant acme has a gateway key",
         "device add d --group lan": "group lan has no gateway key",
         "device add d --group gw1": "has no group named 'gw1'",
         "device add d --exit": "group access is no exit; make it one with",
@@ -293,7 +293,7 @@ async def test_each_refusal_names_its_cause(cluster: Cluster) -> None:
         "group add g": "--prefix: ",
         "peer set gw1 --group phone1": "has no group named 'phone1'",
         "peer set phone1 --no-group": "a device needs a group",
-        "invite --group access --instance acme": "instance acme has no group named 'access'",
+        "invite --group access --tenant acme": "tenant acme has no group named 'access'",
     }
     for command, cause in refusals.items():
         assert cause in await refusal(cluster, command), command
@@ -368,7 +368,7 @@ async def test_a_file_that_fits_into_no_code_is_still_printed(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     overlay = ["10.66.0.0/16", "fd66::/64", *groups.LONG_NETWORKS]
-    await run(cluster, f"instance set 0 --overlay {' --overlay '.join(overlay)}")
+    await run(cluster, f"tenant set 0 --overlay {' --overlay '.join(overlay)}")
     image = tmp_path / "phone1.png"
     command = "--socket", str(cluster.socket), "device", "add", "phone1", "--qr", str(image)
     async with terminal("wgmap", *command) as shown:
@@ -409,7 +409,7 @@ async def test_the_private_key_never_reaches_the_server(
 
 async def test_imported_devices_are_no_offline_hosts(cluster: Cluster, tmp_path: Path) -> None:
     await hold(cluster)
-    free = (await json_of(cluster, "instance list"))[0]["pool_free"]
+    free = (await json_of(cluster, "tenant list"))[0]["pool_free"]
     lines = ({"name": f"d{n}", "group": "access", "device_key": key(1000 + n)} for n in range(250))
     (tmp_path / "peers").write_text("\n".join(map(json.dumps, lines)))
     assert (await json_of(cluster, f"peer import {tmp_path}/peers"))["enrolled"] == 250
@@ -419,7 +419,7 @@ async def test_imported_devices_are_no_offline_hosts(cluster: Cluster, tmp_path:
     assert len(await json_of(cluster, "peer list --kind host")) == 1
     status = await json_of(cluster, "status --check")
     assert (status["peers"], status["online"], status["devices"]) == (252, 1, 250)
-    assert (await json_of(cluster, "instance list"))[0]["pool_free"] == free
+    assert (await json_of(cluster, "tenant list"))[0]["pool_free"] == free
     assert (await json_of(cluster, "group show access"))["pool_free"] == 3
     for search in ("10.66.128.9", key(1007)):
         (found,) = await json_of(cluster, f"device list --search {search}")

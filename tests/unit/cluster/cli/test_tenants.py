@@ -1,4 +1,4 @@
-"""`wgmap` for tenants: instances, tokens, `--server`, questions, and the words of errors."""
+"""`wgmap` for tenants: tenants, tokens, `--server`, questions, and the words of errors."""
 
 import asyncio
 import io
@@ -19,11 +19,11 @@ from support.builders.tls_api import Opened, free_port, issue, opening, section
 from support.fakes.cluster_log import ClusterLog
 from support.waiting import eventually
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.api import instances
+from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.agent_config import assignment
-from wgmap_cluster.state.commands import DeleteInstance, RecordReports, SuspendInstance
+from wgmap_cluster.state.commands import DeleteTenant, RecordReports, SuspendTenant
 from wgmap_cluster.state.rows import HostReport, Role
 
 KEY = str(PublicKey(state_machine.key(9)))
@@ -57,33 +57,33 @@ async def test_a_tenant_from_its_order_to_its_cancellation(opened: Opened, tmp_p
         return ended.out
 
     admin = opened.tokens["admin"]
-    await run(admin, "instance add acme --overlay 10.66.0.0/16 --pool 10.66.0.0/24 --max-peers 5")
-    token = (await run(admin, "token create crm --role operate --instance acme --valid 2d")).strip()
+    await run(admin, "tenant add acme --overlay 10.66.0.0/16 --pool 10.66.0.0/24 --max-peers 5")
+    token = (await run(admin, "token create crm --role operate --tenant acme --valid 2d")).strip()
     assert re.search(r"crm +operate +acme +2", await run(admin, "token list"))
     await run(token, f"peer add a1 --prefix 10.66.1.1/32 --control-key {KEY} --tag gold")
-    assert "give --instance" in (await remote(tmp_path, admin, opened.url, "peer show a1")).err
+    assert "give --tenant" in (await remote(tmp_path, admin, opened.url, "peer show a1")).err
     await run(token, "peer suspend a1")
     _, row = (await run(token, "peer list --tag gold --offline --search A")).splitlines()
     assert row.split()[:3] == ["a1", "acme", "suspended"]
     assert "acme" in await run(token, "peer show 10.66.1.1")
     trace = await remote(tmp_path, token, opened.url, "trace a1 --from a1")
     assert "STOP enrolled: a1 is suspended" in trace.out
-    assert "one instance" in (await remote(tmp_path, token, opened.url, "status")).err
+    assert "one tenant" in (await remote(tmp_path, token, opened.url, "status")).err
     for command in ("peer resume a1", "invite --ephemeral", "peer delete a1"):
         await run(token, command)
     await run(admin, "token revoke crm")
-    await run(admin, "instance delete acme")
+    await run(admin, "tenant delete acme")
     state = opened.cluster.machine.state
-    assert (list(state.peers), state.instances, state.invitations) == ([1], {}, {})
+    assert (list(state.peers), state.tenants, state.invitations) == ([1], {}, {})
 
 
-async def test_the_next_page_has_the_namesakes_of_later_instances(cluster: Cluster) -> None:
-    await cluster.set_instance(7)
-    await cluster.apply(state_machine.enrol("a1", 2, "10.66.1.1/32", instance=7))
+async def test_the_next_page_has_the_namesakes_of_later_tenants(cluster: Cluster) -> None:
+    await cluster.set_tenant(7)
+    await cluster.apply(state_machine.enrol("a1", 2, "10.66.1.1/32", tenant=7))
     first = await wgmap(cluster, "peer", "list", "--limit", "1")
     [cursor] = re.findall(r"--after (\S+), a filter", first.err)
     second = await wgmap(cluster, "peer", "list", "--after", cursor, "--json")
-    assert [peer["instance"] for peer in json.loads(second.out)] == [7]
+    assert [peer["tenant"] for peer in json.loads(second.out)] == [7]
 
 
 async def test_a_request_goes_to_the_first_server_that_serves_it(
@@ -144,7 +144,7 @@ class Keyboard(io.StringIO):
         return True
 
 
-@pytest.mark.parametrize("command", ["peer delete a1", "peer revoke a1", "instance delete 7"])
+@pytest.mark.parametrize("command", ["peer delete a1", "peer revoke a1", "tenant delete 7"])
 @pytest.mark.parametrize(
     ("stdin", "typed", "option", "is_asked", "is_done"),
     [
@@ -165,7 +165,7 @@ async def test_a_final_change_asks_first_only_on_a_terminal(
     is_asked: bool,
     is_done: bool,
 ) -> None:
-    await cluster.set_instance(7)
+    await cluster.set_tenant(7)
     before = cluster.machine.copies()
     with patch("sys.stdin", stdin(typed) if stdin else None):
         ended = await wgmap(cluster, *command.split(), *option.split())
@@ -186,10 +186,10 @@ ERRORS = {
     "invite --valid soon": "such as 90s",
     "invite --uses 0": "--uses: must be",
     "invite 'a b'": "{host}",
-    "instance add 7": "NAME: ",
-    "instance add acme --domain A_B": "--domain: must be a DNS name",
-    "instance add acme --max-peers -1": "--max-peers: must be",
-    "instance add acme --pool 10.0.0.0/24": "outside the overlay; add it with --overlay",
+    "tenant add 7": "NAME: ",
+    "tenant add acme --domain A_B": "--domain: must be a DNS name",
+    "tenant add acme --max-peers -1": "--max-peers: must be",
+    "tenant add acme --pool 10.0.0.0/24": "outside the overlay; add it with --overlay",
     "token create a.b --role read": "NAME: ",
     "audit --since soon": "yesterday",
 }
@@ -204,12 +204,12 @@ async def test_errors_name_our_options_and_have_no_words_of_a_library(cluster: C
 
 
 async def add_acme(cluster: Cluster, hosts: int = 1) -> None:
-    """Add instance 7 with the registered hosts h2, h3 and so on."""
-    await cluster.set_instance(7, name="acme")
+    """Add tenant 7 with the registered hosts h2, h3 and so on."""
+    await cluster.set_tenant(7, name="acme")
     for number in range(2, 2 + hosts):
         address = f"10.66.1.{number}/32"
-        await cluster.apply(state_machine.enrol(f"h{number}", number, address, instance=7))
-        await cluster.apply(state_machine.register(number, 1, address, instance=7))
+        await cluster.apply(state_machine.enrol(f"h{number}", number, address, tenant=7))
+        await cluster.apply(state_machine.register(number, 1, address, tenant=7))
 
 
 async def test_a_tenant_sees_a_suspension_and_cannot_undo_it(opened: Opened) -> None:
@@ -217,16 +217,16 @@ async def test_a_tenant_sees_a_suspension_and_cannot_undo_it(opened: Opened) -> 
     await add_acme(cluster)
     token = await issue(cluster, "acme", Role.ADMIN, 7)
     assert (await opened.ask("GET", "/v1/fleet", token))[1]["suspended"] == 0
-    result = json.loads((await wgmap(cluster, "--json", "instance", "suspend", "acme")).out)
+    result = json.loads((await wgmap(cluster, "--json", "tenant", "suspend", "acme")).out)
     assert (result["changed"], result["confirmed"]) == (True, ["ms1", "ms2", "ms3"])
-    assert re.search(r"acme .* suspended", (await wgmap(cluster, "instance", "list")).out)
-    assert (await opened.ask("GET", "/v1/instances/acme", token))[1]["state"] == "suspended"
+    assert re.search(r"acme .* suspended", (await wgmap(cluster, "tenant", "list")).out)
+    assert (await opened.ask("GET", "/v1/tenants/acme", token))[1]["state"] == "suspended"
     assert (await opened.ask("GET", "/v1/fleet", token))[1]["suspended"] == 1
-    for path in ("/v1/instances/acme/resume", "/v1/peers/h2/revoke"):
+    for path in ("/v1/tenants/acme/resume", "/v1/peers/h2/revoke"):
         assert (await opened.ask("POST", path, token, json={}))[0] == 403
 
     await wgmap(cluster, "peer", "suspend", "h2")
-    assert "acme is resumed" in (await wgmap(cluster, "instance", "resume", "acme")).out
+    assert "acme is resumed" in (await wgmap(cluster, "tenant", "resume", "acme")).out
     assert (await opened.ask("GET", "/v1/peers/h2", token))[1]["locked"]
     assert (await opened.ask("POST", "/v1/peers/h2/resume", token, json={}))[0] == 403
 
@@ -234,28 +234,28 @@ async def test_a_tenant_sees_a_suspension_and_cannot_undo_it(opened: Opened) -> 
 async def test_hosts_are_deleted_only_after_they_have_closed_their_tunnels(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(instances, "PATIENCE_S", math.inf)
+    monkeypatch.setattr(tenants, "PATIENCE_S", math.inf)
     await add_acme(cluster)
     state = cluster.machine.state
     deletion = asyncio.create_task(
-        cluster.api.instances.delete_instance(7, state_machine.ORIGIN, with_peers=True)
+        cluster.api.tenants.delete_tenant(7, state_machine.ORIGIN, with_peers=True)
     )
     await eventually(lambda: state.is_suspended(7))
     report = HostReport("1", (), assignment(state.peers[2], state).digest(), "", 7)
     await cluster.apply(RecordReports(((state.peers[2].control_address, report),)))
     assert (await deletion)["unconfirmed_hosts"] == 0
-    assert (state.instance(7), list(state.peers)) == (None, [1])
+    assert (state.tenant(7), list(state.peers)) == (None, [1])
 
 
 async def test_an_interrupted_deletion_is_finished_although_hosts_are_silent(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(instances, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(tenants, "PATIENCE_S", 0.0)
     await add_acme(cluster, hosts=3)
-    await cluster.apply(SuspendInstance(7, True, state_machine.ORIGIN))
-    await cluster.apply(DeleteInstance(7, state_machine.ORIGIN, with_peers=True, max_rows=1))
-    assert re.search(r"acme .* deleting", (await wgmap(cluster, "instance", "list")).out)
-    monkeypatch.setattr(instances, "DeleteInstance", partial(DeleteInstance, max_rows=1))
-    ended = await wgmap(cluster, "instance", "delete", "acme", "--with-peers", "--yes")
+    await cluster.apply(SuspendTenant(7, True, state_machine.ORIGIN))
+    await cluster.apply(DeleteTenant(7, state_machine.ORIGIN, with_peers=True, max_rows=1))
+    assert re.search(r"acme .* deleting", (await wgmap(cluster, "tenant", "list")).out)
+    monkeypatch.setattr(tenants, "DeleteTenant", partial(DeleteTenant, max_rows=1))
+    ended = await wgmap(cluster, "tenant", "delete", "acme", "--with-peers", "--yes")
     assert (ended.code, list(cluster.machine.state.peers)) == (0, [1])
     assert "2 of its hosts did not answer" in ended.err

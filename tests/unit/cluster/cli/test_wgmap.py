@@ -62,7 +62,7 @@ async def test_peer_outside_the_overlay_is_refused(cluster: Cluster) -> None:
     ended = await wgmap(
         cluster, "peer", "add", "a1", "--prefix", "10.9.0.0/24", "--control-key", KEY
     )
-    assert (ended.code, "wgmap instance set --overlay" in ended.err) == (2, True)
+    assert (ended.code, "wgmap tenant set --overlay" in ended.err) == (2, True)
 
 
 async def test_same_peer_again_prints_the_same(cluster: Cluster) -> None:
@@ -70,10 +70,10 @@ async def test_same_peer_again_prints_the_same(cluster: Cluster) -> None:
 
 
 async def test_peer_add_json(cluster: Cluster) -> None:
-    await cluster.set_instance(7)
-    added = await json_of(cluster, *ADD_KEY, "--instance", "7")
-    assert (added["name"], added["instance"], added["control_key"]) == ("a1", 7, KEY)
-    assert parse(added["config"].encode(), AgentConfig, "printed").agent.instance == 7
+    await cluster.set_tenant(7)
+    added = await json_of(cluster, *ADD_KEY, "--tenant", "7")
+    assert (added["name"], added["tenant"], added["control_key"]) == ("a1", 7, KEY)
+    assert parse(added["config"].encode(), AgentConfig, "printed").agent.tenant == 7
     assert "/etc/wgmap/agent.toml" in added["config"], "where package and rollout have it"
 
 
@@ -109,7 +109,7 @@ async def test_lisp_authentication_is_sha256_unless_said(cluster: Cluster) -> No
         ("peer", "add", "a1", "--control-key", KEY),
         ("peer", "add", "--prefix", "10.0.0.0/8", "--control-key", KEY),
         (*ADD, "--control-key", "short"),
-        (*ADD_KEY, "--instance", "X"),
+        (*ADD_KEY, "--tenant", "X"),
         (*ADD_KEY, "--lisp-key", ""),
         (*ADD_KEY, "--frobnicate"),
         ("peer", "show", ""),
@@ -162,7 +162,7 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
     assert await json_of(cluster, "peer", "list") == [
         {
             "name": "a1",
-            "instance": 0,
+            "tenant": 0,
             "control_key": KEY,
             "control_address": str(
                 ipaddress.ip_address(state_machine.address_of(state_machine.key(1)))
@@ -174,7 +174,7 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
             "limit": 64,
             "tags": [],
             "revoked": False,
-            "instance_name": "default",
+            "tenant_name": "default",
             "ephemeral": False,
             "state": "registered",
             "suspended": False,
@@ -189,7 +189,7 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
         }
     ]
     head, row = (await wgmap(cluster, "peer", "list")).out.splitlines()
-    titles = "NAME INSTANCE STATE ONLINE SEEN CONNECTION VERSION KIND PREFIXES TAGS"
+    titles = "NAME TENANT STATE ONLINE SEEN CONNECTION VERSION KIND PREFIXES TAGS"
     assert " ".join(head.split()) == titles
     assert row.startswith("a1 ")
     assert "registered" in row
@@ -292,7 +292,7 @@ async def test_resolve(cluster: Cluster) -> None:
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
 
     assert await json_of(cluster, "resolve", "10.66.1.1") == {
-        "instance": 0,
+        "tenant": 0,
         "eid": "10.66.1.1",
         "found": True,
         "authoritative": True,
@@ -307,11 +307,11 @@ async def test_resolve(cluster: Cluster) -> None:
 
 
 async def test_resolving_what_is_not_there_ends_with_1(cluster: Cluster) -> None:
-    await cluster.set_instance(3)
-    ended = await wgmap(cluster, "resolve", "fd66::9", "--instance", "3", "--json")
+    await cluster.set_tenant(3)
+    ended = await wgmap(cluster, "resolve", "fd66::9", "--tenant", "3", "--json")
     assert ended.code == 1
     assert json.loads(ended.out) == {
-        "instance": 3,
+        "tenant": 3,
         "eid": "fd66::9",
         "found": False,
         "authoritative": True,

@@ -31,7 +31,7 @@ from wgmap_cluster.interfaces.control import (
 )
 from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Instance, Invitation, Peer
+from wgmap_cluster.state.rows import Invitation, Peer, Tenant
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream import link_owners
 
@@ -121,7 +121,7 @@ def test_a_suspended_peer_loses_the_relay_and_a_deleted_one_its_tunnel() -> None
     own = host_prefix(address(1))
     plan.put(structs.replace(row(1), suspended=True))
     assert [change.allowed_ips for change in plan.pop_changes()] == [(own,)]
-    plan.put(structs.replace(row(1), instance=7))
+    plan.put(structs.replace(row(1), tenant=7))
     relay = host_prefix(relay_address(key(77), address(1), 7))
     assert [change.allowed_ips for change in plan.pop_changes()] == [(own, relay)]
     assert list(plan.peer_keys()) == [(1, key(1))]
@@ -200,7 +200,7 @@ class Rig:
         self.saved = folder / "control-endpoints"
         self.peers = ControlPeers(self.device.open, self.machine, self.saved)
 
-    def put(self, *rows: Peer | Instance | Invitation) -> None:
+    def put(self, *rows: Peer | Tenant | Invitation) -> None:
         self.machine.put(self.machine.index + 1, rows)
 
     def restore(self, *rows: Peer) -> None:
@@ -337,11 +337,11 @@ async def test_reachable_is_who_is_enrolled_and_shook_hands(rig: Rig) -> None:
         assert await rig.peers.count_reachable() == 0, "it lost its session"
 
 
-async def test_the_tls_listener_learns_the_instances_of_its_links(rig: Rig, tmp_path: Path) -> None:
+async def test_the_tls_listener_learns_the_tenants_of_its_links(rig: Rig, tmp_path: Path) -> None:
     rig.peers = ControlPeers(rig.device.open, rig.machine, rig.saved, tls_directory=tmp_path)
     link = Endpoint(link_owners.SOURCE_NETWORK[5], 40000)
     async with rig.running(1, 2):
-        rig.put(structs.replace(row(2), instance=7))
+        rig.put(structs.replace(row(2), tenant=7))
         for number in (1, 2):
             rig.seen(number, handshake=1e12)
         rig.device.peers[key(2)] = replace(rig.device.peers[key(2)], endpoint=link)
@@ -401,17 +401,17 @@ class TestAfterReboot:
             pass
 
 
-async def test_the_hosts_of_a_suspended_instance_have_no_relay(rig: Rig) -> None:
+async def test_the_hosts_of_a_suspended_tenant_have_no_relay(rig: Rig) -> None:
     def count_addresses() -> list[int]:
         return [len(rig.device.peers[key(number)].allowed_ips) for number in (1, 2)]
 
     rig.peers = ControlPeers(rig.device.open, rig.machine, rig.saved, relay=key(77))
-    rig.put(Instance(7, suspended=True))
+    rig.put(Tenant(7, suspended=True))
     async with rig.running(1):
-        rig.put(structs.replace(row(2), instance=7))
+        rig.put(structs.replace(row(2), tenant=7))
         await rig.has(1, 2)
         assert count_addresses() == [2, 1]
-        rig.put(Instance(7))
+        rig.put(Tenant(7))
         await eventually(lambda: count_addresses() == [2, 2])
-        rig.put(Instance(7, suspended=True))
+        rig.put(Tenant(7, suspended=True))
         await eventually(lambda: count_addresses() == [2, 1])

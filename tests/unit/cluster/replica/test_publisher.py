@@ -17,8 +17,8 @@ from support.builders.state_machine import (
     key,
     load_snapshot,
     register,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from support.fakes.log import MemoryLog
 from support.fakes.responder import Client
@@ -116,7 +116,7 @@ async def test_a_join_that_only_the_replica_can_refuse_does_not_enter_the_log(
     bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit, "TENANT_ROWS", 1)
-    await bench.do(set_instance(1))
+    await bench.do(set_tenant(1))
     await bench.do(commands.Invite("i", "{host}", 1, PeerSpec(), (key(9),), 60, 9, False, ORIGIN))
     before = len(bench.log.commands)
     joins = (commands.Join("i", key(host), "web", ORIGIN) for host in (2, 2, 3))

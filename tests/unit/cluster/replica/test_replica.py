@@ -46,7 +46,7 @@ from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Instance
+from wgmap_cluster.state.rows import Tenant
 from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
 from wgmap_cluster.stream.proposer import ServerNote
 
@@ -346,14 +346,14 @@ async def test_an_admin_process_forgets_a_walk_that_broke_off(tmp_path: Path) ->
         task = asyncio.create_task(remote.run())
         try:
             link = await attached.get()
-            await fill(link, (Instance(7),), 5, 60.0)
+            await fill(link, (Tenant(7),), 5, 60.0)
             await asyncio.wait_for(remote.has_state.wait(), TIMEOUT_S)
-            link.send(Frame(6, (Instance(8),), begins=True))
+            link.send(Frame(6, (Tenant(8),), begins=True))
             await link.drain()
             await link.close()
             link = await asyncio.wait_for(attached.get(), TIMEOUT_S)
-            link.send(Frame(7, (Instance(9),)))
-            await eventually(lambda: set(remote.machine.state.instances) == {7, 9})
+            link.send(Frame(7, (Tenant(9),)))
+            await eventually(lambda: set(remote.machine.state.tenants) == {7, 9})
             await link.close()
         finally:
             task.cancel()

@@ -45,7 +45,7 @@ def test_what_comes_first() -> None:
 def test_lookups_come_before_registers_and_refreshes() -> None:
     queue, _ = backlog()
     for data in (REFRESH, REGISTER, LOOKUP, LOOKUP):
-        queue.add(QueuedDatagram(data, A1, 0.0, instance=0))
+        queue.add(QueuedDatagram(data, A1, 0.0, tenant=0))
     assert [queued.data for queued in drain(queue)] == [LOOKUP, LOOKUP, REFRESH, REGISTER]
     assert queue.size == 0
 
@@ -53,7 +53,7 @@ def test_lookups_come_before_registers_and_refreshes() -> None:
 def test_what_does_not_fit_is_shed_by_its_class_alone_and_counted() -> None:
     queue, counters = backlog(capacity=4)
     for data in (*3 * [LOOKUP], *4 * [REGISTER], *5 * [REFRESH]):
-        queue.add(QueuedDatagram(data, A1, 0.0, instance=0))
+        queue.add(QueuedDatagram(data, A1, 0.0, tenant=0))
     assert counters == {"shed.lookup": 1, "shed.later": 7}
     assert queue.size == 4
 
@@ -61,12 +61,12 @@ def test_what_does_not_fit_is_shed_by_its_class_alone_and_counted() -> None:
 def test_the_sources_of_a_class_take_turns() -> None:
     queue, _ = backlog(capacity=1000)
     for _ in range(100):
-        queue.add(QueuedDatagram(LOOKUP, A1, 0.0, instance=0))
+        queue.add(QueuedDatagram(LOOKUP, A1, 0.0, tenant=0))
     for _ in range(2):
-        queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+        queue.add(QueuedDatagram(LOOKUP, A2, 0.0, tenant=0))
     served = [queued.source for queued in islice(drain(queue), 6)]
     assert served == [A1, A2, A1, A2, A1, A1]
-    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, tenant=0))
     assert [queued.source for queued in islice(drain(queue), 2)] == [A1, A2]
     assert queue.size == 95
 
@@ -74,9 +74,9 @@ def test_the_sources_of_a_class_take_turns() -> None:
 def test_one_source_fills_no_class() -> None:
     queue, counters = backlog(capacity=2 * MAX_QUEUED_PER_SOURCE)
     for _ in range(5 * MAX_QUEUED_PER_SOURCE):
-        queue.add(QueuedDatagram(LOOKUP, A1, 0.0, instance=0))
+        queue.add(QueuedDatagram(LOOKUP, A1, 0.0, tenant=0))
     assert counters == {"shed.lookup": 4 * MAX_QUEUED_PER_SOURCE}
-    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, tenant=0))
     assert queue.size == MAX_QUEUED_PER_SOURCE + 1
     assert [queued.source for queued in islice(drain(queue), 2)] == [A1, A2]
 
@@ -84,18 +84,18 @@ def test_one_source_fills_no_class() -> None:
 def test_many_sources_fill_no_class() -> None:
     queue, _ = backlog(capacity=1000)
     for number in range(3000):
-        queue.add(QueuedDatagram(LOOKUP, (f"fd77::{number % 30}", 4342), 0.0, instance=0))
-    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+        queue.add(QueuedDatagram(LOOKUP, (f"fd77::{number % 30}", 4342), 0.0, tenant=0))
+    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, tenant=0))
     assert [queued.source for queued in drain(queue)].index(A2) == 30
 
 
 def test_a_flood_of_lookups_leaves_a_share_to_the_others() -> None:
     queue, _ = backlog(capacity=1000)
     for _ in range(100):
-        queue.add(QueuedDatagram(REGISTER, A1, 0.0, instance=0))
+        queue.add(QueuedDatagram(REGISTER, A1, 0.0, tenant=0))
     served: Counter[bytes] = Counter()
     for _ in range(20 * RESERVED_TURN):
-        queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+        queue.add(QueuedDatagram(LOOKUP, A2, 0.0, tenant=0))
         served.update(queued.data for queued in islice(drain(queue), 1))
     assert served == {LOOKUP: 20 * (RESERVED_TURN - 1), REGISTER: 20}
 
@@ -103,9 +103,9 @@ def test_a_flood_of_lookups_leaves_a_share_to_the_others() -> None:
 def test_that_share_is_not_spent_on_shedding_late_ones() -> None:
     queue, counters = backlog(capacity=1000)
     for received_at in (*100 * [0.0], 5.0):
-        queue.add(QueuedDatagram(REGISTER, A1, received_at, instance=0))
+        queue.add(QueuedDatagram(REGISTER, A1, received_at, tenant=0))
     for _ in range(100):
-        queue.add(QueuedDatagram(LOOKUP, A2, 5.0, instance=0))
+        queue.add(QueuedDatagram(LOOKUP, A2, 5.0, tenant=0))
     served = [queued.data for queued in drain(queue) if not queue.shed_if_late(queued, 5.0)]
     assert served.index(REGISTER) < RESERVED_TURN
     assert counters == {"shed.late": 100}
@@ -115,9 +115,9 @@ def test_the_acknowledgements_of_many_subscribers_delay_no_lookup_and_no_registr
     queue, counters = backlog(capacity=1000)
     ack = encode(MapNotifyAck(1, ()))
     for number in range(1000):
-        queue.add(QueuedDatagram(ack, (f"fd77::{number}", 4342), 0.0, instance=0))
-    queue.add(QueuedDatagram(REGISTER, A1, 0.0, instance=0))
-    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, instance=0))
+        queue.add(QueuedDatagram(ack, (f"fd77::{number}", 4342), 0.0, tenant=0))
+    queue.add(QueuedDatagram(REGISTER, A1, 0.0, tenant=0))
+    queue.add(QueuedDatagram(LOOKUP, A2, 0.0, tenant=0))
     served = [queued.data for queued in drain(queue)]
     assert served[:3] == [LOOKUP, ack, REGISTER]
     assert served.count(ack) == 1000
@@ -126,8 +126,8 @@ def test_the_acknowledgements_of_many_subscribers_delay_no_lookup_and_no_registr
 
 def test_what_waited_for_too_long_is_not_served_but_counted() -> None:
     queue, counters = backlog()
-    queue.add(QueuedDatagram(LOOKUP, A1, received_at=5.0, instance=0))
-    queue.add(QueuedDatagram(LOOKUP, A1, received_at=5.5, instance=0))
+    queue.add(QueuedDatagram(LOOKUP, A1, received_at=5.0, tenant=0))
+    queue.add(QueuedDatagram(LOOKUP, A1, received_at=5.5, tenant=0))
     late = [queue.shed_if_late(queued, 5.2 + MAX_WAIT_S) for queued in drain(queue)]
     assert late == [True, False]
     assert counters == {"shed.late": 1}
@@ -135,6 +135,6 @@ def test_what_waited_for_too_long_is_not_served_but_counted() -> None:
 
 def test_a_refresh_whose_barrier_came_has_its_place_and_an_end_of_its_own() -> None:
     queue, counters = backlog(capacity=0)
-    queue.add(QueuedDatagram(REFRESH, A1, received_at=5.0, deadline=50.0, instance=0))
+    queue.add(QueuedDatagram(REFRESH, A1, received_at=5.0, deadline=50.0, tenant=0))
     assert not queue.shed_if_late(next(drain(queue)), 6.0 + MAX_WAIT_S)
     assert not counters

@@ -35,21 +35,21 @@ OWN = Record(Eid(ipaddress.ip_network("10.66.1.1/32")))
 ROWS = (
     enrolled("a1"),
     enrolled("a2"),
-    enrolled("a4", instance=4),
+    enrolled("a4", tenant=4),
     mapped("a1", "10.66.1.1/32"),
     mapped("a2", "10.66.2.1/32"),
-    mapped("a4", "10.66.4.1/32", instance=4),
+    mapped("a4", "10.66.4.1/32", tenant=4),
 )
 
 
-def gone(number: int, instance: int = 0, *, held: bool = True) -> Revocation:
+def gone(number: int, tenant: int = 0, *, held: bool = True) -> Revocation:
     where = (prefix(f"10.66.200.{number % 256}/32"),)
     data_key = key(f"x{number}") if held else b""
-    return Revocation(number, 1000 + number, instance, where, data_key, peer_id=number)
+    return Revocation(number, 1000 + number, tenant, where, data_key, peer_id=number)
 
 
-def lookup(token: SyncToken, *, refresh: bool = False, instance: int = 0) -> bytes:
-    eid = Eid(ipaddress.ip_network("10.66.2.1/32"), instance)
+def lookup(token: SyncToken, *, refresh: bool = False, tenant: int = 0) -> bytes:
+    eid = Eid(ipaddress.ip_network("10.66.2.1/32"), tenant)
     rloc = ipaddress.ip_address(control("a1"))
     records = (RequestRecord(eid),)
     return encode(MapRequest(7, (rloc,), records, smr_invoked=refresh, xtr=token.xtr()))
@@ -129,13 +129,13 @@ def test_a_revocation_that_came_before_older_ones_is_reported() -> None:
     assert revoked_ids(notify) == {3}
 
 
-def test_what_was_missed_is_reported_for_the_own_instance_alone() -> None:
-    network = Network(*ROWS, gone(1), gone(2, instance=4), gone(3), gone(4, held=False))
+def test_what_was_missed_is_reported_for_the_own_tenant_alone() -> None:
+    network = Network(*ROWS, gone(1), gone(2, tenant=4), gone(3), gone(4, held=False))
     token = introduced(network)
     (notify,) = catch_up(network.send("a1", lookup(token._replace(number=1))))
     assert revoked_ids(notify) == {3, 4}, "also who has no key: it may have had one"
     assert (token_of(notify).since, token_of(notify).number) == (1, 4)
-    (notify,) = catch_up(network.send("a4", lookup(token._replace(number=0), instance=4)), "a4")
+    (notify,) = catch_up(network.send("a4", lookup(token._replace(number=0), tenant=4)), "a4")
     assert revoked_ids(notify) == {2}
 
 
@@ -156,8 +156,8 @@ def test_many_are_sent_piece_by_piece_as_they_are_acknowledged() -> None:
     assert len(seen) == count
 
 
-def test_those_of_other_instances_cost_an_agent_no_message() -> None:
-    network = Network(*ROWS, *(gone(number, instance=4) for number in range(1, 2001)))
+def test_those_of_other_tenants_cost_an_agent_no_message() -> None:
+    network = Network(*ROWS, *(gone(number, tenant=4) for number in range(1, 2001)))
     token = introduced(network)._replace(number=0)
     assert not catch_up(network.send("a1", lookup(token)))
     (notify,) = catch_up(network.change(gone(2001)))
@@ -197,8 +197,8 @@ def test_a_revocation_carries_its_number_to_all_agents() -> None:
 
 
 def test_an_agent_catches_up_although_revocations_were_deleted() -> None:
-    """The oldest ones make room, and the newest go with their instance."""
-    network = Network(*ROWS, gone(1), gone(2), gone(3, instance=4))
+    """The oldest ones make room, and the newest go with their tenant."""
+    network = Network(*ROWS, gone(1), gone(2), gone(3, tenant=4))
     token = introduced(network)
     assert not catch_up(network.change(tombstone(gone(1)), tombstone(gone(3))))
     (notify,) = catch_up(network.send("a1", lookup(token._replace(number=0))))

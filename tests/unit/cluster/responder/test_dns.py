@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from support.builders.tables import SETTINGS, Network, control, enrolled, mapped, replies
 from wgmap.protocol.dns import CONTACT_OPTION, MAX_ADDRESSES, MAX_BYTES, NONCE_BYTES, read_query
 from wgmap_cluster.responder.dns import QUERY_PRICE
-from wgmap_cluster.state.rows import Instance, Peer, Row
+from wgmap_cluster.state.rows import Peer, Row, Tenant
 
 A1 = enrolled("a1", "10.66.1.1/32", "fd66::1/128", "10.77.1.0/24")
 
@@ -60,23 +60,23 @@ def test_a_peer_has_its_enrolled_addresses_whether_it_is_registered_or_not(
 
 
 @pytest.mark.parametrize("name", ["a9.wgmap", "a2.wgmap", "a3.wgmap", "9.1.77.10.in-addr.arpa"])
-def test_peers_that_are_revoked_or_of_other_instances_have_no_name(name: str) -> None:
-    elsewhere = enrolled("a2", instance=7)
+def test_peers_that_are_revoked_or_of_other_tenants_have_no_name(name: str) -> None:
+    elsewhere = enrolled("a2", tenant=7)
     revoked = enrolled("a3", revoked=True)
     assert Server(A1, elsewhere, revoked).ask(name) == (NXDOMAIN, [])
 
 
-def test_a_suspended_instance_gets_no_names() -> None:
+def test_a_suspended_tenant_gets_no_names() -> None:
     query = dns.message.make_query("a1.wgmap", "A").to_wire()
     assert (
-        Server(A1, Instance(0, suspended=True)).names.answer(query, control("a1"), 0.0).response
+        Server(A1, Tenant(0, suspended=True)).names.answer(query, control("a1"), 0.0).response
         is None
     )
 
 
 def test_a_name_is_found_whatever_its_capitals() -> None:
     first = named("Git", enrolled("a2", "10.66.2.1/32"))
-    others = [named("git", enrolled("a3", instance=7))]
+    others = [named("git", enrolled("a3", tenant=7))]
     assert Server(A1, first, *others).ask("git.wgmap") == (NOERROR, ["10.66.2.1"])
     renamed = Network(A1, first)
     renamed.change(named("web", first))

@@ -41,34 +41,34 @@ def test_the_usual_request_is_read_as_the_codec_reads_it(message: MapRequest) ->
     assert parse_fastpath(data, SOURCE) == parse_request(data, 0, SOURCE)
 
 
-def in_instance(message: MapRequest, instance: int) -> bytes:
-    """Encode a request with its EIDs in an instance."""
-    source = message.source_eid and Eid(message.source_eid.prefix, instance)
-    records = tuple(RequestRecord(Eid(record.eid.prefix, instance)) for record in message.records)
+def in_tenant(message: MapRequest, tenant: int) -> bytes:
+    """Encode a request with its EIDs in a tenant."""
+    source = message.source_eid and Eid(message.source_eid.prefix, tenant)
+    records = tuple(RequestRecord(Eid(record.eid.prefix, tenant)) for record in message.records)
     return encode(replace(message, source_eid=source, records=records))
 
 
 @given(requests, st.sampled_from([0, 7, 8]), st.sampled_from([0, 7, 8]))
-def test_it_is_read_in_the_instance_of_its_sender_and_in_no_other(
+def test_it_is_read_in_the_tenant_of_its_sender_and_in_no_other(
     message: MapRequest, asked: int, own: int
 ) -> None:
-    data = in_instance(message, asked)
+    data = in_tenant(message, asked)
     expected = parse_request(data, own, SOURCE) if asked == own else None
     assert parse_fastpath(data, SOURCE, own) == expected
 
 
 @given(requests, st.sampled_from([0, 7]), st.data())
 def test_what_is_read_without_the_codec_is_always_a_good_request(
-    message: MapRequest, instance: int, data: st.DataObject
+    message: MapRequest, tenant: int, data: st.DataObject
 ) -> None:
-    raw = bytearray(in_instance(message, instance))
+    raw = bytearray(in_tenant(message, tenant))
     for _ in range(data.draw(st.integers(0, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(raw[: data.draw(st.integers(0, len(raw)))] if data.draw(st.booleans()) else raw)
-    usual = parse_fastpath(cut, SOURCE, instance)
+    usual = parse_fastpath(cut, SOURCE, tenant)
     if usual is None:
         return
-    assert usual == parse_request(cut, instance, SOURCE)
+    assert usual == parse_request(cut, tenant, SOURCE)
     read = decode(cut)
     assert isinstance(read, MapRequest)
     (record,) = read.records

@@ -47,10 +47,10 @@ def address(number: int) -> str:
     return f"10.66.{number >> 8}.{number & 255}/32"
 
 
-def hosts(*numbers: int, instance: int = 0) -> Iterator[Row]:
+def hosts(*numbers: int, tenant: int = 0) -> Iterator[Row]:
     for number in numbers:
-        yield enrolled(f"a{number}", instance=instance)
-        yield mapped(f"a{number}", address(number), rloc="192.0.2.1", instance=instance)
+        yield enrolled(f"a{number}", tenant=tenant)
+        yield mapped(f"a{number}", address(number), rloc="192.0.2.1", tenant=tenant)
 
 
 def router(name: str, endpoints: int = 8, version: int = 1) -> list[Row]:
@@ -388,13 +388,13 @@ def test_an_agent_that_acknowledges_nothing_evicts_only_its_own_notifications(
 # -------------------------------------------------------------------------------- honest peers
 
 
-@pytest.mark.parametrize("instance", [0, 7])
+@pytest.mark.parametrize("tenant", [0, 7])
 def test_an_agent_makes_a_thousand_first_contacts_a_second_with_hosts_that_are_off(
-    instance: int,
+    tenant: int,
 ) -> None:
     others = range(10, 1010)
-    network = Network(*hosts(1, *others, instance=instance))
-    lookups = [request(address(number), instance=instance) for number in others]
+    network = Network(*hosts(1, *others, tenant=tenant))
+    lookups = [request(address(number), tenant=tenant) for number in others]
     assert all(is_answered(network, "a1", lookups[n % 1000]) for n in range(2048))
     for _ in range(8):
         for lookup in lookups:

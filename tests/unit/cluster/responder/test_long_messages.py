@@ -17,7 +17,7 @@ FIRST, LAST = parts.split(LONG)
 )
 def test_unfinished_messages_take_only_their_share(hosts: int, share: int) -> None:
     hostile = [f"a{number}" for number in range(2, 2 + hosts)]
-    service = Network(enrolled("a1"), *(enrolled(name, instance=7) for name in hostile)).service
+    service = Network(enrolled("a1"), *(enrolled(name, tenant=7) for name in hostile)).service
     honest = control("a1"), LISP_PORT
     service.reassemble(FIRST, honest)
     for port in range(share + 100):

@@ -39,7 +39,7 @@ from wgmap_cluster.responder.outbox import (
     MAX_REVOCATION_RECORDS,
 )
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
-from wgmap_cluster.state.rows import Instance, Mapping, Peer, Row, tombstone
+from wgmap_cluster.state.rows import Mapping, Peer, Row, Tenant, tombstone
 from wgmap_cluster.stream.messages import Barrier, ResponderNote
 
 THREE = (
@@ -340,14 +340,14 @@ def test_who_missed_an_eid_is_notified_when_it_appears() -> None:
     assert told(network.change(mapped("a4", "10.66.5.0/24")), "a3") == []
 
 
-def test_a_lookup_in_vain_is_of_one_instance_and_displaces_no_other_agents() -> None:
-    other = enrolled("a7", "10.66.0.0/16", instance=7)
+def test_a_lookup_in_vain_is_of_one_tenant_and_displaces_no_other_agents() -> None:
+    other = enrolled("a7", "10.66.0.0/16", tenant=7)
     network = Network(*THREE, enrolled("a4"), other)
     network.ask("a3", "10.66.4.1/32")
     for count in range(5000):
         network.now += 0.001
         network.ask("a1", f"10.66.{100 + count % 100}.{count // 100}/32")
-    assert told(network.change(mapped("a7", "10.66.4.1/32", instance=7)), "a3") == []
+    assert told(network.change(mapped("a7", "10.66.4.1/32", tenant=7)), "a3") == []
     (push,) = told(network.change(mapped("a4", "10.66.4.1/32")), "a3")
     assert prefixes(push) == {"10.66.4.1/32"}
 
@@ -357,9 +357,9 @@ def test_a_postponed_change_shows_in_the_gauges_until_it_is_sent() -> None:
     gauges = network.service._notifier.gauges
     for version in range(2, 102):
         network.change(mapped("a2", "10.66.2.1/32", version=version))
-    assert gauges(network.now)["instances_notifying"] == 1
+    assert gauges(network.now)["tenants_notifying"] == 1
     network.tick(1.0)
-    assert gauges(network.now)["instances_notifying"] == 0
+    assert gauges(network.now)["tenants_notifying"] == 0
 
 
 def test_many_changes_of_one_subject_are_put_together() -> None:
@@ -648,10 +648,10 @@ def test_a_plain_client_is_asked_to_look_a_revoked_peer_up_again() -> None:
     assert smr.source_eid == Eid(ipaddress.ip_network("10.66.2.1/32"))
 
 
-def test_a_plain_client_looks_a_moved_peer_up_again_and_learns_nothing_of_its_instance() -> None:
+def test_a_plain_client_looks_a_moved_peer_up_again_and_learns_nothing_of_its_tenant() -> None:
     network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
     network.ask("a5", "10.66.2.1/32")
-    moved = enrolled("a2", instance=7), mapped("a2", "10.66.2.9/32", instance=7)
+    moved = enrolled("a2", tenant=7), mapped("a2", "10.66.2.9/32", tenant=7)
     (send,) = sent(network.change(unmapped("10.66.2.1/32"), *moved))
     smr = decode(send.datagram)
     assert isinstance(smr, MapRequest)
@@ -659,13 +659,13 @@ def test_a_plain_client_looks_a_moved_peer_up_again_and_learns_nothing_of_its_in
 
 
 @pytest.mark.parametrize("moved", ["a1", "a2"])
-def test_a_subscription_does_not_reach_into_another_instance(moved: str) -> None:
+def test_a_subscription_does_not_reach_into_another_tenant(moved: str) -> None:
     network = Network(*THREE)
     network.acknowledge(network.ask("a1", "10.66.2.1/32"))
     lost = [unmapped(where) for where in ("10.66.1.1/32", "fd66::1/128", "10.66.2.1/32")]
-    instance = 7 if moved == "a2" else 0
-    back = mapped("a2", "10.66.2.9/32", instance=instance)
-    assert not sent(network.change(*lost, enrolled(moved, instance=7), back) + network.tick(5))
+    tenant = 7 if moved == "a2" else 0
+    back = mapped("a2", "10.66.2.9/32", tenant=tenant)
+    assert not sent(network.change(*lost, enrolled(moved, tenant=7), back) + network.tick(5))
 
 
 def test_a_notification_about_a_deleted_peer_is_not_repeated() -> None:
@@ -762,11 +762,11 @@ def test_a_renamed_peer_keeps_its_subscribers_and_its_subscriptions() -> None:
     assert len(told(network.change(newer), "a2")) == 1, "as an agent it continues too"
 
 
-def test_the_overlay_of_an_instance_decides_what_goes_natively() -> None:
-    other = Instance(7, (prefix("172.16.0.0/12"),))
-    network = Network(*THREE, enrolled("a7", "172.16.0.0/12", instance=7), other)
-    (inside,) = replies(network.ask("a7", "172.16.9.9/32", instance=7))
-    (outside,) = replies(network.ask("a7", "10.66.2.1/32", instance=7))
+def test_the_overlay_of_a_tenant_decides_what_goes_natively() -> None:
+    other = Tenant(7, (prefix("172.16.0.0/12"),))
+    network = Network(*THREE, enrolled("a7", "172.16.0.0/12", tenant=7), other)
+    (inside,) = replies(network.ask("a7", "172.16.9.9/32", tenant=7))
+    (outside,) = replies(network.ask("a7", "10.66.2.1/32", tenant=7))
     actions = [reply.records[0].action for reply in (inside, outside)]
     assert actions == [MapReplyAction.SEND_MAP_REQUEST, MapReplyAction.NATIVELY_FORWARD]
 

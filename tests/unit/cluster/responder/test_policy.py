@@ -186,7 +186,7 @@ def test_large_verdicts_of_a_tenant_do_not_stay_in_memory() -> None:
     names = [f"a{number}" for number in range(1, 41)]
     ports = (f"tcp/{port}" for port in range(1, 129))
     policy = rule("all", "*", "*", *ports) + "".join(rule(n, n, "x", "icmp") for n in names)
-    rows = (replace(row, instance=7) for name in names for row in online(name, name))
+    rows = (replace(row, tenant=7) for name in names for row in online(name, name))
     network = Network(*rows, *policy_rows(policy, 7))
 
     def count_verdicts() -> int:
@@ -196,5 +196,5 @@ def test_large_verdicts_of_a_tenant_do_not_stay_in_memory() -> None:
 
     before = count_verdicts()
     for name, other in permutations(names, 2):
-        assert replies(network.ask(name, address(other), instance=7, nonce=1))[0].records[0].grants
+        assert replies(network.ask(name, address(other), tenant=7, nonce=1))[0].records[0].grants
     assert 0 < count_verdicts() - before < len(names) ** 2 / 4

@@ -14,7 +14,7 @@ from support.sim.registering import OUTER, Registering, agent, with_proofs
 from wgmap.addresses import Endpoint
 from wgmap_cluster.responder import registrations
 from wgmap_cluster.responder.registrations import RenewalCache
-from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetInstance, SetPeer
+from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetPeer, SetTenant
 from wgmap_cluster.state.peer_spec import PeerSpec
 
 RLOC = str(OUTER)
@@ -82,7 +82,7 @@ COMMANDS: list[Command] = [
     setting(prefixes=(prefix(ENROLLED[0]),)),
     setting(prefixes=tuple(map(prefix, ENROLLED))),
     setting(new_name="b1"),
-    SetInstance(0, ORIGIN, early_packets=False),
+    SetTenant(0, ORIGIN, early_packets=False),
     Revoke("a1", ORIGIN),
     Expire(100.0),
     Renew((1,)),
@@ -108,7 +108,7 @@ steps = st.one_of(
 # The operator withdraws the permission, and the peer moves.
 @example([COMMANDS[2], ELSEWHERE, COMMANDS[3]])
 # The virtual network is configured to have no early packets.
-@example([True, SetInstance(0, ORIGIN, early_packets=False)])
+@example([True, SetTenant(0, ORIGIN, early_packets=False)])
 @settings(max_examples=150, deadline=None)
 @given(st.lists(steps, max_size=12))
 def test_both_say_and_count_the_same(plan: list[Command | bytes | bool | str]) -> None:

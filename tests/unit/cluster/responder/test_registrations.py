@@ -36,7 +36,7 @@ from wgmap_cluster.state.commands import (
     Register,
     Renew,
     Revoke,
-    SetInstance,
+    SetTenant,
 )
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Registration
@@ -84,7 +84,7 @@ def test_a_registration_is_acknowledged_with_what_was_accepted(server: Registeri
 
 def test_the_acknowledgement_says_whether_packets_may_travel_early(server: Registering) -> None:
     for early in (True, False, True):
-        server.apply(SetInstance(0, ORIGIN, early_packets=early))
+        server.apply(SetTenant(0, ORIGIN, early_packets=early))
         notify = server.register(register(7, "10.66.1.0/24"))
         assert [record.early for record in notify.records] == [early]
 
@@ -242,7 +242,7 @@ VICTIM = Locator(ipaddress.ip_address("198.51.100.1"), 51820, control_key(9))
 OWN = Locator(OUTER, 51820, control_key(9))
 OTHER_KEY = Locator(OUTER, 51821, control_key(8))
 GUESSED = Proof(HOME, bytes(8), bytes(8))
-IN_OTHER_INSTANCE = encode(
+IN_OTHER_TENANT = encode(
     MapRegister(1, (Record(Eid(ipaddress.ip_network("10.66.1.0/24"), 3), (OWN,)),))
 )
 
@@ -257,7 +257,7 @@ IN_OTHER_INSTANCE = encode(
         (register(1, "10.66.2.0/24"), A1, "not_owner"),
         (register(1, "10.66.1.0/24", "10.0.0.0/8"), A1, "not_owner"),
         (register(1, "10.66.1.0/24"), agent(2), "not_owner"),
-        (IN_OTHER_INSTANCE, A1, "not_owner"),
+        (IN_OTHER_TENANT, A1, "not_owner"),
         (signed(b"secret"), A1, "authentication"),
         (with_proofs(with_locators(OWN), *[GUESSED] * (MAX_PROOFS + 1)), A1, "invalid"),
         (with_locators(), A1, "no_locator"),

@@ -27,7 +27,7 @@ from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.notifier import BROADCAST_RATE
 from wgmap_cluster.state import peers
 from wgmap_cluster.state.commands import RecordReports
-from wgmap_cluster.state.rows import HostReport, Instance, Peer
+from wgmap_cluster.state.rows import HostReport, Peer, Tenant
 from wgmap_cluster.stream.messages import Propose
 
 
@@ -119,13 +119,13 @@ def test_an_agent_whose_key_was_enrolled_again_is_asked_to_report() -> None:
     assert messages(network.send("a1", data)) == [(control("a1"), Notice())]
 
 
-def test_a_change_of_an_instance_is_paced_and_stays_in_it() -> None:
+def test_a_change_of_a_tenant_is_paced_and_stays_in_it() -> None:
     rate, burst = BROADCAST_RATE
     count = burst + int(rate)
-    network = Network(Instance(1), Instance(2))
-    rows = [enrolled(f"a{number}", instance=1) for number in range(256, 256 + count)]
-    network.change(*(up_to_date(network, row) for row in (*rows, enrolled("a1", instance=2))))
-    early = messages(network.change(Instance(1, domain="acme")) + network.tick(0.5))
+    network = Network(Tenant(1), Tenant(2))
+    rows = [enrolled(f"a{number}", tenant=1) for number in range(256, 256 + count)]
+    network.change(*(up_to_date(network, row) for row in (*rows, enrolled("a1", tenant=2))))
+    early = messages(network.change(Tenant(1, domain="acme")) + network.tick(0.5))
     assert burst <= len(early) < count
     asked = {address for address, _ in early + messages(network.tick(1.0))}
     assert asked == {control(row.name) for row in rows}
@@ -140,11 +140,11 @@ def test_a_suspended_agent_learns_that_and_nothing_else() -> None:
     assert messages(actions) == [(control("a1"), Notice(is_outdated=False))]
 
 
-def test_a_moved_agent_hears_nothing_more_of_its_former_instance() -> None:
-    network = Network(Instance(1), enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.0/24"))
+def test_a_moved_agent_hears_nothing_more_of_its_former_tenant() -> None:
+    network = Network(Tenant(1), enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.0/24"))
     network.ask("a1", "10.66.2.1/32", "10.66.3.1/32", nonce=NONCE & 0xFF)
     assert sent(network.change(mapped("a2", "10.66.2.0/24", version=2))), "it is not acknowledged"
-    actions = network.change(enrolled("a1", instance=1))
+    actions = network.change(enrolled("a1", tenant=1))
     actions += network.change(enrolled("a3"), mapped("a3", "10.66.3.0/24"))
-    actions += network.change(unmapped("10.66.2.0/24"), enrolled("a2", instance=1))
+    actions += network.change(unmapped("10.66.2.0/24"), enrolled("a2", tenant=1))
     assert sent(actions + network.tick(60.0)) == []

@@ -81,11 +81,11 @@ def test_a_source_that_is_not_enrolled_or_is_revoked_gets_nothing() -> None:
     assert network.service.counters["rejected.unknown_source"] == 2
 
 
-def test_the_instance_of_a_request_must_be_the_peers() -> None:
-    network = Network(*TWO, enrolled("a4", instance=7), mapped("a4", "10.66.2.1/32", instance=7))
-    assert network.ask("a1", "10.66.2.1/32", instance=7) == []
-    assert network.service.counters["rejected.foreign_instance"] == 1
-    reply = only_reply(network.ask("a4", "10.66.2.1/32", instance=7))
+def test_the_tenant_of_a_request_must_be_the_peers() -> None:
+    network = Network(*TWO, enrolled("a4", tenant=7), mapped("a4", "10.66.2.1/32", tenant=7))
+    assert network.ask("a1", "10.66.2.1/32", tenant=7) == []
+    assert network.service.counters["rejected.foreign_tenant"] == 1
+    reply = only_reply(network.ask("a4", "10.66.2.1/32", tenant=7))
     assert reply.records[0].eid == Eid(net("10.66.2.1/32"), 7)
     assert reply.records[0].locators[0].key == key("a4")
 

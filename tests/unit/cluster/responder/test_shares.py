@@ -39,7 +39,7 @@ from wgmap_cluster.responder import floods, notifier, outbox, runner, verdicts
 from wgmap_cluster.responder.shares import BURST_S, PIECE_S, PeerCache, Room
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
-from wgmap_cluster.state.rows import Instance, Invitation, Peer, Row
+from wgmap_cluster.state.rows import Invitation, Peer, Row, Tenant
 from wgmap_cluster.stream.messages import Source
 
 TENANT = 7
@@ -85,8 +85,8 @@ class Server(Network):
         self.work(self.packet_s)
         self.recipients.append(destination[0])
 
-    def receive(self, instance: int, position: int, data: bytes) -> None:
-        self.runner._on_datagram(data, (address(instance, position), 4342))
+    def receive(self, tenant: int, position: int, data: bytes) -> None:
+        self.runner._on_datagram(data, (address(tenant, position), 4342))
 
     def serve(self, seconds: float) -> None:
         """Serve the backlog for some time."""
@@ -97,18 +97,18 @@ class Server(Network):
             if self.now == before:
                 self.now += STEP_S
 
-    def flood(self, ask: "Ask", seconds: float, instance: int = TENANT) -> None:
+    def flood(self, ask: "Ask", seconds: float, tenant: int = TENANT) -> None:
         """Ask from all members in turn, and faster than that can be served."""
         end = self.now + seconds
         while self.now < end:
             for position in MEMBERS:
-                ask(self, instance, position)
+                ask(self, tenant, position)
             self.serve(0.1)
 
-    def subscribe_all(self, instance: int) -> None:
+    def subscribe_all(self, tenant: int) -> None:
         """Send lookups from each member for all the others."""
         for asker, other in permutations(MEMBERS, 2):
-            self.ask(name(instance, asker), f"10.66.0.{other}/32", instance=instance, nonce=1)
+            self.ask(name(tenant, asker), f"10.66.0.{other}/32", tenant=tenant, nonce=1)
 
 
 Ask = Callable[[Server, int, int], None]
@@ -119,64 +119,64 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Server:
     return Server(monkeypatch)
 
 
-def address(instance: int, position: int) -> str:
-    return control(name(instance, position))
+def address(tenant: int, position: int) -> str:
+    return control(name(tenant, position))
 
 
-def name(instance: int, position: int) -> str:
-    return f"a{100 * instance + position}"
+def name(tenant: int, position: int) -> str:
+    return f"a{100 * tenant + position}"
 
 
-def rows(instance: int) -> list[Row]:
+def rows(tenant: int) -> list[Row]:
     """Return a policy, an exit group with a device and its members, and the host 10.66.0.3."""
-    group = 100 * instance + 50
+    group = 100 * tenant + 50
     gateway = GroupSpec(packed("192.0.2.100"), key(f"g{group}"))
     specs = {
         group: PeerSpec((prefix("10.66.128.0/18"),), is_exit=True, as_group=gateway),
         group + 1: PeerSpec((prefix("10.66.128.9/32"),), group=group, device_key=key(f"d{group}")),
     }
-    result = policy_rows(RULES_TEXT, instance)
-    result.append(Instance(instance))
+    result = policy_rows(RULES_TEXT, tenant)
+    result.append(Tenant(tenant))
     for number, spec in specs.items():
-        result.append(Peer(number, f"p{number}", b"", b"", instance, spec, id=number))
+        result.append(Peer(number, f"p{number}", b"", b"", tenant, spec, id=number))
     for position in (*MEMBERS, 3):
         eid = f"10.66.0.{position}/32"
-        host = enrolled(name(instance, position), eid, instance=instance)
+        host = enrolled(name(tenant, position), eid, tenant=tenant)
         result.append(
             replace(host, spec=replace(host.spec, group=group if position in MEMBERS else 0))
         )
-        result.append(mapped(host.name, eid, instance=instance, rloc="192.0.2.9"))
+        result.append(mapped(host.name, eid, tenant=tenant, rloc="192.0.2.9"))
     return result
 
 
-def moved(instance: int, position: int) -> Row:
+def moved(tenant: int, position: int) -> Row:
     eid = f"10.66.0.{position}/32"
-    return mapped(name(instance, position), eid, instance=instance, rloc="192.0.2.10", version=2)
+    return mapped(name(tenant, position), eid, tenant=tenant, rloc="192.0.2.10", version=2)
 
 
-def look_up(server: Server, instance: int, position: int) -> None:
-    server.receive(instance, position, request("10.66.0.3/32", instance=instance, nonce=1))
+def look_up(server: Server, tenant: int, position: int) -> None:
+    server.receive(tenant, position, request("10.66.0.3/32", tenant=tenant, nonce=1))
 
 
-def ask_for_pair(server: Server, instance: int, position: int) -> None:
+def ask_for_pair(server: Server, tenant: int, position: int) -> None:
     query = devices.PairQuery(packed("10.66.128.9"), packed("10.66.0.3"))
-    server.receive(instance, position, devices.encode(query))
+    server.receive(tenant, position, devices.encode(query))
 
 
-def poll(server: Server, instance: int, position: int) -> None:
-    server.receive(instance, position, devices.encode(devices.ChangeQuery(1, b"", 0)))
+def poll(server: Server, tenant: int, position: int) -> None:
+    server.receive(tenant, position, devices.encode(devices.ChangeQuery(1, b"", 0)))
 
 
-def report(server: Server, instance: int, position: int) -> None:
-    server.receive(instance, position, following.encode(following.Report(1, "1.0")))
+def report(server: Server, tenant: int, position: int) -> None:
+    server.receive(tenant, position, following.encode(following.Report(1, "1.0")))
 
 
-def resolve(server: Server, instance: int, position: int) -> None:
-    query = dns.message.make_query(f"{name(instance, 3)}.wgmap", "A").to_wire()
-    server.runner._on_query(query, (address(instance, position), 53))
+def resolve(server: Server, tenant: int, position: int) -> None:
+    query = dns.message.make_query(f"{name(tenant, 3)}.wgmap", "A").to_wire()
+    server.runner._on_query(query, (address(tenant, position), 53))
 
 
-def join(server: Server, _instance: int, _position: int) -> None:
+def join(server: Server, _tenant: int, _position: int) -> None:
     server.runner._on_datagram(joining.encode(joining.Request(key("new"), "web")), (TUNNEL, 4342))
 
 
@@ -191,9 +191,9 @@ def test_all_requests_of_a_tenant_get_a_quarter_of_the_time(server: Server, ask:
     assert not server.service.counters["shed.late"], "no alert says that the server is overloaded"
 
 
-def test_instance_0_gets_all_the_time_that_tenants_leave(server: Server) -> None:
+def test_tenant_0_gets_all_the_time_that_tenants_leave(server: Server) -> None:
     server.packet_s = 0.05
-    server.flood(look_up, 2.0, instance=0)
+    server.flood(look_up, 2.0, tenant=0)
     assert server.used_s >= 2.0
     look_up(server, TENANT, 1)
     server.serve(2 * server.packet_s)
@@ -258,9 +258,9 @@ def test_only_the_polls_of_gateways_pass_while_their_tenant_is_in_debt(server: S
 def test_polls_get_half_of_their_tenants_time_and_add_none(
     server: Server, asks: list[Ask], part: float
 ) -> None:
-    def ask_all(server: Server, instance: int, position: int) -> None:
+    def ask_all(server: Server, tenant: int, position: int) -> None:
         for ask in asks:
-            ask(server, instance, position)
+            ask(server, tenant, position)
 
     server.packet_s = 0.02
     server.flood(ask_all, 3.0)
@@ -269,10 +269,10 @@ def test_polls_get_half_of_their_tenants_time_and_add_none(
 
 def test_many_records_make_no_long_piece(server: Server) -> None:
     server.rule_s = PIECE_S / RULES
-    server.receive(TENANT, 3, request("10.66.0.1/32", instance=TENANT, nonce=1))
+    server.receive(TENANT, 3, request("10.66.0.1/32", tenant=TENANT, nonce=1))
     one_record_s = server.used_s
     server.serve(10.0)
-    server.receive(TENANT, 3, request(*(f"10.66.0.{n}/32" for n in MEMBERS), instance=TENANT))
+    server.receive(TENANT, 3, request(*(f"10.66.0.{n}/32" for n in MEMBERS), tenant=TENANT))
     assert server.used_s == pytest.approx(2 * one_record_s)
 
 
@@ -305,8 +305,8 @@ def test_a_tenant_pays_for_its_rows_in_the_stream(
 ) -> None:
     monkeypatch.setattr(server.service.follower.tables, "put", lambda _: server.work(2 * BURST_S))
     server.change(moved(TENANT, 1))
-    for instance in (TENANT, OTHER_TENANT):
-        look_up(server, instance, 1)
+    for tenant in (TENANT, OTHER_TENANT):
+        look_up(server, tenant, 1)
     server.serve(STEP_S)
     assert server.recipients == [address(OTHER_TENANT, 1)]
 
@@ -319,9 +319,9 @@ async def test_the_firewall_gets_all_addresses_of_a_flooding_tenant(
     monkeypatch.setattr(floods, "FLOOD_RATE", (1.0, 10))
     server = Server(monkeypatch)
     monkeypatch.setattr(floods, "now", lambda: server.now)
-    for instance, count in ((0, 20), (TENANT, 20), (OTHER_TENANT, 5)):
+    for tenant, count in ((0, 20), (TENANT, 20), (OTHER_TENANT, 5)):
         for _ in range(count):
-            server.receive(instance, 1, b"junk")
+            server.receive(tenant, 1, b"junk")
     task = asyncio.create_task(server.runner._floods.run())
     throttled, gateways = await asyncio.wait_for(calls.get(), TIMEOUT_S)
     task.cancel()
@@ -356,7 +356,7 @@ def test_all_notifications_of_a_tenant_get_a_quarter_of_the_time(
 def test_the_revocations_of_a_tenant_delay_no_change_of_another(server: Server) -> None:
     server.subscribe_all(TENANT)
     server.subscribe_all(OTHER_TENANT)
-    server.change(replace(revocation(1, name(TENANT, 1)), instance=TENANT))
+    server.change(replace(revocation(1, name(TENANT, 1)), tenant=TENANT))
     recipients = [to for to, _ in notifies(server.change(moved(OTHER_TENANT, 1)))]
     assert address(OTHER_TENANT, 2) in recipients[:2]
 
@@ -365,7 +365,7 @@ def test_a_flood_of_its_own_peers_delays_no_revocation_of_a_tenant(server: Serve
     server.subscribe_all(TENANT)
     server.packet_s = 1.0
     server.flood(report, 1.0)
-    assert notifies(server.change(replace(revocation(1, name(TENANT, 1)), instance=TENANT)))
+    assert notifies(server.change(replace(revocation(1, name(TENANT, 1)), tenant=TENANT)))
 
 
 # ----------------------------------------------------------------------------------- memory
@@ -377,20 +377,20 @@ def test_hosts_that_acknowledge_nothing_evict_no_notification_of_others(
 ) -> None:
     monkeypatch.setattr(outbox, "TENANT_PENDING", 10)
     network = Network(*rows(victim), *rows(TENANT))
-    network.ask(name(victim, 1), "10.66.0.3/32", instance=victim)
+    network.ask(name(victim, 1), "10.66.0.3/32", tenant=victim)
     for asker, other in permutations(MEMBERS, 2):
-        network.ask(name(TENANT, asker), f"10.66.0.{other}/32", instance=TENANT)
+        network.ask(name(TENANT, asker), f"10.66.0.{other}/32", tenant=TENANT)
     repeated = [to for to, _ in notifies(network.tick(outbox.FIRST_RETRY_S))]
     assert address(victim, 3) in repeated
     assert len(repeated) <= 1 + 10
 
 
-def test_tenants_and_instance_0_evict_no_subscriptions_of_each_other() -> None:
+def test_tenants_and_tenant_0_evict_no_subscriptions_of_each_other() -> None:
     subscriptions = Subscriptions(Room(100, 25))
-    for instance, count in ((OTHER_TENANT, 10), (0, 150), (TENANT, 150)):
+    for tenant, count in ((OTHER_TENANT, 10), (0, 150), (TENANT, 150)):
         for agent in range(count):
-            subscriptions.add(1 + instance, agent, 0.0, 60.0, instance)
-    held = [len(subscriptions.agents_of(1 + instance)) for instance in (OTHER_TENANT, 0, TENANT)]
+            subscriptions.add(1 + tenant, agent, 0.0, 60.0, tenant)
+    held = [len(subscriptions.agents_of(1 + tenant)) for tenant in (OTHER_TENANT, 0, TENANT)]
     assert held == [10, 100, 25]
 
 
@@ -404,27 +404,27 @@ def test_a_tenant_evicts_only_its_own_cached_bytes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("instance", "held"),
+    ("tenant", "held"),
     [
-        (Instance(TENANT), 10),
-        (Instance(TENANT, max_peers=3000), 30),
-        (Instance(TENANT, max_bytes=500_000_000), 50),
+        (Tenant(TENANT), 10),
+        (Tenant(TENANT, max_peers=3000), 30),
+        (Tenant(TENANT, max_bytes=500_000_000), 50),
     ],
 )
 def test_a_larger_tenant_has_more_room(
-    monkeypatch: pytest.MonkeyPatch, instance: Instance, held: int
+    monkeypatch: pytest.MonkeyPatch, tenant: Tenant, held: int
 ) -> None:
     monkeypatch.setattr(notifier, "TENANT_SUBSCRIPTIONS", 10)
     server = Server(monkeypatch)
-    server.change(instance)
+    server.change(tenant)
     server.subscribe_all(TENANT)
     assert len(server.service._notifier._subscriptions) == held
 
 
-def test_any_number_of_tenants_fills_a_bounded_room_and_none_of_instance_0() -> None:
+def test_any_number_of_tenants_fills_a_bounded_room_and_none_of_tenant_0() -> None:
     room = Room(1600, 400)
-    for instance in (*range(1, 100), 0):
-        while not room.is_full(instance):
-            room.count(instance, 1)
+    for tenant in (*range(1, 100), 0):
+        while not room.is_full(tenant):
+            room.count(tenant, 1)
     assert room.held[0] == 1600
     assert room.total < 3 * 1600 + 100

@@ -29,7 +29,7 @@ from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import host
-from wgmap_cluster.state.rows import Instance, Mapping, tombstone
+from wgmap_cluster.state.rows import Mapping, Tenant, tombstone
 from wgmap_cluster.stream.messages import Attach, Barrier, Frame, ResponderNote
 
 # A small corner of the address space, so that prefixes are often nested.
@@ -115,9 +115,9 @@ def test_coverings_come_narrowest_first_and_removal_leaves_no_trace(
     assert len(tables.space(0, 4)) == len(dict(rows)) + len(wide), "enrolled, and in the trie"
 
 
-def test_families_and_instances_do_not_mix() -> None:
+def test_families_and_tenants_do_not_mix() -> None:
     tables = Tables()
-    for row in (mapped("a1", "0.0.0.0/0"), mapped("a2", "::/0", instance=3)):
+    for row in (mapped("a1", "0.0.0.0/0"), mapped("a2", "::/0", tenant=3)):
         tables.put(row)
     assert tables.find_mapping((0, host(bytes(16)))) is None
     assert tables.find_mapping((3, host(bytes(4)))) is None
@@ -137,10 +137,10 @@ def test_a_mapping_that_changes_its_peer_leaves_the_former_one() -> None:
     assert not tables.peer_mappings
 
 
-def test_an_instance_may_have_an_overlay_of_its_own() -> None:
+def test_a_tenant_may_have_an_overlay_of_its_own() -> None:
     tables = Tables()
-    own = Instance(7, (prefix("172.16.0.0/12"),))
-    for row in (CLUSTER, own, Instance(8, (), 5)):
+    own = Tenant(7, (prefix("172.16.0.0/12"),))
+    for row in (CLUSTER, own, Tenant(8, (), 5)):
         tables.put(row)
     assert tables.overlay(7) == own.overlay
     assert tables.overlay(0) == tables.overlay(8) == CLUSTER.overlay

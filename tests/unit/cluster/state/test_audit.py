@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from support.builders.state_machine import ORIGIN, Driver, enrol, new, set_instance
+from support.builders.state_machine import ORIGIN, Driver, enrol, new, set_tenant
 from wgmap_cluster.state import audit
 from wgmap_cluster.state.commands import (
-    DeleteInstance,
     DeletePeer,
+    DeleteTenant,
     Enrol,
     Note,
     Reason,
@@ -30,9 +30,9 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> Driver:
     monkeypatch.setattr(audit, "MAX_CLONE_ROWS", 2)
     monkeypatch.setattr(audit, "TENANT_ROWS", SHARE)
     made = Driver()
-    made.done(set_instance(ACME))
-    made.done(set_instance(OTHER))
-    made.done(replace(ACTION, instance=OTHER))
+    made.done(set_tenant(ACME))
+    made.done(set_tenant(OTHER))
+    made.done(replace(ACTION, tenant=OTHER))
     for _ in range(SHARE):
         made.done(ACTION)
     return made
@@ -40,31 +40,31 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> Driver:
 
 def test_a_tenant_is_refused_before_any_row_is_lost(driver: Driver) -> None:
     assert driver.refused(ACTION) is Reason.LIMIT
-    driver.done(replace(ACTION, instance=OTHER))
-    batch = tuple(new(f"p{number}", number, instance=OTHER) for number in range(1, SHARE))
+    driver.done(replace(ACTION, tenant=OTHER))
+    batch = tuple(new(f"p{number}", number, tenant=OTHER) for number in range(1, SHARE))
     assert driver.refused(Enrol(batch, TENANT)) is Reason.LIMIT
     state = driver.machine.state
     assert len(state.audit) == state.cluster.last_audit
 
 
 def test_a_full_trail_stops_neither_the_isp_nor_the_end_of_a_stolen_host(driver: Driver) -> None:
-    driver.done(enrol("stolen", 1, instance=ACME))
+    driver.done(enrol("stolen", 1, tenant=ACME))
     driver.done(SetSuspended("stolen", ACME, True, TENANT))
     assert driver.refused(SetSuspended("stolen", ACME, False, TENANT)) is Reason.LIMIT
-    driver.done(Revoke("stolen", TENANT, instance=ACME))
+    driver.done(Revoke("stolen", TENANT, tenant=ACME))
     driver.done(DeletePeer("stolen", ACME, TENANT))
     state = driver.machine.state
     assert len(state.audit) == state.cluster.last_audit
 
 
 def test_the_share_grows_with_the_limit_on_peers(driver: Driver) -> None:
-    driver.done(set_instance(ACME, max_peers=SHARE))
+    driver.done(set_tenant(ACME, max_peers=SHARE))
     driver.done(ACTION)
 
 
 def test_the_next_tenant_with_the_same_number_has_a_whole_share(driver: Driver) -> None:
-    driver.done(DeleteInstance(ACME, ORIGIN))
-    driver.done(set_instance(ACME))
+    driver.done(DeleteTenant(ACME, ORIGIN))
+    driver.done(set_tenant(ACME))
     driver.done(ACTION)
 
 
@@ -95,8 +95,8 @@ def test_hosts_displace_only_the_rows_of_their_own_account(driver: Driver) -> No
     before = set(state.audit)
     for _ in range(10):
         driver.done(Note(audit.CLONED, "liar", "", ORIGIN, ACME))
-        driver.done(replace(ACTION, instance=0))
+        driver.done(replace(ACTION, tenant=0))
     assert before < set(state.audit)
     assert len(state.audit) == len(before) + audit.MAX_CLONE_ROWS + audit.MAX_ROWS
     assert list(audit.clones(state)) == [(OTHER, "twin"), (ACME, "liar")]
-    assert list(audit.clones(state, instance=OTHER)) == [(OTHER, "twin")]
+    assert list(audit.clones(state, tenant=OTHER)) == [(OTHER, "twin")]

@@ -13,16 +13,16 @@ from wgmap_cluster.state.rows import (
     TABLES,
     Audit,
     Cluster,
-    Instance,
     Mapping,
     Peer,
     Registration,
     Row,
+    Tenant,
     table_of,
 )
 from wgmap_cluster.state.state import State
 
-ROWS = [Instance(number) for number in range(10)]
+ROWS = [Tenant(number) for number in range(10)]
 
 
 def read(changes: Changes, index: int, most: int = 1) -> tuple[int, Sequence[Row]] | None:

@@ -29,8 +29,8 @@ from support.builders.state_machine import (
     load_snapshot,
     register,
     server,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from wgmap_cluster.state import audit, commands, invitations, machine, peers, quota, signing_keys
 from wgmap_cluster.state.commands import Command, Invite, RefusedError
@@ -60,28 +60,28 @@ def invite(number: int, name: str = "{host}") -> Invite:
 def filled(size: int) -> Driver:
     """Return a cluster with ``size`` rows or more in each table that can grow.
 
-    The next addresses of hosts and of devices, the next names and instance numbers are all taken.
+    The next addresses of hosts and of devices, the next names and tenant numbers are all taken.
     """
     driver = Driver()
-    driver.done(set_instance(TENANT))
-    driver.done(set_instance(FORMER_TENANT))
+    driver.done(set_tenant(TENANT))
+    driver.done(set_tenant(FORMER_TENANT))
     driver.done(commands.CreateToken(TOKEN, ORIGIN))
-    driver.done(add(group("gw", "fd66::1:0/112", instance=TENANT)))
-    driver.done(enrol("web", 1, "10.66.200.1/32", instance=TENANT))
+    driver.done(add(group("gw", "fd66::1:0/112", tenant=TENANT)))
+    driver.done(enrol("web", 1, "10.66.200.1/32", tenant=TENANT))
     for number in range(1, size + 1):
         taken = f"fd66::{number:x}/128", f"fd66::1:{number + 1:x}/128"
         network = f"fd66::{number:x}:0:0:0/{80 + number % 48}"
-        driver.done(enrol(f"web-{size + number}", 1000 + number, *taken, network, instance=TENANT))
-        driver.done(register(1000 + number, 1, network, data=10_000 + number, instance=TENANT))
+        driver.done(enrol(f"web-{size + number}", 1000 + number, *taken, network, tenant=TENANT))
+        driver.done(register(1000 + number, 1, network, data=10_000 + number, tenant=TENANT))
         address = f"fd66::1:{0x8000 + number:x}/128"
-        driver.done(add(device(f"d{number}", 20_000 + number, address, instance=TENANT)))
-        for instance in (TENANT, FORMER_TENANT):
-            host = 100_000 * instance + number
+        driver.done(add(device(f"d{number}", 20_000 + number, address, tenant=TENANT)))
+        for tenant in (TENANT, FORMER_TENANT):
+            host = 100_000 * tenant + number
             address = f"fd66::2:{number:x}/128"
-            driver.done(enrol(f"gone{number}", host, address, instance=instance))
-            driver.done(register(host, 1, address, data=7, instance=instance))
-            driver.done(commands.Revoke(f"gone{number}", ORIGIN, instance=instance))
-        driver.done(set_instance(FORMER_TENANT + number, name=f"tenant{number}"))
+            driver.done(enrol(f"gone{number}", host, address, tenant=tenant))
+            driver.done(register(host, 1, address, data=7, tenant=tenant))
+            driver.done(commands.Revoke(f"gone{number}", ORIGIN, tenant=tenant))
+        driver.done(set_tenant(FORMER_TENANT + number, name=f"tenant{number}"))
         driver.done(commands.CreateToken(replace(TOKEN, name=f"t{number}"), ORIGIN))
         driver.done(invite(1000 + number))
         for closed in range(4):
@@ -95,10 +95,10 @@ def script(driver: Driver) -> Iterator[Command]:
     """Yield the commands to measure. Each must change rows."""
     state = driver.machine.state
     web = state.keys[key(1)]
-    yield add(device("box", 2, "fd66::1:ff00/120", instance=TENANT))
-    yield set_peer(driver.machine, "box", instance=TENANT, prefixes=())
-    yield set_peer(driver.machine, "web", instance=TENANT, group=GATEWAY)
-    yield register(1, 1, "10.66.200.1/32", instance=TENANT)
+    yield add(device("box", 2, "fd66::1:ff00/120", tenant=TENANT))
+    yield set_peer(driver.machine, "box", tenant=TENANT, prefixes=())
+    yield set_peer(driver.machine, "web", tenant=TENANT, group=GATEWAY)
+    yield register(1, 1, "10.66.200.1/32", tenant=TENANT)
     yield commands.Hold(GATEWAY, web, 0)
     yield commands.RecordReports(((address_of(key(1)), HostReport("1", (), b"", "")),))
     yield replace(invite(1), valid_s=1)
@@ -110,18 +110,18 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.KeepInvitations(("i3",), ORIGIN)
     yield commands.Withdraw("i1001", ORIGIN)
     yield commands.SetSuspended("web", TENANT, True, ORIGIN)
-    yield commands.Revoke("web", ORIGIN, instance=TENANT)
+    yield commands.Revoke("web", ORIGIN, tenant=TENANT)
     yield commands.DeletePeer("box", TENANT, ORIGIN)
     yield from policy_commands(rule("all", "*", "*", "*"), TENANT)
     yield commands.Note("note", "", "", ORIGIN, TENANT)
     yield commands.CreateToken(replace(TOKEN, name="new"), ORIGIN)
     yield commands.RevokeToken(TOKEN.name, ORIGIN)
-    yield set_instance(TENANT, "10.66.0.0/17", "fd66::/64")
-    yield commands.SetInstance(None, ORIGIN, name="new")
-    yield commands.SuspendInstance(TENANT, True, ORIGIN)
-    yield commands.DeleteInstance(TENANT, ORIGIN, with_peers=True, max_rows=5)
-    yield commands.DeleteInstance(FORMER_TENANT, ORIGIN, max_rows=5)
-    yield commands.DeleteInstance(FORMER_TENANT + 1, ORIGIN)
+    yield set_tenant(TENANT, "10.66.0.0/17", "fd66::/64")
+    yield commands.SetTenant(None, ORIGIN, name="new")
+    yield commands.SuspendTenant(TENANT, True, ORIGIN)
+    yield commands.DeleteTenant(TENANT, ORIGIN, with_peers=True, max_rows=5)
+    yield commands.DeleteTenant(FORMER_TENANT, ORIGIN, max_rows=5)
+    yield commands.DeleteTenant(FORMER_TENANT + 1, ORIGIN)
     yield commands.RotateKey(1, key(4), b"", key(5), b"", signing_keys.server_keys(state))
     yield invite_server("ms4")
     yield join_server(server(4))
@@ -173,7 +173,7 @@ def measure(driver: Driver, command: Command) -> Work:
 def measure_all(size: int) -> list[tuple[type, Work]]:
     with pytest.MonkeyPatch.context() as limits:  # Each new row must displace an old one.
         limits.setattr(audit, "MAX_ROWS", 10 * size)
-        limits.setattr(quota, "INSTANCE_BYTES", 10**10)
+        limits.setattr(quota, "TENANT_BYTES", 10**10)
         limits.setattr(peers, "MAX_REVOCATIONS", size)
         limits.setattr(invitations, "MAX_KEYS", 8 * size)
         full = filled(size)

@@ -12,8 +12,8 @@ from support.builders.state_machine import (
     new,
     prefix,
     register,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from wgmap_cluster.admin.backup import KEPT, ROWS_BYTES, RowConverter
 from wgmap_cluster.state import groups, pools
@@ -46,7 +46,7 @@ OTHER_GATEWAY = replace(GATEWAY, gateway_key=key(901))
 def driver() -> Driver:
     """Return a cluster with the gateway's group "gw", registered members a1 and a2, and phone."""
     made = Driver()
-    made.done(set_instance(7))
+    made.done(set_tenant(7))
     made.done(add(group("gw", *POOLS)))
     made.done(add(member("a1", 1, "10.66.1.1/32"), member("a2", 2, "10.66.1.2/32")))
     made.done(add(device("phone", 10)))
@@ -144,7 +144,7 @@ def test_a_host_that_joins_gets_no_address_of_a_group(driver: Driver) -> None:
         ([group("g", "10.66.0.0/20", settings=OTHER_GATEWAY)], "the pool of another group"),
         ([device("d", 11, of=0)], "a device needs a group"),
         ([device("d", 11, of=2)], "no such group"),
-        ([device("d", 11, instance=7)], "no such group"),
+        ([device("d", 11, tenant=7)], "no such group"),
         ([member("h", 11, of=4)], "no such group"),
         ([device("d", 11, ephemeral=True)], "cannot be ephemeral"),
         ([replace(device("d", 11), control_key=key(12))], "has no control key"),
@@ -167,8 +167,8 @@ def test_a_malformed_key_is_no_command(malformed: bytes) -> None:
 
 
 def test_a_revoked_device_stays_barred_and_other_tenants_learn_nothing(driver: Driver) -> None:
-    driver.done(add(group("g", "10.66.0.0/24", settings=OTHER_GATEWAY, instance=7)))
-    foreign = add(device("d", 10, of=5, instance=7))
+    driver.done(add(group("g", "10.66.0.0/24", settings=OTHER_GATEWAY, tenant=7)))
+    foreign = add(device("d", 10, of=5, tenant=7))
     assert refusal(driver, foreign) == "the key is taken"
     driver.done(Revoke("phone", ORIGIN))
     assert refusal(driver, foreign) == "the key is taken"

@@ -17,8 +17,8 @@ from support.builders.state_machine import (
     load_snapshot,
     prefix,
     register,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from wgmap_cluster.state import invitations, pools, searches
 from wgmap_cluster.state.commands import (
@@ -33,7 +33,7 @@ from wgmap_cluster.state.commands import (
     Refused,
     Revoke,
     RevokeToken,
-    SetInstance,
+    SetTenant,
     Withdraw,
 )
 from wgmap_cluster.state.machine import Machine, digest
@@ -184,8 +184,8 @@ def test_the_key_of_an_invitation_is_no_peers(driver: Driver) -> None:
 
 
 def test_an_invitation_reveals_nothing_of_other_virtual_networks(driver: Driver) -> None:
-    driver.done(set_instance(7))
-    driver.done(invite(instance=7))
+    driver.done(set_tenant(7))
+    driver.done(invite(tenant=7))
     driver.done(enrol("secret", 1, "10.66.1.1/32"))
     assert refusal(driver, join(1)) == "the control key is taken"
 
@@ -209,13 +209,13 @@ def test_a_revoked_host_does_not_come_back_by_an_invitation(driver: Driver) -> N
 
 
 def test_an_address_is_used_again_after_all_others(driver: Driver) -> None:
-    driver.done(SetInstance(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
+    driver.done(SetTenant(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
     driver.done(enrol("wide", 90, "10.66.8.4/31"))  # has .4 and .5
     driver.done(invite("n{n}", uses=99))
     for number in (1, 2, 3, 4):
         driver.done(join(number))
     assert [*driver.machine.state.names[0]][1:] == ["n1", "n2", "n3", "n6"]
-    assert "no address of instance default is free; add a range" in refusal(driver, join(5))
+    assert "no address of tenant default is free; add a range" in refusal(driver, join(5))
     driver.done(Revoke("n2", ORIGIN))
     driver.done(join(5))
     assert texts(peer(driver, "n2")) == ["10.66.8.2/32"]
@@ -223,7 +223,7 @@ def test_an_address_is_used_again_after_all_others(driver: Driver) -> None:
 
 def test_the_ranges_of_a_pool_are_used_in_their_order(driver: Driver) -> None:
     ranges = tuple(map(prefix, ("10.66.9.0/30", "fd66::/125", "10.66.8.0/30")))
-    driver.done(set_instance(0, pool=ranges))
+    driver.done(set_tenant(0, pool=ranges))
     driver.done(invite("n{n}", uses=99))
     for number in (1, 2, 3, 4):
         driver.done(join(number))
@@ -234,7 +234,7 @@ def test_the_ranges_of_a_pool_are_used_in_their_order(driver: Driver) -> None:
         ["10.66.8.2/32", "fd66::4/128"],
     ]
     assert driver.refused(join(5)) is Reason.LIMIT
-    driver.done(set_instance(0, pool=(*ranges, prefix("10.66.7.0/24"))))
+    driver.done(set_tenant(0, pool=(*ranges, prefix("10.66.7.0/24"))))
     driver.done(join(5))
     assert texts(peer(driver, "n5")) == ["10.66.7.1/32", "fd66::5/128"]
     pool = pools.pool_of(driver.machine.state, 0)
@@ -243,14 +243,14 @@ def test_the_ranges_of_a_pool_are_used_in_their_order(driver: Driver) -> None:
 
 
 def test_without_a_pool_addresses_come_from_the_overlays_first_prefix(driver: Driver) -> None:
-    driver.done(set_instance(0, "172.16.1.0/24", "10.1.0.0/16"))
+    driver.done(set_tenant(0, "172.16.1.0/24", "10.1.0.0/16"))
     driver.done(invite("n{n}"))
     driver.done(join(1))
     assert texts(peer(driver, "n1")) == ["172.16.1.1/32"]
 
 
 def test_a_prefix_over_one_range_of_a_pool_leaves_the_next_whole(driver: Driver) -> None:
-    driver.done(set_instance(0, pool=(prefix("10.66.8.0/29"), prefix("10.66.9.0/29"))))
+    driver.done(set_tenant(0, pool=(prefix("10.66.8.0/29"), prefix("10.66.9.0/29"))))
     driver.done(enrol("router", 90, "10.66.8.0/24"))
     driver.done(invite())
     driver.done(join(1))
@@ -262,14 +262,14 @@ def test_a_tenant_leaves_room_for_the_invitations_of_others(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, greedy: int
 ) -> None:
     monkeypatch.setattr(invitations, "MAX_KEYS", 8)
-    driver.done(set_instance(7))
-    driver.done(set_instance(8))
+    driver.done(set_tenant(7))
+    driver.done(set_tenant(8))
     for number in (1, 2):
-        driver.done(invite(number=number, instance=greedy))
-    assert driver.refused(invite(number=3, instance=greedy)) is Reason.INVITATIONS
+        driver.done(invite(number=number, tenant=greedy))
+    assert driver.refused(invite(number=3, tenant=greedy)) is Reason.INVITATIONS
     driver.done(Withdraw("i1", ORIGIN))
-    driver.done(invite(number=3, instance=greedy))
-    driver.done(invite(number=4, instance=8))
+    driver.done(invite(number=3, tenant=greedy))
+    driver.done(invite(number=4, tenant=8))
 
 
 def test_invitations_that_are_over_make_room(
@@ -288,11 +288,11 @@ def test_a_tenants_new_invitations_displace_only_its_own(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(invitations, "MAX_KEYS", 8)
-    driver.done(set_instance(7))
+    driver.done(set_tenant(7))
     driver.done(invite())
     driver.done(join(1))
     for number in range(2, 20):
-        driver.done(invite(number=number, instance=7, valid_s=1e6))
+        driver.done(invite(number=number, tenant=7, valid_s=1e6))
         driver.done(join(number, invitation=number))
     assert driver.done(join(1)).count == 0, "the host can still ask for its answer"
 
@@ -341,7 +341,7 @@ class AnyOrder(RuleBasedStateMachine):
         self.driver = Driver()
         self.other = Machine()
         self.other.apply(1, self.driver.log[0])
-        self.driver.done(SetInstance(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
+        self.driver.done(SetTenant(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
         self.other.apply(2, self.driver.log[1])
 
     def both(self, command: Command) -> Done | Refused:

@@ -9,8 +9,8 @@ from support.builders.state_machine import (
     enrol,
     key,
     register,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from wgmap_cluster.admin.backup import KEPT, ROWS_BYTES, RowConverter
 from wgmap_cluster.state import audit, peers
@@ -43,9 +43,9 @@ DELETE = DeletePeer("a1", 0, ORIGIN)
 
 @pytest.fixture
 def driver() -> Driver:
-    """Return a founded cluster with an empty instance 7, and peer a1 registered in instance 0."""
+    """Return a founded cluster with an empty tenant 7, and peer a1 registered in tenant 0."""
     made = Driver()
-    made.done(set_instance(7))
+    made.done(set_tenant(7))
     made.done(enrol("a1", 1, ADDRESS))
     made.done(REGISTER)
     return made
@@ -66,7 +66,7 @@ def test_every_end_revokes_the_id_and_only_a_revocation_bars_the_key(
     assert driver.refused(replace(commands[cause], if_match=9)) is Reason.CHANGED
     driver.done(commands[cause])
     (revocation,) = state.revocations.values()
-    assert (revocation.peer_id, revocation.cause, revocation.instance) == (peer_id, cause, 0)
+    assert (revocation.peer_id, revocation.cause, revocation.tenant) == (peer_id, cause, 0)
     assert not state.mappings
     assert (key(1) in state.barred) == (cause is Cause.REVOKED)
     driver.refused(REGISTER)
@@ -95,7 +95,7 @@ def test_neither_a_new_host_nor_a_move_ends_a_suspension(driver: Driver) -> None
     driver.done(SUSPEND)
     assert driver.refused(Join("i", key(2), "host", ORIGIN)) is Reason.LOCKED
     driver.done(set_peer(driver.machine, "a1", control_key=key(2), move_to=7))
-    assert driver.refused(register(2, 1, ADDRESS, instance=7)) is Reason.SUSPENDED
+    assert driver.refused(register(2, 1, ADDRESS, tenant=7)) is Reason.SUSPENDED
 
 
 def test_a_deleted_peer_frees_everything_and_its_host_may_come_back(driver: Driver) -> None:
@@ -123,16 +123,16 @@ def test_an_invitation_to_replace_a_peer_ends_with_it(driver: Driver, end: Comma
     assert driver.refused(Join("i", key(2), "host", ORIGIN)) is Reason.WITHDRAWN
 
 
-def test_a_moved_peer_is_new_to_its_instance_and_gone_from_the_former(driver: Driver) -> None:
+def test_a_moved_peer_is_new_to_its_tenant_and_gone_from_the_former(driver: Driver) -> None:
     state = driver.machine.state
-    assert driver.refused(set_peer(driver.machine, "a1", move_to=8)) is Reason.UNKNOWN_INSTANCE
+    assert driver.refused(set_peer(driver.machine, "a1", move_to=8)) is Reason.UNKNOWN_TENANT
     driver.done(Invite("i", "a1", 0, PeerSpec(), (key(1000),), 60, 1, True, ORIGIN))
     driver.done(set_peer(driver.machine, "a1", move_to=7))
     assert driver.refused(Join("i", key(2), "host", ORIGIN)) is Reason.UNKNOWN_PEER
-    driver.done(replace(REGISTER, instance=7))
+    driver.done(replace(REGISTER, tenant=7))
     driver.done(enrol("a1", 2, ADDRESS))
     assert state.peers[1].id != state.revocations[1].peer_id
-    assert [row.action for row in state.audit_trail(instance=7).last(1)] == ["enrol"]
+    assert [row.action for row in state.audit_trail(tenant=7).last(1)] == ["enrol"]
 
 
 def test_churn_leaves_every_table_bounded(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -144,10 +144,10 @@ def test_churn_leaves_every_table_bounded(driver: Driver, monkeypatch: pytest.Mo
     for number in range(2, 42):
         name = f"p{number}"
         address = f"10.66.2.{number}/32"
-        driver.done(enrol(name, number, address, instance=7))
-        driver.done(register(number, 1, address, instance=7))
+        driver.done(enrol(name, number, address, tenant=7))
+        driver.done(register(number, 1, address, tenant=7))
         driver.done(SetSuspended(name, 7, True, ORIGIN))
-        driver.done(Revoke(name, ORIGIN, instance=7) if number % 2 else DeletePeer(name, 7, ORIGIN))
+        driver.done(Revoke(name, ORIGIN, tenant=7) if number % 2 else DeletePeer(name, 7, ORIGIN))
         indexes = state.names[7], state.keys, state.addresses, state.data_keys, state.barred
         sizes.append([len(table) for table in (*state.tables, *indexes)])
     assert sizes[9] == sizes[-1]
@@ -197,13 +197,13 @@ def test_a_restore_keeps_tenants_suspensions_and_bars_and_the_ephemeral_still_go
     driver: Driver,
 ) -> None:
     driver.done(Expire(1e6))
-    driver.done(set_instance(7, "10.7.0.0/16", name="acme"))
+    driver.done(set_tenant(7, "10.7.0.0/16", name="acme"))
     driver.done(CreateToken(Token("t", bytes(32), Role.READ, 7), ORIGIN))
     driver.done(SUSPEND)
     for number, name in enumerate(("a1", "barred", "Stolen"), 2):
-        driver.done(enrol(name, number, f"10.7.0.{number}/32", instance=7))
-    driver.done(set_peer(driver.machine, "a1", instance=7, ephemeral=True))
-    driver.done(Revoke("barred", ORIGIN, instance=7))
+        driver.done(enrol(name, number, f"10.7.0.{number}/32", tenant=7))
+    driver.done(set_peer(driver.machine, "a1", tenant=7, ephemeral=True))
+    driver.done(Revoke("barred", ORIGIN, tenant=7))
     tables = driver.machine.copies()
     converter = RowConverter(0.0, ["acme/stolen", "stolen"])
     converted = converter.convert(row for kind in KEPT for row in tables[table_of(kind)])
@@ -218,7 +218,7 @@ def test_a_restore_keeps_tenants_suspensions_and_bars_and_the_ephemeral_still_go
         restored.done(RestoreRows(digest, number, piece))
     restored.done(RestoreEnd(digest, len(pieces), "", ORIGIN))
     old = driver.machine.state
-    assert (state.instances, state.tokens) == (old.instances, old.tokens)
+    assert (state.tenants, state.tokens) == (old.tenants, old.tokens)
     assert restored.refused(REGISTER) is Reason.SUSPENDED
     assert state.barred.keys() == {key(3), key(4)}
     assert is_abandoned(state, state.peers[2], EPHEMERAL_GRACE_S)

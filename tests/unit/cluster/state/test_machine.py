@@ -19,8 +19,8 @@ from support.builders.state_machine import (
     register,
     revision,
     server,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from wgmap_cluster.state import prefixes
 from wgmap_cluster.state.commands import (
@@ -80,8 +80,8 @@ def test_enrolment_is_idempotent_and_conflicts_are_typed(driver: Driver) -> None
     assert driver.refused(Enrol((client,), ORIGIN)) is Reason.ADDRESS_TAKEN
     for wrong in (replace(client, control_address=b""), replace(client, control_key=key(7))):
         assert driver.refused(Enrol((wrong,), ORIGIN)) is Reason.INVALID
-    driver.done(set_instance(7))
-    driver.done(enrol("b", 2, "10.66.1.0/24", instance=7))
+    driver.done(set_tenant(7))
+    driver.done(enrol("b", 2, "10.66.1.0/24", tenant=7))
 
 
 def test_an_agent_cannot_be_enrolled_as_a_server(driver: Driver) -> None:
@@ -199,7 +199,7 @@ def test_only_the_owner_registers_exactly_or_inside(driver: Driver) -> None:
     assert driver.refused(register(1, 2, "10.66.0.0/16")) is Reason.NOT_OWNER
     assert driver.refused(register(1, 2, "10.66.1.0/24", "10.66.2.1/32")) is Reason.NOT_OWNER
     assert driver.refused(register(9, 2, "10.66.1.0/24")) is Reason.UNKNOWN_PEER
-    other = replace(register(1, 2, "10.66.1.0/24"), instance=5)
+    other = replace(register(1, 2, "10.66.1.0/24"), tenant=5)
     assert driver.refused(other) is Reason.NOT_OWNER
     twice = register(1, 2, "10.66.1.0/24", "10.66.1.0/24")
     assert driver.refused(twice) is Reason.INVALID
@@ -307,14 +307,14 @@ def test_expiry_spares_who_was_seen(driver: Driver) -> None:
 # Queries.
 
 
-def test_the_longest_prefix_wins_within_an_instance(driver: Driver) -> None:
+def test_the_longest_prefix_wins_within_a_tenant(driver: Driver) -> None:
     driver.registered(register(1, 1, "10.66.1.0/24", "10.66.1.128/25"))
     state = driver.machine.state
     narrow, wide = sorted_mappings(state, 1)[::-1]
     assert state.match((0, prefix("10.66.1.200/32"))) == narrow
     assert state.match((0, prefix("10.66.1.3/32"))) == wide
-    for instance, text in ((1, "10.66.1.3/32"), (0, "10.66.2.3/32"), (0, "fd66::1/128")):
-        assert state.match((instance, prefix(text))) is None
+    for tenant, text in ((1, "10.66.1.3/32"), (0, "10.66.2.3/32"), (0, "fd66::1/128")):
+        assert state.match((tenant, prefix(text))) is None
     assert state.keys[key(1)] == state.addresses[address_of(key(1))] == state.names[0]["a1"] == 1
 
 

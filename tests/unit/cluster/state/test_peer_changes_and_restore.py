@@ -1,4 +1,4 @@
-"""Commands that change peers, limits and instances, singly or in batches, and restores."""
+"""Commands that change peers, limits and tenants, singly or in batches, and restores."""
 
 import ipaddress
 
@@ -16,8 +16,8 @@ from support.builders.state_machine import (
     register,
     revision,
     server,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from wgmap_cluster.state import audit
 from wgmap_cluster.state.commands import (
@@ -30,25 +30,25 @@ from wgmap_cluster.state.commands import (
     RestoreEnd,
     RestoreRows,
     Revoke,
-    SetInstance,
+    SetTenant,
 )
-from wgmap_cluster.state.instances import etag
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import (
-    DEFAULT_INSTANCE,
+    DEFAULT_TENANT,
     Cluster,
-    Instance,
     Mapping,
     Peer,
     Row,
     Server,
+    Tenant,
     Tombstone,
     VersionFloor,
     filter_rows,
     pack,
     table_of,
 )
+from wgmap_cluster.state.tenants import etag
 
 DIGEST = b"d" * 32
 CONTROL = prefix("fd77:676d:6170::/64")
@@ -186,65 +186,65 @@ def test_a_peers_limit_holds_for_prefixes_and_mappings(driver: Driver) -> None:
     driver.registered(moved)  # as many or fewer are always accepted
 
 
-def test_an_instance_is_limited_and_others_are_not(driver: Driver) -> None:
-    driver.done(SetInstance(0, ORIGIN, max_mappings=1))
-    driver.done(set_instance(7))
-    driver.done(enrol("b", 2, "10.66.1.0/24", instance=7))
+def test_a_tenant_is_limited_and_others_are_not(driver: Driver) -> None:
+    driver.done(SetTenant(0, ORIGIN, max_mappings=1))
+    driver.done(set_tenant(7))
+    driver.done(enrol("b", 2, "10.66.1.0/24", tenant=7))
     driver.registered(register(1, 1, "10.66.1.1/32"))
     both = register(1, 2, "10.66.1.1/32", "10.66.1.2/32")
     assert driver.refused(both) is Reason.LIMIT
-    driver.registered(replace(register(2, 1, "10.66.1.1/32", "10.66.1.2/32"), instance=7))
+    driver.registered(replace(register(2, 1, "10.66.1.1/32", "10.66.1.2/32"), tenant=7))
     assert driver.machine.state.mapping_counts == {0: 1, 7: 2}
     driver.registered(register(1, 3, "10.66.1.9/32"))
-    driver.done(SetInstance(0, ORIGIN, max_mappings=0))
-    assert driver.machine.state.instance(0) == DEFAULT_INSTANCE
+    driver.done(SetTenant(0, ORIGIN, max_mappings=0))
+    assert driver.machine.state.tenant(0) == DEFAULT_TENANT
     driver.registered(replace(both, nonce=4))
 
 
-# Instances.
+# Tenants.
 
 
 def test_overlapping_address_space_is_kept_apart(driver: Driver) -> None:
-    driver.done(set_instance(7))
-    driver.done(enrol("b", 2, "10.66.1.0/24", "fd66::1/128", instance=7))
+    driver.done(set_tenant(7))
+    driver.done(enrol("b", 2, "10.66.1.0/24", "fd66::1/128", tenant=7))
     driver.registered(register(1, 1, "10.66.1.5/32"))
-    driver.registered(replace(register(2, 1, "10.66.1.5/32", data=42), instance=7))
-    assert driver.refused(replace(register(2, 2, "10.66.1.5/32"), instance=0)) is Reason.NOT_OWNER
+    driver.registered(replace(register(2, 1, "10.66.1.5/32", data=42), tenant=7))
+    assert driver.refused(replace(register(2, 2, "10.66.1.5/32"), tenant=0)) is Reason.NOT_OWNER
     state = driver.machine.state
     address = prefix("10.66.1.5/32")
-    found = [state.match((instance, address)) for instance in (0, 7, 8)]
+    found = [state.match((tenant, address)) for tenant in (0, 7, 8)]
     assert [entry and entry.peer for entry in found] == [1, 2, None]
-    driver.done(Revoke("b", ORIGIN, instance=7))
+    driver.done(Revoke("b", ORIGIN, tenant=7))
     assert state.match((7, address)) is None
     assert state.match((0, address)) is not None
-    assert state.revocations[1].instance == 7
+    assert state.revocations[1].tenant == 7
 
 
-def test_each_instance_is_counted_on_its_own(driver: Driver) -> None:
-    driver.done(set_instance(7))
-    driver.done(enrol("b", 2, "10.66.1.0/24", instance=7))
-    driver.done(enrol("c", 3, "10.66.2.0/24", instance=7))
-    driver.registered(replace(register(2, 1, "10.66.1.5/32"), instance=7))
+def test_each_tenant_is_counted_on_its_own(driver: Driver) -> None:
+    driver.done(set_tenant(7))
+    driver.done(enrol("b", 2, "10.66.1.0/24", tenant=7))
+    driver.done(enrol("c", 3, "10.66.2.0/24", tenant=7))
+    driver.registered(replace(register(2, 1, "10.66.1.5/32"), tenant=7))
     state = driver.machine.state
     assert (+state.peer_counts, +state.mapping_counts) == ({0: 1, 7: 2}, {7: 1})
-    driver.done(Revoke("b", ORIGIN, instance=7))
+    driver.done(Revoke("b", ORIGIN, tenant=7))
     assert (+state.peer_counts, +state.mapping_counts) == ({0: 1, 7: 1}, {})
-    driver.done(Revoke("c", ORIGIN, instance=7))
+    driver.done(Revoke("c", ORIGIN, tenant=7))
     assert +state.peer_counts == {0: 1}
 
 
-def test_an_instance_has_its_overlay_or_the_clusters(driver: Driver) -> None:
-    driver.done(SetInstance(7, ORIGIN, overlay=(prefix("172.16.0.0/12"),)))
+def test_a_tenant_has_its_overlay_or_the_clusters(driver: Driver) -> None:
+    driver.done(SetTenant(7, ORIGIN, overlay=(prefix("172.16.0.0/12"),)))
     state = driver.machine.state
     assert state.overlay(7) == (prefix("172.16.0.0/12"),)
     assert state.overlay(8) == state.overlay(0) == state.cluster.overlay
-    assert not driver.done(SetInstance(7, ORIGIN)).count
-    assert driver.refused(SetInstance(7, ORIGIN, (CONTROL,))) is Reason.PREFIX_RESERVED
-    here = etag(state.instances[7])
-    assert driver.refused(SetInstance(7, ORIGIN, (), if_match=here + 1)) is Reason.CHANGED
-    driver.done(SetInstance(7, ORIGIN, (), if_match=here))
-    assert driver.refused(SetInstance(7, ORIGIN, max_mappings=1, if_match=here)) is Reason.CHANGED
-    assert not driver.done(SetInstance(7, ORIGIN, (), if_match=etag(state.instances[7]))).count
+    assert not driver.done(SetTenant(7, ORIGIN)).count
+    assert driver.refused(SetTenant(7, ORIGIN, (CONTROL,))) is Reason.PREFIX_RESERVED
+    here = etag(state.tenants[7])
+    assert driver.refused(SetTenant(7, ORIGIN, (), if_match=here + 1)) is Reason.CHANGED
+    driver.done(SetTenant(7, ORIGIN, (), if_match=here))
+    assert driver.refused(SetTenant(7, ORIGIN, max_mappings=1, if_match=here)) is Reason.CHANGED
+    assert not driver.done(SetTenant(7, ORIGIN, (), if_match=etag(state.tenants[7]))).count
     assert state.overlay(7) == state.cluster.overlay
 
 
@@ -308,7 +308,7 @@ def test_while_a_backup_is_restored_nobody_registers_and_little_is_changed() -> 
         register(1, 1, "10.66.1.1/32"),
         enrol("b", 2, "10.66.2.0/24"),
         Revoke("a1", ORIGIN),
-        SetInstance(3, ORIGIN, ()),
+        SetTenant(3, ORIGIN, ()),
     ):
         assert driver.refused(command) is Reason.RESTORING
     driver.done(Expire(9.0))
@@ -335,7 +335,7 @@ def test_only_an_empty_cluster_with_the_same_control_prefix_takes_a_backup(
         VersionFloor(0, prefix("10.0.0.0/8"), 4096),
         replace(a_peer("a", 1), name="a/b"),
         replace(a_peer("a", 1), control_key=b"short"),
-        Instance(1, (b"no prefix",)),
+        Tenant(1, (b"no prefix",)),
         a_peer("a1", 1, "fd77:6d65::/64"),
     ],
     ids=str,

@@ -5,18 +5,18 @@ from hashlib import sha256
 from msgspec.structs import replace
 
 from support.builders.policies import policy_commands, rule
-from support.builders.state_machine import ORIGIN, Driver, set_instance
+from support.builders.state_machine import ORIGIN, Driver, set_tenant
 from wgmap_cluster.policy.rules import Document
 from wgmap_cluster.state import policies
-from wgmap_cluster.state.commands import DeleteInstance, Reason, SetPolicy
+from wgmap_cluster.state.commands import DeleteTenant, Reason, SetPolicy
 
 SMALL = rule("small", "web", "db", "icmp")
 # Hashes do not compress, so this needs several pieces.
 LARGE = "".join(f"# {sha256(bytes(number)).hexdigest()}\n" for number in range(2000))
 
 
-def apply(driver: Driver, text: str, instance: int = 0) -> None:
-    for command in policy_commands(text, instance):
+def apply(driver: Driver, text: str, tenant: int = 0) -> None:
+    for command in policy_commands(text, tenant):
         driver.done(command)
 
 
@@ -54,10 +54,10 @@ def test_a_policy_replaces_only_the_one_that_it_was_compared_with() -> None:
     assert in_force(driver) == ""
 
 
-def test_a_policy_goes_with_its_instance() -> None:
+def test_a_policy_goes_with_its_tenant() -> None:
     driver = Driver()
-    driver.done(set_instance(7))
+    driver.done(set_tenant(7))
     apply(driver, SMALL, 7)
-    driver.done(DeleteInstance(7, ORIGIN))
+    driver.done(DeleteTenant(7, ORIGIN))
     state = driver.machine.state
     assert (state.policies, [*state.pieces_of(7)]) == ({}, [])

@@ -30,8 +30,8 @@ from support.builders.state_machine import (
     register,
     revision,
     server,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, CannotApplyError
 from wgmap_cluster.state import audit, commands, peers
@@ -40,8 +40,8 @@ from wgmap_cluster.state.commands import (
     Command,
     CommandError,
     CreateToken,
-    DeleteInstance,
     DeletePeer,
+    DeleteTenant,
     Done,
     Enrol,
     Expire,
@@ -54,25 +54,24 @@ from wgmap_cluster.state.commands import (
     RetireServer,
     Revoke,
     RevokeToken,
-    SetInstance,
     SetPeer,
     SetSuspended,
-    SuspendInstance,
+    SetTenant,
+    SuspendTenant,
     decode,
     encode,
 )
-from wgmap_cluster.state.instances import etag
 from wgmap_cluster.state.machine import PIECE_BYTES, Machine, SnapshotError, digest
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import (
     Cluster,
-    Instance,
     Mapping,
     Peer,
     Role,
     Row,
+    Tenant,
     Token,
     VersionFloor,
     is_newer,
@@ -82,6 +81,7 @@ from wgmap_cluster.state.rows import (
     unpack,
 )
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.tenants import etag
 
 PEERS = st.integers(1, 4)
 PREFIXES = ("10.66.0.0/16", "10.66.1.0/24", "10.66.1.7/32", "10.66.2.0/24", "fd66::1/128")
@@ -105,30 +105,30 @@ def some_rows(number: int, prefixes: list[str], version: int) -> Iterator[Row]:
 
 
 NAMES = PEERS.map("p{}".format)
-INSTANCES = st.integers(0, 1)
+TENANTS = st.integers(0, 1)
 TOKEN_NAMES = st.sampled_from(("t1", "t2"))
 TENANT_COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(
-        lambda name, n, p, i: enrol(name, n, *p, instance=i), NAMES, PEERS, SOME_PREFIXES, INSTANCES
+        lambda name, n, p, i: enrol(name, n, *p, tenant=i), NAMES, PEERS, SOME_PREFIXES, TENANTS
     ),
-    st.builds(lambda n, p, i: register(n, n, *p, instance=i), PEERS, SOME_PREFIXES, INSTANCES),
-    st.builds(lambda name, i: Revoke(name, ORIGIN, instance=i), NAMES, INSTANCES),
-    st.builds(SetSuspended, NAMES, INSTANCES, st.booleans(), st.just(ORIGIN)),
-    st.builds(DeletePeer, NAMES, INSTANCES, st.just(ORIGIN)),
+    st.builds(lambda n, p, i: register(n, n, *p, tenant=i), PEERS, SOME_PREFIXES, TENANTS),
+    st.builds(lambda name, i: Revoke(name, ORIGIN, tenant=i), NAMES, TENANTS),
+    st.builds(SetSuspended, NAMES, TENANTS, st.booleans(), st.just(ORIGIN)),
+    st.builds(DeletePeer, NAMES, TENANTS, st.just(ORIGIN)),
     st.builds(
         lambda n, name, spec, i: SetPeer(n, name, key(n), spec, ORIGIN, move_to=i),
         PEERS,
         NAMES,
         SPECS,
-        INSTANCES,
+        TENANTS,
     ),
-    st.sampled_from((set_instance(1), SetInstance(None, ORIGIN, name="acme"))),
-    st.builds(SuspendInstance, INSTANCES, st.booleans(), st.just(ORIGIN)),
-    st.builds(DeleteInstance, st.just(1), st.just(ORIGIN), st.booleans(), st.integers(1, 9)),
+    st.sampled_from((set_tenant(1), SetTenant(None, ORIGIN, name="acme"))),
+    st.builds(SuspendTenant, TENANTS, st.booleans(), st.just(ORIGIN)),
+    st.builds(DeleteTenant, st.just(1), st.just(ORIGIN), st.booleans(), st.integers(1, 9)),
     st.builds(
         lambda name, i: CreateToken(Token(name, bytes(32), Role.READ, i), ORIGIN),
         TOKEN_NAMES,
-        st.none() | INSTANCES,
+        st.none() | TENANTS,
     ),
     st.builds(RevokeToken, TOKEN_NAMES, st.just(ORIGIN)),
 )
@@ -157,12 +157,12 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         SOME_PREFIXES,
     ),
     st.builds(
-        lambda n, p, *values: SetInstance(n, ORIGIN, tuple(map(prefix, p)), *values),
+        lambda n, p, *values: SetTenant(n, ORIGIN, tuple(map(prefix, p)), *values),
         st.integers(0, 1),
         SOME_PREFIXES,
         st.integers(0, 2),
         st.none() | st.booleans(),
-        st.none() | st.just(etag(Instance(0))),
+        st.none() | st.just(etag(Tenant(0))),
     ),
     st.builds(lambda: RestoreBegin(b"d" * 32, prefix("fd77:676d:6170::/64"), ORIGIN)),
     st.builds(
@@ -234,8 +234,8 @@ def test_a_copy_kept_from_changes_equals_the_tables(history: list[bytes]) -> Non
 def indexes(state: State) -> list[object]:
     """Return the indexes of a state, without their empty entries."""
     flat = [state.keys, state.addresses, state.data_keys, state.barred, state.peer_mappings]
-    names = {instance: names for instance, names in state.names.items() if names}
-    prefixes = [state.enrolled_prefixes(instance) for instance in range(3)]
+    names = {tenant: names for tenant, names in state.names.items() if names}
+    prefixes = [state.enrolled_prefixes(tenant) for tenant in range(3)]
     numbers: list[object] = [
         state.audit_numbers,
         state.revocation_numbers,
@@ -252,10 +252,10 @@ def test_the_order_of_rows_affects_neither_indexes_nor_decisions(
 ) -> None:
     """Before each command, a second server gets the rows of the first in a random order."""
     driver = Driver()
-    driver.done(set_instance(1))
+    driver.done(set_tenant(1))
     for number in (1, 2, 3):
-        driver.done(enrol(f"p{number}", number, PREFIXES[number], instance=number % 2))
-        driver.done(register(number, 0, PREFIXES[number], instance=number % 2))
+        driver.done(enrol(f"p{number}", number, PREFIXES[number], tenant=number % 2))
+        driver.done(register(number, 0, PREFIXES[number], tenant=number % 2))
     state = driver.machine.state
     rng = Random(seed)
     with pytest.MonkeyPatch.context() as patch:
@@ -270,7 +270,7 @@ def test_the_order_of_rows_affects_neither_indexes_nor_decisions(
             assert driver.apply(command) == other.apply(1, driver.log[-1])
             assert digest(other.copies()) == digest(driver.machine.copies())
             for peer in state.peers.values():
-                assert state.instance(peer.instance)
+                assert state.tenant(peer.tenant)
                 assert peer.revoked or peer.control_key not in state.barred
             for mapping in state.mappings.values():
                 assert state.peers[mapping.peer].is_active
@@ -346,7 +346,7 @@ def test_a_command_too_large_is_not_written() -> None:
 
 def test_the_largest_register_fits_a_command() -> None:
     rows = (replace(locator("2001:db8::1"), private_address=b"\x0a" * 16),) * 8
-    command = replace(register(1, 2**64 - 1), instance=2**32 - 1)
+    command = replace(register(1, 2**64 - 1), tenant=2**32 - 1)
     addresses = [f"2001:db8::{n:x}/128" for n in range(1, 65)]
     offers = tuple(commands.Offer(prefix(each), rows, 2**31) for each in addresses)
     assert len(encode(replace(command, offers=offers))) <= MAX_COMMAND_BYTES

@@ -16,8 +16,8 @@ from support.builders.state_machine import (
     locator,
     prefix,
     register,
-    set_instance,
     set_peer,
+    set_tenant,
 )
 from wgmap.protocol.following import MAX_ROUTES
 from wgmap_cluster.admin.fleet import Fleet
@@ -37,25 +37,25 @@ NETWORK = "10.66.1.0/24"
 def full() -> Driver:
     """A tenant with one registered router, above a limit that was lowered."""
     driver = Driver()
-    driver.done(set_instance(ACME))
-    driver.done(enrol("a1", 1, NETWORK, instance=ACME))
-    driver.done(register(1, 1, NETWORK, instance=ACME))
-    driver.done(set_instance(ACME, max_bytes=1))
+    driver.done(set_tenant(ACME))
+    driver.done(enrol("a1", 1, NETWORK, tenant=ACME))
+    driver.done(register(1, 1, NETWORK, tenant=ACME))
+    driver.done(set_tenant(ACME, max_bytes=1))
     return driver
 
 
 def test_nothing_grows_beyond_the_limit(full: Driver) -> None:
     full.done(enrol("other", 3, "10.66.0.3/32"))
     growing = [
-        enrol("a2", 2, "10.66.0.2/32", instance=ACME),
-        set_peer(full.machine, "a1", instance=ACME, tags=("web",)),
+        enrol("a2", 2, "10.66.0.2/32", tenant=ACME),
+        set_peer(full.machine, "a1", tenant=ACME, tags=("web",)),
         set_peer(full.machine, "other", move_to=ACME),
-        register(1, 2, "10.66.1.0/25", "10.66.1.128/25", instance=ACME),
+        register(1, 2, "10.66.1.0/25", "10.66.1.128/25", tenant=ACME),
         commands.Invite("i", "a4", ACME, PeerSpec(), (key(4),), 60, 1, False, ORIGIN),
         commands.PutPolicyPiece(rows.PolicyPiece(ACME, bytes(32), 0, b"rules"), ORIGIN),
     ]
     assert {full.refused(command) for command in growing} == {Reason.LIMIT}
-    full.done(set_instance(ACME, max_bytes=0))
+    full.done(set_tenant(ACME, max_bytes=0))
     for command in growing:
         full.done(command)
     loaded = machine.Machine()
@@ -68,27 +68,27 @@ def test_a_host_of_a_full_tenant_reports_moves_expires_and_returns(full: Driver)
     full.done(commands.RecordReports(((address_of(key(1)), report),)))
     locators = tuple(locator(f"2001:db8::{host}") for host in range(MAX_LOCATORS))
     offer = commands.Offer(prefix(NETWORK), locators, 60)
-    full.done(replace(register(1, 2, instance=ACME), offers=(offer,)))
+    full.done(replace(register(1, 2, tenant=ACME), offers=(offer,)))
     full.done(commands.Expire(1e6, (1,)))
     assert not full.machine.state.mappings
-    assert full.registered(register(1, 3, NETWORK, instance=ACME)).mappings
+    assert full.registered(register(1, 3, NETWORK, tenant=ACME)).mappings
 
 
 def test_a_full_tenant_ends_access_but_cannot_pile_up_revocations(full: Driver) -> None:
     full.done(commands.SetSuspended("a1", ACME, True, ORIGIN))
     assert full.refused(commands.SetSuspended("a1", ACME, False, ORIGIN)) is Reason.LIMIT
-    full.done(commands.Revoke("a1", ORIGIN, instance=ACME))
+    full.done(commands.Revoke("a1", ORIGIN, tenant=ACME))
     full.done(commands.DeletePeer("a1", ACME, ORIGIN))
 
 
 @pytest.mark.parametrize("max_peers", [0, 100_000])
 def test_the_default_has_room_for_all_allowed_peers_if_they_are_ordinary(max_peers: int) -> None:
-    instance = rows.Instance(ACME, max_peers=max_peers)
+    tenant = rows.Tenant(ACME, max_peers=max_peers)
     total = footprint.Footprint()
     total.count(
-        peer(1, PeerSpec(networks(1, 2), tags=tags(1)[:5])), quota.peer_limit(instance) or 0
+        peer(1, PeerSpec(networks(1, 2), tags=tags(1)[:5])), quota.peer_limit(tenant) or 0
     )
-    assert 0 < total.size <= (quota.byte_limit(instance) or 0)
+    assert 0 < total.size <= (quota.byte_limit(tenant) or 0)
 
 
 def test_former_versions_of_a_large_row_do_not_pile_up() -> None:

@@ -1,4 +1,4 @@
-"""Instances, their tokens, and what keeps one tenant from seeing or harming another."""
+"""Tenants, their tokens, and what keeps one tenant from seeing or harming another."""
 
 import pytest
 from msgspec.structs import replace
@@ -12,14 +12,14 @@ from support.builders.state_machine import (
     new,
     prefix,
     register,
-    set_instance,
     set_peer,
+    set_tenant,
 )
-from wgmap_cluster.state import instances, tokens
+from wgmap_cluster.state import tenants, tokens
 from wgmap_cluster.state.commands import (
     CreateToken,
-    DeleteInstance,
     DeletePeer,
+    DeleteTenant,
     Enrol,
     Invite,
     Join,
@@ -28,7 +28,7 @@ from wgmap_cluster.state.commands import (
     Refused,
     Revoke,
     RevokeToken,
-    SetInstance,
+    SetTenant,
 )
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Role, Token
@@ -37,8 +37,8 @@ ACME = 1
 TOKEN = Token("billing", b"d" * 32, Role.OPERATE, ACME)
 
 
-def add(name: str) -> SetInstance:
-    return SetInstance(None, ORIGIN, name=name)
+def add(name: str) -> SetTenant:
+    return SetTenant(None, ORIGIN, name=name)
 
 
 def invite(number: int) -> Invite:
@@ -49,72 +49,72 @@ def invite(number: int) -> Invite:
 
 @pytest.fixture
 def driver() -> Driver:
-    """Return a founded cluster with the instance acme."""
+    """Return a founded cluster with the tenant acme."""
     made = Driver()
     made.done(add("acme"))
     return made
 
 
-# Instances.
+# Tenants.
 
 
-def test_adding_an_instance_again_changes_nothing(driver: Driver) -> None:
+def test_adding_a_tenant_again_changes_nothing(driver: Driver) -> None:
     assert not driver.done(add("acme")).count
     assert driver.refused(replace(add("acme"), max_peers=5)) is Reason.NAME_TAKEN
 
 
-def test_a_new_instance_gets_a_number_that_none_was_given_before(driver: Driver) -> None:
-    driver.done(DeleteInstance(ACME, ORIGIN))
-    driver.done(set_instance(2))
+def test_a_new_tenant_gets_a_number_that_none_was_given_before(driver: Driver) -> None:
+    driver.done(DeleteTenant(ACME, ORIGIN))
+    driver.done(set_tenant(2))
     driver.done(add("acme"))
-    labels = [(row.number, row.label) for row in driver.machine.state.all_instances()]
+    labels = [(row.number, row.label) for row in driver.machine.state.all_tenants()]
     assert labels == [(0, "default"), (2, "2"), (3, "acme")]
 
 
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
-        (SetInstance(None, ORIGIN), Reason.INVALID),
+        (SetTenant(None, ORIGIN), Reason.INVALID),
         (add("42"), Reason.INVALID),
-        (set_instance(0, name="other"), Reason.INVALID),
-        (set_instance(2, name="acme"), Reason.NAME_TAKEN),
-        (set_instance(ACME, name="default"), Reason.NAME_TAKEN),
-        (set_instance(ACME, pool=(prefix("10.67.0.0/24"),)), Reason.INVALID),
-        (set_instance(ACME, pool=(prefix("10.66.0.0/23"), prefix("10.66.1.0/24"))), Reason.INVALID),
-        (set_instance(ACME, "224.0.0.0/8"), Reason.PREFIX_RESERVED),
-        (DeleteInstance(0, ORIGIN), Reason.INVALID),
-        (DeleteInstance(2, ORIGIN), Reason.UNKNOWN_INSTANCE),
-        (enrol("a", 1, instance=2), Reason.UNKNOWN_INSTANCE),
-        (replace(invite(1), instance=2), Reason.UNKNOWN_INSTANCE),
-        (CreateToken(replace(TOKEN, instance=2), ORIGIN), Reason.UNKNOWN_INSTANCE),
-        (enrol("a", 1, "10.67.0.1/32", instance=ACME), Reason.PREFIX_RESERVED),
+        (set_tenant(0, name="other"), Reason.INVALID),
+        (set_tenant(2, name="acme"), Reason.NAME_TAKEN),
+        (set_tenant(ACME, name="default"), Reason.NAME_TAKEN),
+        (set_tenant(ACME, pool=(prefix("10.67.0.0/24"),)), Reason.INVALID),
+        (set_tenant(ACME, pool=(prefix("10.66.0.0/23"), prefix("10.66.1.0/24"))), Reason.INVALID),
+        (set_tenant(ACME, "224.0.0.0/8"), Reason.PREFIX_RESERVED),
+        (DeleteTenant(0, ORIGIN), Reason.INVALID),
+        (DeleteTenant(2, ORIGIN), Reason.UNKNOWN_TENANT),
+        (enrol("a", 1, tenant=2), Reason.UNKNOWN_TENANT),
+        (replace(invite(1), tenant=2), Reason.UNKNOWN_TENANT),
+        (CreateToken(replace(TOKEN, tenant=2), ORIGIN), Reason.UNKNOWN_TENANT),
+        (enrol("a", 1, "10.67.0.1/32", tenant=ACME), Reason.PREFIX_RESERVED),
     ],
 )
-def test_what_instances_refuse(driver: Driver, command: SetInstance, reason: Reason) -> None:
+def test_what_tenants_refuse(driver: Driver, command: SetTenant, reason: Reason) -> None:
     assert driver.refused(command) is reason
 
 
 def test_an_overlay_strands_neither_a_peer_nor_the_pool(driver: Driver) -> None:
-    driver.done(enrol("a", 1, "10.66.1.1/32", instance=ACME))
+    driver.done(enrol("a", 1, "10.66.1.1/32", tenant=ACME))
     driver.done(enrol("a", 2, "10.66.9.1/32"))
-    assert driver.refused(set_instance(ACME, "10.66.2.0/24")) is Reason.IN_USE
-    driver.done(set_instance(ACME, "10.66.1.0/24", "10.7.0.0/16", pool=(prefix("10.7.0.0/24"),)))
-    assert driver.refused(set_instance(ACME, "10.66.1.0/24")) is Reason.INVALID
+    assert driver.refused(set_tenant(ACME, "10.66.2.0/24")) is Reason.IN_USE
+    driver.done(set_tenant(ACME, "10.66.1.0/24", "10.7.0.0/16", pool=(prefix("10.7.0.0/24"),)))
+    assert driver.refused(set_tenant(ACME, "10.66.1.0/24")) is Reason.INVALID
 
 
-def test_instances_and_tokens_are_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(instances, "MAX_INSTANCES", 1)
+def test_tenants_and_tokens_are_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tenants, "MAX_TENANTS", 1)
     monkeypatch.setattr(tokens, "MAX_TOKENS", 1)
     assert driver.refused(add("other")) is Reason.LIMIT
-    driver.done(set_instance(ACME, name="renamed"))
+    driver.done(set_tenant(ACME, name="renamed"))
     driver.done(CreateToken(TOKEN, ORIGIN))
     assert driver.refused(CreateToken(replace(TOKEN, name="other"), ORIGIN)) is Reason.LIMIT
 
 
 def test_the_limit_on_peers_holds_on_every_way_in(driver: Driver) -> None:
-    driver.done(set_instance(ACME, max_peers=1))
+    driver.done(set_tenant(ACME, max_peers=1))
     driver.done(invite(1))
-    batch = (new("a", 1, instance=ACME), new("b", 2, instance=ACME))
+    batch = (new("a", 1, tenant=ACME), new("b", 2, tenant=ACME))
     assert driver.refused(Enrol(batch, ORIGIN)) is Reason.LIMIT
     driver.done(Enrol(batch[:1], ORIGIN))
     assert not driver.done(Enrol(batch[:1], ORIGIN)).count
@@ -122,33 +122,33 @@ def test_the_limit_on_peers_holds_on_every_way_in(driver: Driver) -> None:
     join = Join("i1", key(4), "web", ORIGIN)
     for command in (invite(2), join, set_peer(driver.machine, "c", move_to=ACME)):
         assert driver.refused(command) is Reason.LIMIT
-    driver.done(Revoke("a", ORIGIN, instance=ACME))
+    driver.done(Revoke("a", ORIGIN, tenant=ACME))
     driver.done(join)
 
 
-def test_a_deleted_instance_leaves_nothing_to_the_next_of_its_number(driver: Driver) -> None:
+def test_a_deleted_tenant_leaves_nothing_to_the_next_of_its_number(driver: Driver) -> None:
     state = driver.machine.state
     driver.done(CreateToken(TOKEN, ORIGIN))
     driver.done(invite(1))
     driver.done(Join("i1", key(1), "web", ORIGIN))
-    driver.done(register(1, 1, "10.66.0.1/32", instance=ACME))
-    assert driver.refused(DeleteInstance(ACME, ORIGIN)) is Reason.IN_USE
-    driver.done(Revoke("web", ORIGIN, instance=ACME))
-    driver.done(DeleteInstance(ACME, ORIGIN))
+    driver.done(register(1, 1, "10.66.0.1/32", tenant=ACME))
+    assert driver.refused(DeleteTenant(ACME, ORIGIN)) is Reason.IN_USE
+    driver.done(Revoke("web", ORIGIN, tenant=ACME))
+    driver.done(DeleteTenant(ACME, ORIGIN))
     kinds = {type(row).__name__ for table in driver.machine.copies() for row in table}
     assert kinds == {"Cluster", "Server", "Audit"}
-    assert not state.audit_trail(instance=ACME).first(9)
-    driver.done(set_instance(ACME))
-    assert [row.action for row in state.audit_trail(instance=ACME).last(9)] == ["add instance"]
+    assert not state.audit_trail(tenant=ACME).first(9)
+    driver.done(set_tenant(ACME))
+    assert [row.action for row in state.audit_trail(tenant=ACME).last(9)] == ["add tenant"]
 
 
 # Names and keys.
 
 
-def test_a_name_is_unique_in_its_instance_whatever_the_case(driver: Driver) -> None:
+def test_a_name_is_unique_in_its_tenant_whatever_the_case(driver: Driver) -> None:
     state = driver.machine.state
     driver.done(enrol("Web", 1))
-    driver.done(enrol("web", 2, instance=ACME))
+    driver.done(enrol("web", 2, tenant=ACME))
     assert driver.refused(enrol("WEB", 3)) is Reason.NAME_TAKEN
     assert driver.refused(Enrol((new("db", 3), new("DB", 4)), ORIGIN)) is Reason.NAME_TAKEN
     assert driver.refused(set_peer(driver.machine, "web", move_to=ACME)) is Reason.NAME_TAKEN
@@ -164,12 +164,12 @@ def test_no_refusal_tells_of_the_peer_of_another_tenant(driver: Driver) -> None:
     driver.done(Revoke("secret2", ORIGIN))
     driver.done(Revoke("secret3", ORIGIN))
     driver.done(DeletePeer("secret3", 0, ORIGIN))
-    driver.done(enrol("own", 9, instance=ACME))
+    driver.done(enrol("own", 9, tenant=ACME))
     driver.done(invite(1))
     for number in (1, 2, 3):  # active, revoked, and only barred: the answer is the same
         for command in (
-            enrol("a", number, instance=ACME),
-            set_peer(driver.machine, "own", instance=ACME, control_key=key(number)),
+            enrol("a", number, tenant=ACME),
+            set_peer(driver.machine, "own", tenant=ACME, control_key=key(number)),
             Join("i1", key(number), "web", ORIGIN),
         ):
             assert str(driver.apply(command)) == "the control key is taken"

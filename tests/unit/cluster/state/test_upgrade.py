@@ -38,7 +38,7 @@ class Later(commands.Command, frozen=True, tag=4):
     name: str
     origin: commands.Origin
     if_match: int | None = None
-    instance: int = 0
+    tenant: int = 0
     why: str = ""
 
 

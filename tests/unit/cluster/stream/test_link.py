@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 
 from bench.support.fake_replica import Responder, listening
-from wgmap_cluster.state.rows import Instance
+from wgmap_cluster.state.rows import Tenant
 from wgmap_cluster.stream.messages import (
     MAX_BATCH_BYTES,
     MAX_BUFFERED_BYTES,
@@ -46,7 +46,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
 
 
 async def test_messages_arrive_in_order_and_together(pair: Pair) -> None:
-    rows = tuple(Instance(number, (bytes(17),) * 5) for number in range(20_000))
+    rows = tuple(Tenant(number, (bytes(17),) * 5) for number in range(20_000))
     sent = (Frame(5, rows, begins=True), Frame(5, ends=True), Lease(9.5))
     pair.replica.send(*sent)
     assert await pair.responder.receive() == sent, "however much: it is one message on the wire"

@@ -34,13 +34,13 @@ class Clients:
         assert connection is not None
         return connection
 
-    def with_key(self, source: bytes, instance: int | None = 0) -> Connection:
-        """Return a connection that WireGuard has answered, and that an instance may claim."""
+    def with_key(self, source: bytes, tenant: int | None = 0) -> Connection:
+        """Return a connection that WireGuard has answered, and that a tenant may claim."""
         connection = self.anonymous(source)
         self.limits.on_wireguard_answer(0.0, connection)
-        if instance is not None:
+        if tenant is not None:
             connection.endpoint = Endpoint.parse("127.128.0.1:40000")
-            self.limits.on_owners({connection.endpoint: instance})
+            self.limits.on_owners({connection.endpoint: tenant})
         return connection
 
 
@@ -71,15 +71,15 @@ def test_a_peer_with_many_links_gives_way_down_to_a_fair_share(clients: Clients)
 
 
 def test_a_tenant_with_many_sources_gets_a_quarter_of_the_places(clients: Clients) -> None:
-    greedy = [clients.with_key(bytes([number]), instance=7) for number in range(POOL_SIZE)]
+    greedy = [clients.with_key(bytes([number]), tenant=7) for number in range(POOL_SIZE)]
     assert are_open(*greedy) == [True, False, False, False]
-    assert are_open(clients.with_key(b"a", instance=8), clients.with_key(b"b")) == [True, True]
+    assert are_open(clients.with_key(b"a", tenant=8), clients.with_key(b"b")) == [True, True]
 
 
 def test_links_that_are_no_peers_endpoint_displace_only_each_other(clients: Clients) -> None:
     office = [clients.with_key(b"office") for _ in range(2)]
     for number in range(10):
-        clients.with_key(bytes([number]), instance=None)
+        clients.with_key(bytes([number]), tenant=None)
     assert are_open(*office, clients.with_key(b"late")) == [True, True, True]
 
 

@@ -45,7 +45,7 @@ CANNOT_BE_WRITTEN: dict[str, Message] = {
     "256 locators": MapReply(1, (replace(RECORD, locators=(LOCATOR,) * 256),)),
     "TTL": MapReply(1, (replace(RECORD, ttl_minutes=1 << 32),)),
     "version of 13 bits": MapReply(1, (replace(RECORD, version=4096),)),
-    "instance of 33 bits": MapReply(1, (replace(RECORD, eid=replace(EID, instance=1 << 32)),)),
+    "instance ID of 33 bits": MapReply(1, (replace(RECORD, eid=replace(EID, instance=1 << 32)),)),
     "peer ID of 65 bits": MapReply(1, (replace(RECORD, peer_id=1 << 64),)),
     "peer name": MapReply(1, (replace(RECORD, peer_id=1, peer_name="two words"),)),
     "priority": with_locator(priority=256),

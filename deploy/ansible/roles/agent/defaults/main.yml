@@ -1,13 +1,13 @@
 ---
 agent_name: "{{ inventory_hostname }}"
 
-# The name or number of its instance. A missing one is made.
-agent_instance: 0
+# The name or number of its tenant. A missing one is made.
+agent_tenant: 0
 
 # Overlay prefixes of this host. If the list is empty, the host gets the next free addresses.
 agent_prefixes: []
 
-# The overlay of its instance: the prefixes that are routed through tunnels.
+# The overlay of its tenant: the prefixes that are routed through tunnels.
 agent_overlay: "{{ common_overlay }}"
 
 # Endpoints that the agent may register besides those at which it has received from a server.
@@ -25,8 +25,8 @@ agent_exit: false
 # Tags of this host, each WORD or KEY=VALUE. Tags that are not listed here are removed.
 agent_tags: []
 
-# The file with the access rules of this host's instance, on the control host. If no host of an
-# instance names one, its policy is left alone.
+# The file with the access rules of this host's tenant, on the control host. If no host of a
+# tenant names one, its policy is left alone.
 agent_policy: ""
 
 # The group of which this host is a member. All members have the same values up to agent_group_tags.
@@ -71,7 +71,7 @@ agent_gateway_interface: wgm-gateway
 
 agent_idle_timeout_s: 900
 
-# Domain of the names of the peers in its instance.
+# Domain of the names of the peers in its tenant.
 agent_domain: wgmap
 
 # The metrics listener: ADDRESS:PORT, a socket's path, or empty to disable it.

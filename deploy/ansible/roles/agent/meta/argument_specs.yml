@@ -8,11 +8,11 @@ argument_specs:
         description: Which release an upgrade brings into use; the default is the wheelhouse's.
       agent_name:
         type: str
-        description: Its name in its instance; the default is the inventory's name.
-      agent_instance:
+        description: Its name in its tenant; the default is the inventory's name.
+      agent_tenant:
         type: raw
         default: 0
-        description: The name or number of its instance. A missing one is made.
+        description: The name or number of its tenant. A missing one is made.
       agent_prefixes:
         type: list
         elements: str
@@ -21,7 +21,7 @@ argument_specs:
       agent_overlay:
         type: list
         elements: str
-        description: The overlay of its instance, which goes through tunnels. Hosts get their addresses from the first prefix.
+        description: The overlay of its tenant, which goes through tunnels. Hosts get their addresses from the first prefix.
       agent_allowed_endpoints:
         type: list
         elements: str
@@ -48,7 +48,7 @@ argument_specs:
       agent_policy:
         type: str
         default: ""
-        description: The file with the access rules of its instance, on the control host; empty, the policy is left alone.
+        description: The file with the access rules of its tenant, on the control host; empty, the policy is left alone.
       agent_group:
         type: str
         default: ""
@@ -152,7 +152,7 @@ argument_specs:
       agent_domain:
         type: str
         default: wgmap
-        description: Domain of the names of the peers in its instance.
+        description: Domain of the names of the peers in its tenant.
       agent_metrics:
         type: str
         default: ""

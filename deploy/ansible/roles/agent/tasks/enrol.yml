@@ -1,6 +1,6 @@
 ---
-- name: Set up the instances
-  ansible.builtin.include_tasks: instances.yml
+- name: Set up the tenants
+  ansible.builtin.include_tasks: tenants.yml
   when: agent_todo is not defined
 
 - name: Set up the groups
@@ -25,7 +25,7 @@
   loop: "{{ agent_todo.policies }}"
   loop_control:
     loop_var: agent_wanted
-    label: "{{ agent_wanted.instance }}"
+    label: "{{ agent_wanted.tenant }}"
   when: agent_answers | length > 0
 
 # These come first, or another host could get one of their addresses from the pool.

@@ -33,7 +33,7 @@
 - name: Set the allowed endpoints of a host that has just joined
   ansible.builtin.command:
     argv: >-
-      {{ [common_bin ~ '/wgmap', 'peer', 'set', agent_name, '--instance=' ~ agent_instance]
+      {{ [common_bin ~ '/wgmap', 'peer', 'set', agent_name, '--tenant=' ~ agent_tenant]
          + agent_allowed_endpoints | map('regex_replace', '^', '--allowed-endpoint=') | list }}
   delegate_to: "{{ agent_enroller }}"
   throttle: 8

@@ -61,7 +61,7 @@
     agent_record:
       name: "{{ agent_name }}"
       joined: "{{ agent_identity.stat.exists }}"
-      instance: "{{ agent_instance }}"
+      tenant: "{{ agent_tenant }}"
       overlay: "{{ agent_overlay }}"
       domain: "{{ agent_domain }}"
       prefixes: "{{ agent_prefixes }}"

@@ -1,12 +1,12 @@
 ---
 # Puts one entry of agent_todo.policies, agent_wanted, in force.
-- name: Bring the policy of an instance in line with its file
+- name: Bring the policy of a tenant in line with its file
   vars:
-    agent_policy_options: ["-", "--instance={{ agent_wanted.instance }}"]
+    agent_policy_options: ["-", "--tenant={{ agent_wanted.tenant }}"]
     agent_policy_text: "{{ lookup('ansible.builtin.file', agent_wanted.file, rstrip=false) or ' ' }}"
-    # With --check a new instance has not been made, so there is nothing to compare with.
+    # With --check a new tenant has not been made, so there is nothing to compare with.
     agent_policy_changes: >-
-      {{ agent_policy_diff.stdout_lines | default(['the instance is new, and so are all rules']) }}
+      {{ agent_policy_diff.stdout_lines | default(['the tenant is new, and so are all rules']) }}
     agent_policy_differs: "{{ 'this policy is in force already' not in agent_policy_changes }}"
   run_once: true
   block:
@@ -23,7 +23,7 @@
 
     - name: Show what the policy changes
       ansible.builtin.debug:
-        msg: "{{ ['instance ' ~ agent_wanted.instance ~ ': ' ~ agent_wanted.file] + agent_policy_changes }}"
+        msg: "{{ ['tenant ' ~ agent_wanted.tenant ~ ': ' ~ agent_wanted.file] + agent_policy_changes }}"
       changed_when: ansible_check_mode
       when: agent_policy_differs
 
@@ -42,6 +42,6 @@
     - name: Name the servers that have not confirmed the policy
       ansible.builtin.debug:
         msg: >-
-          WARNING: the policy of instance {{ agent_wanted.instance }} is not yet confirmed by
+          WARNING: the policy of tenant {{ agent_wanted.tenant }} is not yet confirmed by
           {{ (agent_policy_applied.stdout | from_json).unconfirmed | join(', ') }}; see wgmap status
       when: agent_policy_applied.rc | default(0) == 3

@@ -9,7 +9,7 @@
       {{ {'agent_name': agent_name, 'agent_prefixes': agent_prefixes,
           'agent_overlay': agent_overlay, 'agent_allowed_endpoints': agent_allowed_endpoints,
           'agent_tags': agent_tags, 'agent_policy': agent_policy, 'agent_domain': agent_domain,
-          'agent_metrics': agent_metrics, 'agent_instance': agent_instance,
+          'agent_metrics': agent_metrics, 'agent_tenant': agent_tenant,
           'agent_tun_mtu': agent_tun_mtu, 'agent_idle_timeout_s': agent_idle_timeout_s,
           'agent_ready_timeout_s': agent_ready_timeout_s, 'agent_jitter_s': agent_jitter_s,
           'agent_batch': agent_batch, 'agent_local_networks': agent_local_networks,
@@ -33,8 +33,8 @@
     that: >-
       ansible_play_hosts | union(groups.agents | default([])) | map('extract', hostvars)
       | selectattr('agent_prefixes', 'defined') | selectattr('agent_prefixes', 'sequence')
-      | selectattr('agent_prefixes', 'contains', item) | map(attribute='agent_instance', default=0)
-      | map('string') | select('equalto', agent_instance | string) | length == 1
+      | selectattr('agent_prefixes', 'contains', item) | map(attribute='agent_tenant', default=0)
+      | map('string') | select('equalto', agent_tenant | string) | length == 1
     fail_msg: "agent_prefixes: {{ item }} is given to more hosts than {{ inventory_hostname }}"
     quiet: true
   loop: "{{ agent_prefixes }}"

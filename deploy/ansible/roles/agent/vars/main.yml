@@ -2,7 +2,7 @@
 agent_records: >-
   {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_record', 'defined')
      | map(attribute='agent_record') | list }}
-agent_path: "{{ agent_instance }}/{{ agent_name }}"
+agent_path: "{{ agent_tenant }}/{{ agent_name }}"
 agent_must_join: "{{ agent_path in agent_todo.invitations and not ansible_check_mode }}"
 agent_has_devices: "{{ agent_group != '' and agent_group_key_file != '' }}"
 agent_offers_exit: "{{ agent_exit | bool or (agent_group != '' and agent_group_exit | bool) }}"

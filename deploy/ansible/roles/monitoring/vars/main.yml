@@ -146,13 +146,13 @@ monitoring_rules:
     expr: min by (instance_id) (wgmap_server_low_pool_free_addresses) >= 0
     for: 5m
     severity: warning
-    summary: The address pool of instance <instance_id> is almost empty.
-    impact: Once it is empty, no further host of that instance can join. Enrolled hosts keep working.
+    summary: The address pool of tenant <instance_id> is almost empty.
+    impact: Once it is empty, no further host of that tenant can join. Enrolled hosts keep working.
   WgmapGroupUnheld:
     expr: max by (instance_id) (wgmap_server_groups_unheld) > 0
     for: 5m
     severity: warning
-    summary: No member holds a group of instance <instance_id>.
+    summary: No member holds a group of tenant <instance_id>.
     impact: The group's networks, service addresses and devices get no traffic from the overlay.
   WgmapAgentDown:
     expr: up{job="wgmap-agent"} == 0

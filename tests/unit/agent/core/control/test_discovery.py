@@ -26,7 +26,7 @@ DUAL_STACK = tuple(
     for number, server in enumerate(SERVERS, 1)
 )
 AGENT = replace(
-    IDENTITY, instance=0, control_address=IPv6Address(address_of(key(1))), servers=DUAL_STACK
+    IDENTITY, tenant=0, control_address=IPv6Address(address_of(key(1))), servers=DUAL_STACK
 )
 
 

@@ -48,7 +48,7 @@ def test_a_request_names_its_sender_its_destination_and_its_purpose() -> None:
         _, request = control.requests()[0]
         assert request.nonce == nonce
         assert request.itr_rlocs == (IDENTITY.control_address,)
-        assert request.records[0].eid == Eid(TARGET, IDENTITY.instance)
+        assert request.records[0].eid == Eid(TARGET, IDENTITY.tenant)
         assert request.source_eid == Eid(net("10.66.1.1/32"), 7)
         assert request.smr_invoked == (nonce >> 62 == 0b10)
 
@@ -65,11 +65,11 @@ ADDRESSES = st.ip_addresses().map(lambda address: address.packed)
 REQUESTS = st.tuples(ADDRESSES, st.sampled_from([0, 24, 128]), st.integers(0, 2**64 - 1))
 
 
-@given(instance=st.sampled_from([0, 7]), requests=st.lists(REQUESTS, min_size=8))
+@given(tenant=st.sampled_from([0, 7]), requests=st.lists(REQUESTS, min_size=8))
 def test_the_templates_agree_with_the_general_encoder(
-    instance: int, requests: list[tuple[bytes, int, int]]
+    tenant: int, requests: list[tuple[bytes, int, int]]
 ) -> None:
-    encoder = RequestEncoder(replace(IDENTITY, instance=instance))
+    encoder = RequestEncoder(replace(IDENTITY, tenant=tenant))
     for address, length, nonce in requests:
         prefix = ipaddress.ip_network((address, min(length, 8 * len(address))), strict=False)
         assert encoder.encode(prefix, nonce) == codec.encode(encoder.build(prefix, nonce))

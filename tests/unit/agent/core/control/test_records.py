@@ -50,7 +50,7 @@ def test_every_prefix_of_a_peer_is_in_one_mapping() -> None:
 
 
 BAD = {
-    "other_instance": Record(Eid(net("10.66.2.1/32"), 8), (locator(),)),
+    "other_tenant": Record(Eid(net("10.66.2.1/32"), 8), (locator(),)),
     "outside_overlay": record("10.77.2.1/32"),
     "own_prefix": record("10.66.1.128/25"),
     "own_key": record("10.66.2.1/32", locator(OWN_KEY)),
@@ -176,7 +176,7 @@ def test_agents_spread_by_weight_and_each_keeps_its_choice() -> None:
 
 
 RELAY = Locator(
-    relay_address(SERVERS[0].control_key, ipaddress.IPv6Address("fd77::2"), IDENTITY.instance),
+    relay_address(SERVERS[0].control_key, ipaddress.IPv6Address("fd77::2"), IDENTITY.tenant),
     key=LOW_KEY,
     priority=254,
     weight=0,

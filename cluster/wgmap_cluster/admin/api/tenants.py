@@ -1,4 +1,4 @@
-"""Instances, which are the tenants of a cluster: add, list, change, suspend and delete them."""
+"""Tenants, which are the tenants of a cluster: add, list, change, suspend and delete them."""
 
 import asyncio
 import re
@@ -16,9 +16,9 @@ from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import (
-    INSTANCE_NAME_PATTERN,
-    InstanceRef,
+    TENANT_NAME_PATTERN,
     Prefixes,
+    TenantRef,
     format_prefixes,
     pack_prefixes,
 )
@@ -27,17 +27,17 @@ from wgmap_cluster.admin.fleet import ONLINE, PEERS_PER_TURN, Fleet
 from wgmap_cluster.agent_config import is_outdated
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
-    DeleteInstance,
+    DeleteTenant,
     Origin,
     Reason,
-    SetInstance,
-    SuspendInstance,
+    SetTenant,
+    SuspendTenant,
 )
-from wgmap_cluster.state.instances import etag
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.quota import byte_limit, peer_limit
-from wgmap_cluster.state.registration import instance_limit
-from wgmap_cluster.state.rows import DEFAULT_INSTANCE, Instance, Role
+from wgmap_cluster.state.registration import tenant_limit
+from wgmap_cluster.state.rows import DEFAULT_TENANT, Role, Tenant
+from wgmap_cluster.state.tenants import etag
 
 # A deletion waits for the hosts to report their suspension: until none has done so for PATIENCE_S,
 # in which a notice is sent four times, and never longer than MAX_WAIT_S.
@@ -48,7 +48,7 @@ _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
 
 def _check_name(name: str) -> str:
-    if name.isdigit() or not re.fullmatch(INSTANCE_NAME_PATTERN, name):
+    if name.isdigit() or not re.fullmatch(TENANT_NAME_PATTERN, name):
         raise ValueError(
             f"{name!r:.80} is not 1 to 63 small letters, digits, '_', '.' or '-' that begin with a"
             " letter or digit; nor may it be a number"
@@ -59,7 +59,7 @@ def _check_name(name: str) -> str:
 Name: TypeAlias = Annotated[
     str,
     AfterValidator(_check_name),
-    Field(strict=True, json_schema_extra={"pattern": f"^{INSTANCE_NAME_PATTERN}$"}),
+    Field(strict=True, json_schema_extra={"pattern": f"^{TENANT_NAME_PATTERN}$"}),
 ]
 Count: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 32)]
 Bytes: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 53)]
@@ -70,12 +70,12 @@ Domain: TypeAlias = Annotated[
 ]
 
 
-class InstanceChange(Section):
-    """Changes to an instance. Absent fields keep their values; empty or 0 selects the default.
+class TenantChange(Section):
+    """Changes to a tenant. Absent fields keep their values; empty or 0 selects the default.
 
     The defaults are the cluster's overlay, the overlay's first prefix of each family as the pool,
     1,000 peers at most, 100 KB for each allowed peer but at least 100 MB (neither limit in
-    instance 0), and the domain "wgmap".
+    tenant 0), and the domain "wgmap".
     """
 
     name: Name | None = None
@@ -87,9 +87,9 @@ class InstanceChange(Section):
     early_packets: StrictBool | None = None
     domain: Domain | None = None  # of the names of its peers
 
-    def command(self, number: int | None, origin: Origin, etag: int | None = None) -> SetInstance:
-        """Return the command that makes these changes. A number of None adds an instance."""
-        return SetInstance(
+    def command(self, number: int | None, origin: Origin, etag: int | None = None) -> SetTenant:
+        """Return the command that makes these changes. A number of None adds a tenant."""
+        return SetTenant(
             number,
             origin,
             name=self.name,
@@ -104,16 +104,16 @@ class InstanceChange(Section):
         )
 
 
-class NewInstance(InstanceChange):
-    """An instance to add. The cluster chooses its number."""
+class NewTenant(TenantChange):
+    """A tenant to add. The cluster chooses its number."""
 
     name: Name
 
 
-class InstanceView(TypedDict):
-    """An instance in ``wgmap instance list``."""
+class TenantView(TypedDict):
+    """A tenant in ``wgmap tenant list``."""
 
-    instance: int
+    tenant: int
     name: str | None  # null if it was made by its number
     state: Literal["active", "suspended", "deleting"]
     suspended: bool  # also while it is being deleted
@@ -134,20 +134,20 @@ class InstanceView(TypedDict):
     etag: int  # a hash of its identity and its settings
 
 
-class AddedInstanceView(InstanceView):
-    """The result of ``wgmap instance add``."""
+class AddedTenantView(TenantView):
+    """The result of ``wgmap tenant add``."""
 
     changed: bool  # false if it existed already, with these settings
 
 
-class DeletedInstanceView(InstanceView):
-    """The result of ``wgmap instance delete``: the instance as it was."""
+class DeletedTenantView(TenantView):
+    """The result of ``wgmap tenant delete``: the tenant as it was."""
 
     unconfirmed_hosts: int  # They have not reported that they have closed their tunnels.
 
 
-class Instances:
-    """The handlers of /v1/instances."""
+class Tenants:
+    """The handlers of /v1/tenants."""
 
     def __init__(
         self,
@@ -165,108 +165,108 @@ class Instances:
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
-        path = "/v1/instances/{instance}"
+        path = "/v1/tenants/{tenant}"
         return [
-            Route("GET", "/v1/instances", self.list_instances, Role.READ, list[InstanceView]),
-            Route("POST", "/v1/instances", self.add_instance, Role.ADMIN, creates=True),
-            Route("GET", path, self.show_instance, Role.READ, etag=itemgetter("etag")),
-            Route("PATCH", path, self.set_instance, Role.ADMIN, etag=itemgetter("etag")),
-            Route("POST", f"{path}/suspend", self.suspend_instance, Role.OPERATE),
-            Route("POST", f"{path}/resume", self.resume_instance, Role.OPERATE),
-            Route("DELETE", path, self.delete_instance, Role.ADMIN),
+            Route("GET", "/v1/tenants", self.list_tenants, Role.READ, list[TenantView]),
+            Route("POST", "/v1/tenants", self.add_tenant, Role.ADMIN, creates=True),
+            Route("GET", path, self.show_tenant, Role.READ, etag=itemgetter("etag")),
+            Route("PATCH", path, self.set_tenant, Role.ADMIN, etag=itemgetter("etag")),
+            Route("POST", f"{path}/suspend", self.suspend_tenant, Role.OPERATE),
+            Route("POST", f"{path}/resume", self.resume_tenant, Role.OPERATE),
+            Route("DELETE", path, self.delete_tenant, Role.ADMIN),
         ]
 
-    async def list_instances(self, caller: Caller = ROOT) -> Iterator[InstanceView]:
-        """List the instances."""
-        await self._fleet.settle(caller.instance)
-        rows = self._machine.state.all_instances()
+    async def list_tenants(self, caller: Caller = ROOT) -> Iterator[TenantView]:
+        """List the tenants."""
+        await self._fleet.settle(caller.tenant)
+        rows = self._machine.state.all_tenants()
         return (self._view(row) for row in rows if caller.sees(row.number))
 
-    async def show_instance(self, instance: InstanceRef, caller: Caller = ROOT) -> InstanceView:
-        """Show an instance. The ETag is a hash of its identity and its settings."""
-        await self._fleet.settle(caller.select_instance(self._machine.state, instance))
+    async def show_tenant(self, tenant: TenantRef, caller: Caller = ROOT) -> TenantView:
+        """Show a tenant. The ETag is a hash of its identity and its settings."""
+        await self._fleet.settle(caller.select_tenant(self._machine.state, tenant))
         state = self._machine.state
-        row = state.instance(caller.find_instance(state, instance))
+        row = state.tenant(caller.find_tenant(state, tenant))
         assert row is not None, "it was found"
         return self._view(row)
 
-    async def add_instance(self, body: NewInstance, origin: Origin) -> AddedInstanceView:
-        """Add an instance: 201, or 200 if it already exists with these settings."""
+    async def add_tenant(self, body: NewTenant, origin: Origin) -> AddedTenantView:
+        """Add a tenant: 201, or 200 if it already exists with these settings."""
         done = await self._execute(body.command(None, origin))
-        return {**await self.show_instance(body.name), "changed": done.count > 0}
+        return {**await self.show_tenant(body.name), "changed": done.count > 0}
 
-    async def set_instance(
+    async def set_tenant(
         self,
-        instance: InstanceRef,
-        body: InstanceChange,
+        tenant: TenantRef,
+        body: TenantChange,
         origin: Origin,
         revision: int | None = None,
-    ) -> InstanceView:
-        """Change the settings of an instance. A missing one is made if its number is given."""
-        if isinstance(instance, str):
-            instance = ROOT.find_instance(self._machine.state, instance)
-        await self._execute(body.command(instance, origin, revision))
-        return await self.show_instance(instance)
+    ) -> TenantView:
+        """Change the settings of a tenant. A missing one is made if its number is given."""
+        if isinstance(tenant, str):
+            tenant = ROOT.find_tenant(self._machine.state, tenant)
+        await self._execute(body.command(tenant, origin, revision))
+        return await self.show_tenant(tenant)
 
-    async def suspend_instance(
-        self, instance: InstanceRef, origin: Origin, revision: int | None = None
+    async def suspend_tenant(
+        self, tenant: TenantRef, origin: Origin, revision: int | None = None
     ) -> ConfirmedView:
-        """Cut all peers of an instance off until it is resumed. Its tokens can then only read."""
-        number = await self._find(instance, revision)
+        """Cut all peers of a tenant off until it is resumed. Its tokens can then only read."""
+        number = await self._find(tenant, revision)
         return await self._set_suspended(number, origin, suspended=True)
 
-    async def resume_instance(
-        self, instance: InstanceRef, origin: Origin, revision: int | None = None
+    async def resume_tenant(
+        self, tenant: TenantRef, origin: Origin, revision: int | None = None
     ) -> ConfirmedView:
-        """Let a suspended instance work again. Peers that are suspended themselves stay so."""
-        number = await self._find(instance, revision)
+        """Let a suspended tenant work again. Peers that are suspended themselves stay so."""
+        number = await self._find(tenant, revision)
         return await self._set_suspended(number, origin, suspended=False)
 
-    async def _find(self, instance: int | str, revision: int | None) -> int:
-        """Return an instance's number. Raises ChangedError if ``revision`` is not its ETag."""
+    async def _find(self, tenant: int | str, revision: int | None) -> int:
+        """Return a tenant's number. Raises ChangedError if ``revision`` is not its ETag."""
         await catch_up(self._machine, self._log)  # The name may just have changed hands.
         state = self._machine.state
-        row = state.instance(ROOT.find_instance(state, instance))
+        row = state.tenant(ROOT.find_tenant(state, tenant))
         assert row is not None, "it was found"
         if revision not in (None, etag(row)):
-            raise ChangedError(f"{Reason.CHANGED}: instance {row.label} is at tag {etag(row)}")
+            raise ChangedError(f"{Reason.CHANGED}: tenant {row.label} is at tag {etag(row)}")
         return row.number
 
     async def _set_suspended(
         self, number: int, origin: Origin, *, suspended: bool
     ) -> ConfirmedView:
-        command = SuspendInstance(number, suspended, origin)
-        name = self._machine.state.instance_label(number)
+        command = SuspendTenant(number, suspended, origin)
+        name = self._machine.state.tenant_label(number)
         return await self._confirmations.execute(command, name, for_agents=True)
 
-    async def delete_instance(
+    async def delete_tenant(
         self,
-        instance: InstanceRef,
+        tenant: TenantRef,
         origin: Origin,
         with_peers: bool = False,
         revision: int | None = None,
-    ) -> DeletedInstanceView:
-        """Delete an instance with its invitations and tokens; 409 while it has peers.
+    ) -> DeletedTenantView:
+        """Delete a tenant with its invitations and tokens; 409 while it has peers.
 
         With `with_peers` it is suspended first, and its peers go too. Repeat a request that was
         interrupted.
         """
-        number = await self._find(instance, revision)
-        view = await self.show_instance(number)
+        number = await self._find(tenant, revision)
+        view = await self.show_tenant(number)
         unconfirmed = 0
-        if with_peers and number != DEFAULT_INSTANCE.number:
-            await self._execute(SuspendInstance(number, True, origin))
+        if with_peers and number != DEFAULT_TENANT.number:
+            await self._execute(SuspendTenant(number, True, origin))
             unconfirmed = await self._wait_for_hosts(number)
-        while self._machine.state.instance(number):
-            await self._execute(DeleteInstance(number, origin, with_peers))
+        while self._machine.state.tenant(number):
+            await self._execute(DeleteTenant(number, origin, with_peers))
         return {**view, "unconfirmed_hosts": unconfirmed}
 
-    async def _wait_for_hosts(self, instance: int) -> int:
-        """Wait for a suspended instance's hosts to report that, and return how many have not.
+    async def _wait_for_hosts(self, tenant: int) -> int:
+        """Wait for a suspended tenant's hosts to report that, and return how many have not.
 
         A deleted host has no control tunnel, so this is the last chance to tell it.
         """
-        numbers = list(self._machine.state.instance_index.keys(instance, "host"))
+        numbers = list(self._machine.state.tenant_index.keys(tenant, "host"))
         started_at = now()
         progress_at = started_at
         while True:
@@ -291,12 +291,12 @@ class Instances:
             await asyncio.sleep(0)
         return hosts
 
-    def _view(self, row: Instance) -> InstanceView:
+    def _view(self, row: Tenant) -> TenantView:
         state = self._machine.state
         number = row.number
         usage = self._fleet.pool_usage(number)
         return {
-            "instance": number,
+            "tenant": number,
             "name": row.name or None,
             "state": "deleting" if row.deleting else "suspended" if row.suspended else "active",
             "suspended": row.suspended,
@@ -308,7 +308,7 @@ class Instances:
             "bytes": state.footprint(number).size,
             "max_bytes": byte_limit(row),
             "mappings": state.mapping_counts[number],
-            "max_mappings": instance_limit(state, number),
+            "max_mappings": tenant_limit(state, number),
             "early_packets": row.early_packets,
             "domain": row.domain or None,
             "pool": format_prefixes(row.pool),

@@ -1,4 +1,4 @@
-"""The index of ``State`` that leads from an instance to its peers, version floors and tokens."""
+"""The index of ``State`` that leads from a tenant to its peers, version floors and tokens."""
 
 from collections.abc import Iterator
 from typing import Any, Literal, TypeAlias
@@ -11,8 +11,8 @@ Part: TypeAlias = Literal["host", "device", "group", "floor", "token"]
 _Indexed: TypeAlias = Peer | VersionFloor | Token
 
 
-class InstanceIndex:
-    """The primary keys of each instance's rows. Revoked peers are included.
+class TenantIndex:
+    """The primary keys of each tenant's rows. Revoked peers are included.
 
     The keys are sorted, so that all servers agree on the first few, however they got their rows.
     """
@@ -35,13 +35,13 @@ class InstanceIndex:
                 self._keys[_list_of(new)] = SortedList()
             self._keys[_list_of(new)].add(new.key)
 
-    def keys(self, instance: int, *parts: Part) -> Iterator[Any]:
-        """Yield the keys of these parts of an instance. The state must not change meanwhile."""
+    def keys(self, tenant: int, *parts: Part) -> Iterator[Any]:
+        """Yield the keys of these parts of a tenant. The state must not change meanwhile."""
         for part in parts:
-            yield from self._keys.get((instance, part), ())
+            yield from self._keys.get((tenant, part), ())
 
 
 def _list_of(row: _Indexed) -> tuple[int | None, Part]:
     if isinstance(row, Peer):
-        return row.instance, row.spec.kind
-    return row.instance, "token" if isinstance(row, Token) else "floor"
+        return row.tenant, row.spec.kind
+    return row.tenant, "token" if isinstance(row, Token) else "floor"

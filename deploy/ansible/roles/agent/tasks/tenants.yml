@@ -1,5 +1,5 @@
 ---
-# Compares the cluster with the inventory, and sets up the instances. This comes before a host's
+# Compares the cluster with the inventory, and sets up the tenants. This comes before a host's
 # configuration is written, because the cluster refuses an overlay that would strand a peer.
 - name: Read the list of map servers
   ansible.builtin.include_tasks: servers.yml
@@ -21,12 +21,12 @@
   check_mode: false
   when: agent_answers | length > 0
 
-- name: List the instances
+- name: List the tenants
   ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", --json, instance, list]
+    argv: ["{{ common_bin }}/wgmap", --json, tenant, list]
   delegate_to: "{{ agent_enroller }}"
   run_once: true
-  register: agent_instances
+  register: agent_tenants
   changed_when: false
   check_mode: false
   when: agent_answers | length > 0
@@ -35,7 +35,7 @@
   ansible.builtin.set_fact:
     agent_todo: >-
       {{ agent_records | wgmap.rollout.enrolment(agent_peers.stdout | default('[]', true),
-                                                 agent_instances.stdout | default('[]', true)) }}
+                                                 agent_tenants.stdout | default('[]', true)) }}
   run_once: true
 
 - name: Fail if a host cannot be enrolled
@@ -45,10 +45,10 @@
     quiet: true
   run_once: true
 
-- name: Add or update the instances that differ from the inventory
+- name: Add or update the tenants that differ from the inventory
   ansible.builtin.command:
-    argv: "{{ [common_bin ~ '/wgmap', 'instance'] + item }}"
-  loop: "{{ agent_todo.instances }}"
+    argv: "{{ [common_bin ~ '/wgmap', 'tenant'] + item }}"
+  loop: "{{ agent_todo.tenants }}"
   delegate_to: "{{ agent_enroller }}"
   run_once: true
   changed_when: true

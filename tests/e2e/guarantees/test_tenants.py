@@ -1,6 +1,6 @@
-"""Two instances with the same addresses are isolated from each other, over real WireGuard.
+"""Two tenants with the same addresses are isolated from each other, over real WireGuard.
 
-a1 and a2 are in instance 0. The hosts of a3 and a4 are enrolled again, as b1 and b2 of instance 7
+a1 and a2 are in tenant 0. The hosts of a3 and a4 are enrolled again, as b1 and b2 of tenant 7
 with the very prefixes of a1 and a2.
 """
 
@@ -30,7 +30,7 @@ from wgmap_chaos.workloads.nat_paths import tunnel
 from wgmap_cluster.config import CONTROL_PORT
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
-INSTANCE = 7
+TENANT = 7
 DATA_PORT = 51820
 NEW = bytes([70]) + KEY[1:]
 
@@ -38,7 +38,7 @@ NEW = bytes([70]) + KEY[1:]
 @pytest.fixture
 def twice(tmp_path: Path) -> Iterator[Lab]:
     with running_lab(tmp_path, "--servers=1", "--patient") as lab:
-        lab.wgmap("instance", "set", str(INSTANCE), "--name", "other")
+        lab.wgmap("tenant", "set", str(TENANT), "--name", "other")
         a1, a2 = lab.file.agents[:2]
         for host, name, twin in (("a3", "b1", a1), ("a4", "b2", a2)):
             enrol_again(lab, lab.file.agent(host), name, twin)
@@ -48,7 +48,7 @@ def twice(tmp_path: Path) -> Iterator[Lab]:
 
 
 def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> None:
-    """Give a host new keys, and enrol it in the other instance with the prefixes of ``twin``."""
+    """Give a host new keys, and enrol it in the other tenant with the prefixes of ``twin``."""
     kill(agent.pids["agent"])
     for secret in (CONTROL_KEY, DATA_KEY, STATE):
         (agent.state_dir / secret).unlink()
@@ -63,8 +63,8 @@ def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> Non
         "--control-key",
         json.loads(keygen.stdout)["control_key"],
         *prefixes,
-        "--instance",
-        str(INSTANCE),
+        "--tenant",
+        str(TENANT),
         "--allowed-endpoint",
         "192.0.2.0/24",
         "--allowed-endpoint",
@@ -98,14 +98,14 @@ def control_of(lab: Lab, agent: AgentEntry) -> AgentEntry:
     return agent.model_copy(update={"control": control_address(prefix, PublicKey.parse(key))})
 
 
-def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> None:
+def test_tenants_with_the_same_addresses_never_meet(twice: Lab, base: int) -> None:
     lab = twice
     a1, a2, b1, b2 = lab.file.agents
     shared = a2.eids[0]
     prefix = host_prefix(a2.eids[0])
     keys = {agent.name: data_key(lab, agent) for agent in lab.file.agents}
 
-    # The same lookup gets a different answer in each instance.
+    # The same lookup gets a different answer in each tenant.
     for asker in (a1, b1):
         assert lab.ping(asker, a2, eid=shared) is not None
     lab.settle()
@@ -113,10 +113,10 @@ def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> 
         assert prefix in peers(lab, here)[keys[there.name]]
         assert set(peers(lab, here)) == {keys[there.name]}
         assert set(peers(lab, there)) == {keys[here.name]}, "the push stays in its network"
-    table = {instance: resolve(lab, str(shared), instance)["key"] for instance in (0, INSTANCE)}
-    assert table == {0: keys["a2"], INSTANCE: keys["a4"]}
+    table = {tenant: resolve(lab, str(shared), tenant)["key"] for tenant in (0, TENANT)}
+    assert table == {0: keys["a2"], TENANT: keys["a4"]}
 
-    # A change is notified only within its instance, and no peer can act in the other.
+    # A change is notified only within its tenant, and no peer can act in the other.
     kill(b2.pids["agent"])
     with Voice(control_of(lab, b2)) as voice:
         change_and_trespass(lab, voice, base, twin=a2, at=b2)
@@ -125,16 +125,16 @@ def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> 
     assert set(peers(lab, a1)) == {keys["a2"]}, "a1 is not"
     assert resolve(lab, str(shared), 0)["key"] == keys["a2"]
 
-    # A revocation affects only the peer's own instance.
+    # A revocation affects only the peer's own tenant.
     lab.wgmap("peer", "revoke", "b2", check=False)
     wait_until(lambda: new not in peers(lab, b1), "b1 has dropped it")
     assert lab.ping(a1, a2, eid=shared) is not None
     assert set(peers(lab, a1)) == {keys["a2"]}
-    assert not resolve(lab, str(shared), INSTANCE)["found"]
+    assert not resolve(lab, str(shared), TENANT)["found"]
     assert resolve(lab, str(shared), 0)["found"]
 
 
-def test_the_relay_stays_within_an_instance(twice: Lab) -> None:
+def test_the_relay_stays_within_a_tenant(twice: Lab) -> None:
     lab = twice
     a1, a2, b1, b2 = lab.file.agents
     with lab.only_port(b1.netns, CONTROL_PORT), lab.only_port(b2.netns, CONTROL_PORT):
@@ -182,8 +182,8 @@ def next_message(receiver: socket.socket) -> bytes:
     return rawport.receive(receiver).data
 
 
-def resolve(lab: Lab, eid: str, instance: int) -> dict[str, object]:
-    arguments = ("resolve", eid, "--json", "--instance", str(instance))
+def resolve(lab: Lab, eid: str, tenant: int) -> dict[str, object]:
+    arguments = ("resolve", eid, "--json", "--tenant", str(tenant))
     mapping: dict[str, object] = json.loads(lab.wgmap(*arguments, check=False))
     return mapping
 
@@ -195,9 +195,9 @@ def change_and_trespass(
     server = lab.file.servers[0]
     locator = Locator(at.underlay[0], 51820, NEW)
     own = [host_prefix(eid) for eid in twin.eids]
-    foreign = voice.register_bytes(base + 1, locator, prefixes=own, instance=0)
+    foreign = voice.register_bytes(base + 1, locator, prefixes=own, tenant=0)
     assert voice.register(server, foreign, wait_s=1.0) is None
-    assert voice.ask(server, twin.eids[0], instance=0) is None
-    right = voice.register_bytes(base + 2, locator, prefixes=own, instance=INSTANCE)
+    assert voice.ask(server, twin.eids[0], tenant=0) is None
+    right = voice.register_bytes(base + 2, locator, prefixes=own, tenant=TENANT)
     wait_until(lambda: voice.register(server, right), "it is right in its own network")
-    assert ports(voice.ask(server, twin.eids[0], wait_s=TIMEOUT_S, instance=INSTANCE)) == {51820}
+    assert ports(voice.ask(server, twin.eids[0], wait_s=TIMEOUT_S, tenant=TENANT)) == {51820}

@@ -1,4 +1,4 @@
-"""``wgmap instance``: add, list, change, suspend and delete tenants."""
+"""``wgmap tenant``: add, list, change, suspend and delete tenants."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -19,10 +19,10 @@ from wgmap_cluster.cli.command import (
 from wgmap_cluster.cli.tables import Row, format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.api.instances import InstanceView
+    from wgmap_cluster.admin.api.tenants import TenantView
 
 COLUMNS = {
-    "instance": "instance",
+    "tenant": "tenant",
     "name": "name",
     "peers": "peers",
     "online": "online",
@@ -53,14 +53,14 @@ settings = combine(
         "--max-peers",
         type=int,
         metavar="N",
-        help="Maximum number of peers. 0 means 1,000, or no limit in instance 0.",
+        help="Maximum number of peers. 0 means 1,000, or no limit in tenant 0.",
     ),
     click.option(
         "--max-bytes",
         type=int,
         metavar="N",
         help="Memory of rows on each server. 0 means 100 KB times --max-peers but at least 100 MB,"
-        " or no limit in instance 0.",
+        " or no limit in tenant 0.",
     ),
     click.option(
         "--max-mappings",
@@ -77,37 +77,37 @@ settings = combine(
         "--domain", metavar="DOMAIN", help="Domain of the peers' names. Empty means wgmap."
     ),
 )
-instance_argument = click.argument("instance", help="Name or number of the instance.")
+tenant_argument = click.argument("tenant", help="Name or number of the tenant.")
 
 
-@click.group("instance")
-def instances() -> None:
+@click.group("tenant")
+def tenants() -> None:
     """Add, list, change, suspend and delete tenants.
 
-    Each instance has its own addresses, names of peers and invitations.
+    Each tenant has its own addresses, names of peers and invitations.
     """
 
 
-@instances.command("add")
-@click.argument("name", help="Name of the instance.")
+@tenants.command("add")
+@click.argument("name", help="Name of the tenant.")
 @settings
 @with_client
-def add_instance(client: Client, **options: Any) -> Report:
-    """Add an instance."""
-    return _report(client.change("POST", "/v1/instances", _request_body(options)))
+def add_tenant(client: Client, **options: Any) -> Report:
+    """Add a tenant."""
+    return _report(client.change("POST", "/v1/tenants", _request_body(options)))
 
 
-@instances.command("list")
+@tenants.command("list")
 @with_client
-def list_instances(client: Client) -> Report:
-    """List the instances."""
-    views: list[InstanceView] = client.get("/v1/instances")
+def list_tenants(client: Client) -> Report:
+    """List the tenants."""
+    views: list[TenantView] = client.get("/v1/tenants")
     return Report(views, format_table(map(_row, views), COLUMNS))
 
 
-@instances.command("set")
-@instance_argument
-@click.option("--name", metavar="NEW", help="Rename the instance.")
+@tenants.command("set")
+@tenant_argument
+@click.option("--name", metavar="NEW", help="Rename the tenant.")
 @settings
 @click.option("--no-overlay", is_flag=True, help="Use the cluster's overlay again.")
 @click.option("--no-pool", is_flag=True, help="Take addresses from the overlay again.")
@@ -115,15 +115,15 @@ def list_instances(client: Client) -> Report:
     "--if-match",
     "etag",
     metavar="TAG",
-    help="Fail unless the instance still has this etag, as shown by `wgmap instance list --json`.",
+    help="Fail unless the tenant still has this etag, as shown by `wgmap tenant list --json`.",
 )
 @with_client
-def set_instance(
-    client: Client, instance: str, no_overlay: bool, no_pool: bool, etag: str | None, **options: Any
+def set_tenant(
+    client: Client, tenant: str, no_overlay: bool, no_pool: bool, etag: str | None, **options: Any
 ) -> Report:
-    """Change the settings of an instance.
+    """Change the settings of a tenant.
 
-    A repeatable option replaces the whole list. An instance that is given by its number is made if
+    A repeatable option replaces the whole list. A tenant that is given by its number is made if
     it is missing.
     """
     changes = _request_body(options)
@@ -132,51 +132,51 @@ def set_instance(
     if no_pool:
         clear_list(changes, "pool", "--no-pool")
     require_change(changes)
-    return _report(client.change("PATCH", _path(instance), changes, etag))
+    return _report(client.change("PATCH", _path(tenant), changes, etag))
 
 
-@instances.command("suspend")
-@instance_argument
+@tenants.command("suspend")
+@tenant_argument
 @with_client
-def suspend_instance(client: Client, instance: str) -> Report:
-    """Cut all peers of an instance off until it is resumed.
+def suspend_tenant(client: Client, tenant: str) -> Report:
+    """Cut all peers of a tenant off until it is resumed.
 
-    No host can join meanwhile, and the instance's tokens can only read.
+    No host can join meanwhile, and the tenant's tokens can only read.
     """
-    return confirmed_report(client.change("POST", f"{_path(instance)}/suspend", {}), "suspended")
+    return confirmed_report(client.change("POST", f"{_path(tenant)}/suspend", {}), "suspended")
 
 
-@instances.command("resume")
-@instance_argument
+@tenants.command("resume")
+@tenant_argument
 @with_client
-def resume_instance(client: Client, instance: str) -> Report:
-    """Let a suspended instance work again."""
-    return confirmed_report(client.change("POST", f"{_path(instance)}/resume", {}), "resumed")
+def resume_tenant(client: Client, tenant: str) -> Report:
+    """Let a suspended tenant work again."""
+    return confirmed_report(client.change("POST", f"{_path(tenant)}/resume", {}), "resumed")
 
 
-@instances.command("delete")
-@instance_argument
+@tenants.command("delete")
+@tenant_argument
 @click.option("--with-peers", is_flag=True, help="Suspend it, and delete all its peers too.")
 @yes_option
 @with_client
-def delete_instance(client: Client, instance: str, with_peers: bool, yes: bool) -> Report:
-    """Delete an instance, with its invitations and tokens.
+def delete_tenant(client: Client, tenant: str, with_peers: bool, yes: bool) -> Report:
+    """Delete a tenant, with its invitations and tokens.
 
     Without --with-peers it must have no peers. If the command is interrupted, run it again.
     """
     parts = "peers, invitations and tokens" if with_peers else "invitations and tokens"
-    confirm(client, f"Delete the instance {instance}, with its {parts}?", yes=yes)
+    confirm(client, f"Delete the tenant {tenant}, with its {parts}?", yes=yes)
     query = "?with_peers=true" if with_peers else ""
-    view = client.change("DELETE", _path(instance) + query, {})
-    text = f"instance {instance} is deleted"
+    view = client.change("DELETE", _path(tenant) + query, {})
+    text = f"tenant {tenant} is deleted"
     if count := view["unconfirmed_hosts"]:
         notice = f"{count} of its hosts did not answer; any that run may keep tunnels to each other"
         return Report(view, text, notice=notice)
     return Report(view, text)
 
 
-def _path(instance: str) -> str:
-    return f"/v1/instances/{path_segment(instance)}"
+def _path(tenant: str) -> str:
+    return f"/v1/tenants/{path_segment(tenant)}"
 
 
 def _request_body(options: dict[str, Any]) -> dict[str, Any]:
@@ -186,11 +186,11 @@ def _request_body(options: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _report(view: "InstanceView") -> Report:
+def _report(view: "TenantView") -> Report:
     return Report(view, format_table([_row(view)], COLUMNS))
 
 
-def _row(view: "InstanceView") -> Row:
+def _row(view: "TenantView") -> Row:
     overlay = " ".join(view["overlay"])
     sizes = (size for size in (view["bytes"], view["max_bytes"]) if size is not None)
     return {

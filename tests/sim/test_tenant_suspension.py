@@ -1,13 +1,13 @@
-"""Real agents and responders, while an operator suspends and resumes their whole instance."""
+"""Real agents and responders, while an operator suspends and resumes their whole tenant."""
 
 import pytest
 
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.lab import Lab, start_lab
-from wgmap_cluster.state.commands import Expire, SuspendInstance
+from wgmap_cluster.state.commands import Expire, SuspendTenant
 
-SUSPEND = SuspendInstance(0, True, ORIGIN)
-RESUME = SuspendInstance(0, False, ORIGIN)
+SUSPEND = SuspendTenant(0, True, ORIGIN)
+RESUME = SuspendTenant(0, False, ORIGIN)
 
 
 @pytest.fixture

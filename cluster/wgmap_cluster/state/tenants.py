@@ -1,0 +1,183 @@
+"""Rules for instances, the tenants of a cluster.
+
+The pool and the prefixes of all peers lie inside the tenant's overlay, because agents route
+nothing else. A tenant without any overlay has only plain LISP clients, and no such rule.
+"""
+
+from collections.abc import Iterator, Sequence
+from hashlib import sha256
+from itertools import combinations
+
+import msgspec
+from msgspec.structs import replace
+
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.prefixes import is_covered, overlaps, problem, text
+from wgmap_cluster.state.rows import DEFAULT_TENANT, Row, Tenant, allocation_key, tombstone
+from wgmap_cluster.state.state import State
+
+MAX_TENANTS = 4096
+_SETTINGS = (
+    "name",
+    "overlay",
+    "pool",
+    "max_peers",
+    "max_bytes",
+    "max_mappings",
+    "early_packets",
+    "domain",
+)
+ETAG_BYTES = 6  # so that a JavaScript number holds the value exactly
+
+
+def etag(row: Tenant) -> int:
+    """Return the ETag of a tenant: a hash of its identity and its settings."""
+    settings = [getattr(row, name) for name in _SETTINGS]
+    digest = sha256(msgspec.msgpack.encode([row.number, row.first_audit, settings])).digest()
+    return int.from_bytes(digest[:ETAG_BYTES])
+
+
+def require_tenant(state: State, number: int) -> Tenant:
+    """Return a tenant; raises RefusedError if it does not exist."""
+    row = state.tenant(number)
+    if row is None:
+        raise RefusedError(Reason.UNKNOWN_TENANT, f"{number}; see wgmap tenant list")
+    return row
+
+
+def set_tenant(state: State, command: commands.SetTenant) -> Applied:
+    """Create a tenant, or change its settings."""
+    cluster = state.cluster
+    number = command.tenant
+    if number is None:
+        if command.name is None:
+            raise RefusedError(Reason.INVALID, "a new tenant needs a name")
+        if existing := state.tenant_named(command.name):
+            return _add_again(existing, command)
+        number = max(command.free_number, cluster.last_tenant + 1)
+        if state.tenant(number):
+            raise RefusedError(Reason.RACED)
+        cluster = replace(cluster, last_tenant=number)
+    old = state.tenant(number)
+    base = old or Tenant(number, first_audit=cluster.last_audit + 1)
+    if command.if_match not in {None, etag(base)}:
+        raise RefusedError(Reason.CHANGED, f"tenant {base.label} is at tag {etag(base)}")
+    new = _merge(base, command)
+    if new == old:
+        return Applied(subjects=0)
+    if old is None and len(state.tenants) >= MAX_TENANTS:
+        raise RefusedError(Reason.LIMIT, f"more than {MAX_TENANTS} tenants")
+    _check_name(state, base, new)
+    _check_addresses(state, new)
+    entry = "set tenant" if old else "add tenant", new.label, _describe(new), number
+    return Applied((new, *record(state, command.origin, entry, cluster=cluster)))
+
+
+def _add_again(existing: Tenant, command: commands.SetTenant) -> Applied:
+    if _merge(existing, command) != existing:
+        advice = "change its settings with wgmap tenant set"
+        raise RefusedError(Reason.NAME_TAKEN, f"tenant {existing.name} exists; {advice}")
+    return Applied(subjects=0)
+
+
+def _merge(old: Tenant, command: commands.SetTenant) -> Tenant:
+    given = {name: value for name in _SETTINGS if (value := getattr(command, name)) is not None}
+    new = replace(old, **given)
+    # The order decides where addresses come from.
+    return replace(
+        new, overlay=tuple(dict.fromkeys(new.overlay)), pool=tuple(dict.fromkeys(new.pool))
+    )
+
+
+def _check_name(state: State, old: Tenant, new: Tenant) -> None:
+    if new.name == old.name:
+        return
+    if new.number == DEFAULT_TENANT.number:
+        raise RefusedError(Reason.INVALID, "tenant 0 cannot be renamed")
+    if new.name.isdigit():
+        raise RefusedError(Reason.INVALID, "the name of a tenant cannot be a number")
+    if state.tenant_named(new.name):
+        raise RefusedError(Reason.NAME_TAKEN, f"tenant {new.name} exists")
+
+
+def _check_addresses(state: State, new: Tenant) -> None:
+    reserved = tuple(state.reserved())
+    for prefix in (*new.overlay, *new.pool):
+        if reason := problem(prefix, reserved):
+            raise RefusedError(Reason.PREFIX_RESERVED, reason)
+    for first, second in combinations(new.pool, 2):
+        if overlaps(first, second):
+            raise RefusedError(
+                Reason.INVALID, f"the pools {text(first)} and {text(second)} overlap"
+            )
+    overlay = new.overlay or state.cluster.overlay
+    if not overlay:
+        return
+    for prefix in new.pool:
+        if not is_covered(prefix, overlay):
+            detail = f"the pool {text(prefix)} is outside the overlay; add it with --overlay"
+            raise RefusedError(Reason.INVALID, detail)
+    if stranded := state.first_prefix_outside(new.number, overlay):
+        name = state.peers[state.enrolled_prefixes(new.number)[stranded]].name
+        detail = f"{text(stranded)} of peer {name} would be outside the overlay; change that first"
+        raise RefusedError(Reason.IN_USE, detail)
+
+
+def _describe(row: Tenant) -> str:
+    phrases = [
+        f"overlay {' '.join(map(text, row.overlay)) or 'of the cluster'}",
+        f"most mappings {row.max_mappings or 'default'}",
+        f"early packets {'on' if row.early_packets else 'off'}",
+    ]
+    if row.pool:
+        phrases.append(f"pool {' '.join(map(text, row.pool))}")
+    if row.max_peers:
+        phrases.append(f"most peers {row.max_peers}")
+    if row.max_bytes:
+        phrases.append(f"most bytes {row.max_bytes}")
+    if row.domain:
+        phrases.append(f"domain {row.domain}")
+    return ", ".join(phrases)
+
+
+def delete_tenant(state: State, command: commands.DeleteTenant) -> Applied:
+    """Delete the next rows of a tenant, and with the last ones the tenant itself.
+
+    The audit trail stays. No peer is revoked, because the suspension has closed all tunnels.
+    """
+    number = command.tenant
+    tenant = require_tenant(state, number)
+    if number == DEFAULT_TENANT.number:
+        raise RefusedError(Reason.INVALID, "tenant 0 cannot be deleted")
+    if state.peer_counts[number] and not (command.with_peers and tenant.suspended):
+        advice = f"delete them too with wgmap tenant delete {tenant.label} --with-peers"
+        raise RefusedError(Reason.IN_USE, f"{tenant.label} has peers; {advice}")
+    rows: list[Row] = []
+    for unit in _deletion_units(state, number):
+        if len(rows) >= command.max_rows:
+            marks = () if tenant.deleting else (replace(tenant, suspended=True, deleting=True),)
+            return Applied((*marks, *rows))
+        rows += map(tombstone, unit)
+    audit_rows = record(state, command.origin, ("delete tenant", tenant.label, "", number))
+    return Applied((*rows, tombstone(tenant), *audit_rows))
+
+
+def _deletion_units(state: State, tenant: int) -> Iterator[Sequence[Row]]:
+    """Yield a tenant's rows in small lists, after each of which the rest is a valid state."""
+    index = state.tenant_index
+    yield from ([state.invitations[key]] for key in state.invitation_index.of_tenant(tenant))
+    for number in index.keys(tenant, "device", "host", "group"):
+        mappings = state.peer_mappings.get(number, {})
+        registration = state.registrations.get(number)
+        allocation = state.allocations.get(allocation_key(tenant, number))
+        rows: list[Row | None] = [*map(mappings.get, sorted(mappings)), registration, allocation]
+        yield [*filter(None, rows), state.peers[number]]
+    yield from ([state.version_floors[place]] for place in index.keys(tenant, "floor"))
+    yield from ([state.revocations[key]] for key in state.revocation_numbers.get(tenant, ()))
+    yield from (
+        [table[tenant]] for table in (state.allocations, state.policies) if tenant in table
+    )
+    yield from ([piece] for piece in state.pieces_of(tenant))
+    yield from ([state.tokens[name]] for name in index.keys(tenant, "token"))
