@@ -201,9 +201,7 @@ def relay_prefix(server_key: bytes, tenant: int = 0) -> IPv6Network:
     return IPv6Network((network.to_bytes(8) + bytes(8), 64))
 
 
-def relay_address(
-    server_key: bytes, control_address: IPv6Address, tenant: int = 0
-) -> IPv6Address:
+def relay_address(server_key: bytes, control_address: IPv6Address, tenant: int = 0) -> IPv6Address:
     """Return the address at which a map server relays to the agent with this control address.
 
     Any agent can compute it, so nothing is allocated.

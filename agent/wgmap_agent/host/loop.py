@@ -203,25 +203,13 @@ class Loop:
     async def run(self) -> End:
         """Run until ``end`` is called, and return its reason. Any exception is a bug."""
         loop = asyncio.get_running_loop()
-        agent = self.agent
         upkeep = self._upkeep
         loop.set_exception_handler(self._on_exception)
         await upkeep.apply_everything()  # The first replies need the control tunnel.
         upkeep.tell_role()
         self.is_applied = True
         self._is_running = True
-        readers = Readers(upkeep.is_busy)  # A move or a failover waits for that work.
-        read_remote = partial(self._read, is_remote=True)
-        readers.add(self.tun, partial(self._read, self.tun.take, agent.on_packet))
-        access = self._kernel.firewall.access
-        read_answers = partial(self._read, access.take_answers, agent.on_dropped_answers)
-        readers.add(access.answers, read_answers)
-        servers = self._server_inbox
-        readers.add(servers, partial(read_remote, servers.take, self._on_message))
-        for inbox in self._data_inboxes:
-            readers.add(inbox, partial(read_remote, inbox.take, self._on_early))
-        for events in self._kernel.events:
-            readers.add(events, upkeep.on_kernel_event)
+        readers = self._start_readers()
         try:
             async with asyncio.TaskGroup() as tasks:
                 jobs = (self._work(), upkeep.run(), upkeep.watch_forwarding(), self._resolver.run())
@@ -245,6 +233,22 @@ class Loop:
             await self._tls_links.close()
             if self._timer is not None:
                 self._timer.cancel()
+
+    def _start_readers(self) -> Readers:
+        agent = self.agent
+        readers = Readers(self._upkeep.is_busy)  # A move or a failover waits for that work.
+        read_remote = partial(self._read, is_remote=True)
+        readers.add(self.tun, partial(self._read, self.tun.take, agent.on_packet))
+        access = self._kernel.firewall.access
+        read_answers = partial(self._read, access.take_answers, agent.on_dropped_answers)
+        readers.add(access.answers, read_answers)
+        servers = self._server_inbox
+        readers.add(servers, partial(read_remote, servers.take, self._on_message))
+        for inbox in self._data_inboxes:
+            readers.add(inbox, partial(read_remote, inbox.take, self._on_early))
+        for events in self._kernel.events:
+            readers.add(events, self._upkeep.on_kernel_event)
+        return readers
 
     @property
     def is_applying(self) -> bool:

@@ -141,9 +141,7 @@ def set_group(
     if no_tags:
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
-    view: ChangedGroupView = client.change(
-        "PATCH", _path(current_name, tenant), changes, revision
-    )
+    view: ChangedGroupView = client.change("PATCH", _path(current_name, tenant), changes, revision)
     return Report(view, _format_group(view), warnings=view["warnings"])
 
 

@@ -263,9 +263,7 @@ list_options = combine(
         help=f"Maximum number of rows; 0: all. Default: {TERMINAL_ROWS} on a terminal,"
         " or else all.",
     ),
-    click.option(
-        "--after", metavar="NAME[,N]", help="Begin after this name (of tenant number N)."
-    ),
+    click.option("--after", metavar="NAME[,N]", help="Begin after this name (of tenant number N)."),
 )
 
 

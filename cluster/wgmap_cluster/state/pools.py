@@ -98,9 +98,7 @@ def pool_of(state: State, tenant: int) -> Pool:
     row = state.tenant(tenant)
     ranges = row.pool if row else ()
     if not ranges:
-        ranges = tuple(
-            {len(prefix): prefix for prefix in reversed(state.overlay(tenant))}.values()
-        )
+        ranges = tuple({len(prefix): prefix for prefix in reversed(state.overlay(tenant))}.values())
     return Pool.of(ranges)
 
 

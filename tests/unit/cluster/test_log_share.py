@@ -150,9 +150,7 @@ def test_holds_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
         group = Peer(100 + host, f"g{host}", b"", b"", ACME, spec)
         member = network.service.follower.tables.peers[host]
         member = replace(member, spec=replace(member.spec, group=group.number))
-        network.change(
-            group, member, tables.mapped(member.name, f"fd66::{host}/128", tenant=ACME)
-        )
+        network.change(group, member, tables.mapped(member.name, f"fd66::{host}/128", tenant=ACME))
         proposed += proposals(network.send(member.name, claim))
     assert [type(proposal.command) for proposal in proposed] == 4 * [commands.Hold]
     assert network.service.counters["rejected.log_share"] == 6

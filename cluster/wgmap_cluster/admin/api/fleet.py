@@ -49,9 +49,7 @@ class FleetSummary:
         """Return the routes of this resource."""
         return [Route("GET", "/v1/fleet", self.show_fleet, Role.READ)]
 
-    async def show_fleet(
-        self, tenant: TenantRef | None = None, caller: Caller = ROOT
-    ) -> FleetView:
+    async def show_fleet(self, tenant: TenantRef | None = None, caller: Caller = ROOT) -> FleetView:
         """Count the peers of all tenants or of one, and warn of groups and pools that fail."""
         await self._fleet.settle(caller.select_tenant(self._machine.state, tenant))
         return self.summarize(caller.select_tenant(self._machine.state, tenant))

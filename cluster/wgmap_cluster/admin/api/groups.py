@@ -123,9 +123,7 @@ class Groups:
         entries = await self._fleet.select(["group"], selected)
         # The response is streamed, and meanwhile a group may be deleted or moved.
         groups = map(self._machine.state.peers.get, [entry.peer.number for entry in entries])
-        return (
-            self._view(group) for group in groups if group and selected in (None, group.tenant)
-        )
+        return (self._view(group) for group in groups if group and selected in (None, group.tenant))
 
     async def show_group(
         self, name: NameField, tenant: TenantRef | None = None, caller: Caller = ROOT

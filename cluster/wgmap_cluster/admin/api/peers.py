@@ -495,9 +495,7 @@ class Peers:
             cursor = f"{last.peer.name},{last.peer.tenant}"
         return Page((self.view(peer) for _, peer in page), len(entries), cursor)
 
-    async def _search(
-        self, term: SearchTerm, facets: list[str], tenant: int | None
-    ) -> list[Entry]:
+    async def _search(self, term: SearchTerm, facets: list[str], tenant: int | None) -> list[Entry]:
         # The tables index keys and addresses, but a revoked peer no longer owns its prefixes.
         is_address = term.prefix is not None and is_host(term.prefix)
         if term.key is not None or (is_address and "revoked" not in facets):

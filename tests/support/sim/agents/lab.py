@@ -169,9 +169,7 @@ class Lab:
     def set_peer(self, host: Node, **settings: Any) -> None:
         """Change some fields of the ``PeerSpec`` of a host or device."""
         machine = self.driver.machine
-        self._require(
-            state_machine.set_peer(machine, host.name, tenant=host.tenant, **settings)
-        )
+        self._require(state_machine.set_peer(machine, host.name, tenant=host.tenant, **settings))
 
     def make_exit(self, host: Host) -> None:
         """Make a host an exit, and wait until it has followed. It then answers for the Internet."""

@@ -224,6 +224,7 @@ class NoInterfaces(Loop):
         self._control = stack.enter_context(socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
         self._open_inboxes(stack)
         self._kernel = MagicMock(events=(), apply=AsyncMock(), read=AsyncMock(return_value={}))
+        self._kernel.changed.return_value = Changed.NOTHING
         self._kernel.firewall.read_elements = State
         self._kernel.firewall.access.answers = stack.enter_context(NoTun(""))
         empty_host = AsyncMock(return_value=(desired.Underlay((), {}, 0), State()))
