@@ -42,6 +42,7 @@ from wgmap_cluster.state.rows import (
     Peer,
     Policy,
     PolicyPiece,
+    Presence,
     Registration,
     Revocation,
     Row,
@@ -72,6 +73,7 @@ KEPT: Final = (
     Audit,
     Revocation,
     Registration,
+    Presence,
     Mapping,
 )
 AHEAD: Final = 1024  # RowConverter explains this step and the gap below.
@@ -408,6 +410,8 @@ class RowConverter:
                     self._revoked_keys[peer] = row.data_key
                 case Registration():  # Each peer gets its whole TTL again.
                     yield replace(row, seen=self._clock)
+                case Presence(peer) if peer in self._revoked_keys:
+                    pass
                 case Audit():  # Its age decides how long it is kept.
                     yield replace(row, clock=row.clock - self._former_clock + self._clock)
                 case Mapping() if not self._is_revoked(row):

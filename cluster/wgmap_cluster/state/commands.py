@@ -38,6 +38,7 @@ from wgmap_cluster.state.rows import (
     Name,
     Nonce,
     PolicyPiece,
+    Presence,
     Row,
     Server,
     ServerEndpoints,
@@ -58,7 +59,7 @@ MAX_INVITATIONS = 256  # that one command lists
 MAX_DELETED = 500  # rows in one DeleteTenant
 MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it at the same time
 MAX_REPORTS = 32  # in one RecordReports; each has up to 700 bytes
-MAX_BATCH = 2048  # peers in one Renew or Expire
+MAX_BATCH = 2048  # peers in one Renew, Expire or SetPresence
 
 Time = Annotated[float, Meta(ge=0, le=2**52)]  # of the replicated clock
 # The servers' Unix time when a command was proposed (``stream.proposer``); 0 if it is unknown.
@@ -282,6 +283,12 @@ class Expire(Command, frozen=True, tag=7):
     peers: Annotated[tuple[Long, ...], Meta(max_length=MAX_BATCH)] = ()
     wall_s: WallTime = 0
     invitations: InvitationIds = ()
+
+
+class SetPresence(Command, frozen=True, tag=60):
+    """Record that hosts and devices have come online or gone offline."""
+
+    rows: Annotated[tuple[Presence, ...], Meta(max_length=MAX_BATCH)]
 
 
 class JoinServer(Command, frozen=True, tag=8):

@@ -93,6 +93,8 @@ def _end(state: State, peer: Peer, new: Row, cause: Cause, origin: Origin) -> Ap
     if cause is not Cause.SUSPENDED:
         # With an invitation for this name, the host could come back under another key.
         rows += withdraw_for(state, peer.tenant, peer.name, peer.number)
+        if presence := state.presence.get(peer.number):
+            rows.append(tombstone(presence))
     entry = _ACTIONS[cause], peer.name, f"number {cluster.last_revocation}", peer.tenant
     return Applied((*rows, *record(state, origin, entry, cluster=cluster)))
 

@@ -23,6 +23,7 @@ from wgmap_cluster.state.rows import (
     Peer,
     Policy,
     PolicyPiece,
+    Presence,
     Registration,
     Revocation,
     Row,
@@ -159,7 +160,7 @@ def _check(row: Row) -> None:
             check(prefixes=(row.prefix,))
         case Registration(data_key=key) | SigningKey(secret=key):
             check(keys=(key,))
-        case Audit() | Allocation() | Token() | Policy() | PolicyPiece():
+        case Audit() | Allocation() | Token() | Policy() | PolicyPiece() | Presence():
             pass
         case Server() | Invitation() | Tombstone():
             raise ValueError("it is not restored")

@@ -373,6 +373,19 @@ class PolicyPiece(Base, frozen=True, tag=14):
     key = property(lambda row: (row.tenant, row.digest + bytes((row.number,))))
 
 
+class Presence(Base, frozen=True, tag=15):
+    """The last change of a host or device between online and offline.
+
+    A peer has no row before it is first heard, and none after its revocation.
+    """
+
+    peer: Long
+    online: bool
+    seen_s: Word  # the Unix time at which it had last been heard, as of this change
+
+    key = property(attrgetter("peer"))
+
+
 class Tombstone(Base, frozen=True, tag=255):
     """The removal of a row: the number of its table, and its key."""
 
@@ -398,6 +411,7 @@ Row: TypeAlias = (
     | Token
     | Policy
     | PolicyPiece
+    | Presence
     | Tombstone
 )
 

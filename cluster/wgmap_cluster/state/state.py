@@ -37,6 +37,7 @@ from wgmap_cluster.state.rows import (
     Place,
     Policy,
     PolicyPiece,
+    Presence,
     Registration,
     Revocation,
     Row,
@@ -105,6 +106,7 @@ class State:
         self.tokens: dict[str, Token] = {}
         self.policies: dict[int, Policy] = {}  # by tenant
         self._policy_pieces = SortedDict()  # by tenant, then by digest and number
+        self.presence: dict[int, Presence] = {}  # by peer number
         self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
             {},  # the single Cluster row
             self.servers,
@@ -121,6 +123,7 @@ class State:
             self.tokens,
             self.policies,
             self._policy_pieces,
+            self.presence,
         )
         # Peer numbers by tenant, then by name in lower case. Revoked peers are included.
         self.names: dict[int, dict[str, int]] = {}
@@ -207,7 +210,7 @@ class State:
 
         Dropping them at once would hold the interpreter's lock for too long in a large fleet.
         """
-        large: list[dict[Any, Any]] = [self.peers, self.registrations, self.mappings]
+        large: list[dict[Any, Any]] = [self.peers, self.registrations, self.mappings, self.presence]
         large += [self.keys, self.addresses, self.data_keys, self.peer_mappings]
         large += [*self.names.values(), *self._owners.values()]
         for dictionary in large:
@@ -320,7 +323,8 @@ class State:
             for place in list(self.peer_mappings.get(peer, ()))
         )
         # Copying the keys of these tables would cost megabytes for each stalled consumer.
-        large = {Peer: self.peer_numbers(), Registration: self.peer_numbers(), Mapping: places}
+        large: dict[type[Row], Iterator[Any]] = {Mapping: places}
+        large |= {kind: self.peer_numbers() for kind in (Peer, Registration, Presence)}
         # A restore adds the peers last, so until then a walk by peer number would miss rows.
         if self.cluster.restoring:
             large = {}
@@ -387,6 +391,11 @@ class State:
     def is_active(self, peer: Peer) -> bool:
         """Return whether a peer may register, and look others up."""
         return peer.is_active and not self.is_suspended(peer.tenant)
+
+    def is_online(self, number: int) -> bool | None:
+        """Return whether a peer is online; None if it has no ``Presence``."""
+        row = self.presence.get(number)
+        return None if row is None else row.online
 
     def all_tenants(self) -> list[Tenant]:
         """Return all tenants, in the order of their numbers."""

@@ -173,6 +173,7 @@ def _deletion_units(state: State, tenant: int) -> Iterator[Sequence[Row]]:
         registration = state.registrations.get(number)
         allocation = state.allocations.get(allocation_key(tenant, number))
         rows: list[Row | None] = [*map(mappings.get, sorted(mappings)), registration, allocation]
+        rows.append(state.presence.get(number))
         yield [*filter(None, rows), state.peers[number]]
     yield from ([state.version_floors[place]] for place in index.keys(tenant, "floor"))
     yield from ([state.revocations[key]] for key in state.revocation_numbers.get(tenant, ()))
