@@ -9,7 +9,7 @@ import pytest
 
 from support.builders.metric_names import agent_names, server_names
 from support.processes.ansible import REPOSITORY, ControlHost, needs_ansible
-from support.processes.monitoring import RULES, VARIABLES, needs_root, play
+from support.processes.monitoring import FILES, RULES, needs_root, play
 from wgmap_agent.core.settings import Settings as AgentSettings
 from wgmap_cluster.admin import health
 from wgmap_cluster.log.raft import node
@@ -170,33 +170,34 @@ def test_alerts_fire_when_they_should_and_not_otherwise(written: ControlHost) ->
 
 
 def test_thresholds_are_the_constants_of_the_code() -> None:
-    assert VARIABLES["monitoring_limits"] == {
-        "lag_entries": RaftSettings().retain_entries,
-        "free_bytes": health.MIN_FREE_BYTES,
-        "fsync_s": node._SLOW_SYNC_S,
-        "lookup_s": AgentSettings().lookup_retry_s,
-        "stale_s": AgentSettings().staleness_s,
+    thresholds = {
+        "WgmapMapServerLagging": RaftSettings().retain_entries,
+        "WgmapDiskAlmostFull": health.MIN_FREE_BYTES,
+        "WgmapEtcdSlow": node._SLOW_SYNC_S,
+        "WgmapLookupsSlow": AgentSettings().lookup_retry_s,
+        "WgmapPeerNotificationSlow": AgentSettings().staleness_s,
     }
+    assert {name: float(RULES[name]["expr"].split()[-1]) for name in thresholds} == thresholds
+    assert f" {node._SLOW_SYNC_S} s" in RULES["WgmapSlowDisk"]["annotations"]["summary"]
 
 
-def test_every_alert_has_a_runbook(written: ControlHost) -> None:
+def test_every_alert_has_a_runbook() -> None:
     _, *entries = (REPOSITORY / "docs/runbooks.md").read_text().split("\n## ")
     runbooks = dict(entry.split("\n", 1) for entry in entries)
     assert list(runbooks) == list(RULES)
-    rules = (written.directory / "wgmap/alerts.yml").read_text()
-    summaries = re.findall(r'summary: "(.*)"', rules)
-    for (name, rule), summary in zip(RULES.items(), summaries, strict=True):
+    for name, rule in RULES.items():
+        summary = rule["annotations"]["summary"]
         runbook = runbooks[name]
         parts = re.findall(r"^\*\*(\w+)\.\*\*", runbook, re.MULTILINE)
         assert parts == ["Impact", "Urgency", "Diagnose", "Fix"], name
         delay = "at once" if rule["for"] == "0s" else f"after {rule['for']}"
-        assert f"{rule['severity'].title()}, fires {delay}." in runbook, name
+        assert f"{rule['labels']['severity'].title()}, fires {delay}." in runbook, name
         assert set(re.findall(r"\d[\d.]*", summary)) <= set(runbook.split()), name
-        assert f'docs/runbooks.md#{name.lower()}"' in rules
+        assert rule["annotations"]["runbook_url"].endswith(f"docs/runbooks.md#{name.lower()}")
 
 
 def test_only_metrics_that_exist_are_used() -> None:
-    text = json.dumps(VARIABLES) + (REPOSITORY / "docs/runbooks.md").read_text()
+    text = "".join(file.read_text() for file in (*FILES.iterdir(), REPOSITORY / "docs/runbooks.md"))
     used = set(re.findall(r"\bwgmap_(?:agent|server)_\w+", text))
     assert len(used) > 30
     families = {re.sub(r"_(bucket|sum|count)$", "", name) for name in used}

@@ -10,10 +10,9 @@ import yaml
 
 from support.processes.ansible import REPOSITORY, ControlHost, Done
 
-VARIABLES = yaml.safe_load(
-    (REPOSITORY / "deploy/ansible/roles/monitoring/vars/main.yml").read_text()
-)
-RULES: dict[str, dict[str, str]] = VARIABLES["monitoring_rules"]
+FILES = REPOSITORY / "deploy/ansible/roles/monitoring/files"
+[_GROUP] = yaml.safe_load((FILES / "alerts.yml").read_text())["groups"]
+RULES: dict[str, dict[str, Any]] = {rule["alert"]: rule for rule in _GROUP["rules"]}
 ALERTMANAGER = "127.0.0.1:9093"
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="the role's files belong to root")

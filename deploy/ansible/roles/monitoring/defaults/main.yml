@@ -19,6 +19,3 @@ monitoring_alerting: true
 
 # Where Grafana looks for dashboards; empty: it is put next to the rules.
 monitoring_dashboards: ""
-
-# Each alert links to its runbook there.
-monitoring_runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md

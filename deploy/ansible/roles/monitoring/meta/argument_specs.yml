@@ -44,7 +44,3 @@ argument_specs:
         type: str
         default: ""
         description: Where Grafana looks for dashboards; empty, next to the rules.
-      monitoring_runbook_url:
-        type: str
-        default: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md
-        description: What alerts link to; the alert's name in lower case is added as an anchor.

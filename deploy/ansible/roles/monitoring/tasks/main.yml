@@ -71,9 +71,9 @@
   loop_control:
     label: "{{ item.file }}"
 
-- name: Write the alerts
-  ansible.builtin.template:
-    src: alerts.yml.j2
+- name: Copy the alerts
+  ansible.builtin.copy:
+    src: alerts.yml
     dest: "{{ monitoring_directory }}/wgmap/alerts.yml"
     owner: root
     group: root
@@ -92,9 +92,9 @@
   register: monitoring_configuration
   when: monitoring_prometheus | bool and not ansible_check_mode
 
-- name: Write the dashboard
-  ansible.builtin.template:
-    src: dashboard.json.j2
+- name: Copy the dashboard
+  ansible.builtin.copy:
+    src: dashboard.json
     dest: "{{ (monitoring_dashboards or monitoring_directory ~ '/wgmap') ~ '/wgmap.json' }}"
     owner: root
     group: root
