@@ -74,7 +74,7 @@ def _write(row: Audit) -> None:
         server=row.server,
         operator=row.operator,
         client=row.address,
-        tenant="" if row.tenant is None else row.tenant,
+        tenant=row.tenant_name,
         action=row.action,
         subject=row.subject,
         detail=row.detail,

@@ -375,7 +375,7 @@ class RowConverter:
     def __init__(self, clock: float, revoked: Iterable[str]) -> None:
         """``clock`` is the new cluster's; ``revoked`` names peers revoked since the backup.
 
-        Outside of tenant 0 such a name is ``TENANT/NAME``, with a name or a number.
+        Outside of the default tenant such a name is ``TENANT/NAME``.
         """
         self._clock = clock
         self._former_clock = 0.0  # of the cluster in the backup
@@ -400,7 +400,7 @@ class RowConverter:
                     floor = ahead(row.version_floor)
                     yield replace(row, last_revocation=last, version_floor=floor)
                 case Tenant():
-                    self._tenant_names[row.number] = row.label
+                    self._tenant_names[row.number] = row.name
                     yield replace(row, resumed_at=min(row.resumed_at, self._clock))
                 case Peer():
                     self._hold_back(row)
@@ -427,8 +427,7 @@ class RowConverter:
     def _hold_back(self, peer: Peer) -> None:
         # The new cluster's clock is behind, and no ephemeral peer would go until it has caught up.
         self._peers.append(replace(peer, enrolled_at=min(peer.enrolled_at, self._clock)))
-        tenants = peer.tenant, self._tenant_names.get(peer.tenant)
-        names = [f"{tenant}/{peer.name}" for tenant in tenants]
+        names = [f"{self._tenant_names.get(peer.tenant)}/{peer.name}"]
         if peer.tenant == 0:
             names.append(peer.name)
         if listed := {given for name in names for given in self._revoke.get(name.lower(), ())}:

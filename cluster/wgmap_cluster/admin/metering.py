@@ -34,7 +34,7 @@ _RUN: ContextVar[Callable[[Awaitable[None]], Awaitable[None]]] = ContextVar(
 
 
 class Meter:
-    """The tenants' budgets of processor time, and their turns. A tenant is a tenant's number."""
+    """The tenants' budgets of processor time, and their turns."""
 
     def __init__(self) -> None:
         self._budget = ProcessorBudget(*TENANT_PROCESSOR)

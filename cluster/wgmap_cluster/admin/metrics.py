@@ -17,6 +17,7 @@ from wgmap_cluster.admin.fleet import DEVICES, ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ControlSection
+from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import sum_counters
 
 PREFIX = "wgmap_server"
@@ -267,13 +268,13 @@ def families(
     tests = test_alert.scrape()
     yield gauge(f"{PREFIX}_test_alert", "1 after `wgmap test-alert`, else absent.", tests, "test")
     tenants = [number for number, peers in state.peer_counts.most_common(MAX_TENANTS) if peers]
-    for name, text, sizes in (  # Prometheus reserves the label "tenant" for the server.
-        ("peers", "Enrolled peers that are not revoked, by Instance-ID.", state.peer_counts),
-        ("mappings", "Mappings, by Instance-ID.", state.mapping_counts),
+    for name, text, sizes in (
+        ("peers", "Enrolled peers that are not revoked, by tenant.", state.peer_counts),
+        ("mappings", "Mappings, by tenant.", state.mapping_counts),
     ):
-        by_tenant = {str(number): sizes[number] for number in tenants}
-        yield gauge(f"{PREFIX}_tenant_{name}", text, by_tenant, "instance_id")
-    yield from _fleet_families(fleet)
+        by_tenant = {state.tenant_label(number): sizes[number] for number in tenants}
+        yield gauge(f"{PREFIX}_tenant_{name}", text, by_tenant, "tenant")
+    yield from _fleet_families(state, fleet)
     yield gauge(
         f"{PREFIX}_control_tunnels",
         "Control tunnels to agents with a recent handshake.",
@@ -302,13 +303,13 @@ def families(
     yield from engine_families(log, counters["histograms"])
 
 
-def _unheld_groups(fleet: Fleet) -> dict[str, float]:
+def _unheld_groups(state: State, fleet: Fleet) -> dict[str, float]:
     """Count by tenant, so that the alert for a tenant's group does not mask any other."""
-    tenants = fleet.tenants_with(UNHELD)
-    return {str(tenant): fleet.count(UNHELD, tenant) for tenant in sorted({0, *tenants})}
+    tenants = sorted({0, *fleet.tenants_with(UNHELD)})
+    return {state.tenant_label(tenant): fleet.count(UNHELD, tenant) for tenant in tenants}
 
 
-def _fleet_families(fleet: Fleet) -> Iterator[Metric]:
+def _fleet_families(state: State, fleet: Fleet) -> Iterator[Metric]:
     for name, facet, text in (
         ("peers_online", ONLINE, "Hosts that were heard within the last three minutes."),
         ("peers_suspended", "suspended", "Suspended peers."),
@@ -318,15 +319,15 @@ def _fleet_families(fleet: Fleet) -> Iterator[Metric]:
     yield gauge(
         f"{PREFIX}_groups_unheld",
         "Groups whose prefixes no member holds. Absent for a tenant without any.",
-        _unheld_groups(fleet),
-        "instance_id",
+        _unheld_groups(state, fleet),
+        "tenant",
     )
     low = fleet.low_pools()[:MAX_TENANTS]
     yield gauge(
         f"{PREFIX}_low_pool_free_addresses",
-        "Free addresses of each pool that has a tenth or less left, by Instance-ID; else absent.",
-        {str(usage.tenant): usage.free for usage in low},
-        "instance_id",
+        "Free addresses of each pool that has a tenth or less left, by tenant; else absent.",
+        {state.tenant_label(usage.tenant): usage.free for usage in low},
+        "tenant",
     )
 
 

@@ -84,7 +84,7 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
     type=PATH,
     metavar="FILE",
     help="File with the names of the peers that were revoked after the backup, one per line."
-    " Outside of tenant 0, write TENANT/NAME.",
+    " Outside of the default tenant, write TENANT/NAME.",
 )
 @click.option(
     "--decrypt-with",

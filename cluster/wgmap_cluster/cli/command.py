@@ -51,11 +51,9 @@ CA_OPTION = global_option(
 tenant_option = click.option(
     "--tenant",
     metavar="TENANT",
-    help="Name or number of the tenant. Default: that of the token or the peer, or else 0.",
+    help="Name of the tenant. Default: that of the token or the peer, or else `default`.",
 )
-tenant_filter = click.option(
-    "--tenant", metavar="TENANT", help="Only this tenant, by name or number. Default: all."
-)
+tenant_filter = click.option("--tenant", metavar="TENANT", help="Only this tenant. Default: all.")
 yes_option = click.option("--yes", is_flag=True, help="Do not ask first on a terminal.")
 
 

@@ -28,9 +28,7 @@ def events(client: Client, follow: bool, tenant: str | None) -> None:
         raise UnavailableError("the server ended the stream")
 
 
-def receive_events(
-    client: Client, tenant: int | str | None = None, *, follow: bool
-) -> Iterator[Row]:
+def receive_events(client: Client, tenant: str | None = None, *, follow: bool) -> Iterator[Row]:
     """Yield the recent events, or with ``follow`` the new events as they happen."""
     partial_line = b""
     for chunk in client.receive("/v1/events", given({"follow": int(follow), "tenant": tenant})):
@@ -41,6 +39,6 @@ def receive_events(
 
 def format_event(event: Row) -> str:
     """Format an event as one line: time, kind, subject and detail."""
-    tenant = event.get("tenant") and f"(tenant {event['tenant']})"
+    tenant = "" if event.get("tenant") in {None, "default"} else f"(tenant {event['tenant']})"
     description = " ".join(filter(None, (event.get("subject"), event.get("detail"), tenant)))
     return f"{event.get('time', '-')}  {event['event']:12}  {description}"

@@ -21,7 +21,7 @@ from wgmap_cluster.cli.command import (
     yes_option,
 )
 from wgmap_cluster.cli.peers import peer_path, revision_option
-from wgmap_cluster.cli.tables import Row, format_fields, format_table, tenant_label
+from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.groups import ChangedGroupView, GroupView
@@ -180,20 +180,19 @@ def delete_group(
     return confirmed_report(result, "deleted")
 
 
-def fetch_group(client: Client, name: str, tenant: int | str | None) -> "GroupView":
+def fetch_group(client: Client, name: str, tenant: str | None) -> "GroupView":
     """Return a group. Raises NotFoundError if no group has that name."""
     view: GroupView = client.get(_path(name, tenant))
     return view
 
 
-def _path(name: str, tenant: int | str | None) -> str:
+def _path(name: str, tenant: str | None) -> str:
     return with_query(f"/v1/groups/{path_segment(name)}", given({"tenant": tenant}))
 
 
 def _row(view: "GroupView") -> Row:
     return {
         **view,
-        "tenant": tenant_label(view),
         "member_count": len(view["members"]),
         "free": f"{view['pool_free']} of {view['pool_size']}",
     }

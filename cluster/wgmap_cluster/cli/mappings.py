@@ -93,7 +93,7 @@ def show_mapping(client: Client, prefix: str, tenant: str | None) -> Report:
     except ValueError as error:
         raise ConfigError(str(error)) from error
     address = path_segment(str(network.network_address))
-    tenant = tenant or str(client.get("/v1/whoami")["tenant"] or 0)
+    tenant = tenant or client.get("/v1/whoami")["tenant"] or "default"
     view = client.get(f"/v1/mappings/{path_segment(tenant)}/{address}/{network.prefixlen}")
     return Report(view, _format_mapping(view))
 
@@ -103,7 +103,7 @@ def resolve_eid(client: Client, eid: str, tenant: str | None) -> "ResolveView":
     if _PEER_NAME.fullmatch(eid):
         peer = _fetch_named_peer(client, eid, tenant)
         eid = min(peer["prefixes"], key=lambda prefix: parse_network(prefix).num_addresses)
-        tenant = str(peer["tenant"])
+        tenant = peer["tenant"]
     view: ResolveView = client.get("/v1/resolve", given({"eid": eid, "tenant": tenant}))
     return view
 
@@ -119,7 +119,7 @@ def _fetch_named_peer(client: Client, name: str, tenant: str | None) -> "PeerDet
         owner = _tenant_by_domain(client, name, tenant) if "." in name else None
         if owner is None:
             raise
-    return fetch_peer(client, name.removesuffix(f".{owner['domain']}"), owner["tenant"])
+    return fetch_peer(client, name.removesuffix(f".{owner['domain']}"), owner["name"])
 
 
 def _tenant_by_domain(client: Client, name: str, tenant: str | None) -> "TenantView | None":
@@ -128,7 +128,7 @@ def _tenant_by_domain(client: Client, name: str, tenant: str | None) -> "TenantV
     by_domain: dict[str, list[TenantView]] = {}
     for view in views:
         domain = view["domain"]
-        is_selected = tenant in (None, str(view["tenant"]), view["name"])
+        is_selected = tenant in (None, view["name"])
         if is_selected and domain and name.endswith(f".{domain}"):
             by_domain.setdefault(domain, []).append(view)
     if not by_domain:

@@ -85,7 +85,7 @@ def _validate_lines(lines: Iterator[bytes], source: str) -> Iterator[PeerLine]:
             peer = _parse_peer(text, line_numbers)
         except ConfigError as error:
             raise ConfigError(f"{source}: line {number}: {error}") from error
-        line_numbers[peer.tenant or 0, peer.name] = number
+        line_numbers[peer.tenant or "default", peer.name] = number
         largest = peer.peer(MAX_TENANT, lambda _name: _LARGEST_GROUP)
         command = Enrol((replace(largest, host_number=MAX_HOSTS),), _NO_ORIGIN)
         yield PeerLine(number, text, len(encode(command)), largest.weight)
@@ -95,7 +95,7 @@ def _parse_peer(text: bytes, line_numbers: dict[object, int]) -> Enrolment:
     if len(text) > MAX_LINE_BYTES:
         raise ConfigError(f"longer than {MAX_LINE_BYTES} bytes")
     peer = parse(text, Enrolment)
-    if earlier := line_numbers.get((peer.tenant or 0, peer.name)):
+    if earlier := line_numbers.get((peer.tenant or "default", peer.name)):
         raise ConfigError(f"name: {peer.name} is in line {earlier} already")
     return peer
 

@@ -27,7 +27,7 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.tables import Columns, format_fields, format_table, tenant_label
+from wgmap_cluster.cli.tables import Columns, format_fields, format_table
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
@@ -263,7 +263,7 @@ list_options = combine(
         help=f"Maximum number of rows; 0: all. Default: {TERMINAL_ROWS} on a terminal,"
         " or else all.",
     ),
-    click.option("--after", metavar="NAME[,N]", help="Begin after this name (of tenant number N)."),
+    click.option("--after", metavar="NAME[,TENANT]", help="Begin after this peer."),
 )
 
 
@@ -380,10 +380,10 @@ def list_report(
     notice = ""
     if next(found, None):
         notice = f"there are more; use --after {_cursor(peers[-1])}, a filter, or --limit 0"
-    return Report(peers, format_table(map(_row, peers), columns), notice=notice)
+    return Report(peers, format_table(peers, columns), notice=notice)
 
 
-def fetch_peer(client: Client, name: str, tenant: int | str | None = None) -> "PeerDetailView":
+def fetch_peer(client: Client, name: str, tenant: str | None = None) -> "PeerDetailView":
     """Return a peer with its mappings. Raises NotFoundError if no peer has that name."""
     view: PeerDetailView = client.get(peer_path(name, tenant))
     return view
@@ -405,7 +405,7 @@ def _cursor(view: "PeerView") -> str:
     return f"{view['name']},{view['tenant']}"
 
 
-def peer_path(name: str, tenant: int | str | None, action: str = "") -> str:
+def peer_path(name: str, tenant: str | None, action: str = "") -> str:
     """Return the path of a peer in the API, or that of an action on it."""
     return with_query(f"/v1/peers/{path_segment(name)}{action}", given({"tenant": tenant}))
 
@@ -433,14 +433,10 @@ def _read_secret(path: Path) -> str:
     return secret
 
 
-def _row(view: "PeerView") -> dict[str, Any]:
-    return {**view, "tenant": tenant_label(view)}
-
-
 def _format_peer(view: "PeerDetailView") -> str:
     shown = FIELDS_OF_KIND[view["kind"]]
     fields = {title: field for title, field in DETAIL_FIELDS.items() if field in shown}
-    paragraphs = [format_fields(_row(view), fields)]
+    paragraphs = [format_fields(view, fields)]
     if view["refusal"]:
         paragraphs.append(bad(f"its host says: {view['refusal']}"))
     if view["cloned"]:

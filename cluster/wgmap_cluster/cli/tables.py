@@ -64,11 +64,6 @@ def _format_scalar(field: str, value: Any) -> str:
     return str(value)
 
 
-def tenant_label(view: Row) -> str:
-    """Return the name of the tenant of a peer or a token, or else its number."""
-    return view["tenant_name"] or str(view["tenant"])
-
-
 def format_duration(seconds: float) -> str:
     """Format seconds in the largest unit that gives a number of at least 2."""
     for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):

@@ -1,4 +1,4 @@
-"""``wgmap tenant``: add, list, change, suspend and delete tenants."""
+"""``wgmap tenant``: add, list, show, change, suspend and delete tenants."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -16,13 +16,12 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.tables import Row, format_table
+from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.tenants import TenantView
 
 COLUMNS = {
-    "tenant": "tenant",
     "name": "name",
     "peers": "peers",
     "online": "online",
@@ -35,6 +34,7 @@ COLUMNS = {
     "pool": "pool",
     "free": "pool_free",
 }
+FIELDS = {**COLUMNS, "domain": "domain", "instance ID": "instance_id", "etag": "etag"}
 
 settings = combine(
     click.option(
@@ -53,14 +53,14 @@ settings = combine(
         "--max-peers",
         type=int,
         metavar="N",
-        help="Maximum number of peers. 0 means 1,000, or no limit in tenant 0.",
+        help="Maximum number of peers. 0 means 1,000, or no limit in the default tenant.",
     ),
     click.option(
         "--max-bytes",
         type=int,
         metavar="N",
         help="Memory of rows on each server. 0 means 100 KB times --max-peers but at least 100 MB,"
-        " or no limit in tenant 0.",
+        " or no limit in the default tenant.",
     ),
     click.option(
         "--max-mappings",
@@ -77,12 +77,12 @@ settings = combine(
         "--domain", metavar="DOMAIN", help="Domain of the peers' names. Empty means wgmap."
     ),
 )
-tenant_argument = click.argument("tenant", help="Name or number of the tenant.")
+tenant_argument = click.argument("tenant", help="Name of the tenant.")
 
 
 @click.group("tenant")
 def tenants() -> None:
-    """Add, list, change, suspend and delete tenants.
+    """Add, list, show, change, suspend and delete tenants.
 
     Each tenant has its own addresses, names of peers and invitations.
     """
@@ -91,6 +91,12 @@ def tenants() -> None:
 @tenants.command("add")
 @click.argument("name", help="Name of the tenant.")
 @settings
+@click.option(
+    "--instance-id",
+    type=int,
+    metavar="N",
+    help="Instance ID in LISP messages, if plain LISP clients need a certain one.",
+)
 @with_client
 def add_tenant(client: Client, **options: Any) -> Report:
     """Add a tenant."""
@@ -105,6 +111,15 @@ def list_tenants(client: Client) -> Report:
     return Report(views, format_table(map(_row, views), COLUMNS))
 
 
+@tenants.command("show")
+@tenant_argument
+@with_client
+def show_tenant(client: Client, tenant: str) -> Report:
+    """Show the settings and the usage of a tenant."""
+    view: TenantView = client.get(_path(tenant))
+    return Report(view, format_fields(_row(view), FIELDS))
+
+
 @tenants.command("set")
 @tenant_argument
 @click.option("--name", metavar="NEW", help="Rename the tenant.")
@@ -115,7 +130,7 @@ def list_tenants(client: Client) -> Report:
     "--if-match",
     "etag",
     metavar="TAG",
-    help="Fail unless the tenant still has this etag, as shown by `wgmap tenant list --json`.",
+    help="Fail unless the tenant still has this etag, as shown by `wgmap tenant show`.",
 )
 @with_client
 def set_tenant(
@@ -123,8 +138,7 @@ def set_tenant(
 ) -> Report:
     """Change the settings of a tenant.
 
-    A repeatable option replaces the whole list. A tenant that is given by its number is made if
-    it is missing.
+    A repeatable option replaces the whole list.
     """
     changes = _request_body(options)
     if no_overlay:

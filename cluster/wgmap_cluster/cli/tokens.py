@@ -6,7 +6,7 @@ import click
 
 from wgmap_cluster.cli.client import Client, path_segment, with_query
 from wgmap_cluster.cli.command import Report, confirmed_report, given, parse_duration, with_client
-from wgmap_cluster.cli.tables import Row, format_table, tenant_label
+from wgmap_cluster.cli.tables import Row, format_table
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.tokens import CreatedTokenView, TokenView
@@ -76,6 +76,6 @@ def revoke_token(client: Client, name: str, keep_invitations: bool) -> Report:
 def _row(view: "TokenView") -> Row:
     return {
         **view,
-        "tenant": "all" if view["tenant"] is None else tenant_label(view),
+        "tenant": view["tenant"] or "all",
         "expires": "expired" if view["expired"] else view["expires"] or "never",
     }

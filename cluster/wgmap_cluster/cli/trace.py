@@ -61,7 +61,7 @@ def trace(client: Client, eid: str, source: str | None, tenant: str | None) -> R
     """
     resolved = resolve_eid(client, eid, tenant)
     eid = resolved["eid"]
-    number = resolved["tenant"]
+    tenant = resolved["tenant"]
     peer = resolved["peer"]
     steps = [
         _enrolment_step(client, resolved),
@@ -73,25 +73,25 @@ def trace(client: Client, eid: str, source: str | None, tenant: str | None) -> R
     if source is not None and "/" in source:
         agent_trace = _ask_agent(client, Path(source), eid)
     elif source is not None:
-        sender = _fetch_source(client, source, number)
-        steps.insert(0, _source_step(sender, number))
+        sender = _fetch_source(client, source, tenant)
+        steps.insert(0, _source_step(sender, tenant))
         if peer is not None and steps[0].ok is not False:
-            steps += _policy_steps(client, source, eid, number)
+            steps += _policy_steps(client, source, eid, tenant)
         # The servers' notifications are not among the things that a tenant may see.
         is_notified = peer is not None and sender["kind"] == "host"
         if is_notified and client.get("/v1/whoami")["tenant"] is None:
-            query = {"peer": source, "other": peer, "tenant": number}
+            query = {"peer": source, "other": peer, "tenant": tenant}
             contacts = client.get("/v1/contacts", query)
             steps += _contact_steps(contacts, source, str(peer))
     recent = receive_events(client, follow=False)
-    events = [event for event in recent if (event["subject"], event["tenant"]) == (peer, number)]
+    events = [event for event in recent if (event["subject"], event["tenant"]) == (peer, tenant)]
     events = events[-MAX_EVENTS:]
     arrives = all(step.ok is not False for step in steps)
     if agent_trace is not None and not agent_trace["found"]:
         arrives = False
     value = {
         "eid": eid,
-        "tenant": number,
+        "tenant": tenant,
         "found": arrives,
         "steps": [step._asdict() for step in steps],
         "peer": peer,
@@ -103,14 +103,14 @@ def trace(client: Client, eid: str, source: str | None, tenant: str | None) -> R
     return Report(value, text, ExitCode.OK if arrives else ExitCode.FAILED)
 
 
-def _fetch_source(client: Client, name: str, tenant: int) -> "PeerView":
+def _fetch_source(client: Client, name: str, tenant: str) -> "PeerView":
     try:
         return fetch_peer(client, name, tenant)
     except NotFoundError:
         return fetch_peer(client, name)
 
 
-def _source_step(peer: "PeerView", tenant: int) -> Step:
+def _source_step(peer: "PeerView", tenant: str) -> Step:
     name = peer["name"]
     if peer["state"] in {"revoked", "suspended"}:
         return Step("source", False, f"{name} is {peer['state']}")
@@ -124,7 +124,7 @@ def _source_step(peer: "PeerView", tenant: int) -> Step:
     return Step("source", True, _describe_last_seen(peer))
 
 
-def _policy_steps(client: Client, source: str, eid: str, tenant: int) -> Iterator[Step]:
+def _policy_steps(client: Client, source: str, eid: str, tenant: str) -> Iterator[Step]:
     """Show the rules that let the source connect to any port, if the tenant has a policy.
 
     A prefix is judged by its first address.

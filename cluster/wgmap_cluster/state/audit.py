@@ -47,7 +47,7 @@ def record(
     """
     cluster = cluster or state.cluster
     last = cluster.last_audit
-    unnumbered = (row for entry in entries for row in _rows(cluster.clock, origin, entry))
+    unnumbered = (row for entry in entries for row in _rows(state, cluster.clock, origin, entry))
     added = [replace(row, number=number) for number, row in enumerate(unnumbered, last + 1)]
     removed = set(_expired(state, state.audit_authors.get(origin.author, ()), MAX_ROWS, len(added)))
     for tenant, count in Counter(row.tenant for row in added).items():
@@ -64,10 +64,13 @@ def record(
     yield replace(cluster, last_audit=last + len(added))
 
 
-def _rows(clock: float, origin: Origin, entry: Entry) -> Iterator[Audit]:
+def _rows(state: State, clock: float, origin: Origin, entry: Entry) -> Iterator[Audit]:
     """Yield an entry's rows. If a long detail were cut off, padding could hide any change."""
     row = Audit(0, clock, origin.wall, origin.server, origin.operator, *entry)
     row = replace(row, address=origin.address, author=origin.author)
+    if row.tenant is not None:
+        tenant = state.tenant(row.tenant)  # A tenant that is being added is the subject.
+        row = replace(row, tenant_name=tenant.name if tenant else row.subject)
     yield replace(row, detail=row.detail[:MAX_DETAIL])
     for start in range(MAX_DETAIL, len(row.detail), MAX_DETAIL):
         yield replace(row, action=CONTINUED, detail=row.detail[start : start + MAX_DETAIL])
@@ -106,7 +109,7 @@ def _check_share(state: State, tenant: Tenant, added: int) -> None:
     if added > share or (excess > 0 and counts(numbers[excess - 1])):
         raise RefusedError(
             Reason.LIMIT,
-            f"tenant {tenant.label} may add {share} entries to the audit trail in {KEPT_DAYS}"
+            f"tenant {tenant.name} may add {share} entries to the audit trail in {KEPT_DAYS}"
             " days; wait, or ask the cluster's operator to raise its --max-peers",
         )
 

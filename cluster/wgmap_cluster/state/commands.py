@@ -360,6 +360,7 @@ class SetTenant(Command, frozen=True, tag=10):
     domain: Text | None = None
     max_bytes: Long | None = None
     free_number: Word = 0  # for a new tenant, as the proposer has found it
+    instance_id: Word = 0  # for a new tenant, if the operator chooses its number
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""

@@ -137,7 +137,7 @@ def check_room(state: State, tenant: int, new_peers: int = 1) -> None:
     limit = peer_limit(row)
     if limit is not None and state.peer_counts[tenant] + new_peers > limit:
         advice = "delete some, or have its --max-peers raised"
-        detail = f"tenant {row.label} is limited to {limit} peers; {advice}"
+        detail = f"tenant {row.name} is limited to {limit} peers; {advice}"
         raise RefusedError(Reason.LIMIT, detail)
 
 

@@ -47,7 +47,7 @@ def set_policy(state: State, command: commands.SetPolicy) -> Applied:
     if command.digest == (old.digest if old else b""):
         return Applied(subjects=0)
     if command.if_match not in {None, etag(old)}:
-        detail = f"the policy of tenant {tenant.label}; compare with it again"
+        detail = f"the policy of tenant {tenant.name}; compare with it again"
         raise RefusedError(Reason.CHANGED, detail)
     origin = command.origin
     row: Row
@@ -58,7 +58,7 @@ def set_policy(state: State, command: commands.SetPolicy) -> Applied:
     else:
         raise RefusedError(Reason.CHANGED, "another policy was uploaded at the same time; retry")
     action = "apply policy" if command.digest else "remove policy"
-    audit_rows = record(state, origin, (action, tenant.label, command.summary, number))
+    audit_rows = record(state, origin, (action, tenant.name, command.summary, number))
     return Applied((row, *_discard_pieces(state, number, {command.digest}), *audit_rows))
 
 

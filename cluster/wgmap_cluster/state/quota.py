@@ -51,7 +51,7 @@ def check(state: State, rows: Iterable[Row]) -> None:
         limit = byte_limit(tenant)
         if limit is not None and footprint.size > limit:
             detail = (
-                f"tenant {tenant.label} is limited to {limit:,} bytes of a server's memory;"
+                f"tenant {tenant.name} is limited to {limit:,} bytes of a server's memory;"
                 " delete peers, prefixes or tags, or have its --max-bytes raised"
             )
             raise RefusedError(Reason.LIMIT, detail)

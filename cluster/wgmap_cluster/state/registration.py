@@ -61,7 +61,7 @@ def find_peer(state: State, command: commands.Register) -> Peer:
         raise RefusedError(Reason.DATA_KEY_TAKEN, peer.name)
     for offer in command.offers:
         if state.owner((command.tenant, offer.prefix))[1] != peer.number:
-            detail = f"{peer.name}: {text(offer.prefix)} in tenant {command.tenant}"
+            detail = f"{peer.name}: {text(offer.prefix)} with instance ID {command.tenant}"
             raise RefusedError(Reason.NOT_OWNER, detail)
     return peer
 
@@ -187,4 +187,4 @@ def _check_limits(state: State, peer: Peer, tenant: int, count: int) -> None:
         raise RefusedError(Reason.LIMIT, detail)
     limit = tenant_limit(state, tenant)
     if state.mapping_counts[tenant] + added > limit:
-        raise RefusedError(Reason.LIMIT, f"{peer.name}: tenant {tenant} is limited to {limit}")
+        raise RefusedError(Reason.LIMIT, f"{peer.name}: its tenant is limited to {limit}")

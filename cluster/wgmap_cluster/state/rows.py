@@ -206,6 +206,7 @@ class Audit(Base, frozen=True, tag=6):
     tenant: Word | None = None  # None: it concerns the whole cluster
     address: str = ""  # ``Origin.address``
     author: Author = Author.OPERATOR
+    tenant_name: str = ""  # at that time, because the trail outlives a tenant
 
 
 class Cause(StrEnum):
@@ -240,7 +241,7 @@ class Tenant(Base, frozen=True, tag=8):
     max_mappings: Word = 0  # 0: the default
     early_packets: bool = True
     pool: Prefixes = ()  # the ranges for hosts that join, in the order of use; see ``pools``
-    name: str = ""  # empty if it was made by its number
+    name: str = ""  # Users know it by this; its number is the instance ID of LISP.
     max_peers: Word = 0  # 0: the default (``quota.peer_limit``)
     domain: str = ""  # of its peers' names; empty: "wgmap"
     first_audit: Long = 0  # Earlier audit rows belong to a deleted tenant of this number.
@@ -248,11 +249,6 @@ class Tenant(Base, frozen=True, tag=8):
     suspended: bool = False  # None of its peers is served, and its tokens change nothing.
     resumed_at: float = 0.0  # replicated clock
     deleting: bool = False  # Some of its rows are gone, so it stays suspended.
-
-    @property
-    def label(self) -> str:
-        """The name, or else the number."""
-        return self.name or str(self.number)
 
 
 DEFAULT_TENANT = Tenant(0, name="default")

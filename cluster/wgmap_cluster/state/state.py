@@ -413,9 +413,9 @@ class State:
         return token if token is not None and token.digest == token_id.digest else None
 
     def tenant_label(self, number: int) -> str:
-        """Return the name of a tenant, or else its number."""
+        """Return the name of a tenant, which may just have been deleted."""
         row = self.tenant(number)
-        return row.label if row else str(number)
+        return row.name if row else "(deleted)"
 
     def footprint(self, tenant: int) -> Footprint:
         """Return the memory that a tenant's rows take on a server."""

@@ -28,14 +28,14 @@ def suspend_tenant(state: State, command: commands.SuspendTenant) -> Applied:
     if old.suspended == command.suspended:
         return Applied(subjects=0)
     if old.deleting:
-        advice = f"finish that with wgmap tenant delete {old.label} --with-peers"
+        advice = f"finish that with wgmap tenant delete {old.name} --with-peers"
         raise RefusedError(Reason.DELETING, advice)
     if command.suspended:
         new = replace(old, suspended=True)
     else:
         new = replace(old, suspended=False, resumed_at=state.cluster.clock)
     action = "suspend tenant" if command.suspended else "resume tenant"
-    return Applied((new, *record(state, command.origin, (action, old.label, "", old.number))))
+    return Applied((new, *record(state, command.origin, (action, old.name, "", old.number))))
 
 
 def tenant_of(state: State, command: commands.Command) -> int | None:

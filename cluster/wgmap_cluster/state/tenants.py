@@ -1,4 +1,4 @@
-"""Rules for instances, the tenants of a cluster.
+"""Rules for the tenants of a cluster.
 
 The pool and the prefixes of all peers lie inside the tenant's overlay, because agents route
 nothing else. A tenant without any overlay has only plain LISP clients, and no such rule.
@@ -43,7 +43,7 @@ def require_tenant(state: State, number: int) -> Tenant:
     """Return a tenant; raises RefusedError if it does not exist."""
     row = state.tenant(number)
     if row is None:
-        raise RefusedError(Reason.UNKNOWN_TENANT, f"{number}; see wgmap tenant list")
+        raise RefusedError(Reason.UNKNOWN_TENANT, "see wgmap tenant list")
     return row
 
 
@@ -52,18 +52,17 @@ def set_tenant(state: State, command: commands.SetTenant) -> Applied:
     cluster = state.cluster
     number = command.tenant
     if number is None:
-        if command.name is None:
+        if not command.name:
             raise RefusedError(Reason.INVALID, "a new tenant needs a name")
         if existing := state.tenant_named(command.name):
             return _add_again(existing, command)
-        number = max(command.free_number, cluster.last_tenant + 1)
-        if state.tenant(number):
-            raise RefusedError(Reason.RACED)
-        cluster = replace(cluster, last_tenant=number)
-    old = state.tenant(number)
+        number = _new_number(state, command)
+        if not command.instance_id:
+            cluster = replace(cluster, last_tenant=number)
+    old = state.tenant(number) if command.name else require_tenant(state, number)
     base = old or Tenant(number, first_audit=cluster.last_audit + 1)
     if command.if_match not in {None, etag(base)}:
-        raise RefusedError(Reason.CHANGED, f"tenant {base.label} is at tag {etag(base)}")
+        raise RefusedError(Reason.CHANGED, f"tenant {base.name} is at tag {etag(base)}")
     new = _merge(base, command)
     if new == old:
         return Applied(subjects=0)
@@ -71,11 +70,24 @@ def set_tenant(state: State, command: commands.SetTenant) -> Applied:
         raise RefusedError(Reason.LIMIT, f"more than {MAX_TENANTS} tenants")
     _check_name(state, base, new)
     _check_addresses(state, new)
-    entry = "set tenant" if old else "add tenant", new.label, _describe(new), number
+    entry = "set tenant" if old else "add tenant", new.name, _describe(new), number
     return Applied((new, *record(state, command.origin, entry, cluster=cluster)))
 
 
+def _new_number(state: State, command: commands.SetTenant) -> int:
+    number = command.instance_id or max(command.free_number, state.cluster.last_tenant + 1)
+    holder = state.tenant(number)
+    if holder is None:
+        return number
+    if command.instance_id:
+        raise RefusedError(Reason.IN_USE, f"tenant {holder.name} has the instance ID {number}")
+    raise RefusedError(Reason.RACED)
+
+
 def _add_again(existing: Tenant, command: commands.SetTenant) -> Applied:
+    if command.instance_id not in {0, existing.number}:
+        detail = f"tenant {existing.name} exists, with the instance ID {existing.number}"
+        raise RefusedError(Reason.NAME_TAKEN, detail)
     if _merge(existing, command) != existing:
         advice = "change its settings with wgmap tenant set"
         raise RefusedError(Reason.NAME_TAKEN, f"tenant {existing.name} exists; {advice}")
@@ -95,9 +107,9 @@ def _check_name(state: State, old: Tenant, new: Tenant) -> None:
     if new.name == old.name:
         return
     if new.number == DEFAULT_TENANT.number:
-        raise RefusedError(Reason.INVALID, "tenant 0 cannot be renamed")
-    if new.name.isdigit():
-        raise RefusedError(Reason.INVALID, "the name of a tenant cannot be a number")
+        raise RefusedError(Reason.INVALID, "the default tenant cannot be renamed")
+    if not new.name or new.name.isdigit():
+        raise RefusedError(Reason.INVALID, "the name of a tenant cannot be empty or a number")
     if state.tenant_named(new.name):
         raise RefusedError(Reason.NAME_TAKEN, f"tenant {new.name} exists")
 
@@ -150,17 +162,17 @@ def delete_tenant(state: State, command: commands.DeleteTenant) -> Applied:
     number = command.tenant
     tenant = require_tenant(state, number)
     if number == DEFAULT_TENANT.number:
-        raise RefusedError(Reason.INVALID, "tenant 0 cannot be deleted")
+        raise RefusedError(Reason.INVALID, "the default tenant cannot be deleted")
     if state.peer_counts[number] and not (command.with_peers and tenant.suspended):
-        advice = f"delete them too with wgmap tenant delete {tenant.label} --with-peers"
-        raise RefusedError(Reason.IN_USE, f"{tenant.label} has peers; {advice}")
+        advice = f"delete them too with wgmap tenant delete {tenant.name} --with-peers"
+        raise RefusedError(Reason.IN_USE, f"{tenant.name} has peers; {advice}")
     rows: list[Row] = []
     for unit in _deletion_units(state, number):
         if len(rows) >= command.max_rows:
             marks = () if tenant.deleting else (replace(tenant, suspended=True, deleting=True),)
             return Applied((*marks, *rows))
         rows += map(tombstone, unit)
-    audit_rows = record(state, command.origin, ("delete tenant", tenant.label, "", number))
+    audit_rows = record(state, command.origin, ("delete tenant", tenant.name, "", number))
     return Applied((*rows, tombstone(tenant), *audit_rows))
 
 

@@ -50,6 +50,7 @@ class Cluster:
     async def set_tenant(self, number: int, *overlay: str, name: str | None = None) -> None:
         """Make or change a tenant. Without an overlay it has the cluster's."""
         prefixes = tuple(map(state_machine.prefix, overlay))
+        name = name or (f"t{number}" if number else None)
         await self.apply(SetTenant(number, state_machine.ORIGIN, prefixes, name=name))
 
 

@@ -89,7 +89,11 @@ def join_server(row: Server, invitation: str = "") -> JoinServer:
 
 
 def set_tenant(number: int, *overlay: str, **settings: Any) -> SetTenant:
-    """Return the command that makes or changes a tenant. Without prefixes the overlay stays."""
+    """Return the command that makes or changes a tenant. Without prefixes the overlay stays.
+
+    Without a ``name``, tenant 7 is called "t7".
+    """
+    settings.setdefault("name", f"t{number}" if number else None)
     return SetTenant(number, ORIGIN, tuple(map(prefix, overlay)) or None, **settings)
 
 

@@ -361,7 +361,7 @@ async def test_many_unheld_groups_hide_none_of_another_tenant(tmp_path: Path) ->
     await cluster.api.fleet.settle()
     assert metrics._unheld_groups(cluster.api.fleet)[str(VICTIM)] == 1
     warnings = cluster.api.fleet_summary.summarize()["warnings"]
-    assert VICTIM in [warning["tenant"] for warning in warnings]
+    assert f"t{VICTIM}" in [warning["tenant"] for warning in warnings]
 
 
 async def test_a_tenant_cannot_use_up_the_numbers_of_revocations(

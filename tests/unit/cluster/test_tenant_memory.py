@@ -49,7 +49,19 @@ def audit_bytes() -> float:
     detail = "d" * audit.MAX_DETAIL
 
     def add(number: int) -> None:
-        row = rows.Audit(number, 1.0, "w" * 25, name, name, "enrol", name, detail, ACME, "a" * 39)
+        row = rows.Audit(
+            number,
+            1.0,
+            "w" * 25,
+            name,
+            name,
+            "enrol",
+            name,
+            detail,
+            ACME,
+            "a" * 39,
+            tenant_name=name,
+        )
         (piece,) = rows.pack([row], 1 << 20)
         state.put(*rows.unpack(piece))
 

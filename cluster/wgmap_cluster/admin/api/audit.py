@@ -31,7 +31,7 @@ class AuditView(TypedDict):
     server: str
     operator: str
     address: str | None  # of a client over TCP; a tenant sees only those of its own tokens
-    tenant: int | None  # null if the whole cluster is concerned
+    tenant: str | None  # its name at that time; null if the whole cluster is concerned
     action: str
     subject: str
     detail: str
@@ -78,7 +78,7 @@ def _audit_view(row: Audit, caller: Caller) -> AuditView:
         "server": row.server,
         "operator": row.operator,
         "address": row.address if row.address and shows_address else None,
-        "tenant": row.tenant,
+        "tenant": row.tenant_name or None,
         "action": row.action,
         "subject": row.subject,
         "detail": row.detail,

@@ -13,7 +13,7 @@ from wgmap_cluster.state.state import State
 
 
 class Caller(NamedTuple):
-    """The rights of a request. Tenants are given by name or by number, or as None."""
+    """The rights of a request. Clients give a tenant by name, and handlers also by number."""
 
     role: Role
     tenant: int | None = None  # the only one that it sees; None: the whole cluster
@@ -33,7 +33,8 @@ class Caller(NamedTuple):
             return self.tenant
         row = state.tenant(given) if isinstance(given, int) else state.tenant_named(given)
         if row is None or not self.sees(row.number):
-            raise NotFoundError(f"no tenant {given}; see wgmap tenant list")
+            missing = f"tenant {given}" if isinstance(given, str) else "such tenant"
+            raise NotFoundError(f"no {missing}; see wgmap tenant list")
         return row.number
 
     def find_tenant(self, state: State, given: int | str | None) -> int:

@@ -44,7 +44,7 @@ class ContactView(TypedDict):
 
     peer: str
     notified_about: str
-    tenant: int
+    tenant: str
     notifications: list[NotificationView]  # the newest first
 
 
@@ -123,7 +123,7 @@ class Contacts:
             {
                 "peer": peers[agent].name,
                 "notified_about": peers[subject].name,
-                "tenant": peers[agent].tenant,
+                "tenant": self._machine.state.tenant_label(peers[agent].tenant),
                 "notifications": sorted(notifications, key=itemgetter("age_s")),
             }
             for (agent, subject), notifications in pairs.items()

@@ -38,7 +38,7 @@ class NewDevice(Section):
     prefixes: Prefixes = ()  # fixed addresses, and the networks behind it; all inside a pool
     exit: StrictBool = False  # whether its file sends all traffic to the gateway
     tags: Tags = ()
-    tenant: TenantRef | None = None  # by default the token's tenant, or else 0
+    tenant: TenantRef | None = None  # by default the token's tenant, or else "default"
     endpoint: FileEndpoint | None = None  # It is not stored.
 
 

@@ -87,7 +87,7 @@ class Event(TypedDict):
     event: str
     subject: str
     detail: str
-    tenant: int | None  # null if the whole cluster is concerned
+    tenant: str | None  # null if the whole cluster is concerned
 
 
 class SavedFeeds(NamedTuple):
@@ -102,6 +102,7 @@ class _Change(NamedTuple):
     subject: str
     detail: str = ""
     tenant: int | None = None
+    tenant_name: str = ""
 
 
 class Feed:
@@ -263,7 +264,7 @@ class EventHub:
             event=change.event,
             subject=change.subject,
             detail=change.detail,
-            tenant=change.tenant,
+            tenant=change.tenant_name or None,
         )
         self._feeds[None].add(event)
         if change.tenant is not None:  # The index would show how busy the other tenants are.
@@ -288,7 +289,8 @@ def _derive_events(state: State, rows: Sequence[Row]) -> Iterator[_Change]:
     for (action, tenant), group in groupby(entries, attrgetter("action", "tenant")):
         first, *others = group
         detail = f"and {len(others)} more" if others else first.detail
-        yield _Change(_EVENT_OF_AUDIT_ACTION.get(action, action), first.subject, detail, tenant)
+        event = _EVENT_OF_AUDIT_ACTION.get(action, action)
+        yield _Change(event, first.subject, detail, tenant, first.tenant_name)
     if not entries:
         yield from _mapping_events(state, rows, is_expiry=cluster is not None)
 
@@ -309,7 +311,8 @@ def _mapping_events(state: State, rows: Sequence[Row], *, is_expiry: bool) -> It
                 events = ("registered", added), ("expired" if is_expiry else "withdrawn", removed)
                 for event, prefixes in events:
                     if prefixes and peer is not None and peer.tenant == tenant:
-                        yield _Change(event, peer.name, " ".join(map(text, prefixes)), tenant)
+                        detail = " ".join(map(text, prefixes))
+                        yield _Change(event, peer.name, detail, tenant, state.tenant_label(tenant))
                 added = []
                 removed = []
             case _:

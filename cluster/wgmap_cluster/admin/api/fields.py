@@ -20,29 +20,25 @@ TENANT_NAME_PATTERN = "[a-z0-9][a-z0-9_.-]{0,62}"
 MAX_TENANT = (1 << 32) - 1
 
 
-def _parse_tenant(value: object) -> int | str:
-    if isinstance(value, str) and re.fullmatch(TENANT_NAME_PATTERN, value):
-        if not value.isdigit():
-            return value
-        value = int(value)  # Paths and queries are text.
-    if type(value) is int and 0 <= value <= MAX_TENANT:
-        return value
-    raise ValueError(f"{value!r:.80} is neither the name nor the number of a tenant")
+def _check_tenant_name(name: object) -> str:
+    if isinstance(name, str) and re.fullmatch(TENANT_NAME_PATTERN, name) and not name.isdigit():
+        return name
+    raise ValueError(
+        f"{name!r:.80} is not 1 to 63 small letters, digits, '_', '.' or '-' that begin with a"
+        " letter or digit; nor may a tenant's name be a number"
+    )
 
 
-TenantRef: TypeAlias = Annotated[
-    int | str,
-    PlainValidator(_parse_tenant),
-    WithJsonSchema(
-        {
-            "description": "The name or the number of a tenant.",
-            "anyOf": [
-                {"type": "integer", "minimum": 0, "maximum": MAX_TENANT},
-                {"type": "string", "pattern": f"^{TENANT_NAME_PATTERN}$"},
-            ],
-        }
-    ),
-]
+_TENANT_SCHEMA = WithJsonSchema(
+    {
+        "description": "The name of a tenant.",
+        "type": "string",
+        "pattern": f"^{TENANT_NAME_PATTERN}$",
+    }
+)
+TenantName: TypeAlias = Annotated[str, PlainValidator(_check_tenant_name), _TENANT_SCHEMA]
+# A request has the name. A handler that calls another passes the number, which survives a renaming.
+TenantRef: TypeAlias = Annotated[int | str, PlainValidator(_check_tenant_name), _TENANT_SCHEMA]
 
 
 def validity(max_days: int) -> AfterValidator:

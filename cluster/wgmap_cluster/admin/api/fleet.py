@@ -21,7 +21,7 @@ MAX_WARNINGS = 20
 class WarningView(TypedDict):
     """Something that needs an operator soon, although the cluster is healthy."""
 
-    tenant: int
+    tenant: str
     what: str
     fix: str
 
@@ -70,14 +70,16 @@ class FleetSummary:
         unheld = (group for each in tenants for group in fleet.first(UNHELD, each, MAX_WARNINGS))
         for group in in_turns(unheld, attrgetter("tenant"))[:MAX_WARNINGS]:
             what, fix = unheld_problem(self._machine.state, group)
-            warnings.append({"tenant": group.tenant, "what": what, "fix": fix})
+            warnings.append(
+                {"tenant": self._machine.state.tenant_label(group.tenant), "what": what, "fix": fix}
+            )
         warnings += in_turns(self._clone_warnings(tenant), itemgetter("tenant"))[:MAX_WARNINGS]
         for usage in fleet.low_pools(tenant)[:MAX_WARNINGS]:
             label = self._machine.state.tenant_label(usage.tenant)
             level = f"has {usage.free} of {usage.capacity} addresses left"
             what = f"the pool of tenant {label} {level if usage.free else 'is empty'}"
             fix = f"add a range: wgmap tenant set {label} --pool PRESENT --pool NEW"
-            warnings.append({"tenant": usage.tenant, "what": what, "fix": fix})
+            warnings.append({"tenant": label, "what": what, "fix": fix})
         online = fleet.count(ONLINE, tenant)
         offline = fleet.count(OFFLINE, tenant)
         return {
@@ -98,5 +100,5 @@ class FleetSummary:
             peer = f"{name} of {state.tenant_label(number)}" if number else name
             what = f"{peer} is cloned; {detail}"
             fix = f"run wgmap-agent join --new on the copy of {peer}"
-            warnings.append({"tenant": number, "what": what, "fix": fix})
+            warnings.append({"tenant": state.tenant_label(number), "what": what, "fix": fix})
         return warnings

@@ -64,15 +64,14 @@ class NewGroup(GroupChange):
 
     name: NameField
     prefixes: OwnPrefixes
-    tenant: TenantRef | None = None  # by default the token's tenant, or else 0
+    tenant: TenantRef | None = None  # by default the token's tenant, or else "default"
 
 
 class GroupView(TypedDict):
     """A group in ``wgmap group list`` and ``wgmap group show``."""
 
     name: str
-    tenant: int
-    tenant_name: str | None
+    tenant: str
     state: PeerState
     prefixes: list[str]
     address: str | None
@@ -176,14 +175,12 @@ class Groups:
         state = self._machine.state
         settings = group.spec.as_group
         assert settings is not None, "it was found as a group"
-        tenant = state.tenant(group.tenant)
         holder = state.holder(group)
         usage = self._fleet.device_pool_usage(group)
         members = (state.peers[number].name for number in state.groups.members(group.number))
         return {
             "name": group.name,
-            "tenant": group.tenant,
-            "tenant_name": (tenant and tenant.name) or None,
+            "tenant": state.tenant_label(group.tenant),
             "state": peer_state(state, group),
             "prefixes": format_prefixes(group.spec.prefixes),
             "address": str(ip_address(settings.address)) if settings.address else None,

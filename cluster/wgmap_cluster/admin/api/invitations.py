@@ -44,7 +44,7 @@ class Invitation(PeerSettings):
 
     name: NameTemplate = "{host}"
     prefixes: Prefixes | None = None  # without any, each host gets the next free addresses
-    tenant: TenantRef | None = None  # by default the token's tenant, or else 0
+    tenant: TenantRef | None = None  # by default the token's tenant, or else "default"
     uses: Annotated[int, Field(strict=True, ge=1, le=MAX_USES)] = 1
     valid_s: ValidField = 3600
     replace: StrictBool = False  # the peer of this name gets the host's key and keeps its settings
@@ -56,7 +56,7 @@ class InvitationView(SettingsView):
     id: str
     name: str
     for_server: bool
-    tenant: int
+    tenant: str
     state: str  # open | used | expired | withdrawn
     uses: int
     joined: int
@@ -180,7 +180,7 @@ class Invitations:
             "id": row.id,
             "name": row.name,
             "for_server": row.for_server,
-            "tenant": row.tenant,
+            "tenant": state.tenant_label(row.tenant),
             **settings_view(row.spec, state),
             "state": _STATES[closed[0]] if closed else "open",
             "uses": row.uses,

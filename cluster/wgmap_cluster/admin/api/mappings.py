@@ -43,7 +43,7 @@ class LocatorView(TypedDict):
 class MappingView(TypedDict):
     """A mapping, with its tenant and the peer that registered it."""
 
-    tenant: int
+    tenant: str
     peer: str
     prefix: str
     key: str | None
@@ -55,7 +55,7 @@ class MappingView(TypedDict):
 class ResolveView(TypedDict):
     """The result of ``wgmap resolve``. ``prefix`` is the mapping's."""
 
-    tenant: int
+    tenant: str
     eid: str
     found: bool
     authoritative: bool
@@ -71,7 +71,7 @@ class ResolveView(TypedDict):
 def mapping_view(row: Mapping, state: State) -> MappingView:
     """Convert a mapping to JSON; raises UnavailableError if its peer is not restored yet."""
     return {
-        "tenant": row.tenant,
+        "tenant": state.tenant_label(row.tenant),
         "peer": _owner_name(state, row),
         "prefix": str(prefix_from_bytes(row.prefix)),
         "key": format_key(row.data_key),
@@ -141,7 +141,7 @@ class Mappings:
             rows,
             matches,
             sort_key=lambda row: place_order(row.key),
-            after=None if after is None else place_order(_parse_cursor(after)),
+            after=None if after is None else place_order(_parse_cursor(after, state, caller)),
         )
         if not limit:
             return (mapping_view(row, state) for row in matching)
@@ -182,7 +182,7 @@ class Mappings:
         peer = row.peer if row else enrolled
         owner = state.groups.device_at(place) or enrolled
         return {
-            "tenant": number,
+            "tenant": state.tenant_label(number),
             "eid": str(eid if eid.num_addresses > 1 else eid.network_address),
             "found": row is not None,
             "authoritative": authoritative,
@@ -203,10 +203,11 @@ def _mappings_of(state: State, tenant: int) -> Iterator[Mapping]:
         yield from [row for row in rows if row.tenant == tenant]
 
 
-def _parse_cursor(cursor: str) -> Place:
-    """Parse ``TENANT,PREFIX``; raises ConfigError."""
+def _parse_cursor(cursor: str, state: State, caller: Caller) -> Place:
+    """Parse ``TENANT,PREFIX``; raises ConfigError or NotFoundError."""
     tenant, _, prefix = cursor.partition(",")
     try:
-        return int(tenant), prefix_to_bytes(ipaddress.ip_network(prefix))
+        packed = prefix_to_bytes(ipaddress.ip_network(prefix))
     except ValueError as error:
         raise ConfigError(f"after: {error}") from error
+    return caller.find_tenant(state, tenant), packed

@@ -202,7 +202,7 @@ class Enrolment(SettingsWithKeys):
     """A peer to enrol: an agent or a device by its key, or a plain LISP client by its address."""
 
     name: NameField
-    tenant: TenantRef | None = None  # by default the token's tenant, or else 0
+    tenant: TenantRef | None = None  # by default the token's tenant, or else "default"
     control_address: AddressField | None = None
 
     @model_validator(mode="after")
@@ -318,8 +318,7 @@ class PeerView(SettingsView):
     """A peer in ``wgmap peer list``."""
 
     name: str
-    tenant: int
-    tenant_name: str | None
+    tenant: str
     kind: PeerKind
     control_key: str | None  # null for a plain LISP client, a group and a device
     control_address: str | None  # null for a group and a device
@@ -391,12 +390,10 @@ def _revocation_number(peer: Peer, state: State) -> int | None:
     return next(own, None)
 
 
-def _parse_cursor(cursor: str) -> str:
+def _parse_cursor(cursor: str, state: State, caller: Caller) -> str:
     """Convert ``NAME,TENANT`` to a position. A bare name is after all peers of that name."""
     name, comma, tenant = cursor.partition(",")
-    if comma and not (tenant.isascii() and tenant.isdigit()):
-        raise ConfigError("after: must be NAME or NAME,TENANT, with the tenant's number")
-    return natural_order(name, int(tenant) if comma else MAX_TENANT)
+    return natural_order(name, caller.find_tenant(state, tenant) if comma else MAX_TENANT)
 
 
 def _identified_peers(state: State, term: SearchTerm, tenant: int | None) -> Iterator[int]:
@@ -483,7 +480,7 @@ class Peers:
             found = caller.find_peer(self._machine.state, group, tenant, "group")
             facets.append(group_facet(found.number))
         selected = caller.select_tenant(self._machine.state, tenant)
-        order = _parse_cursor(after) if after else ""
+        order = _parse_cursor(after, self._machine.state, caller) if after else ""
         entries = await self._search(SearchTerm(search), facets, selected)
         if not (search or facets) and (tenant, after, limit) == (None, None, None):
             return (self.view(peer) for _, peer in self._remaining(entries.copy(), selected))
@@ -492,7 +489,7 @@ class Peers:
         cursor = None
         if next(remaining, None):
             last, _ = page[-1]
-            cursor = f"{last.peer.name},{last.peer.tenant}"
+            cursor = f"{last.peer.name},{self._machine.state.tenant_label(last.peer.tenant)}"
         return Page((self.view(peer) for _, peer in page), len(entries), cursor)
 
     async def _search(self, term: SearchTerm, facets: list[str], tenant: int | None) -> list[Entry]:
@@ -634,14 +631,12 @@ class Peers:
     def view(self, peer: Peer) -> PeerView:
         """Convert a peer to JSON."""
         state = self._machine.state
-        tenant = state.tenant(peer.tenant)
         last_seen_s = self._fleet.last_seen_s(peer)
         status = peer_state(state, peer)
         address = peer.control_address
         return {
             "name": peer.name,
-            "tenant": peer.tenant,
-            "tenant_name": (tenant and tenant.name) or None,
+            "tenant": state.tenant_label(peer.tenant),
             "kind": peer.spec.kind,
             "control_key": format_key(peer.control_key),
             "control_address": str(ipaddress.ip_address(address)) if address else None,

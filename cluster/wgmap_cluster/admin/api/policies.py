@@ -62,7 +62,7 @@ class PolicyFile(Section):
 class PolicyView(TypedDict):
     """The policy of a tenant. Without one, ``etag`` is 0 and the fields after it are null."""
 
-    tenant: int
+    tenant: str
     etag: int
     text: str | None
     rules: int | None
@@ -73,7 +73,7 @@ class PolicyView(TypedDict):
 class DiffView(TypedDict):
     """The effects that a policy would have."""
 
-    tenant: int
+    tenant: str
     etag: int  # of the policy with which it was compared; pass it as If-Match
     changed: bool  # false if this very file is in force
     rules: RuleChanges
@@ -93,7 +93,7 @@ class NearRuleView(TypedDict):
 class WhyView(TypedDict):
     """The decision about one connection."""
 
-    tenant: int
+    tenant: str
     source: str  # the names of the two peers
     destination: str
     service: str | None
@@ -145,7 +145,7 @@ class Policies:
         row = self._machine.state.policies.get(number)
         document = self._document(number)
         return {
-            "tenant": number,
+            "tenant": self._machine.state.tenant_label(number),
             "etag": policies.etag(row),
             "text": document.text if document else None,
             "rules": len(document.rule_set.rules) if document else None,
@@ -174,7 +174,7 @@ class Policies:
             losses = policy_diff.Losses(state, number, self._content(number), data, compare)
             await losses.collect(self._log)
         return {
-            "tenant": number,
+            "tenant": self._machine.state.tenant_label(number),
             "etag": etag,
             "changed": old is None or old.text != new.text,
             "rules": policy_diff.compare_rules(old.rule_set if old else RuleSet(), new.rule_set),
@@ -249,7 +249,7 @@ class Policies:
         ends = self._find_end(number, source), far_end
         policy = self._content(number)
         view: WhyView = {
-            "tenant": number,
+            "tenant": self._machine.state.tenant_label(number),
             "source": ends[0].name,
             "destination": ends[1].name,
             "service": service or None,

@@ -21,6 +21,7 @@ from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import Command, DeletePeer, Origin, Revoke, SetSuspended
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Peer, Revocation, Role
+from wgmap_cluster.state.state import State
 
 MAX_TENANT_PREFIXES = 4000  # in one response, which is made in one step
 MAX_REVOCATIONS = 1000  # in one response
@@ -35,7 +36,7 @@ class RevocationView(TypedDict):
 
     number: int
     peer: str
-    tenant: int
+    tenant: str
     cause: str  # revoked | suspended | deleted | moved
     prefixes: list[str]
     key: str | None  # the peer's last data key
@@ -162,15 +163,15 @@ class Revocations:
         else:
             rows = list(state.revoked_since(since, limit + 1))
             last = state.cluster.last_revocation
-        views = list(map(_revocation_view, rows[:limit]))
+        views = [_revocation_view(row, state) for row in rows[:limit]]
         return {"last": last, "more": len(rows) > limit, "revocations": views}
 
 
-def _revocation_view(row: Revocation) -> RevocationView:
+def _revocation_view(row: Revocation, state: State) -> RevocationView:
     return {
         "number": row.number,
         "peer": row.name,
-        "tenant": row.tenant,
+        "tenant": state.tenant_label(row.tenant),
         "cause": row.cause.value,
         "prefixes": format_prefixes(row.prefixes),
         "key": format_key(row.data_key),

@@ -21,7 +21,7 @@ from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, voter_names
 from wgmap_cluster.state.machine import Machine, digest
-from wgmap_cluster.state.rows import Role
+from wgmap_cluster.state.rows import DEFAULT_TENANT, Role
 from wgmap_cluster.stream.messages import CountersView
 from wgmap_cluster.stream.proposer import ClusterTime, ServerNote
 
@@ -102,7 +102,9 @@ class Status:
         counts = state.counts()
         fleet = self._fleet.summarize()
         expiring = certificate_problems(facts, certificates.WARNING_S)
-        warnings = [WarningView(tenant=0, what=what, fix=fix) for what, fix in expiring]
+        warnings = [
+            WarningView(tenant=DEFAULT_TENANT.name, what=what, fix=fix) for what, fix in expiring
+        ]
         warnings += fleet["warnings"]
         reported = {problem["what"] for problem in problems}
         return {

@@ -1,12 +1,12 @@
-"""Tenants, which are the tenants of a cluster: add, list, change, suspend and delete them."""
+"""The tenants of a cluster: add, list, change, suspend and delete them."""
 
 import asyncio
-import re
 from collections.abc import Iterator
 from operator import itemgetter
 from typing import Annotated, Literal, TypeAlias
 
-from pydantic import AfterValidator, Field, StrictBool, StringConstraints
+from msgspec.structs import replace
+from pydantic import Field, StrictBool, StringConstraints
 from typing_extensions import TypedDict
 
 from wgmap.clock import now
@@ -16,8 +16,9 @@ from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import (
-    TENANT_NAME_PATTERN,
+    MAX_TENANT,
     Prefixes,
+    TenantName,
     TenantRef,
     format_prefixes,
     pack_prefixes,
@@ -46,21 +47,6 @@ MAX_WAIT_S = 60.0
 POLL_S = 0.2
 _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
-
-def _check_name(name: str) -> str:
-    if name.isdigit() or not re.fullmatch(TENANT_NAME_PATTERN, name):
-        raise ValueError(
-            f"{name!r:.80} is not 1 to 63 small letters, digits, '_', '.' or '-' that begin with a"
-            " letter or digit; nor may it be a number"
-        )
-    return name
-
-
-Name: TypeAlias = Annotated[
-    str,
-    AfterValidator(_check_name),
-    Field(strict=True, json_schema_extra={"pattern": f"^{TENANT_NAME_PATTERN}$"}),
-]
 Count: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 32)]
 Bytes: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 53)]
 Domain: TypeAlias = Annotated[
@@ -75,10 +61,10 @@ class TenantChange(Section):
 
     The defaults are the cluster's overlay, the overlay's first prefix of each family as the pool,
     1,000 peers at most, 100 KB for each allowed peer but at least 100 MB (neither limit in
-    tenant 0), and the domain "wgmap".
+    the default tenant), and the domain "wgmap".
     """
 
-    name: Name | None = None
+    name: TenantName | None = None
     overlay: Prefixes | None = None
     pool: Prefixes | None = None  # the ranges from which hosts that join get addresses, in order
     max_peers: Count | None = None
@@ -105,16 +91,17 @@ class TenantChange(Section):
 
 
 class NewTenant(TenantChange):
-    """A tenant to add. The cluster chooses its number."""
+    """A tenant to add. Give ``instance_id`` only if plain LISP clients need a certain one."""
 
-    name: Name
+    name: TenantName
+    instance_id: Annotated[int, Field(strict=True, ge=1, le=MAX_TENANT)] | None = None
 
 
 class TenantView(TypedDict):
     """A tenant in ``wgmap tenant list``."""
 
-    tenant: int
-    name: str | None  # null if it was made by its number
+    name: str
+    instance_id: int  # in LISP messages
     state: Literal["active", "suspended", "deleting"]
     suspended: bool  # also while it is being deleted
     overlay: list[str]
@@ -192,7 +179,8 @@ class Tenants:
 
     async def add_tenant(self, body: NewTenant, origin: Origin) -> AddedTenantView:
         """Add a tenant: 201, or 200 if it already exists with these settings."""
-        done = await self._execute(body.command(None, origin))
+        command = replace(body.command(None, origin), instance_id=body.instance_id or 0)
+        done = await self._execute(command)
         return {**await self.show_tenant(body.name), "changed": done.count > 0}
 
     async def set_tenant(
@@ -202,11 +190,10 @@ class Tenants:
         origin: Origin,
         revision: int | None = None,
     ) -> TenantView:
-        """Change the settings of a tenant. A missing one is made if its number is given."""
-        if isinstance(tenant, str):
-            tenant = ROOT.find_tenant(self._machine.state, tenant)
-        await self._execute(body.command(tenant, origin, revision))
-        return await self.show_tenant(tenant)
+        """Change the settings of a tenant."""
+        number = await self._find(tenant, revision)
+        await self._execute(body.command(number, origin, revision))
+        return await self.show_tenant(number)
 
     async def suspend_tenant(
         self, tenant: TenantRef, origin: Origin, revision: int | None = None
@@ -229,7 +216,7 @@ class Tenants:
         row = state.tenant(ROOT.find_tenant(state, tenant))
         assert row is not None, "it was found"
         if revision not in (None, etag(row)):
-            raise ChangedError(f"{Reason.CHANGED}: tenant {row.label} is at tag {etag(row)}")
+            raise ChangedError(f"{Reason.CHANGED}: tenant {row.name} is at tag {etag(row)}")
         return row.number
 
     async def _set_suspended(
@@ -296,8 +283,8 @@ class Tenants:
         number = row.number
         usage = self._fleet.pool_usage(number)
         return {
-            "tenant": number,
-            "name": row.name or None,
+            "name": row.name,
+            "instance_id": number,
             "state": "deleting" if row.deleting else "suspended" if row.suspended else "active",
             "suspended": row.suspended,
             "overlay": format_prefixes(state.overlay(number)),

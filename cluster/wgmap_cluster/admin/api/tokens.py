@@ -58,8 +58,7 @@ class RightsView(TypedDict):
 
     name: str
     role: str  # read | operate | admin
-    tenant: int | None  # the only one that it sees; null: the whole cluster
-    tenant_name: str | None
+    tenant: str | None  # the only one that it sees; null: the whole cluster
 
 
 class TokenView(RightsView):
@@ -134,12 +133,10 @@ class Tokens:
             await self._execute(KeepInvitations(made[start : start + MAX_INVITATIONS], origin))
 
     def _rights_view(self, name: str, role: Role, tenant: int | None) -> RightsView:
-        row = None if tenant is None else self._machine.state.tenant(tenant)
         return {
             "name": name,
             "role": role.name.lower(),
-            "tenant": tenant,
-            "tenant_name": (row and row.name) or None,
+            "tenant": None if tenant is None else self._machine.state.tenant_label(tenant),
         }
 
     def _view(self, token: Token) -> TokenView:

@@ -148,7 +148,7 @@ function nodeKey(name, tenant) {
 
 function nodePeer(key) {
   const [tenant, name] = key.split(",");
-  return { name, tenant: Number(tenant) };
+  return { name, tenant };
 }
 
 function isNew(contact) {

@@ -19,7 +19,7 @@ const FIGURES = [
 ];
 const DEVICES = ["devices", { kind: "device" }];
 const COLUMNS = [
-  ["Tenant", (row) => session.label(row.tenant), "name line"],
+  ["Tenant", (row) => row.name, "name line"],
   ["State", state, "short"],
   ["Peers", peers, "short"],
   ["Online", (row) => number(row.online), "short"],

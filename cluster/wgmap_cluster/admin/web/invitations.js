@@ -69,7 +69,7 @@ function invite() {
     verb: "Invite",
     submit: async () => {
       const body = {
-        tenant: hasChoice ? Number(tenant.value) : session.chosen,
+        tenant: hasChoice ? tenant.value : session.chosen,
         name: name.value.trim() || "{host}",
         tags: splitWords(tags.value),
         prefixes: splitWords(prefixes.value),

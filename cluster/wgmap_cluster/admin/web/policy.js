@@ -18,7 +18,7 @@ export class AccessRules {
   }
 
   show() {
-    const tenant = session.chosen ?? (session.tenants.size > 1 ? null : 0);
+    const tenant = session.chosen ?? (session.tenants.size > 1 ? null : "default");
     if (tenant === null) {
       this.page = null;
       const advice = "Each tenant has rules of its own. Choose one in the menu at the top.";

@@ -7,13 +7,13 @@ import { get } from "./api.js";
 const CHOICE_KEY = "wgmap-tenant";
 
 export let rights = null; // the answer of /v1/whoami
-export let tenants = new Map(); // the rows of /v1/tenants, by number
-export let chosen = null; // the number of a tenant, or null for all
+export let tenants = new Map(); // the rows of /v1/tenants, by name
+export let chosen = null; // the name of a tenant, or null for all
 
 export async function start() {
   rights = await get("/v1/whoami");
   const stored = sessionStorage.getItem(CHOICE_KEY);
-  chosen = rights.tenant ?? (stored ? Number(stored) : null);
+  chosen = rights.tenant ?? (stored || null);
 }
 
 export function isTenant() {
@@ -30,7 +30,7 @@ export function choose(tenant) {
 }
 
 export async function loadTenants() {
-  tenants = new Map((await get("/v1/tenants")).map((row) => [row.tenant, row]));
+  tenants = new Map((await get("/v1/tenants")).map((row) => [row.name, row]));
   if (!isTenant() && !tenants.has(chosen)) choose(null); // It may have been deleted.
 }
 
@@ -44,11 +44,11 @@ export function title(tenant) {
   return label(tenant) === String(tenant) ? `tenant ${tenant}` : label(tenant);
 }
 
-// Return [number, title] for each tenant: 0 first, the others in natural order.
+// Return [value, text] for each tenant: the default first, the others in natural order.
 export function choices() {
   const order = new Intl.Collator("en", { numeric: true });
-  const pairs = [...tenants.keys()].map((tenant) => [tenant, title(tenant)]);
-  return pairs.sort(([a, first], [b, second]) => (b === 0) - (a === 0) || order.compare(first, second));
+  const pairs = [...tenants.keys()].map((tenant) => [tenant, tenant]);
+  return pairs.sort(([a, first], [b, second]) => (b === "default") - (a === "default") || order.compare(first, second));
 }
 
 // Return a query with these parameters, limited to the chosen tenant.

@@ -101,7 +101,7 @@ METHODS = (*(method.value for method in HTTPMethod if method != "CONNECT"), "PRO
 PARAMETERS = {
     "name": "a1",
     "invitation": "a1",
-    "tenant": OWN,
+    "tenant": "own",
     "address": "10.66.1.1",
     "length": 32,
 }
@@ -266,7 +266,7 @@ NEW_GROUP = {
 }
 NEW_DEVICE = {"name": "d1", "key": str(PublicKey(state_machine.key(7)))}
 POLICY = 'rules.all = { from = ["secret"], to = ["*"], ports = ["*"] }'
-ELSEWHERE = ("other", OTHER, "default", 0)
+ELSEWHERE = ("other", "default")
 IN_OTHER = ("", *(f"?tenant={tenant}" for tenant in ELSEWHERE))
 SEARCHES = ("secret", "10.66.2.1", "10.66.0.0/16", "192.0.2.11", quote(OTHER_KEY, safe=""))
 FILTERS = (*IN_OTHER, *(f"?search={search}" for search in SEARCHES))
@@ -285,10 +285,10 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ("GET", "/v1/tenants/{tenant}"): [(f"/v1/tenants/{each}", None) for each in ELSEWHERE],
     ("GET", "/v1/mappings"): [(f"~{query}", None) for query in (*FILTERS, "?limit=0")],
     ("GET", "/v1/mappings/{tenant}/{address}/{length}"): [
-        (f"/v1/mappings/{tenant}/10.66.2.1/32", None) for tenant in (*ELSEWHERE, OWN)
+        (f"/v1/mappings/{tenant}/10.66.2.1/32", None) for tenant in (*ELSEWHERE, "own")
     ],
     ("GET", "/v1/resolve"): [
-        (f"~?eid=10.66.2.1&tenant={tenant}", None) for tenant in (*ELSEWHERE, OWN)
+        (f"~?eid=10.66.2.1&tenant={tenant}", None) for tenant in (*ELSEWHERE, "own")
     ],
     ("GET", "/v1/peers"): [
         (f"~{query}", None)
@@ -373,13 +373,13 @@ async def populate_other_tenant(opened: Opened) -> str:
         await cluster.apply(state_machine.enrol(name, number, own, tenant=OTHER))
     await cluster.apply(replace(state_machine.register(2, 1, "10.66.2.1/32"), tenant=OTHER))
     await cluster.apply(groups.add(groups.group("gate", "10.66.8.0/24", tenant=OTHER)))
-    phone = {"name": "phone", "key": str(PublicKey(state_machine.key(8))), "tenant": OTHER}
+    phone = {"name": "phone", "key": str(PublicKey(state_machine.key(8))), "tenant": "other"}
     assert (await opened.ask("POST", "/v1/devices", admin, json=phone))[0] == 201
     await cluster.apply(Revoke("gone", ORIGIN, tenant=OTHER))
     await cluster.apply(Note("cloned", "a1", "two hosts have its keys", ORIGIN, OTHER))
     await opened.ask("PATCH", "/v1/peers/secret", admin, json={"tags": ["secret"]})
-    await opened.ask("PUT", f"/v1/policy?tenant={OTHER}", admin, json={"text": POLICY})
-    _, invited = await opened.ask("POST", "/v1/invitations", admin, json={"tenant": OTHER})
+    await opened.ask("PUT", "/v1/policy?tenant=other", admin, json={"text": POLICY})
+    _, invited = await opened.ask("POST", "/v1/invitations", admin, json={"tenant": "other"})
     await eventually(lambda: "invited" in [each["event"] for each in cluster.api.events.recent])
     assert len(cluster.machine.state.mappings) == len(cluster.machine.state.revocations) == 1
     return str(invited["id"])
@@ -435,8 +435,8 @@ async def test_a_tenant_uses_the_names_and_addresses_of_another_and_touches_noth
         (("POST", "/v1/devices", NEW_DEVICE | {"name": "phone"}), 201),
         (("PATCH", "/v1/peers/secret", {"name": "gone"}), 200),
         (("POST", "/v1/invitations", {"name": "secret"}), 200),
-        (("PATCH", "/v1/peers/a1", {"move_to": OTHER}), 403),
-        (("PATCH", "/v1/peers/a1", {"move_to": 99}), 403),
+        (("PATCH", "/v1/peers/a1", {"move_to": "other"}), 403),
+        (("PATCH", "/v1/peers/a1", {"move_to": "missing"}), 403),
         (("PATCH", "/v1/peers/a1", {"allowed_endpoints": ["192.0.2.0/24"]}), 403),
         (("POST", "/v1/invitations", {"allowed_endpoints": ["192.0.2.0/24"]}), 403),
         (("POST", "/v1/peers", by_address), 403),
@@ -462,7 +462,7 @@ async def test_a_tenants_stream_has_only_its_own_events(opened: Opened) -> None:
         await opened.cluster.apply(DeletePeer("a1", OWN, ORIGIN))
         line = await anext(line async for line in stream.content if line.strip())
     event = json.loads(line)
-    assert (event["event"], event["tenant"], event["index"]) == ("deleted", OWN, 0)
+    assert (event["event"], event["tenant"], event["index"]) == ("deleted", "own", 0)
 
 
 # Repetitions.

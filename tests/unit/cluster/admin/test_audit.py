@@ -41,7 +41,7 @@ async def test_each_entry_is_one_line_of_the_journal_across_restarts(
     numbers = [f"number={number}" for number in driver.machine.state.audit]
     assert [line.split()[1] for line in lines] == numbers
     assert lines[-1].endswith(
-        r'client=192.0.2.7 tenant=0 action=note subject="a b=c" detail="\"\n<3>forged"'
+        r'client=192.0.2.7 tenant=default action=note subject="a b=c" detail="\"\n<3>forged"'
     )
 
 

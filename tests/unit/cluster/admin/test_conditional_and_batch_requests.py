@@ -122,7 +122,7 @@ async def test_a_tenant_is_changed_where_its_values_are_those_that_were_seen(
     cluster: Cluster, http: Http
 ) -> None:
     await cluster.set_tenant(7)
-    path = "/v1/tenants/7"
+    path = "/v1/tenants/t7"
     async with http.get(path) as response:
         first = response.headers["ETag"]
         view = await response.json()
@@ -133,7 +133,7 @@ async def test_a_tenant_is_changed_where_its_values_are_those_that_were_seen(
         ) as response:
             assert response.status == status
     async with http.get("/v1/tenants") as response:
-        (seven,) = [entry for entry in await response.json() if entry["tenant"] == 7]
+        (seven,) = [entry for entry in await response.json() if entry["name"] == "t7"]
     assert seven["max_mappings"] == 200
     assert f'"{seven["etag"]}"' != first
     async with http.patch(path, json={"max_mappings": 0}, headers={"If-Match": "*"}) as response:
@@ -165,8 +165,8 @@ BAD: dict[str, tuple[str, str, object, int]] = {
     "501 peers": ("POST", "/v1/imports", {"peers": [{}] * 501}, 400),
     "tenant": ("PATCH", "/v1/tenants/X", {}, 400),
     "no tenant": ("PATCH", "/v1/tenants/x", {}, 404),
-    "big tenant": ("PATCH", "/v1/tenants/4294967296", {}, 400),
-    "overlay": ("PATCH", "/v1/tenants/1", {"overlay": ["ff00::/8"]}, 400),
+    "number of a tenant": ("PATCH", "/v1/tenants/0", {}, 400),
+    "overlay": ("PATCH", "/v1/tenants/default", {"overlay": ["ff00::/8"]}, 400),
     "since": ("GET", "/v1/audit?since=-1", None, 400),
     "limit": ("GET", "/v1/audit?limit=10001", None, 400),
     "word": ("GET", "/v1/audit?after=1", None, 400),
@@ -242,7 +242,7 @@ async def test_what_was_revoked_since(cluster: Cluster, http: Http) -> None:
     assert shown == {
         "number": 1,
         "peer": "a1",
-        "tenant": 0,
+        "tenant": "default",
         "cause": "revoked",
         "prefixes": ["10.66.1.0/24"],
         "key": str(PublicKey(state_machine.key(42))),

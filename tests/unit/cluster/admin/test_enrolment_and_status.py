@@ -66,7 +66,7 @@ async def test_operator_and_server_are_audited(cluster: Cluster) -> None:
         ({"name": "a2"}, ConflictError),  # the key is a1's
         ({"limit": 7}, ConflictError),  # the name is taken by other values
         ({"name": "A1", "control_key": PublicKey(state_machine.key(2))}, ConflictError),
-        ({"tenant": 7}, NotFoundError),
+        ({"tenant": "t7"}, NotFoundError),
         (
             {"name": "a2", "control_key": PublicKey(state_machine.key(2))},
             ConflictError,

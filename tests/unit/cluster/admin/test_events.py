@@ -110,7 +110,7 @@ async def test_a_busy_tenant_displaces_no_events_of_another(cluster: Cluster) ->
     for nonce in range(1, MAX_RECENT + 10):
         await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
     await eventually(lambda: len(cluster.api.events.recent) == MAX_RECENT)
-    assert await subjects(cluster.api, 7) == ["7"]
+    assert await subjects(cluster.api, 7) == ["t7"]
 
 
 async def test_events_and_charts_survive_a_restart_but_not_their_tenant(

@@ -23,6 +23,7 @@ from support.builders.state_machine import (
     load_snapshot,
     prefix,
     register,
+    set_tenant,
 )
 from support.fakes.cluster_log import ClusterLog
 from wgmap.addresses import prefix_from_bytes
@@ -84,7 +85,7 @@ class World:
         self.presence = NO_PRESENCE
         self.machine = self.driver.machine
         for tenant in TENANTS:
-            self.driver.done(SetTenant(tenant, ORIGIN, pool=(prefix(POOLS[0]),)))
+            self.driver.done(set_tenant(tenant, pool=(prefix(POOLS[0]),)))
 
     def start(self) -> None:
         self.fleet = Fleet(self.machine, lambda: self.presence)
@@ -160,11 +161,15 @@ class World:
         peers = sorted(state.peers.values(), key=lambda row: (NAMES.index(row.name), row.tenant))
         for query in ({}, {"online": True}, *queries):
             expected = [
-                (peer.name, peer.tenant, not peer.revoked and self.is_online(peer))
+                (
+                    peer.name,
+                    state.tenant_label(peer.tenant),
+                    not peer.revoked and self.is_online(peer),
+                )
                 for peer in peers
                 if self.matches(peer, query)
             ]
-            listed: list[tuple[str, int, bool]] = []
+            listed: list[tuple[str, str, bool]] = []
             after: str | None = ""
             while after is not None:
                 page = await self.peers.list_peers(**query, after=after, limit=2)
@@ -233,7 +238,7 @@ async def test_a_pool_is_reported_before_it_is_empty(tmp_path: Path) -> None:
     for number in range(1, 7):
         await cluster.apply(enrol(f"a{number}", number, f"10.66.0.{number}/32", tenant=7))
         status = cluster.api.status.show_status()
-        *_, low_pools = metrics._fleet_families(cluster.api.fleet)
+        *_, low_pools = metrics._fleet_families(cluster.machine.state, cluster.api.fleet)
         seen += [
             (number, warning["what"], sample.value)
             for warning, sample in zip(status["warnings"], low_pools.samples, strict=True)

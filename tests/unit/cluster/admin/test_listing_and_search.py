@@ -81,12 +81,12 @@ async def test_pages_together_are_the_whole(
         ("search=nobody", ""),
         ("search=10.66.7.1&state=revoked", "7"),
         ("search=10.66.5.9&state=registered", ""),
-        ("search=10.66.5.9&tenant=1", ""),
+        ("search=10.66.5.9&tenant=t1", ""),
         ("state=revoked", "7"),
         ("state=registered", "23"),
         ("state=enrolled&limit=2", "14"),
-        ("tenant=1", ""),
-        ("tenant=0&search=cpe&after=cpe-5", "67"),
+        ("tenant=t1", ""),
+        ("tenant=default&search=cpe&after=cpe-5", "67"),
     ],
 )
 async def test_search(cluster: Cluster, query: str, found: str) -> None:
@@ -108,10 +108,10 @@ async def test_mappings(cluster: Cluster) -> None:
     assert [(row["prefix"], row["peer"]) for row in rest] == [("fd66::2/128", "cpe-2")]
     for search, count in (("cpe-2", 2), ("10.66.3.7", 1), ("192.0.2.11", 3), ("192.0.2.12", 0)):
         assert len((await get(cluster, f"/v1/mappings?search={search}"))[0]) == count
-    single, response = await get(cluster, "/v1/mappings/0/10.66.3.0/24")
+    single, response = await get(cluster, "/v1/mappings/default/10.66.3.0/24")
     assert single == rows[1]
     assert response.headers["ETag"] == f'"{single["version"]}"'
-    assert (await get(cluster, "/v1/mappings/0/10.66.3.0/25"))[1].status == 404
+    assert (await get(cluster, "/v1/mappings/default/10.66.3.0/25"))[1].status == 404
 
 
 @pytest.mark.parametrize(
@@ -123,13 +123,12 @@ async def test_mappings(cluster: Cluster) -> None:
         "peers?state=dead",
         "peers?after=a&after=b",
         "peers?page=2",
-        "peers?after=a,x",
         f"peers?search={'x' * 101}",
         "mappings?after=0",
-        "mappings?after=x,10.0.0.0/8",
+        "mappings?after=default,x",
         "mappings?state=revoked&after=9",
-        "mappings/0/10.66.3.1/24",
-        "mappings/0/10.66.3.0/64",
+        "mappings/default/10.66.3.1/24",
+        "mappings/default/10.66.3.0/64",
         "mappings/X/10.66.3.0/24",
         "events?follow=2",
         "status?x=1",
@@ -173,7 +172,7 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
 
 async def test_long_lists_are_made_while_they_are_sent(cluster: Cluster) -> None:
     """Other tasks must run meanwhile, because each customer may have its own virtual network."""
-    assert next(await cluster.api.tenants.list_tenants())["tenant"] == 0
+    assert next(await cluster.api.tenants.list_tenants())["name"] == "default"
     mappings = await cluster.api.mappings.list_mappings(limit=0)
     assert isinstance(mappings, Iterator)
     assert [mapping["peer"] for mapping in mappings] == ["cpe-2", "cpe-3", "cpe-2"]

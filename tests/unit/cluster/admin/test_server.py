@@ -135,7 +135,7 @@ BAD_BODIES: dict[str, tuple[bytes, str]] = {
     "tenant of text": (json.dumps({**A1, "tenant": "a b"}).encode(), "tenant"),
     "tenant of a bool": (json.dumps({**A1, "tenant": True}).encode(), "tenant"),
     "negative tenant": (json.dumps({**A1, "tenant": -1}).encode(), "tenant"),
-    "tenant of 33 bits": (json.dumps({**A1, "tenant": 1 << 32}).encode(), "tenant"),
+    "number of a tenant": (json.dumps({**A1, "tenant": 0}).encode(), "tenant"),
     "unknown key": (json.dumps({**A1, "prefix": "10.0.0.0/8"}).encode(), "prefix: unknown key"),
     "empty secret": (json.dumps({**A1, "lisp_key": ""}).encode(), "lisp_key"),
     "secret too long in bytes": (
@@ -203,7 +203,7 @@ async def test_paths_and_methods_that_are_not_there(http: aiohttp.ClientSession)
         ("eid=a1", "eid"),
         ("eid=10.0.0.1&tenant=", "tenant"),
         ("eid=10.0.0.1&tenant=-1", "tenant"),
-        ("eid=10.0.0.1&tenant=4294967296", "tenant"),
+        ("eid=10.0.0.1&tenant=0", "tenant"),
         ("eid=10.0.0.1&tenant=99999999999999999999", "tenant"),
         ("eid=10.0.0.1&iid=1", "iid: unknown key"),
     ],

@@ -85,11 +85,11 @@ async def test_the_audit_names_the_token(opened: Opened) -> None:
 
 async def test_a_token_from_its_creation_to_its_revocation(opened: Opened) -> None:
     admin = opened.tokens["admin"]
-    body = {"name": "crm", "role": "operate", "tenant": 0}
+    body = {"name": "crm", "role": "operate", "tenant": "default"}
     _, created = await opened.ask("POST", "/v1/tokens", admin, json=body)
     token = created["token"]
     assert token.partition(".")[2].encode() not in b"".join(opened.cluster.log.commands)
-    rights = {"name": "token crm", "role": "operate", "tenant": 0, "tenant_name": "default"}
+    rights = {"name": "token crm", "role": "operate", "tenant": "default"}
     assert await opened.ask("GET", "/v1/whoami", token) == (200, rights)
     await opened.ask("POST", "/v1/invitations", token, json={})
     _, revoked = await opened.ask("DELETE", "/v1/tokens/crm", admin)

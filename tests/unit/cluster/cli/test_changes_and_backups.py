@@ -111,7 +111,7 @@ def lines(count: int, first: int = 0) -> list[dict[str, object]]:
             "name": f"p{number:05}",
             "control_key": str(PublicKey(number.to_bytes(4) + 28 * b"k")),
             "prefixes": [f"10.{64 + (number >> 16)}.{number >> 8 & 255}.{number & 255}/32"],
-            "tenant": 5,
+            "tenant": "t5",
         }
         for number in range(first, first + count)
     ]
@@ -125,7 +125,7 @@ def write(path: Path, peers: list[dict[str, object]]) -> str:
 @pytest.mark.usefixtures("tenant_of_lines")
 async def test_ten_thousand_peers_in_one_run_and_again(cluster: Cluster, tmp_path: Path) -> None:
     file = write(tmp_path / "peers.jsonl", lines(10_000))
-    await good(cluster, "tenant", "set", "5", "--max-peers", "10000")
+    await good(cluster, "tenant", "set", "t5", "--max-peers", "10000")
     before = cluster.log.index
     assert await good(cluster, "peer", "import", file) == {"enrolled": 10_000, "unchanged": 0}
     assert cluster.log.index - before == 50, "commands"
@@ -230,7 +230,7 @@ async def test_audit_since_a_time_and_of_one_tenant(cluster: Cluster) -> None:
         (("--since", "2d"), ["13 h", "0 h"]),
         (("--since", "yesterday"), ["13 h", "0 h"]),
         (("--since", (now - timedelta(days=3)).date().isoformat()), ["13 h", "0 h"]),
-        (("--since", "2d", "--tenant", "7"), ["13 h"]),
+        (("--since", "2d", "--tenant", "t7"), ["13 h"]),
     ):
         assert [row["subject"] for row in await good(cluster, "audit", *options)] == subjects
     cut_short = await wgmap(cluster, "audit", "--since", "2d", "--limit", "1")
@@ -256,11 +256,11 @@ async def test_status_and_list_show_what_is_revoked(cluster: Cluster) -> None:
 
 async def test_tenants_with_overlays_of_their_own(cluster: Cluster) -> None:
     overlays = ("--overlay", "172.16.0.0/12", "--overlay", "fd07::/16")
-    view = await good(cluster, "tenant", "set", "7", *overlays)
+    view = await good(cluster, "tenant", "add", "t7", "--instance-id", "7", *overlays)
     assert (view["overlay"], view["own_overlay"]) == (["172.16.0.0/12", "fd07::/16"], True)
-    await good(cluster, "tenant", "set", "0", "--max-mappings", "9")
+    await good(cluster, "tenant", "set", "default", "--max-mappings", "9")
     listed = await good(cluster, "tenant", "list")
-    assert [(each["tenant"], each["mappings"], each["max_mappings"]) for each in listed] == [
+    assert [(each["instance_id"], each["mappings"], each["max_mappings"]) for each in listed] == [
         (0, 2, 9),
         (7, 0, 1_000_000),
     ]
@@ -273,24 +273,26 @@ async def test_tenants_with_overlays_of_their_own(cluster: Cluster) -> None:
         "--prefix",
         "172.16.1.1/32",
         "--tenant",
-        "7",
+        "t7",
         "--control-key",
         key,
     )
     assert tomllib.loads(added.out)["agent"]["overlay"] == ["172.16.0.0/12", "fd07::/16"]
-    check_refused(await wgmap(cluster, "tenant", "set", "7", "--no-overlay"), 1, "of peer b1")
+    check_refused(await wgmap(cluster, "tenant", "set", "t7", "--no-overlay"), 1, "of peer b1")
     await good(cluster, "peer", "delete", "b1")
-    old = await wgmap(cluster, "tenant", "set", "7", "--no-overlay", "--if-match", "1")
-    check_refused(old, 1, "tenant 7 is at tag")
+    old = await wgmap(cluster, "tenant", "set", "t7", "--no-overlay", "--if-match", "1")
+    check_refused(old, 1, "tenant t7 is at tag")
     tag = str((await good(cluster, "tenant", "list"))[1]["etag"])
-    await good(cluster, "tenant", "set", "7", "--no-overlay", "--if-match", tag)
+    await good(cluster, "tenant", "set", "t7", "--no-overlay", "--if-match", tag)
     assert (await good(cluster, "tenant", "list"))[1]["overlay"] == ["10.66.0.0/16", "fd66::/64"]
     assert (await good(cluster, "tenant", "list"))[0]["early_packets"]
-    off = await good(cluster, "tenant", "set", "0", "--early-packets", "off")
+    off = await good(cluster, "tenant", "set", "default", "--early-packets", "off")
     assert (off["early_packets"], off["max_mappings"]) == (False, 9)
-    assert (await good(cluster, "tenant", "set", "0", "--early-packets", "on"))["early_packets"]
-    check_refused(await wgmap(cluster, "tenant", "set", "7"), 2, "nothing to change")
-    control = await wgmap(cluster, "tenant", "set", "7", "--overlay", str(state_machine.CONTROL))
+    assert (await good(cluster, "tenant", "set", "default", "--early-packets", "on"))[
+        "early_packets"
+    ]
+    check_refused(await wgmap(cluster, "tenant", "set", "t7"), 2, "nothing to change")
+    control = await wgmap(cluster, "tenant", "set", "t7", "--overlay", str(state_machine.CONTROL))
     check_refused(control, 2, "the cluster's own")
 
 

@@ -96,8 +96,7 @@ async def test_a_group_is_changed_shown_and_deleted(cluster: Cluster) -> None:
     assert await json_of(cluster, "group list") == [
         {
             "name": "access",
-            "tenant": 0,
-            "tenant_name": "default",
+            "tenant": "default",
             "state": "active",
             "prefixes": ["10.66.128.0/24", "10.66.128.1/32", "fd66::1:0:0/96", "fd66::1:0:1/128"],
             "address": "192.0.2.100",
@@ -182,7 +181,7 @@ async def test_the_loss_of_a_gateways_last_member_is_named(cluster: Cluster, cha
 async def test_a_group_that_never_had_a_member_is_a_warning(cluster: Cluster) -> None:
     assert "has no active member" in (await wgmap(cluster, *ADD_GROUP.split())).err
     assert "has no active member" in await run(cluster, "status --check")
-    assert metrics._unheld_groups(cluster.api.fleet) == {"0": 1}
+    assert metrics._unheld_groups(cluster.machine.state, cluster.api.fleet) == {"default": 1}
 
 
 async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Cluster) -> None:
@@ -192,9 +191,12 @@ async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Clus
     member = f"--prefix 10.66.1.1/32 --control-key {key(2)} --group lan --tenant acme"
     await run(cluster, f"peer add r1 {member}")
     status = await json_of(cluster, "status --check")
-    families = {family.name: family for family in metrics._fleet_families(cluster.api.fleet)}
+    families = {
+        family.name: family
+        for family in metrics._fleet_families(cluster.machine.state, cluster.api.fleet)
+    }
     samples = families["wgmap_server_groups_unheld"].samples
-    assert {each.labels["instance_id"]: each.value for each in samples} == {"0": 0, "7": 1}
+    assert {each.labels["tenant"]: each.value for each in samples} == {"default": 0, "acme": 1}
     assert "holds the group lan of tenant acme" in status["warnings"][0]["what"]
 
 
@@ -237,7 +239,7 @@ async def test_a_device_without_ipv4_gets_a_resolver_that_it_can_reach(cluster: 
 
 async def test_the_file_follows_the_settings(cluster: Cluster) -> None:
     await run(cluster, "group set access --exit --address 2001:db8::1 --port 443")
-    await run(cluster, "tenant set 0 --domain corp.example")
+    await run(cluster, "tenant set default --domain corp.example")
     await run(cluster, "device add phone1 --exit")
     lines = (await run(cluster, "device show phone1")).splitlines()
     assert "AllowedIPs = 0.0.0.0/0, ::/0" in lines
@@ -368,7 +370,7 @@ async def test_a_file_that_fits_into_no_code_is_still_printed(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     overlay = ["10.66.0.0/16", "fd66::/64", *groups.LONG_NETWORKS]
-    await run(cluster, f"tenant set 0 --overlay {' --overlay '.join(overlay)}")
+    await run(cluster, f"tenant set default --overlay {' --overlay '.join(overlay)}")
     image = tmp_path / "phone1.png"
     command = "--socket", str(cluster.socket), "device", "add", "phone1", "--qr", str(image)
     async with terminal("wgmap", *command) as shown:

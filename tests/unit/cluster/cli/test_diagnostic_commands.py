@@ -54,7 +54,7 @@ async def test_mappings(cluster: Cluster) -> None:
     ]
     assert await good(cluster, "mapping", "list", "--search", "192.0.2.12") == rows[1:]
     assert await good(cluster, "mapping", "list", "--limit", "1") == rows[:1]
-    assert await good(cluster, "mapping", "list", "--tenant", "7") == []
+    assert await good(cluster, "mapping", "list", "--tenant", "t7") == []
     assert await good(cluster, "mapping", "show", "10.66.2.0/24") == rows[1]
     assert (await wgmap(cluster, "mapping", "show", "10.66.2.0/25")).code == 1
     assert (await wgmap(cluster, "mapping", "show", "10.66.2.1/24")).code == 2
@@ -104,7 +104,7 @@ async def test_a_trace_without_a_quorum_only_warns(cluster: Cluster) -> None:
 async def test_a_peer_is_found_by_its_name(cluster: Cluster) -> None:
     by_name = await wgmap(cluster, "trace", "a2", "--json")
     assert json.loads(by_name.out)["peer"] == "a2"
-    assert "no peer named" in (await wgmap(cluster, "resolve", "a2", "--tenant", "7")).err
+    assert "no peer named" in (await wgmap(cluster, "resolve", "a2", "--tenant", "t7")).err
     assert (await good(cluster, "peer", "show", "10.66.2.9"))["name"] == "a2"
     resolved = await wgmap(cluster, "resolve", "a2")
     assert (resolved.code, "a2" in resolved.out) == (0, True)
@@ -112,23 +112,23 @@ async def test_a_peer_is_found_by_its_name(cluster: Cluster) -> None:
 
 
 async def test_a_name_may_end_in_the_domain_of_its_tenant(cluster: Cluster) -> None:
-    async def tenant_of(name: str, *options: str) -> int:
+    async def tenant_of(name: str, *options: str) -> str:
         ended = await wgmap(cluster, "resolve", name, *options, "--json")
         assert ended.out, ended.err
-        tenant: int = json.loads(ended.out)["tenant"]
+        tenant: str = json.loads(ended.out)["tenant"]
         return tenant
 
-    assert await tenant_of("a2.wgmap") == 0
+    assert await tenant_of("a2.wgmap") == "default"
     assert "no peer named" in (await wgmap(cluster, "resolve", "a2.example.net")).err
     await cluster.apply(state_machine.enrol("a2", 9, "10.66.9.0/24", tenant=7))
     long_domain = f"{60 * 'x'}.example.net"
-    await good(cluster, "tenant", "set", "0", "--domain", "example.net")
-    await good(cluster, "tenant", "set", "7", "--domain", long_domain)
-    assert await tenant_of("a2.example.net") == 0
-    assert await tenant_of(f"a2.{long_domain}") == 7
-    await good(cluster, "tenant", "set", "7", "--domain", "example.net")
+    await good(cluster, "tenant", "set", "default", "--domain", "example.net")
+    await good(cluster, "tenant", "set", "t7", "--domain", long_domain)
+    assert await tenant_of("a2.example.net") == "default"
+    assert await tenant_of(f"a2.{long_domain}") == "t7"
+    await good(cluster, "tenant", "set", "t7", "--domain", "example.net")
     assert "give --tenant" in (await wgmap(cluster, "resolve", "a2.example.net")).err
-    assert await tenant_of("a2.example.net", "--tenant", "7") == 7
+    assert await tenant_of("a2.example.net", "--tenant", "t7") == "t7"
 
 
 async def test_a_trace_names_the_owner_among_many(cluster: Cluster) -> None:
@@ -167,7 +167,7 @@ async def test_a_trace_from_a_peer_says_where_it_stops(cluster: Cluster) -> None
     assert (code, steps["lookup"], steps["notification"]) == (1, True, False)
     for source in ("a3", "a4"):  # not registered, and revoked
         assert (await traced(cluster, "10.66.2.9", "--from", source))[1]["source"] is False
-    elsewhere = await traced(cluster, "10.66.2.9", "--from", "a1", "--tenant", "7")
+    elsewhere = await traced(cluster, "10.66.2.9", "--from", "a1", "--tenant", "t7")
     assert elsewhere[1]["source"] is False
     ended = await wgmap(cluster, "trace", "10.66.2.9", "--from", "nobody")
     assert (ended.code, "no peer named 'nobody'" in ended.err) == (1, True)

@@ -83,7 +83,28 @@ async def test_the_next_page_has_the_namesakes_of_later_tenants(cluster: Cluster
     first = await wgmap(cluster, "peer", "list", "--limit", "1")
     [cursor] = re.findall(r"--after (\S+), a filter", first.err)
     second = await wgmap(cluster, "peer", "list", "--after", cursor, "--json")
-    assert [peer["tenant"] for peer in json.loads(second.out)] == [7]
+    assert [peer["tenant"] for peer in json.loads(second.out)] == ["t7"]
+
+
+async def test_an_instance_id_can_be_chosen_but_selects_no_tenant(cluster: Cluster) -> None:
+    for _ in range(2):
+        assert (await wgmap(cluster, "tenant", "add", "acme", "--instance-id", "7")).code == 0
+    assert re.search(r"instance ID:? +7\n", (await wgmap(cluster, "tenant", "show", "acme")).out)
+    for command, reason in {
+        "tenant show 7": "a number",
+        "tenant set 8 --max-peers 1": "a number",
+        "peer list --tenant 0": "a number",
+        "tenant add blue --instance-id 7": "tenant acme has the instance ID 7",
+        "tenant add acme --instance-id 8": "exists, with the instance ID 7",
+    }.items():
+        assert reason in (await wgmap(cluster, *command.split())).err
+
+
+async def test_the_audit_trail_keeps_the_name_of_a_deleted_tenant(cluster: Cluster) -> None:
+    for command in ("add acme --instance-id 7", "delete acme --yes", "add blue --instance-id 7"):
+        await wgmap(cluster, "tenant", *command.split())
+    rows = json.loads((await wgmap(cluster, "audit", "--json")).out)
+    assert [row["tenant"] for row in rows[-3:]] == ["acme", "acme", "blue"]
 
 
 async def test_a_request_goes_to_the_first_server_that_serves_it(
@@ -144,7 +165,7 @@ class Keyboard(io.StringIO):
         return True
 
 
-@pytest.mark.parametrize("command", ["peer delete a1", "peer revoke a1", "tenant delete 7"])
+@pytest.mark.parametrize("command", ["peer delete a1", "peer revoke a1", "tenant delete t7"])
 @pytest.mark.parametrize(
     ("stdin", "typed", "option", "is_asked", "is_done"),
     [

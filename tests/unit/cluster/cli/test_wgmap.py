@@ -71,8 +71,8 @@ async def test_same_peer_again_prints_the_same(cluster: Cluster) -> None:
 
 async def test_peer_add_json(cluster: Cluster) -> None:
     await cluster.set_tenant(7)
-    added = await json_of(cluster, *ADD_KEY, "--tenant", "7")
-    assert (added["name"], added["tenant"], added["control_key"]) == ("a1", 7, KEY)
+    added = await json_of(cluster, *ADD_KEY, "--tenant", "t7")
+    assert (added["name"], added["tenant"], added["control_key"]) == ("a1", "t7", KEY)
     assert parse(added["config"].encode(), AgentConfig, "printed").agent.tenant == 7
     assert "/etc/wgmap/agent.toml" in added["config"], "where package and rollout have it"
 
@@ -162,7 +162,7 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
     assert await json_of(cluster, "peer", "list") == [
         {
             "name": "a1",
-            "tenant": 0,
+            "tenant": "default",
             "control_key": KEY,
             "control_address": str(
                 ipaddress.ip_address(state_machine.address_of(state_machine.key(1)))
@@ -174,7 +174,6 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
             "limit": 64,
             "tags": [],
             "revoked": False,
-            "tenant_name": "default",
             "ephemeral": False,
             "state": "registered",
             "suspended": False,
@@ -292,7 +291,7 @@ async def test_resolve(cluster: Cluster) -> None:
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
 
     assert await json_of(cluster, "resolve", "10.66.1.1") == {
-        "tenant": 0,
+        "tenant": "default",
         "eid": "10.66.1.1",
         "found": True,
         "authoritative": True,
@@ -308,10 +307,10 @@ async def test_resolve(cluster: Cluster) -> None:
 
 async def test_resolving_what_is_not_there_ends_with_1(cluster: Cluster) -> None:
     await cluster.set_tenant(3)
-    ended = await wgmap(cluster, "resolve", "fd66::9", "--tenant", "3", "--json")
+    ended = await wgmap(cluster, "resolve", "fd66::9", "--tenant", "t3", "--json")
     assert ended.code == 1
     assert json.loads(ended.out) == {
-        "tenant": 3,
+        "tenant": "t3",
         "eid": "fd66::9",
         "found": False,
         "authoritative": True,

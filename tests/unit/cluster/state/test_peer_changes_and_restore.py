@@ -234,7 +234,7 @@ def test_each_tenant_is_counted_on_its_own(driver: Driver) -> None:
 
 
 def test_a_tenant_has_its_overlay_or_the_clusters(driver: Driver) -> None:
-    driver.done(SetTenant(7, ORIGIN, overlay=(prefix("172.16.0.0/12"),)))
+    driver.done(set_tenant(7, "172.16.0.0/12"))
     state = driver.machine.state
     assert state.overlay(7) == (prefix("172.16.0.0/12"),)
     assert state.overlay(8) == state.overlay(0) == state.cluster.overlay

@@ -67,14 +67,15 @@ def test_a_new_tenant_gets_a_number_that_none_was_given_before(driver: Driver) -
     driver.done(DeleteTenant(ACME, ORIGIN))
     driver.done(set_tenant(2))
     driver.done(add("acme"))
-    labels = [(row.number, row.label) for row in driver.machine.state.all_tenants()]
-    assert labels == [(0, "default"), (2, "2"), (3, "acme")]
+    labels = [(row.number, row.name) for row in driver.machine.state.all_tenants()]
+    assert labels == [(0, "default"), (2, "t2"), (3, "acme")]
 
 
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
         (SetTenant(None, ORIGIN), Reason.INVALID),
+        (SetTenant(9, ORIGIN), Reason.UNKNOWN_TENANT),
         (add("42"), Reason.INVALID),
         (set_tenant(0, name="other"), Reason.INVALID),
         (set_tenant(2, name="acme"), Reason.NAME_TAKEN),
