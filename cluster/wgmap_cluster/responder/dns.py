@@ -186,7 +186,7 @@ class DnsServer:
         return sender
 
     def _resolve(self, sender: Peer, query: Query, now: float) -> Answer:
-        """Return the answer. Raises ValueError unless the name is ours or a reverse name."""
+        """Return the answer. Every name gets one, because silence makes an agent send copies."""
         tables = self._follower.tables
         if query.labels == [_DOMAIN]:
             return Answer(encode_response(query, NOERROR, []))
@@ -201,12 +201,21 @@ class DnsServer:
             if peer and query.nonce:
                 actions = self._lookups.serve_named(sender, peer, query.nonce, now)
         else:
-            address = _parse_reverse_name(query.labels)
-            owner = peer_with(tables, (sender.tenant, host(address)))
-            is_own_address = owner is not None and host(address) in owner.spec.prefixes
-            peer = self._visible(owner, asker) if is_own_address else None
+            peer = self._visible(self._peer_by_reverse_name(query.labels, sender.tenant), asker)
             values = [_encode_domain_name(peer)] if peer and query.record_type == PTR else []
         return Answer(encode_response(query, NOERROR if peer else NXDOMAIN, values), actions)
+
+    def _peer_by_reverse_name(self, labels: list[bytes], tenant: int) -> Peer | None:
+        """Return the peer with the address in a reverse name, if DNS can express its name."""
+        try:
+            prefix = host(_parse_reverse_name(labels))
+        except ValueError:
+            return None
+        owner = peer_with(self._follower.tables, (tenant, prefix))
+        if owner is None or prefix not in owner.spec.prefixes:
+            return None
+        is_valid = all(0 < len(label) <= MAX_LABEL_BYTES for label in _labels_of(owner))
+        return owner if is_valid else None
 
     def _device_at(self, address: bytes, member: Peer) -> Peer | None:
         """Return the device that has an address, if it belongs to the member's group."""
@@ -226,12 +235,13 @@ def _peer_name(labels: list[bytes]) -> str:
     return name.decode("ascii", "replace") if name.count(b".") < len(labels) else ""
 
 
+def _labels_of(peer: Peer) -> list[bytes]:
+    return [*peer.name.encode().split(b"."), _DOMAIN]
+
+
 def _encode_domain_name(peer: Peer) -> bytes:
-    """Encode a peer's name in our domain. Raises ValueError if DNS cannot express it."""
-    labels = [*peer.name.encode().split(b"."), _DOMAIN]
-    if not all(0 < len(label) <= MAX_LABEL_BYTES for label in labels):
-        raise ValueError("a label is empty or too long")
-    return b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
+    """Encode a peer's name in our domain."""
+    return b"".join(bytes((len(label),)) + label for label in _labels_of(peer)) + b"\0"
 
 
 def _parse_reverse_name(labels: list[bytes]) -> bytes:

@@ -66,6 +66,15 @@ def test_peers_that_are_revoked_or_of_other_tenants_have_no_name(name: str) -> N
     assert Server(A1, elsewhere, revoked).ask(name) == (NXDOMAIN, [])
 
 
+@pytest.mark.parametrize(
+    "name", ["1.2.66.10.in-addr.arpa", r"1.1.10\.66.in-addr.arpa", "example.org"]
+)
+def test_every_whole_question_is_answered(name: str) -> None:
+    """An agent repeats an unanswered query at all servers, and pays for each copy."""
+    server = Server(A1, named("empty..label", enrolled("a2", "10.66.2.1/32")))
+    assert server.ask(name, "PTR") == (NXDOMAIN, [])
+
+
 def test_a_suspended_tenant_gets_no_names() -> None:
     query = dns.message.make_query("a1.wgmap", "A").to_wire()
     assert (
