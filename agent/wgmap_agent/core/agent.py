@@ -218,6 +218,8 @@ class Agent:
     def _forward(self, now: float, packet: bytes, next_hop: IPAddress) -> None:
         """Send or queue a packet for the peer that has an overlay address."""
         tunnel = self._tunnels.by_address(next_hop)
+        if tunnel is not None and self._tunnels.is_unclaimed(tunnel):
+            self._tunnels.charge(tunnel, self._sender_of(packet))
         if tunnel is not None and tunnel.phase is Phase.UP:
             # The packet was in the TUN when the tunnel came up.
             self._context.effects.packets.append(packet)
@@ -687,8 +689,12 @@ class Agent:
         """
         update = self._records.read(now, reply.records)
         tunnels = filter(None, map(self._tunnels.find, update.mappings))
-        if not any(tunnel.phase is Phase.UP for tunnel in tunnels):
-            self._apply_update(now, update, server, reply.nonce, is_reply=True)
+        if any(tunnel.phase is Phase.UP for tunnel in tunnels):
+            return
+        strangers = [each for each in update.mappings if self._tunnels.find(each) is None]
+        self._apply_update(now, update, server, reply.nonce, is_reply=True)
+        for tunnel in filter(None, map(self._tunnels.find, strangers)):
+            self._tunnels.mark_unclaimed(tunnel)
 
     def _on_lookup_finished(self, now: float, lookup: Lookup, update: MappingUpdate) -> None:
         """Apply the result of a lookup, and reject its packets if they have no tunnel."""

@@ -57,3 +57,20 @@ def test_the_sender_with_the_most_tunnels_makes_room() -> None:
         lab.run(1)
     assert last.app.received
     assert router.data.peers.keys() == {peer.data_key for peer in (first, *many[:2], last)}
+
+
+@pytest.mark.parametrize("pause_s", [0.021, 1.0], ids=["during the handshake", "after it"])
+def test_a_sender_cannot_hide_its_tunnels_behind_names(pause_s: float) -> None:
+    lab, router, peers = start_router(10, Settings(max_tunnels=8))
+    for peer in peers[:4]:
+        router.resolve(peer.name, may_contact=True)
+        lab.run(pause_s)
+        router.route(ip_packet(LAN[1], peer.eid, ONE_WAY))
+        lab.run(1)
+    neighbours_peers = peers[4:7]
+    for peer in peers[4:]:
+        source = OTHER_LAN[1] if peer in neighbours_peers else LAN[1]
+        router.route(ip_packet(source, peer.eid, ONE_WAY))
+        lab.run(1)
+    assert router.counter("tunnel_setup_limit_reached")
+    assert [router.tunnel_state(peer) for peer in neighbours_peers] == ["up"] * 3

@@ -101,6 +101,7 @@ class Tunnels:
         self._owners = PrefixTable[Tunnel]()
         self._openers: dict[Tunnel, Sender] = {}  # without tunnels that their peers have opened
         self._by_opener = Turns[tuple[*Sender, Tunnel]]()
+        self._unclaimed: set[Tunnel] = set()  # opened by a name's query, and without a sender yet
         # Peers behind the same NAT can register each other's endpoints, hence the lists.
         self._by_endpoint: dict[Endpoint, list[Tunnel]] = {}
         self._indexed_endpoints: dict[Tunnel, tuple[Endpoint | None, ...]] = {}  # its inverse
@@ -142,8 +143,11 @@ class Tunnels:
     def has_spare_room(self) -> bool:
         """Return whether a tunnel that no packet needs yet may be set up.
 
-        It counts for no sender, so half of the table is kept for those that do.
+        It counts for no sender, and so never makes room for another. Such tunnels therefore get
+        only the safe share, and only while half of the table is free.
         """
+        if len(self._unclaimed) >= SAFE_SHARE * self._settings.max_tunnels:
+            return False
         return not self.is_isolated and len(self._by_key) < self._settings.max_tunnels // 2
 
     def by_address(self, address: IPAddress) -> Tunnel | None:
@@ -217,7 +221,16 @@ class Tunnels:
         self._openers[tunnel] = sender
         self._by_opener.add((*sender, tunnel))
 
+    def mark_unclaimed(self, tunnel: Tunnel) -> None:
+        """Count a new tunnel for the queries of names, until it is charged to a sender."""
+        self._unclaimed.add(tunnel)
+
+    def is_unclaimed(self, tunnel: Tunnel) -> bool:
+        """Return whether a name's query has opened a tunnel that counts for no sender yet."""
+        return tunnel in self._unclaimed
+
     def _discharge(self, tunnel: Tunnel) -> None:
+        self._unclaimed.discard(tunnel)
         if sender := self._openers.pop(tunnel, None):
             self._by_opener.discard((*sender, tunnel))
 
