@@ -206,7 +206,7 @@ def group_changes(row: dict[str, Any], *members: dict[str, Any]) -> Any:
     ],
 )
 def test_a_group_follows_the_inventory(wanted: dict[str, Any], options: list[str]) -> None:
-    commands = [["set", "edge", "--tenant", "acme", *options]] if options else []
+    commands = [["set", "--yes", "edge", "--tenant", "acme", *options]] if options else []
     assert group_changes({}, wanted, wanted) == {"commands": commands, "refused": []}
 
 

@@ -11,6 +11,7 @@ Changed peers wait by tenant, so that no tenant waits or pays for the indexing o
 
 import asyncio
 import re
+import unicodedata
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
@@ -77,6 +78,14 @@ def group_facet(group: int) -> str:
     return f"group {group}"
 
 
+def search_text(*parts: str) -> bytes:
+    """Return text in the form that searches compare: without case, and with composed accents.
+
+    It is UTF-8, because in a string one wide character would quadruple the size of all others.
+    """
+    return unicodedata.normalize("NFC", " ".join(parts).casefold()).encode(errors="replace")
+
+
 def natural_order(name: str, tenant: int) -> str:
     """Return a sort key that puts cpe-2 before cpe-10, and sorts equal names by tenant."""
     return f"{_DIGITS.sub(_sortable_number, name.lower())} {tenant:010}"
@@ -94,7 +103,7 @@ class Entry:
 
     order: str
     peer: Peer
-    text: str = ""  # the name and the tags in lower case, for searches
+    text: bytes = b""  # the ``search_text`` of its name, tags and description
     facets: tuple[str, ...] = ()
     pool: _PoolKey = (0, 0)
     pool_used: int = 0
@@ -268,7 +277,7 @@ class Fleet:
             return
         entry = self._entries.setdefault(number, Entry(order, peer))
         entry.peer = peer
-        entry.text = " ".join((peer.name, *peer.spec.tags)).lower()
+        entry.text = search_text(peer.name, *peer.spec.tags, peer.spec.description)
         self._file(entry, tuple(self._facets(peer)), *self._count_used(peer))
 
     def _mark_related(self, old: Peer | None, new: Peer | None) -> None:

@@ -1,4 +1,4 @@
-"""Compares two policies: their rules, and the rights of the pairs that are in contact."""
+"""Compares the rules of two policies, and the rights of pairs before and after a change."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -10,7 +10,7 @@ from wgmap_cluster.admin import metering
 from wgmap_cluster.admin.policy_jobs import Compare, Compared, LossView, Subject
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy.ends import End
-from wgmap_cluster.policy.groups import judged_spec
+from wgmap_cluster.policy.groups import judged_spec, judged_tags, represented_group
 from wgmap_cluster.policy.rules import RuleSet
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
@@ -25,6 +25,7 @@ ITEMS_PER_JOB = 40_000  # peers, prefixes and tags of the pairs that one child c
 
 
 RuleChanges: TypeAlias = dict[Literal["added", "changed", "removed"], list[str]]  # rules' names
+NewTags: TypeAlias = dict[str, tuple[str, ...]]  # by peers' names
 
 
 def compare_rules(old: RuleSet, new: RuleSet) -> RuleChanges:
@@ -59,8 +60,17 @@ def _abridged(names: list[str]) -> str:
     return ", ".join(names[:MAX_WARNED]) + more
 
 
+def retagged(state: State, peer: Peer, tags: tuple[str, ...]) -> NewTags:
+    """Return the tags by which rules would judge a peer with these, or a group's members."""
+    if peer.spec.as_group is None:
+        group = represented_group(state, peer)
+        return {peer.name: judged_tags(tags, group.spec.tags if group else ())}
+    members = (state.peers[number] for number in state.groups.members(peer.number))
+    return {peer.name: tags} | {each.name: judged_tags(each.spec.tags, tags) for each in members}
+
+
 class Losses:
-    """Collects the pairs in contact that lose something when one policy replaces another.
+    """Collects the pairs in contact that lose something by a new policy or by new tags.
 
     Servers know which pairs have looked each other up within the TTL, but not the ports in use.
 
@@ -77,13 +87,18 @@ class Losses:
         old: bytes | None,
         new: bytes,
         run: Callable[[Compare], Awaitable[Compared]],
+        new_tags: NewTags | None = None,
     ) -> None:
-        """Take two encoded policies; ``old`` is None if there is none so far."""
+        """Take two encoded policies; ``old`` is None if there is none so far.
+
+        With ``new_tags``, only the pairs of those peers are compared.
+        """
         self._state = state
         self._tenant = tenant
         self._old = old
         self._new = new
         self._run = run
+        self._new_tags = new_tags or {}
         self._batch: list[tuple[Subject, Subject]] = []
         self._batch_items = 0
         self._comparing = asyncio.Lock()
@@ -105,6 +120,8 @@ class Losses:
             pair = min(numbers), max(numbers)
             first, second = map(self._member, pair)
             if pair in self._seen or first is None or second is None:
+                continue
+            if self._new_tags and self._new_tags.keys().isdisjoint((first.name, second.name)):
                 continue
             self._seen.add(pair)
             subjects = self._subject(first), self._subject(second)
@@ -140,7 +157,7 @@ class Losses:
         async with self._comparing:
             grants = sum(len(loss["loses"]) + len(loss["keeps"]) for loss in self.listed)
             room = MAX_LISTED - len(self.listed), MAX_LISTED_GRANTS - grants
-            job = Compare(self._old, self._new, self._batch, *room)
+            job = Compare(self._old, self._new, self._batch, *room, self._new_tags)
             self._batch = []
             self._batch_items = 0
             if job.pairs:

@@ -71,8 +71,8 @@ class LossView(TypedDict):
 
     source: str
     destination: str
-    loses: list[str]  # grants that the new policy no longer gives in full
-    keeps: list[str]  # all grants under the new policy
+    loses: list[str]  # grants that are no longer given in full
+    keeps: list[str]  # all grants after the change
 
 
 class Compared(NamedTuple):
@@ -109,13 +109,14 @@ class Explain(Struct, tag=True):
 
 
 class Compare(Struct, tag=True):
-    """Find the flows that pairs lose, in either direction, when one policy replaces another."""
+    """Find the flows that pairs lose, in either direction, by a new policy or by new tags."""
 
     old: bytes | None  # None if there is no policy so far
     new: bytes
     pairs: list[tuple[Subject, Subject]]
     max_listed: int
     max_grants: int  # After these, no further loss is listed.
+    new_tags: dict[str, tuple[str, ...]]  # by the names of the peers whose tags change
 
     def run(self) -> Compared:
         """Return the losses."""
@@ -126,7 +127,7 @@ class Compare(Struct, tag=True):
         grants = 0
         for source, destination in (*self.pairs, *(pair[::-1] for pair in self.pairs)):
             specs = source.end().spec, destination.end().spec
-            parties = tuple(map(new.party, specs))
+            parties = new.party(self._new_spec(source)), new.party(self._new_spec(destination))
             kept = new.flows(*parties)
             had = _all_flows(*parties) if old is None else old.flows(*map(old.party, specs))
             lost = [flow for flow in set(had) - set(kept) if not _is_kept(flow, kept)]
@@ -141,6 +142,10 @@ class Compare(Struct, tag=True):
                 }
                 listed.append(loss)
         return Compared(listed, count)
+
+    def _new_spec(self, subject: Subject) -> PeerSpec:
+        tags = self.new_tags.get(subject.name, subject.tags)
+        return subject._replace(tags=tags).end().spec
 
 
 Job: TypeAlias = Parse | Explain | Compare

@@ -54,6 +54,11 @@ tenant_option = click.option(
     help="Name of the tenant. Default: that of the token or the peer, or else `default`.",
 )
 tenant_filter = click.option("--tenant", metavar="TENANT", help="Only this tenant. Default: all.")
+description_option = click.option(
+    "--description",
+    metavar="TEXT",
+    help="A line of up to 200 characters in any script, which searches find. Empty removes it.",
+)
 yes_option = click.option("--yes", is_flag=True, help="Do not ask first on a terminal.")
 
 

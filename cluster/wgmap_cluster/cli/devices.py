@@ -19,6 +19,7 @@ from wgmap_cluster.cli.command import (
     Report,
     combine,
     confirm,
+    description_option,
     given,
     print_warnings,
     tenant_option,
@@ -39,6 +40,7 @@ LIST_COLUMNS = {
     "exit": "exit",
     "prefixes": "prefixes",
     "tags": "tags",
+    "description": "description",
 }
 NO_PRIVATE_KEY = "the file lacks the line PrivateKey, which only the device has"
 
@@ -91,6 +93,7 @@ def device() -> None:
     metavar="TAG",
     help="Tag of the device: WORD or KEY=VALUE. Repeatable, up to 32 times.",
 )
+@description_option
 @tenant_option
 @with_client
 def add_device(client: Client, key: str | None, qr: Path | None, **options: Any) -> None:

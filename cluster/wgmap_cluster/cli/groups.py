@@ -13,6 +13,7 @@ from wgmap_cluster.cli.command import (
     combine,
     confirm,
     confirmed_report,
+    description_option,
     given,
     require_change,
     tenant_filter,
@@ -22,6 +23,7 @@ from wgmap_cluster.cli.command import (
 )
 from wgmap_cluster.cli.peers import peer_path, revision_option
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
+from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.groups import ChangedGroupView, GroupView
@@ -36,6 +38,7 @@ LIST_COLUMNS = {
     "devices": "devices",
     "exit": "exit",
     "prefixes": "prefixes",
+    "description": "description",
 }
 DETAIL_FIELDS = {
     "name": "name",
@@ -47,6 +50,7 @@ DETAIL_FIELDS = {
     "holder": "holder",
     "exit": "exit",
     "tags": "tags",
+    "description": "description",
     "revision": "revision",
 }
 GATEWAY_FIELDS = {
@@ -90,6 +94,7 @@ settings = combine(
         metavar="TAG",
         help="Tag of the group: WORD or KEY=VALUE. Repeatable, up to 32 times.",
     ),
+    description_option,
 )
 
 
@@ -118,7 +123,7 @@ def add_group(client: Client, **options: Any) -> Report:
 @settings
 @click.option("--no-address", is_flag=True, help="Remove the floating address.")
 @click.option("--no-gateway-key", is_flag=True, help="Remove the gateway key.")
-@click.option("--no-tags", is_flag=True, help="Remove all tags.")
+@tag_change_options
 @tenant_option
 @revision_option
 @with_client
@@ -133,6 +138,7 @@ def set_group(
     no_address = options.pop("no_address")
     no_gateway_key = options.pop("no_gateway_key")
     no_tags = options.pop("no_tags")
+    yes = options.pop("yes")
     changes = given(options)
     if no_address:
         clear_value(changes, "address", "--no-address")
@@ -141,6 +147,7 @@ def set_group(
     if no_tags:
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
+    confirm_tags(client, peer_path(current_name, tenant, "/diff"), changes, yes=yes)
     view: ChangedGroupView = client.change("PATCH", _path(current_name, tenant), changes, revision)
     return Report(view, _format_group(view), warnings=view["warnings"])
 

@@ -20,6 +20,7 @@ from wgmap_cluster.cli.command import (
     combine,
     confirm,
     confirmed_report,
+    description_option,
     given,
     require_change,
     tenant_filter,
@@ -28,6 +29,7 @@ from wgmap_cluster.cli.command import (
     yes_option,
 )
 from wgmap_cluster.cli.tables import Columns, format_fields, format_table
+from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
@@ -45,6 +47,7 @@ LIST_COLUMNS = {
     "kind": "kind",
     "prefixes": "prefixes",
     "tags": "tags",
+    "description": "description",
 }
 DETAIL_FIELDS = {
     "name": "name",
@@ -64,6 +67,7 @@ DETAIL_FIELDS = {
     "offered routes": "offered_routes",
     "applied": "applied",
     "tags": "tags",
+    "description": "description",
     "ephemeral": "ephemeral",
     "endpoints allowed": "allowed_endpoints",
     "LISP authentication": "lisp_auth",
@@ -72,7 +76,8 @@ DETAIL_FIELDS = {
     "revocation": "revocation",
 }
 _COMMON_FIELDS = {
-    *("name", "kind", "state", "tenant", "exit", "prefixes", "tags", "revision", "revocation")
+    *("name", "kind", "state", "tenant", "exit", "prefixes", "tags"),
+    *("description", "revision", "revocation"),
 }
 FIELDS_OF_KIND = {
     "host": set(DETAIL_FIELDS.values()) - {"device_key"},
@@ -117,6 +122,7 @@ shared_settings = combine(
         metavar="TAG",
         help="Tag of the peer: WORD or KEY=VALUE. Repeatable, up to 32 times.",
     ),
+    description_option,
     click.option(
         "--ephemeral/--no-ephemeral",
         default=None,
@@ -197,7 +203,7 @@ def add_peer(client: Client, **options: Any) -> Report:
 )
 @click.option("--no-routes", is_flag=True, help="Remove all networks behind the peer.")
 @click.option("--no-allowed-endpoints", is_flag=True, help="Clear the list of allowed endpoints.")
-@click.option("--no-tags", is_flag=True, help="Remove all tags.")
+@tag_change_options
 @click.option("--no-group", is_flag=True, help="Take the host out of its group.")
 @click.option("--move-to", metavar="TENANT", help="Move the peer to another tenant.")
 @tenant_option
@@ -215,11 +221,12 @@ def set_peer(
     """Change the settings of a peer.
 
     A repeatable option replaces the whole list. A new control key removes the peer's mappings until
-    the peer registers again.
+    the peer registers again. A change of tags first shows the pairs in contact that it cuts.
     """
     path = peer_path(current_name, tenant)
     no_routes = options.pop("no_routes")
     no_group = options.pop("no_group")
+    yes = options.pop("yes")
     changes = _request_body(client, options)
     if no_group:
         clear_value(changes, "group", "--no-group")
@@ -230,6 +237,7 @@ def set_peer(
     if no_tags:
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
+    confirm_tags(client, peer_path(current_name, tenant, "/diff"), changes, yes=yes)
     result: SetView = client.change("PATCH", path, changes, revision)
     value = {**result["peer"], "changed": result["changed"]}
     return Report(value, _format_peer(result["peer"]), warnings=result["warnings"])
@@ -248,7 +256,7 @@ list_options = combine(
     click.option(
         "--search",
         metavar="TEXT",
-        help="Match a part of a name or tag, an address, a prefix or a key.",
+        help="Match a part of a name, tag or description, an address, a prefix or a key.",
     ),
     click.option("--group", metavar="GROUP", help="List only peers of this group."),
     click.option(

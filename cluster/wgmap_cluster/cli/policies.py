@@ -22,7 +22,7 @@ from wgmap_cluster.cli.command import (
 )
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.api.policies import DiffView, PolicyView, WhyView
+    from wgmap_cluster.admin.api.policies import DiffView, PolicyView, TagDiffView, WhyView
     from wgmap_cluster.policy.file import Checked
 
 MAX_PRINTED = 50  # pairs, and rules of each kind; --json has more
@@ -176,14 +176,19 @@ def _format_diff(view: "DiffView") -> Iterator[str]:
         if names:
             more = f" and {len(names) - MAX_PRINTED} more" if len(names) > MAX_PRINTED else ""
             yield f"{kind}: {', '.join(names[:MAX_PRINTED])}{more}"
+    if view["changed"] and not view["loss_count"]:
+        yield "no pair in contact loses anything"
+    yield from format_losses(view)
+
+
+def format_losses(view: "DiffView | TagDiffView") -> Iterator[str]:
+    """Yield a line for each pair that a change would cut, and for each warning."""
     for loss in view["losses"][:MAX_PRINTED]:
         keeps = f", keeps {' '.join(loss['keeps'])}" if loss["keeps"] else ""
         pair = f"{loss['source']} -> {loss['destination']}"
         yield f"{bad('cuts')} {pair}: loses {' '.join(loss['loses'])}{keeps}"
     if view["loss_count"] > MAX_PRINTED:
         yield f"... and {view['loss_count'] - MAX_PRINTED} more pairs"
-    if view["changed"] and not view["loss_count"]:
-        yield "no pair in contact loses anything"
     if servers := view["unreachable_servers"]:
         yield f"{warn('warning')}: the pairs that only {', '.join(servers)} knows are missing"
     for warning in view["warnings"]:

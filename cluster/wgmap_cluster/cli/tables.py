@@ -26,6 +26,8 @@ STATE_COLOURS = {
 
 def format_table(rows: Iterable[Row], columns: Columns) -> str:
     """Format one line for each row, under a header in capitals."""
+    rows = list(rows)
+    columns = _used(columns, rows)
     header = [bold(title.upper()) for title in columns]
     body = [[format_value(field, row[field]) for field in columns.values()] for row in rows]
     return align_columns([header, *body])
@@ -33,9 +35,20 @@ def format_table(rows: Iterable[Row], columns: Columns) -> str:
 
 def format_fields(row: Row, columns: Columns) -> str:
     """Format a single row with one ``title: value`` on each line."""
+    columns = _used(columns, [row])
     return align_columns(
         [[bold(f"{title}:"), format_value(field, row[field])] for title, field in columns.items()]
     )
+
+
+def _used(columns: Columns, rows: list[Row]) -> Columns:
+    """Return the columns, without the description if no row has one.
+
+    That column must be the last: its text has spaces, and characters of any width and direction.
+    """
+    if any(row.get("description") for row in rows):
+        return columns
+    return {title: field for title, field in columns.items() if field != "description"}
 
 
 def format_value(field: str, value: Any) -> str:

@@ -11,6 +11,7 @@ from wgmap_cluster.cli.command import (
     combine,
     confirm,
     confirmed_report,
+    description_option,
     given,
     require_change,
     with_client,
@@ -33,6 +34,7 @@ COLUMNS = {
     "overlay": "overlay",
     "pool": "pool",
     "free": "pool_free",
+    "description": "description",
 }
 FIELDS = {**COLUMNS, "domain": "domain", "instance ID": "instance_id", "etag": "etag"}
 
@@ -76,6 +78,7 @@ settings = combine(
     click.option(
         "--domain", metavar="DOMAIN", help="Domain of the peers' names. Empty means wgmap."
     ),
+    description_option,
 )
 tenant_argument = click.argument("tenant", help="Name of the tenant.")
 
@@ -104,10 +107,11 @@ def add_tenant(client: Client, **options: Any) -> Report:
 
 
 @tenants.command("list")
+@click.option("--search", metavar="TEXT", help="Match a part of a name or description.")
 @with_client
-def list_tenants(client: Client) -> Report:
+def list_tenants(client: Client, **query: Any) -> Report:
     """List the tenants."""
-    views: list[TenantView] = client.get("/v1/tenants")
+    views: list[TenantView] = client.get("/v1/tenants", given(query))
     return Report(views, format_table(map(_row, views), COLUMNS))
 
 

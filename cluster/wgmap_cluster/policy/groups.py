@@ -41,19 +41,23 @@ def announced_spec(state: State, peer: Peer) -> PeerSpec:
     return replace(peer.spec, prefixes=(*peer.spec.prefixes, *group.spec.prefixes))
 
 
+def judged_tags(own: tuple[str, ...], of_group: tuple[str, ...]) -> tuple[str, ...]:
+    """Return a member's tags with those of its group. Its own value of a key prevails."""
+    own_keys = set(map(tag_key, own))
+    return (*own, *(tag for tag in of_group if tag_key(tag) not in own_keys))
+
+
 def judged_spec(state: State, peer: Peer) -> PeerSpec:
-    """Return the settings by which rules select a peer. A member's own value of a tag prevails."""
+    """Return the settings by which rules select a peer."""
     group = represented_group(state, peer)
     if group is None:
         return peer.spec
-    own_keys = set(map(tag_key, peer.spec.tags))
-    inherited = (tag for tag in group.spec.tags if tag_key(tag) not in own_keys)
     announced = announced_spec(state, peer).prefixes
     pools = group.spec.pools
     return replace(
         peer.spec,
         prefixes=tuple(prefix for prefix in announced if prefix not in pools),
-        tags=(*peer.spec.tags, *inherited),
+        tags=judged_tags(peer.spec.tags, group.spec.tags),
         is_exit=state.is_exit(peer),
     )
 

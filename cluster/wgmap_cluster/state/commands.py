@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
-from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.peer_spec import Description, PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefix, Prefixes, is_prefix
 from wgmap_cluster.state.rows import (
     MAX_LOCATORS,
@@ -361,6 +361,7 @@ class SetTenant(Command, frozen=True, tag=10):
     max_bytes: Long | None = None
     free_number: Word = 0  # for a new tenant, as the proposer has found it
     instance_id: Word = 0  # for a new tenant, if the operator chooses its number
+    description: Description | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""

@@ -20,6 +20,7 @@ INDEXED_PREFIX = 900
 LISTED_PREFIX = 200
 VERSION_FLOOR = 600
 TAG = 2200  # The admin process has four lists for a tag that no other peer has.
+CHARACTER = 40  # of a description: in each copy as text and as UTF-8, and once for searches
 REPORT = 8000
 REVOCATION = 2200
 INVITATION = 4000
@@ -74,7 +75,8 @@ def _peer_bytes(peer: Peer) -> int:
 
 
 def _spec_bytes(spec: PeerSpec) -> int:
-    return LISTED_PREFIX * (len(spec.prefixes) + len(spec.allowed_endpoints)) + TAG * len(spec.tags)
+    prefixes = len(spec.prefixes) + len(spec.allowed_endpoints)
+    return LISTED_PREFIX * prefixes + TAG * len(spec.tags) + CHARACTER * len(spec.description)
 
 
 def _revocation_bytes(prefixes: tuple[bytes, ...]) -> int:

@@ -20,6 +20,14 @@ MAX_TAGS = 32
 # tags, a wildcard or a prefix.
 TAG_PATTERN = f"{NAME_PATTERN}(={NAME_PATTERN})?"
 Tag = Annotated[str, Meta(pattern=rf"\A{TAG_PATTERN}\Z")]
+MAX_DESCRIPTION = 200  # characters
+# Tenants write descriptions, and operators' terminals print them. So they have no control codes,
+# line breaks or overrides of the direction. Unicode's categories differ between Python's versions,
+# and all servers must decide alike, so the ranges are written out.
+DESCRIPTION_PATTERN = r"[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u206f]*"
+Description = Annotated[
+    str, Meta(max_length=MAX_DESCRIPTION, pattern=rf"\A{DESCRIPTION_PATTERN}\Z")
+]
 PeerKind: TypeAlias = Literal["host", "group", "device"]
 
 
@@ -56,6 +64,7 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
     group: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  # the peer number of its group, or 0
     device_key: Annotated[bytes, Meta(max_length=32)] = b""  # Only a device has this public key.
     uses_exit: bool = False  # A device's file sends all traffic to the gateway. It grants nothing.
+    description: Description = ""  # for people; never sent to agents
 
     @property
     def is_device(self) -> bool:
@@ -139,6 +148,7 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
             yield "exit" if self.is_exit or self.uses_exit else "no exit"
         if self.device_key != old.device_key:
             yield "device key"
+        yield from describe_description(old.description, self.description)
         if self.as_group is not None:
             yield from self.as_group.describe_changes(old.as_group or GroupSpec())
 
@@ -159,6 +169,12 @@ def check_tag_keys(tags: Iterable[str]) -> None:
 def tag_key(tag: str) -> str:
     """Return the KEY of KEY=VALUE. A plain word is its own key."""
     return tag.partition("=")[0]
+
+
+def describe_description(old: str, new: str) -> Iterator[str]:
+    """Yield the audit trail's phrase for a change. The text itself could pose as other phrases."""
+    if new != old:
+        yield "description" if new else "no description"
 
 
 def describe_prefixes(prefixes: Prefixes) -> str:

@@ -13,7 +13,7 @@ from typing import Annotated, TypeAlias, get_args
 import msgspec
 from msgspec import Meta, Struct
 
-from wgmap_cluster.state.peer_spec import NAME_PATTERN, PeerSpec
+from wgmap_cluster.state.peer_spec import NAME_PATTERN, Description, PeerSpec
 from wgmap_cluster.state.prefixes import Prefix, Prefixes
 
 Octet = Annotated[int, Meta(ge=0, le=255)]
@@ -249,6 +249,7 @@ class Tenant(Base, frozen=True, tag=8):
     suspended: bool = False  # None of its peers is served, and its tokens change nothing.
     resumed_at: float = 0.0  # replicated clock
     deleting: bool = False  # Some of its rows are gone, so it stays suspended.
+    description: Description = ""
 
 
 DEFAULT_TENANT = Tenant(0, name="default")

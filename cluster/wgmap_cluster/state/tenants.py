@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.peer_spec import describe_description
 from wgmap_cluster.state.prefixes import is_covered, overlaps, problem, text
 from wgmap_cluster.state.rows import DEFAULT_TENANT, Row, Tenant, allocation_key, tombstone
 from wgmap_cluster.state.state import State
@@ -28,6 +29,7 @@ _SETTINGS = (
     "max_mappings",
     "early_packets",
     "domain",
+    "description",
 )
 ETAG_BYTES = 6  # so that a JavaScript number holds the value exactly
 
@@ -70,7 +72,7 @@ def set_tenant(state: State, command: commands.SetTenant) -> Applied:
         raise RefusedError(Reason.LIMIT, f"more than {MAX_TENANTS} tenants")
     _check_name(state, base, new)
     _check_addresses(state, new)
-    entry = "set tenant" if old else "add tenant", new.name, _describe(new), number
+    entry = "set tenant" if old else "add tenant", new.name, _describe(base, new), number
     return Applied((new, *record(state, command.origin, entry, cluster=cluster)))
 
 
@@ -137,7 +139,7 @@ def _check_addresses(state: State, new: Tenant) -> None:
         raise RefusedError(Reason.IN_USE, detail)
 
 
-def _describe(row: Tenant) -> str:
+def _describe(old: Tenant, row: Tenant) -> str:
     phrases = [
         f"overlay {' '.join(map(text, row.overlay)) or 'of the cluster'}",
         f"most mappings {row.max_mappings or 'default'}",
@@ -151,6 +153,7 @@ def _describe(row: Tenant) -> str:
         phrases.append(f"most bytes {row.max_bytes}")
     if row.domain:
         phrases.append(f"domain {row.domain}")
+    phrases += describe_description(old.description, row.description)
     return ", ".join(phrases)
 
 

@@ -130,6 +130,7 @@ ATTACKS = (
     _refused("POST /v1/imports", body=_import_that_fails_last, variant="refused"),
     RequestAttack("POST /v1/peers", body=partial(estate.largest_peer, "t-brief", 21)),
     RequestAttack("POST /v1/peers/{name}/revoke", "t-brief"),
+    RequestAttack("POST /v1/peers/{name}/diff", "t-router1", body=_other_tags, copies=1),
     RequestAttack("PATCH /v1/peers/{name}", "t-router1", body=_other_tags),
     RequestAttack("POST /v1/peers/{name}/suspend", "t-router2"),  # Its host goes on sending.
     RequestAttack("GET /v1/peers", variant="all"),

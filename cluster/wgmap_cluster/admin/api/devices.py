@@ -13,9 +13,10 @@ from wgmap.errors import ConfigError, ConflictError
 from wgmap_cluster.admin import device_config
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import catch_up
-from wgmap_cluster.admin.api.fields import Prefixes, TenantRef, pack_prefixes
-from wgmap_cluster.admin.api.peers import Peers, PeerView, Tags, find_group
+from wgmap_cluster.admin.api.fields import Description, Prefixes, TenantRef, pack_prefixes
+from wgmap_cluster.admin.api.peers import Peers, PeerView, find_group
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.api.tags import Tags
 from wgmap_cluster.admin.fleet import GATEWAY, Fleet
 from wgmap_cluster.admin.health import group_warnings
 from wgmap_cluster.log.interface import OperatorsLog
@@ -38,6 +39,7 @@ class NewDevice(Section):
     prefixes: Prefixes = ()  # fixed addresses, and the networks behind it; all inside a pool
     exit: StrictBool = False  # whether its file sends all traffic to the gateway
     tags: Tags = ()
+    description: Description = ""
     tenant: TenantRef | None = None  # by default the token's tenant, or else "default"
     endpoint: FileEndpoint | None = None  # It is not stored.
 
@@ -82,6 +84,7 @@ class Devices:
         spec = PeerSpec(
             prefixes=pack_prefixes(body.prefixes),
             tags=body.tags,
+            description=body.description,
             uses_exit=body.exit,
             group=group.number,
             device_key=bytes(body.key),

@@ -11,6 +11,7 @@ from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
 from wgmap.config import NetworkField
 from wgmap.errors import UnavailableError
 from wgmap_cluster.state.commands import Reason
+from wgmap_cluster.state.peer_spec import DESCRIPTION_PATTERN, MAX_DESCRIPTION
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.state import State
 
@@ -39,6 +40,17 @@ _TENANT_SCHEMA = WithJsonSchema(
 TenantName: TypeAlias = Annotated[str, PlainValidator(_check_tenant_name), _TENANT_SCHEMA]
 # A request has the name. A handler that calls another passes the number, which survives a renaming.
 TenantRef: TypeAlias = Annotated[int | str, PlainValidator(_check_tenant_name), _TENANT_SCHEMA]
+
+
+def _check_description(text: str) -> str:
+    if not re.fullmatch(DESCRIPTION_PATTERN, text):
+        raise ValueError("must be one line, without control codes or overrides of the direction")
+    return text
+
+
+Description: TypeAlias = Annotated[
+    str, Field(strict=True, max_length=MAX_DESCRIPTION), AfterValidator(_check_description)
+]
 
 
 def validity(max_days: int) -> AfterValidator:

@@ -15,9 +15,16 @@ from typing_extensions import TypedDict
 
 from wgmap.config import AddressField, KeyField, NameField, Section
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import TenantRef, format_key, format_prefixes, pack_prefixes
-from wgmap_cluster.admin.api.peers import OwnPrefixes, Peers, Tags
+from wgmap_cluster.admin.api.fields import (
+    Description,
+    TenantRef,
+    format_key,
+    format_prefixes,
+    pack_prefixes,
+)
+from wgmap_cluster.admin.api.peers import OwnPrefixes, Peers
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.api.tags import TagChange, Tags
 from wgmap_cluster.admin.fleet import Fleet, PeerState, peer_state
 from wgmap_cluster.admin.health import group_warnings
 from wgmap_cluster.state.commands import NewPeer, Origin, SetPeer
@@ -28,8 +35,8 @@ from wgmap_cluster.state.rows import Peer, Role
 Port: TypeAlias = Annotated[int, Field(strict=True, ge=1, le=65535)]
 
 
-class GroupChange(Section):
-    """Changes to a group. Absent fields keep their values, and the empty text removes a value."""
+class GroupSettings(Section):
+    """The settings of a group, declared once for POST and PATCH."""
 
     name: NameField | None = None
     prefixes: OwnPrefixes | None = None
@@ -38,6 +45,7 @@ class GroupChange(Section):
     port: Port | None = None  # at which devices connect
     exit: StrictBool | None = None
     tags: Tags | None = None
+    description: Description | None = None
 
     def merge_into(self, spec: PeerSpec) -> PeerSpec:
         """Return ``spec`` with the settings that this request gives."""
@@ -56,10 +64,16 @@ class GroupChange(Section):
             spec = replace(spec, is_exit=self.exit)
         if self.tags is not None:
             spec = replace(spec, tags=self.tags)
+        if self.description is not None:
+            spec = replace(spec, description=self.description)
         return replace(spec, as_group=settings)
 
 
-class NewGroup(GroupChange):
+class GroupChange(GroupSettings, TagChange):
+    """Changes to a group. Absent fields keep their values, and the empty text removes a value."""
+
+
+class NewGroup(GroupSettings):
     """A group to add."""
 
     name: NameField
@@ -79,6 +93,7 @@ class GroupView(TypedDict):
     port: int
     exit: bool
     tags: list[str]
+    description: str
     members: list[str]
     holder: str | None  # the member to which the traffic of the prefixes goes
     devices: int  # that are not revoked
@@ -161,7 +176,7 @@ class Groups:
             return caller.find_peer(self._machine.state, name, tenant, "group")
 
         def command(group: Peer) -> SetPeer:
-            spec = body.merge_into(group.spec)
+            spec = body.retag(body.merge_into(group.spec))
             return SetPeer(group.number, body.name or group.name, b"", spec, origin, group.revision)
 
         new_name, home, changed, warnings = await self._peers.change(find, command, revision)
@@ -188,6 +203,7 @@ class Groups:
             "port": settings.port,
             "exit": group.spec.is_exit,
             "tags": list(group.spec.tags),
+            "description": group.spec.description,
             "members": sorted(members),
             "holder": holder.name if holder and state.is_active(group) else None,
             "devices": len(state.groups.devices(group.number)),

@@ -1,7 +1,6 @@
 """Peers: enrol, import, change, show and search them. ``revocations`` ends their access."""
 
 import ipaddress
-import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
@@ -21,6 +20,7 @@ from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import (
     MAX_TENANT,
+    Description,
     Prefixes,
     TenantRef,
     format_key,
@@ -37,6 +37,7 @@ from wgmap_cluster.admin.api.paging import (
     SearchTerm,
 )
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.api.tags import TagChange, TagFilter, Tags
 from wgmap_cluster.admin.fleet import (
     OFFLINE,
     ONLINE,
@@ -48,6 +49,7 @@ from wgmap_cluster.admin.fleet import (
     narrow,
     natural_order,
     peer_state,
+    search_text,
     tag_facet,
 )
 from wgmap_cluster.admin.health import group_warnings
@@ -55,7 +57,7 @@ from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, NewPeer, Origin, Reason, SetPeer
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.peer_spec import MAX_TAGS, TAG_PATTERN, PeerKind, PeerSpec, check_tag_keys
+from wgmap_cluster.state.peer_spec import PeerKind, PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, is_host
 from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import Peer, Role
@@ -76,36 +78,6 @@ def _check_secret(text: str) -> str:
     return text
 
 
-def _check_tag(tag: str) -> str:
-    if not re.fullmatch(TAG_PATTERN, tag):
-        raise ValueError(
-            f"{tag!r:.140} is not WORD or KEY=VALUE; each part has 1 to 63 letters, digits,"
-            " '_', '.' or '-', and begins with a letter or digit"
-        )
-    return tag
-
-
-def _check_tags(tags: tuple[str, ...]) -> tuple[str, ...]:
-    if len(tags) > MAX_TAGS:
-        raise ValueError(f"{len(tags)} tags are too many; the limit is {MAX_TAGS}")
-    check_tag_keys(tags)
-    return tags
-
-
-# The validators explain their errors better than pydantic's own constraints would.
-Tag: TypeAlias = Annotated[
-    str, AfterValidator(_check_tag), Field(json_schema_extra={"pattern": f"^{TAG_PATTERN}$"})
-]
-Tags: TypeAlias = Annotated[
-    tuple[Tag, ...], AfterValidator(_check_tags), Field(json_schema_extra={"maxItems": MAX_TAGS})
-]
-TagFilter: TypeAlias = Annotated[
-    tuple[Tag, ...],
-    Field(
-        max_length=MAX_TAGS,
-        description="Only peers with all of these tags. A bare KEY also matches KEY=VALUE.",
-    ),
-]
 Limit: TypeAlias = Annotated[int, Field(strict=True, ge=0, le=MAX_PREFIXES)]
 Secret: TypeAlias = Annotated[
     str,
@@ -145,6 +117,7 @@ class PeerSettings(Section):
     allowed_endpoints: Prefixes | None = None
     limit: Limit | None = None  # of prefixes and of mappings; 0 means the default
     tags: Tags | None = None
+    description: Description | None = None
     ephemeral: StrictBool | None = None  # delete the peer when its host has been gone for 15 min
     group: NameField | Literal[""] | None = None  # the empty text: none
     exit: StrictBool | None = None  # A host or group is an exit node; a device uses its group's.
@@ -164,6 +137,8 @@ class PeerSettings(Section):
             spec = replace(spec, limit=self.limit)
         if self.tags is not None:
             spec = replace(spec, tags=self.tags)
+        if self.description is not None:
+            spec = replace(spec, description=self.description)
         if self.ephemeral is not None:
             spec = replace(spec, ephemeral=self.ephemeral)
         if self.group is not None:
@@ -238,7 +213,7 @@ class Enrolment(SettingsWithKeys):
         )
 
 
-class PeerChange(SettingsWithKeys):
+class PeerChange(SettingsWithKeys, TagChange):
     """Changes to a peer. Absent fields keep their values, and a list is replaced as a whole."""
 
     name: NameField | None = None
@@ -246,8 +221,8 @@ class PeerChange(SettingsWithKeys):
     routes: Prefixes | None = None  # They replace the prefixes that are wider than one address.
 
     def merge_into(self, spec: PeerSpec, groups: GroupFinder) -> PeerSpec:
-        """Merge the routes as well; raises ConfigError."""
-        spec = super().merge_into(spec, groups)
+        """Merge single tags and the routes as well; raises ConfigError."""
+        spec = self.retag(super().merge_into(spec, groups))
         if self.routes is None:
             return spec
         routes = pack_prefixes(self.routes)
@@ -295,6 +270,7 @@ class SettingsView(TypedDict):
     allowed_endpoints: list[str]
     limit: int  # the maximum number of prefixes, and of mappings
     tags: list[str]  # sorted; each is WORD or KEY=VALUE
+    description: str  # empty if there is none
     ephemeral: bool
     group: str | None
     exit: bool  # A host or group is an exit node; a device uses its group's.
@@ -308,6 +284,7 @@ def settings_view(spec: PeerSpec, state: State) -> SettingsView:
         "allowed_endpoints": format_prefixes(spec.allowed_endpoints),
         "limit": spec.effective_limit,
         "tags": list(spec.tags),
+        "description": spec.description,
         "ephemeral": spec.ephemeral,
         "group": group.name if group else None,
         "exit": spec.is_exit or spec.uses_exit,
@@ -417,7 +394,8 @@ def _overlapping(term: SearchTerm, entries: list[Entry]) -> list[Entry]:
 
 
 def _containing(text: str, entries: list[Entry]) -> list[Entry]:
-    return [entry for entry in entries if text in entry.text]
+    wanted = search_text(text)
+    return [entry for entry in entries if wanted in entry.text]
 
 
 # Handlers.
@@ -466,7 +444,8 @@ class Peers:
     ) -> Page[PeerView] | Iterator[PeerView]:
         """List peers in the natural order of their names: all, or a page if a parameter is given.
 
-        A search finds a part of a name or tag, a whole key, or the peers of an address or prefix.
+        A search finds a part of a name, tag or description, a whole key, or the peers of an
+        address or prefix.
         """
         await self._fleet.settle(caller.select_tenant(self._machine.state, tenant))
         facets = list(map(tag_facet, tag))

@@ -12,7 +12,7 @@ from typing_extensions import TypedDict
 
 from wgmap.addresses import literal_address
 from wgmap.clock import now
-from wgmap.config import Section
+from wgmap.config import NameField, Section
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
 from wgmap.internet import is_public
 from wgmap.protocol.grants import Service
@@ -23,6 +23,7 @@ from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up, require_complete
 from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.api.tags import TagChange
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.admin.policy_child import PolicyChildren
 from wgmap_cluster.admin.policy_diff import RuleChanges
@@ -36,7 +37,7 @@ from wgmap_cluster.state import policies
 from wgmap_cluster.state.commands import Origin, PutPolicyPiece, SetPolicy
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import host
-from wgmap_cluster.state.rows import MAX_POLICY_PIECES, POLICY_PIECE_BYTES, PolicyPiece, Role
+from wgmap_cluster.state.rows import MAX_POLICY_PIECES, POLICY_PIECE_BYTES, Peer, PolicyPiece, Role
 
 MAX_BODY_BYTES = 2 * file.OPERATOR_LIMITS.text_bytes  # JSON escapes quotes and line ends.
 TENANT_RATE = (0.5, 20)  # comparisons and changes per second, and burst, at each server
@@ -83,6 +84,18 @@ class DiffView(TypedDict):
     warnings: list[str]
 
 
+class TagDiffView(TypedDict):
+    """The effects that a change of a peer's tags would have."""
+
+    revision: int  # of the peer with which it was compared; it may be passed as If-Match
+    added: list[str]
+    removed: list[str]
+    losses: list[LossView]  # at most 1,000
+    loss_count: int
+    unreachable_servers: list[str]  # Their pairs are missing from the losses.
+    warnings: list[str]  # other reasons why pairs are missing
+
+
 class NearRuleView(TypedDict):
     """A rule that does not allow a connection, and what it lacks."""
 
@@ -104,7 +117,7 @@ class WhyView(TypedDict):
 
 
 class Policies:
-    """The handlers of /v1/policy."""
+    """The handlers of /v1/policy, and the comparison of tags under a policy."""
 
     def __init__(
         self,
@@ -137,6 +150,7 @@ class Policies:
                 max_body_bytes=MAX_BODY_BYTES,
             ),
             Route("GET", f"{path}/why", self.explain_connection, Role.READ),
+            Route("POST", "/v1/peers/{name}/diff", self.diff_tags, Role.OPERATE),
         ]
 
     def show_policy(self, tenant: TenantRef | None = None, caller: Caller = ROOT) -> PolicyView:
@@ -183,6 +197,56 @@ class Policies:
             "unreachable_servers": losses.unreachable_servers,
             "warnings": policy_diff.warnings(new.rule_set, enrolled),
         }
+
+    async def diff_tags(
+        self,
+        name: NameField,
+        body: TagChange,
+        tenant: TenantRef | None = None,
+        caller: Caller = ROOT,
+    ) -> TagDiffView:
+        """Show the pairs in contact that a change of a peer's or a group's tags would cut."""
+        await catch_up(self._machine, self._log)
+        require_complete(self._machine.state)
+        peer = caller.find_peer(self._machine.state, name, tenant)
+        tags = body.retag(peer.spec).tags
+        view: TagDiffView = {
+            "revision": peer.revision,
+            "added": [tag for tag in tags if tag not in peer.spec.tags],
+            "removed": [tag for tag in peer.spec.tags if tag not in tags],
+            "losses": [],
+            "loss_count": 0,
+            "unreachable_servers": [],
+            "warnings": [],
+        }
+        policy = self._content(peer.tenant)
+        if policy is None or tags == peer.spec.tags:
+            return view
+        if peer.spec.is_device:
+            if view["removed"]:
+                view["warnings"] = ["pairs may be cut: the servers know no contacts of a device"]
+            return view
+        try:
+            losses = await self._tag_losses(peer, tags, policy, caller)
+        except (ConfigError, UnavailableError) as error:
+            # A limit on comparisons must not keep anybody from taking a right away.
+            view["warnings"] = [f"pairs may be cut: the comparison failed ({error})"]
+            return view
+        view["losses"] = losses.listed
+        view["loss_count"] = losses.count
+        view["unreachable_servers"] = losses.unreachable_servers
+        return view
+
+    async def _tag_losses(
+        self, peer: Peer, tags: tuple[str, ...], policy: bytes, caller: Caller
+    ) -> policy_diff.Losses:
+        async with self._admitted(caller):
+            state = self._machine.state
+            new_tags = policy_diff.retagged(state, peer, tags)
+            compare = partial(self._children.run, caller.tenant, result_type=Compared)
+            losses = policy_diff.Losses(state, peer.tenant, policy, policy, compare, new_tags)
+            await losses.collect(self._log)
+        return losses
 
     async def apply_policy(
         self,

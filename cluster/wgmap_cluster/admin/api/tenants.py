@@ -17,6 +17,7 @@ from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import (
     MAX_TENANT,
+    Description,
     Prefixes,
     TenantName,
     TenantRef,
@@ -24,7 +25,7 @@ from wgmap_cluster.admin.api.fields import (
     pack_prefixes,
 )
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.fleet import ONLINE, PEERS_PER_TURN, Fleet
+from wgmap_cluster.admin.fleet import ONLINE, PEERS_PER_TURN, Fleet, search_text
 from wgmap_cluster.agent_config import is_outdated
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
@@ -47,6 +48,9 @@ MAX_WAIT_S = 60.0
 POLL_S = 0.2
 _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
+Search: TypeAlias = Annotated[
+    str, Field(max_length=100, description="A part of a name or a description.")
+]
 Count: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 32)]
 Bytes: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 53)]
 Domain: TypeAlias = Annotated[
@@ -72,6 +76,7 @@ class TenantChange(Section):
     max_mappings: Count | None = None
     early_packets: StrictBool | None = None
     domain: Domain | None = None  # of the names of its peers
+    description: Description | None = None
 
     def command(self, number: int | None, origin: Origin, etag: int | None = None) -> SetTenant:
         """Return the command that makes these changes. A number of None adds a tenant."""
@@ -86,6 +91,7 @@ class TenantChange(Section):
             max_mappings=self.max_mappings,
             early_packets=self.early_packets,
             domain=self.domain,
+            description=self.description,
             if_match=etag,
         )
 
@@ -115,6 +121,7 @@ class TenantView(TypedDict):
     max_mappings: int
     early_packets: bool
     domain: str | None
+    description: str  # empty if there is none
     pool: list[str]  # the addresses for hosts that join; if empty, the overlay
     pool_size: int  # the number of hosts that fit
     pool_free: int
@@ -163,11 +170,16 @@ class Tenants:
             Route("DELETE", path, self.delete_tenant, Role.ADMIN),
         ]
 
-    async def list_tenants(self, caller: Caller = ROOT) -> Iterator[TenantView]:
+    async def list_tenants(
+        self, caller: Caller = ROOT, search: Search = ""
+    ) -> Iterator[TenantView]:
         """List the tenants."""
         await self._fleet.settle(caller.tenant)
         rows = self._machine.state.all_tenants()
-        return (self._view(row) for row in rows if caller.sees(row.number))
+        visible = (row for row in rows if caller.sees(row.number))
+        wanted = search_text(search.strip())
+        found = (row for row in visible if wanted in search_text(row.name, row.description))
+        return map(self._view, found)
 
     async def show_tenant(self, tenant: TenantRef, caller: Caller = ROOT) -> TenantView:
         """Show a tenant. The ETag is a hash of its identity and its settings."""
@@ -298,6 +310,7 @@ class Tenants:
             "max_mappings": tenant_limit(state, number),
             "early_packets": row.early_packets,
             "domain": row.domain or None,
+            "description": row.description,
             "pool": format_prefixes(row.pool),
             "pool_size": usage.capacity,
             "pool_free": usage.free,

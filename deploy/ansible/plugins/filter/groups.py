@@ -69,8 +69,8 @@ def group_changes(agents: list[dict[str, Any]], known: str) -> dict[str, list[An
         if reason := _refusal(group, row):
             refused.append(f"group {group['name']}: {reason}")
         elif options := _options(group, row or _ABSENT):
-            verb = "set" if row else "add"
-            commands.append([verb, group["name"], "--tenant", tenant, *options])
+            action = ["set", "--yes"] if row else ["add"]
+            commands.append([*action, group["name"], "--tenant", tenant, *options])
     return {"commands": commands, "refused": refused}
 
 

@@ -71,6 +71,7 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("GET", "/v1/peers/{name}"): (READERS, 200, 200),
     ("PATCH", "/v1/peers/{name}"): (OPERATORS, 400, 400),
     ("DELETE", "/v1/peers/{name}"): (OPERATORS, 200, 200),
+    ("POST", "/v1/peers/{name}/diff"): (OPERATORS, 400, 400),
     ("POST", "/v1/peers/{name}/resume"): (OPERATORS, 200, 200),
     ("POST", "/v1/peers/{name}/revoke"): (OPERATORS, 200, 200),
     ("POST", "/v1/peers/{name}/suspend"): (OPERATORS, 200, 200),
@@ -277,10 +278,8 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
         ("GET", f"/v1/{name}"): [(f"~{query}", None) for query in IN_OTHER]
         for name in ("events", "fleet", "groups", "invitations")
     },
-    **{
-        ("GET", f"/v1/{name}"): [("~", None)]
-        for name in ("tenants", "openapi.json", "revocations", "whoami")
-    },
+    **{("GET", f"/v1/{name}"): [("~", None)] for name in ("openapi.json", "revocations", "whoami")},
+    ("GET", "/v1/tenants"): [("~", None), ("~?search=other", None)],
     ("GET", "/v1/audit"): [(f"~{query}", None) for query in (*IN_OTHER, "?since_time=0")],
     ("GET", "/v1/tenants/{tenant}"): [(f"/v1/tenants/{each}", None) for each in ELSEWHERE],
     ("GET", "/v1/mappings"): [(f"~{query}", None) for query in (*FILTERS, "?limit=0")],
@@ -329,6 +328,9 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
             ("POST", "/revoke"),
         )
     },
+    ("POST", "/v1/peers/{name}/diff"): [
+        (f"/v1/peers/secret/diff{query}", {"tags": []}) for query in IN_OTHER
+    ],
     ("GET", "/v1/policy"): [(f"~{query}", None) for query in IN_OTHER],
     ("PUT", "/v1/policy"): [(f"~?tenant={each}", {"text": ""}) for each in ELSEWHERE],
     ("DELETE", "/v1/policy"): [(f"~?tenant={each}", None) for each in ELSEWHERE],
@@ -476,6 +478,7 @@ REPEATED: list[tuple[str, str, str, object, int, int]] = [
     ("POST", "/v1/tokens", "", {"name": "crm", "role": "read", "tenant": "acme"}, 200, 409),
     ("POST", "/v1/peers", "", NEW_PEER | {"tenant": "acme"}, 201, 200),
     ("PATCH", "/v1/peers/{name}", "b1", {"tags": ["gold"]}, 200, 200),
+    ("PATCH", "/v1/peers/{name}", "b1", {"add_tags": ["a"], "remove_tags": ["gold"]}, 200, 200),
     ("PATCH", "/v1/peers/{name}", "b1", {"move_to": "own"}, 200, 200),
     ("POST", "/v1/peers/{name}/suspend", "b1", None, 200, 200),
     ("POST", "/v1/peers/{name}/resume", "b1", None, 200, 200),
@@ -497,7 +500,8 @@ REPEATED_ELSEWHERE = {
     ("POST", "/v1/server-invitations"),  # test_servers.py
     ("DELETE", "/v1/servers/{name}"),  # test_servers.py
     ("POST", "/v1/restore"),  # cli/test_changes_and_backups.py
-    ("POST", "/v1/leader"),  # These three change no table.
+    ("POST", "/v1/leader"),  # These four change no table.
+    ("POST", "/v1/peers/{name}/diff"),
     ("POST", "/v1/policy/diff"),
     ("POST", "/v1/test-alert"),
 }

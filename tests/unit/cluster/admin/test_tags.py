@@ -1,5 +1,6 @@
 """Tags of peers: limits, changes, the audit trail, search, and invitations."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -41,11 +42,15 @@ async def request(cluster: Cluster, method: str, path: str, body: object = None)
         return response.status, await response.json()
 
 
-async def test_tags_are_sorted_replaced_as_a_whole_and_audited(cluster: Cluster) -> None:
+async def test_tags_are_sorted_replaced_added_removed_and_audited(cluster: Cluster) -> None:
     changes: list[tuple[object, list[str]]] = [
         ({"limit": 3}, ["env=prod", "web"]),
         ({"tags": ["web", "env=prod", "web"]}, ["env=prod", "web"]),
         ({"tags": ["db"]}, ["db"]),
+        ({"add_tags": ["env=a"]}, ["db", "env=a"]),
+        ({"add_tags": ["env=b"]}, ["db", "env=b"]),
+        ({"remove_tags": ["env=a", "absent"]}, ["db", "env=b"]),
+        ({"remove_tags": ["env"]}, ["db"]),
         ({"tags": []}, []),
     ]
     for body, tags in changes:
@@ -56,6 +61,9 @@ async def test_tags_are_sorted_replaced_as_a_whole_and_audited(cluster: Cluster)
         "10.66.1.0/24; tags env=prod web",
         "limit 3",
         "tags db",
+        "tags db env=a",
+        "tags db env=b",
+        "tags db",
         "no tags",
     ]
 
@@ -64,6 +72,16 @@ async def test_the_most_and_longest_tags_are_accepted(cluster: Cluster) -> None:
     tags = [f"{number:063d}={'v' * 63}" for number in range(32)]
     _, result = await request(cluster, "PATCH", "/v1/peers/a1", {"tags": tags})
     assert result["peer"]["tags"] == tags
+    status, problem = await request(cluster, "PATCH", "/v1/peers/a1", {"add_tags": ["more"]})
+    assert (status, problem["detail"]) == (400, "add_tags: 33 tags are too many; the limit is 32")
+
+
+async def test_tags_that_are_added_at_once_all_stay(cluster: Cluster) -> None:
+    await asyncio.gather(
+        *(request(cluster, "PATCH", "/v1/peers/a1", {"add_tags": [tag]}) for tag in "abc")
+    )
+    _, view = await request(cluster, "GET", "/v1/peers/a1")
+    assert view["tags"] == ["a", "b", "c", "env=prod", "web"]
 
 
 INVALID = [

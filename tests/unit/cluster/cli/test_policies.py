@@ -1,14 +1,18 @@
 """`wgmap policy` against a real admin API."""
 
+import io
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
 from support.builders.policies import rule
+from wgmap.errors import ConfigError
+from wgmap_cluster.admin.policy_child import PolicyChildren
 
 DATABASE = rule("database", "web", "db", "tcp/5432", "icmp")
 
@@ -70,6 +74,44 @@ async def test_diff_names_the_pairs_in_contact_that_lose_something(cluster: Clus
     ]
     [warning] = lines[3:]
     assert "wbe" in warning
+
+
+CUT = "cuts web1 -> db1: loses icmp tcp/5432"
+
+
+async def test_a_change_of_tags_names_the_pairs_that_it_cuts_and_asks(cluster: Cluster) -> None:
+    await apply(cluster, DATABASE + rule("visit", "guest", "db", "icmp"))
+    cluster.responders.tell(1, 2)
+    cluster.responders.tell(2, 3)
+    with patch("sys.stdin", io.StringIO("n\n")) as stdin, patch.object(stdin, "isatty"):
+        harmless = await wgmap(cluster, "peer", "set", "web1", "--add-tag", "vip")
+        declined = await wgmap(cluster, "peer", "set", "web1", "--tag", "vip")
+        assert cluster.machine.state.peers[1].spec.tags == ("vip", "web")
+        forced = await wgmap(cluster, "peer", "set", "web1", "--remove-tag", "web", "--yes")
+    assert (harmless.code, harmless.err) == (0, "")
+    assert declined.err.splitlines()[:2] == ["--tag removes web; --add-tag keeps other tags", CUT]
+    assert forced.err.splitlines() == [CUT]
+    assert cluster.machine.state.peers[1].spec.tags == ("vip",)
+
+
+async def test_the_tags_of_a_group_count_for_its_members(cluster: Cluster) -> None:
+    await apply(cluster, DATABASE)
+    cluster.responders.tell(1, 2)
+    await wgmap(cluster, "group", "add", "pair", "--prefix", "10.66.9.0/24", "--tag", "db")
+    await wgmap(cluster, "peer", "set", "db1", "--group", "pair")
+    assert "cuts" not in (await wgmap(cluster, "peer", "set", "db1", "--no-tags")).err
+    ended = await wgmap(cluster, "group", "set", "pair", "--remove-tag", "db", "--json")
+    assert CUT in ended.err
+    assert json.loads(ended.out)["tags"] == []
+
+
+async def test_a_tag_can_be_removed_although_the_comparison_fails(cluster: Cluster) -> None:
+    await apply(cluster, DATABASE)
+    cluster.responders.tell(1, 2)
+    with patch.object(PolicyChildren, "run", side_effect=ConfigError("too costly")):
+        ended = await wgmap(cluster, "peer", "set", "web1", "--no-tags")
+    assert "pairs may be cut" in ended.err
+    assert not cluster.machine.state.peers[1].spec.tags
 
 
 async def test_a_server_that_does_not_confirm_is_named(tmp_path: Path) -> None:

@@ -173,6 +173,7 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
             "last_seen_s": 0.0,
             "limit": 64,
             "tags": [],
+            "description": "",
             "revoked": False,
             "ephemeral": False,
             "state": "registered",

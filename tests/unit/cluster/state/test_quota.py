@@ -24,12 +24,13 @@ from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state import commands, footprint, machine, quota, rows
 from wgmap_cluster.state.commands import Reason
-from wgmap_cluster.state.peer_spec import MAX_TAGS, PeerSpec
+from wgmap_cluster.state.peer_spec import MAX_DESCRIPTION, MAX_TAGS, PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.rows import MAX_LOCATORS, HostReport, Row
 from wgmap_cluster.stream.messages import Presence
 
 ACME = 1
+WIDEST = MAX_DESCRIPTION * "\N{MUSICAL SYMBOL EIGHTH NOTE}"  # For searches, each becomes three.
 NETWORK = "10.66.1.0/24"
 
 
@@ -49,6 +50,7 @@ def test_nothing_grows_beyond_the_limit(full: Driver) -> None:
     growing = [
         enrol("a2", 2, "10.66.0.2/32", tenant=ACME),
         set_peer(full.machine, "a1", tenant=ACME, tags=("web",)),
+        set_peer(full.machine, "a1", tenant=ACME, description="shop"),
         set_peer(full.machine, "other", move_to=ACME),
         register(1, 2, "10.66.1.0/25", "10.66.1.128/25", tenant=ACME),
         commands.Invite("i", "a4", ACME, PeerSpec(), (key(4),), 60, 1, False, ORIGIN),
@@ -143,6 +145,7 @@ SHAPES: dict[str, Callable[[int], Iterator[Row]]] = {
     "deleted router": deleted,
     "revoked router": revoked,
     "device with tags": lambda number: device(number, PeerSpec(tags=tags(number))),
+    "device with a description": lambda number: device(number, PeerSpec(description=WIDEST)),
     "device with networks": lambda number: device(number, PeerSpec(networks(number))),
 }
 

@@ -10,7 +10,7 @@
 # This comes before the invitations, because a new peer may need a prefix that another gives up.
 - name: Update the peers that differ from the inventory
   ansible.builtin.command:
-    argv: "{{ [common_bin ~ '/wgmap', 'peer', 'set', item.name] + item.arguments }}"
+    argv: "{{ [common_bin ~ '/wgmap', 'peer', 'set', item.name, '--yes'] + item.arguments }}"
   loop: "{{ agent_todo.changed }}"
   loop_control:
     label: "{{ item.name }}"

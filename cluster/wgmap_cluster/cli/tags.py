@@ -1,0 +1,52 @@
+"""The changes of tags in ``wgmap peer set`` and ``wgmap group set``: options and the preview."""
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from wgmap_cluster.cli.client import Client
+from wgmap_cluster.cli.command import combine, confirm, yes_option
+from wgmap_cluster.cli.policies import format_losses
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.api.policies import TagDiffView
+
+_FIELDS = ("tags", "add_tags", "remove_tags")
+
+tag_change_options = combine(
+    click.option(
+        "--add-tag",
+        "add_tags",
+        multiple=True,
+        metavar="TAG",
+        help="Add a tag, or change the value of its key. The others stay. Repeatable.",
+    ),
+    click.option(
+        "--remove-tag",
+        "remove_tags",
+        multiple=True,
+        metavar="TAG",
+        help="Remove a tag; KEY also removes KEY=VALUE. Repeatable.",
+    ),
+    click.option("--no-tags", is_flag=True, help="Remove all tags."),
+    yes_option,
+)
+
+
+def confirm_tags(client: Client, diff_path: str, changes: Mapping[str, Any], *, yes: bool) -> None:
+    """Show the pairs that changes would cut and the tags that ``--tag`` would drop, and ask.
+
+    Without any, nothing is printed. Raises WgmapError for a no.
+    """
+    body = {field: changes[field] for field in _FIELDS if field in changes}
+    if not body:
+        return
+    view: TagDiffView = client.change("POST", diff_path, body)
+    lines = list(format_losses(view))
+    if body.get("tags") and view["removed"]:
+        lines.insert(0, f"--tag removes {' '.join(view['removed'])}; --add-tag keeps other tags")
+    if lines:
+        client.progress.stop()
+        click.echo("\n".join(lines), err=True)
+        confirm(client, "Change the tags?", yes=yes)
