@@ -75,6 +75,18 @@ install_etcd() {
     command -v etcdctl >/dev/null || apt_install etcd-client
 }
 
+# The OpenID Connect provider at which the tests sign in.
+install_provider() {
+    command -v npm >/dev/null || apt_install ca-certificates nodejs npm
+    local lock=requirements/provider/package-lock.json
+    cmp -s "$lock" .venv/provider/installed.json && return 0
+    echo "installing: $lock"
+    mkdir -p .venv/provider
+    cp requirements/provider/package.json "$lock" .venv/provider
+    npm ci --prefix .venv/provider --ignore-scripts --no-audit --no-fund --loglevel=error
+    cp "$lock" .venv/provider/installed.json
+}
+
 for profile in "$@"; do
     case $profile in
     demo)
@@ -93,6 +105,7 @@ for profile in "$@"; do
         # Ubuntu's Chromium is a snap. There the tests of the web UI are skipped, and say so.
         if grep -qx ID=debian /etc/os-release; then apt_install chromium chromium-driver; fi
         unpack .venv/nginx nginx
+        install_provider
         ;;
     resolved)
         apt_install dbus-daemon libsystemd-shared
