@@ -34,7 +34,7 @@ CLOCK_S = 1000.0  # The registrations are this old, so only the presence makes a
 QUERIES = {
     "no filter": "",
     "late cursor": "after=cpe-{late}",
-    "tenant": "tenant=3",
+    "tenant": "tenant=tenant-3",
     "tag": "tag=gold",
     "online": "online=true",
     "two filters": "tag=gold&online=true",

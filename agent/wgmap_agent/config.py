@@ -72,8 +72,10 @@ class AgentSection(DocumentedSection):
 
     name: NameField
     """Name of this peer, as enrolled."""
-    tenant: int = Field(default=0, ge=0, lt=1 << 32)
-    """Virtual network of this peer, as enrolled."""
+    tenant: NameField = "default"
+    """Name of this peer's tenant, for display."""
+    instance_id: int = Field(default=0, ge=0, lt=1 << 32)
+    """That tenant's instance ID in LISP messages, as in `wgmap tenant show`."""
     prefixes: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
     """Overlay prefixes of this host, as enrolled."""
     overlay: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
@@ -278,7 +280,8 @@ class IdentityAgent(Section):
     """The ``[agent]`` section of an identity."""
 
     name: NameField
-    tenant: int = Field(ge=0, lt=1 << 32)
+    tenant: NameField
+    instance_id: int = Field(ge=0, lt=1 << 32)
     prefixes: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
     overlay: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
 
@@ -392,7 +395,8 @@ def place(path: Path) -> Place:
 def fixed_identity(path: Path) -> list[str]:
     """Return the configured keys that would override a new identity. Raises ConfigError."""
     section = _read_operator_file(path).get("agent", {})
-    return [f"agent.{name}" for name in ("name", "tenant", "prefixes") if name in section]
+    names = "name", "tenant", "instance_id", "prefixes"
+    return [f"agent.{name}" for name in names if name in section]
 
 
 def control_port(path: Path) -> int | None:

@@ -50,7 +50,8 @@ def assignment(peer: Peer, state: State) -> Assignment:
     group = state.group_of(peer)
     return Assignment(
         name=peer.name,
-        tenant=peer.tenant,
+        tenant=state.tenant_label(peer.tenant),
+        instance_id=peer.tenant,
         peer_id=peer.id,
         suspended=peer.suspended or state.is_suspended(peer.tenant),
         prefixes=peer.spec.prefixes,
@@ -93,7 +94,8 @@ def render_identity(peer: Peer, state: State) -> str:
         {
             "agent": {
                 "name": peer.name,
-                "tenant": peer.tenant,
+                "tenant": assigned.tenant,
+                "instance_id": assigned.instance_id,
                 "prefixes": [text(prefix) for prefix in peer.spec.prefixes],
                 "overlay": [text(prefix) for prefix in assigned.overlay],
             },

@@ -166,8 +166,8 @@ def reload_server(config: Path) -> None:
     with Progress("wgmap-server") as progress:
         progress.say("waiting until the server has reloaded its configuration")
         has_changed = reload(config)
-    if not has_changed:
-        click.echo("wgmap-server: nothing has changed, so nothing was restarted", err=True)
+    outcome = "reloaded" if has_changed else "nothing has changed, so nothing was restarted"
+    click.echo(f"wgmap-server: {outcome}", err=True)
 
 
 @program.command("check-state")

@@ -77,9 +77,10 @@ def missed_changes(lab: Lab) -> Iterator[None]:
 
     def change(number: int) -> None:
         with suppress(UnavailableError):  # during an election
-            client.change("PATCH", "/v1/tenants/7", {"max_mappings": number})
+            client.change("PATCH", "/v1/tenants/busy", {"max_mappings": number})
 
     client = Client(lab.file.server("ms1").admin_socket)
+    client.change("POST", "/v1/tenants", {"name": "busy"})
     with cut_off(lab), ThreadPoolExecutor(64) as pool:
         list(pool.map(change, range(VARIABLES["monitoring_limits"]["lag_entries"] + 500)))
         yield
@@ -203,11 +204,11 @@ def sending(lab: Lab, name: str, prefix: str) -> Iterator[None]:
 @contextmanager
 def low_pool(lab: Lab) -> Iterator[None]:
     """Take one of the two addresses of a tenant's pool, and then add a range."""
-    lab.wgmap("tenant", "set", "8", "--pool", "10.66.8.0/30")
+    lab.wgmap("tenant", "add", "acme", "--pool", "10.66.8.0/30")
     key = str(PrivateKey.generate().public)
-    lab.wgmap("peer", "add", "last", "--tenant=8", "--prefix=10.66.8.1", f"--control-key={key}")
+    lab.wgmap("peer", "add", "last", "--tenant=acme", "--prefix=10.66.8.1", f"--control-key={key}")
     yield
-    lab.wgmap("tenant", "set", "8", "--pool", "10.66.8.0/30", "--pool", "10.66.9.0/24")
+    lab.wgmap("tenant", "set", "acme", "--pool", "10.66.8.0/30", "--pool", "10.66.9.0/24")
 
 
 @contextmanager

@@ -71,11 +71,11 @@ CASES = {
     "relayed transfer": Case(
         lambda lab: faults.sending(lab, "a3", "10.66.4.1/32"), {"WgmapRelayBusy": "ms"}, {}
     ),
-    "pool low": Case(faults.low_pool, {"WgmapPoolAlmostEmpty": "tenant 8"}, {}),
+    "pool low": Case(faults.low_pool, {"WgmapPoolAlmostEmpty": "tenant acme"}, {}),
     "certificate old": Case(faults.old_api_certificate, {"WgmapCertificateExpiring": "ms3"}, {}),
     "group unheld": Case(
         faults.unheld_group,
-        {"WgmapGroupUnheld": "tenant 0"},
+        {"WgmapGroupUnheld": "tenant default"},
         {"ms1": "no member holds the group office"},
     ),
     "agent stopped": Case(

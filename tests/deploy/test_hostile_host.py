@@ -24,7 +24,7 @@ case "$*" in
 *"tenant list") echo '{tenants}' ;;
 esac
 """
-TENANT = {"tenant": 0, "name": "default", "overlay": ["10.66.0.0/16"], "domain": None}
+TENANT = {"name": "default", "overlay": ["10.66.0.0/16"], "domain": None}
 
 
 def write_script(path: Path, text: str) -> str:
@@ -39,7 +39,13 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
     directory = control.directory
     asked = directory / "asked"
     asked.touch()
-    peer = {"tenant": 0, "revoked": False, "prefixes": [], "allowed_endpoints": [], "tags": []}
+    peer = {
+        "tenant": "default",
+        "revoked": False,
+        "prefixes": [],
+        "allowed_endpoints": [],
+        "tags": [],
+    }
     peer |= {"group": None, "exit": False}
     peers = json.dumps([peer | {"name": "liar"}, peer | {"name": "victim"}])
     script = WGMAP.format(asked=asked, peers=peers, tenants=json.dumps([TENANT]))
@@ -87,7 +93,7 @@ def control(tmp_path: Path) -> ControlHost:
 
 def test_a_host_gets_its_own_invitation_whatever_facts_it_returns(control: ControlHost) -> None:
     played, changes = enrol_liar(control)
-    assert changes == ["invite liar --tenant 0 --replace"], played.output
+    assert changes == ["invite liar --tenant default --replace"], played.output
     assert played.code == 0, played.output
 
 

@@ -53,7 +53,7 @@ def test_a_good_inventory_continues_to_the_hosts(control: ControlHost) -> None:
 def test_virtual_networks_may_have_the_same_prefixes(control: ControlHost) -> None:
     inventory = good(control)
     agents = inventory["all"]["children"]["agents"]["hosts"]
-    agents["a3"] = agents["a1"] | {"agent_tenant": 7}
+    agents["a3"] = agents["a1"] | {"agent_tenant": "blue"}
     agents["a5"] = agents["a1"] | {"agent_tenant": "acme"}
     assert control.play(inventory, "validate").code == 0
     agents["a4"] = agents["a3"]

@@ -76,10 +76,10 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
         S + "relay_bytes_total": ("0+3100", "0+2900"),
         S + "relay_limit_bytes_per_second": ("100", "100"),
     },
-    "WgmapPoolAlmostEmpty": {S + 'low_pool_free_addresses{instance_id="7"}': ("0", "_")},
+    "WgmapPoolAlmostEmpty": {S + 'low_pool_free_addresses{tenant="acme"}': ("0", "_")},
     "WgmapGroupUnheld": {
-        S + 'groups_unheld{instance="ms1", instance_id="0"}': ("1", "0"),
-        S + 'groups_unheld{instance="ms2", instance_id="0"}': ("1", "0"),
+        S + 'groups_unheld{instance="ms1", tenant="default"}': ("1", "0"),
+        S + 'groups_unheld{instance="ms2", tenant="default"}': ("1", "0"),
     },
     "WgmapAgentDown": {'up{job="wgmap-agent"}': ("0", "1")},
     "WgmapAgentNotRegistered": {A + "registered": ("0", "1")},

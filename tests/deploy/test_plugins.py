@@ -94,7 +94,7 @@ def test_no_leader_and_no_answer_are_trouble() -> None:
 AGENT = {
     "name": "a1",
     "joined": True,
-    "tenant": 0,
+    "tenant": "default",
     "overlay": ["10.66.0.0/16"],
     "domain": "wgmap",
     "prefixes": ["10.66.1.1/32", "fd66::1/128"],
@@ -106,17 +106,17 @@ AGENT = {
 }
 PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False, "group": None}
 TENANTS = json.dumps(
-    [
-        {"tenant": number, "name": name, "overlay": ["10.66.0.0/16"], "domain": None}
-        for number, name in ((0, "default"), (7, "acme"))
-    ]
+    [{"name": name, "overlay": ["10.66.0.0/16"], "domain": None} for name in ("default", "acme")]
 )
 
 
 @pytest.mark.parametrize(
     ("known", "todo"),
     [
-        ([], {"a1": ["--tenant", "0", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128"]}),
+        (
+            [],
+            {"a1": ["--tenant", "default", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128"]},
+        ),
         ([PEER], {}),
         (
             [{**PEER, "prefixes": ["10.66.1.1/32"]}],
@@ -128,14 +128,14 @@ TENANTS = json.dumps(
         ),
         ([{**PEER, "exit": True}], {"changed": ["--no-exit"]}),
         ([{**PEER, "revoked": True}], {"refused": "revoked"}),
-        ([{**PEER, "tenant": 7}], {"refused": "tenant 7"}),
+        ([{**PEER, "tenant": "acme"}], {"refused": "tenant acme"}),
     ],
 )
 def test_who_is_enrolled_and_how(known: list[dict[str, Any]], todo: dict[str, Any]) -> None:
     found = ENROLMENT.enrolment([AGENT], json.dumps(known))
-    assert found["invitations"].get("0/a1") == todo.get("a1")
+    assert found["invitations"].get("default/a1") == todo.get("a1")
     assert [entry["arguments"] for entry in found["changed"]] == (
-        [["--tenant", "0", *todo["changed"]]] if "changed" in todo else []
+        [["--tenant", "default", *todo["changed"]]] if "changed" in todo else []
     )
     assert len(found["refused"]) == ("refused" in todo)
     assert all(todo["refused"] in text for text in found["refused"])
@@ -178,8 +178,7 @@ GROUP = {
     "tags": [],
 }
 GROUP_ROW = GROUP | {
-    "tenant": 7,
-    "tenant_name": "acme",
+    "tenant": "acme",
     "state": "active",
     "prefixes": ["10.66.128.0/18", "10.66.200.0/24", "10.66.128.1/32"],
     "address": "2001:db8::1",
@@ -211,7 +210,7 @@ def test_a_group_follows_the_inventory(wanted: dict[str, Any], options: list[str
 
 
 def test_a_group_of_another_tenant_is_another_group() -> None:
-    [command] = group_changes({"tenant_name": "blue"}, {})["commands"]
+    [command] = group_changes({"tenant": "blue"}, {})["commands"]
     assert command[0] == "add"
 
 
@@ -240,33 +239,32 @@ def test_members_offer_the_networks_that_are_no_pools() -> None:
 
 def test_a_new_host_has_its_tags_from_its_invitation() -> None:
     todo = ENROLMENT.enrolment([AGENT | {"tags": ["web"]}], "[]")
-    assert todo["invitations"]["0/a1"][-2:] == ["--tag", "web"]
+    assert todo["invitations"]["default/a1"][-2:] == ["--tag", "web"]
 
 
 def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:
     agent = AGENT | {"joined": False, "prefixes": []}
     found = ENROLMENT.enrolment([agent], json.dumps([PEER]), TENANTS)
-    assert found["invitations"] == {"0/a1": ["--tenant", "0", "--replace"]}
+    assert found["invitations"] == {"default/a1": ["--tenant", "default", "--replace"]}
     assert found["tenants"] == found["changed"] == found["refused"] == []
 
 
-@pytest.mark.parametrize("tenant", [7, "7", "acme"])
-def test_a_host_is_compared_with_the_peer_of_its_own_tenant(tenant: int | str) -> None:
-    peers = json.dumps([PEER | {"tenant": 7, "tags": ["old"]}, PEER | {"revoked": True}])
-    found = ENROLMENT.enrolment([AGENT | {"tenant": tenant}], peers, TENANTS)
-    arguments = ["--tenant", str(tenant), "--no-tags"]
+def test_a_host_is_compared_with_the_peer_of_its_own_tenant() -> None:
+    peers = json.dumps([PEER | {"tenant": "acme", "tags": ["old"]}, PEER | {"revoked": True}])
+    found = ENROLMENT.enrolment([AGENT | {"tenant": "acme"}], peers, TENANTS)
+    arguments = ["--tenant", "acme", "--no-tags"]
     assert found["changed"] == [{"name": "a1", "arguments": arguments}]
     assert not any((found["tenants"], found["invitations"], found["refused"]))
 
 
 def test_missing_tenants_are_made_once_and_have_their_own_names() -> None:
     new = AGENT | {"joined": False}
-    agents = [new | {"tenant": tenant} for tenant in ("acme", "blue", 9)]
+    agents = [new | {"tenant": tenant} for tenant in ("acme", "blue")]
     agents.append(new | {"tenant": "blue", "name": "a2"})
     found = ENROLMENT.enrolment(agents, json.dumps([PEER]), TENANTS)
     overlay = ["--overlay", "10.66.0.0/16"]
-    assert found["tenants"] == [["add", "blue", *overlay], ["set", "9", *overlay]]
-    assert list(found["invitations"]) == ["acme/a1", "blue/a1", "9/a1", "blue/a2"]
+    assert found["tenants"] == [["add", "blue", *overlay]]
+    assert list(found["invitations"]) == ["acme/a1", "blue/a1", "blue/a2"]
 
 
 @pytest.mark.parametrize(
@@ -284,7 +282,7 @@ def test_a_tenant_follows_the_inventory_if_its_hosts_agree(
     assert found["tenants"] == [["set", "acme", *options]]
     assert found["refused"] == []
 
-    unchanged = AGENT | {"tenant": 7, "name": "a2"}
+    unchanged = AGENT | {"tenant": "acme", "name": "a2"}
     [refusal] = ENROLMENT.enrolment([changed, unchanged], "[]", TENANTS)["refused"]
     assert refusal.startswith(f"a2: agent_{next(iter(change))}: differs from that of a1")
 
@@ -301,13 +299,20 @@ def test_the_order_of_an_overlay_counts_within_a_family(
 ) -> None:
     """The first prefix of each family is the pool."""
     present = ["10.66.0.0/16", "10.67.0.0/16", "fd66::/64"]
-    tenants = json.dumps([{"tenant": 0, "name": None, "overlay": present, "domain": None}])
+    tenants = json.dumps([{"name": "default", "overlay": present, "domain": None}])
     found = ENROLMENT.enrolment([AGENT | {"overlay": overlay}], "[]", tenants)
     assert bool(found["tenants"]) == is_changed
 
 
-def test_a_tenant_has_one_policy_file_by_name_or_number() -> None:
-    files = [(0, ""), ("acme", "a.toml"), (7, "a.toml"), (7, ""), ("blue", "b.toml"), (7, "c.toml")]
+def test_a_tenant_has_one_policy_file() -> None:
+    files = [
+        ("default", ""),
+        ("acme", "a.toml"),
+        ("acme", "a.toml"),
+        ("acme", ""),
+        ("blue", "b.toml"),
+        ("acme", "c.toml"),
+    ]
     new = AGENT | {"joined": False}
     agents = [new | {"tenant": tenant, "policy": file} for tenant, file in files]
     found = ENROLMENT.enrolment(agents, "[]", TENANTS)
@@ -315,12 +320,12 @@ def test_a_tenant_has_one_policy_file_by_name_or_number() -> None:
         {"tenant": "acme", "file": "a.toml", "is_new": False},
         {"tenant": "blue", "file": "b.toml", "is_new": True},
     ]
-    assert found["refused"] == ["a1: agent_policy: another host of tenant 7 names a.toml"]
+    assert found["refused"] == ["a1: agent_policy: another host of tenant acme names a.toml"]
 
 
 def test_endpoints_that_are_allowed_no_more_are_taken_away() -> None:
     found = ENROLMENT.enrolment([AGENT | {"allowed_endpoints": []}], json.dumps([PEER]))
-    arguments = ["--tenant", "0", "--no-allowed-endpoints"]
+    arguments = ["--tenant", "default", "--no-allowed-endpoints"]
     assert found["changed"] == [{"name": "a1", "arguments": arguments}]
 
 
@@ -386,7 +391,7 @@ GOOD = {
     "map_server_control_port": 51822,
     "map_server_mesh_interface": "wgm-mesh",
     "map_server_control_interface": "wgm-ctl",
-    "agent_tenant": 0,
+    "agent_tenant": "default",
     "agent_tun_mtu": 1420,
     "agent_idle_timeout_s": 900,
     "agent_ready_timeout_s": 120,
@@ -432,7 +437,7 @@ WRONG: dict[str, list[Any]] = {
     "map_server_staleness_s": [0.1, 61, "soon", None],
     "map_server_ready_timeout_s": [0],
     "map_server_raft_port": PORTS,
-    "agent_tenant": [-1, 1 << 32, "Acme", "a/b", ""],
+    "agent_tenant": [0, "7", "Acme", "a/b", ""],
     "agent_tun_mtu": [1279, 65536],
     "agent_idle_timeout_s": [179, "never"],
     "agent_ready_timeout_s": [0],

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.netns
 # The documented JSON keys and their types.
 STATUS = {"version": str, "registered": bool, "servers": list, "peers": list, "counters": dict}
 STATUS |= {"problems": list, "histograms": dict, "name": str, "eids": list, "settled": bool}
-STATUS |= {"notes": list}
+STATUS |= {"tenant": str, "notes": list}
 STATUS |= {"group": type(None), "gateway": type(None), "exit_node": type(None)}
 SERVER: dict[str, Any] = {
     "name": str,
@@ -48,7 +48,7 @@ PEER: dict[str, Any] = {
     "name": str | None,
 }
 RESOLVE: dict[str, Any] = {
-    "tenant": int,
+    "tenant": str,
     "eid": str,
     "found": bool,
     "authoritative": bool,

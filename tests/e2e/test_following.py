@@ -134,6 +134,7 @@ def test_a_host_follows_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  #
                 shown(applied=True, registered=True)
                 status = wait_until(lambda: agent_status(socket))
                 assert (status["eids"], status["peers"]) == (["172.16.0.1/32"], [])
+                assert status["tenant"] == "acme"
                 assert agent.poll() is None
 
                 lab.wgmap("peer", "delete", "cpe", "--yes")

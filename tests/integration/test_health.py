@@ -70,7 +70,7 @@ def test_what_is_done_is_counted(server: Server, probe: Probe, tmp_path: Path) -
     wait_until(lambda: probe.value(name) == 5, "lookups are timed")
     assert probe.value("wgmap_server_responder_lookup_received_total") == 5
     assert probe.value("wgmap_server_peers") == 1
-    assert probe.value("wgmap_server_tenant_peers", instance_id="0") == 1
+    assert probe.value("wgmap_server_tenant_peers", tenant="default") == 1
     wait_until(lambda: probe.value("wgmap_server_authoritative") == 1)
     wait_until(lambda: 0 < probe.value("wgmap_server_lease_left_seconds") <= 1)
     assert probe.value("wgmap_server_raft_is_leader") == 1

@@ -191,15 +191,16 @@ async def test_a_reader_that_stops_does_not_stop_the_server(tmp_path: Path) -> N
                 pass
 
 
-@pytest.mark.parametrize("tenant", ["9", *slow("0")])
+@pytest.mark.parametrize("tenant", ["acme", *slow("default")])
 async def test_tenants_over_a_real_log(tmp_path: Path, tenant: str) -> None:
     async with server(tmp_path / "ms1") as replica:
+        await good(replica, "tenant", "add", "acme")
         await good(replica, "tenant", "set", tenant, "--overlay", "172.16.0.0/12")
         replica.kill()
         replica.start()
         await (await replica.attach()).close()
         listed = await good(replica, "tenant", "list")
-        overlays = {str(each["tenant"]): each["overlay"] for each in listed}
+        overlays = {each["name"]: each["overlay"] for each in listed}
         assert overlays[tenant] == ["172.16.0.0/12"]
 
 

@@ -133,7 +133,7 @@ def netbed(prefix: str) -> Iterator[Netbed]:
 
 @contextmanager
 def room_for_devices(count: int) -> Iterator[None]:
-    """Allow ``count`` more wireguard-go processes; each needs an inotify tenant."""
+    """Allow ``count`` more wireguard-go processes; each needs an inotify instance."""
     limit = Path("/proc/sys/fs/inotify/max_user_instances")
     before = int(limit.read_text())
     limit.write_text(str(before + count))

@@ -54,7 +54,8 @@ def _format_health(status: Json) -> str:
         problems.append({"what": description, "fix": "run wgmap status on a map server"})
     problems += summarize_peer_problems(status)
     addresses = [_format_prefix(prefix) for prefix in status["eids"]]
-    host = f"{status['name']} ({_abbreviate(addresses)})"
+    tenant = "" if status["tenant"] == "default" else f" of tenant {status['tenant']}"
+    host = f"{status['name']}{tenant} ({_abbreviate(addresses)})"
     if problems:
         state = "degraded" if status["registered"] else "not registered"
         return format_health(state, problems[0]["what"], problems, host)

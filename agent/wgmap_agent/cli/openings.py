@@ -28,7 +28,7 @@ def of_host(
     inside = [server.control_address for server in servers]
     purpose = "messages of map servers, except as replies"
     yield Opening(purpose, inside, LISP_PORT, interface=control.interface)
-    relayed = [relay_prefix(server.control_key, config.agent.tenant)[1] for server in servers]
+    relayed = [relay_prefix(server.control_key, config.agent.instance_id)[1] for server in servers]
     purpose = "contacts through the relay"
     yield Opening(purpose, relayed, config.data.port, interface=control.interface)
     if not has_policy:

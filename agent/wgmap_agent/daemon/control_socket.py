@@ -95,7 +95,13 @@ class ControlSocket:
     def _status(self) -> Json:
         host = self._service.config.agent
         status = asdict(self._service.status())
-        return {"name": host.name, "eids": host.prefixes, "version": __version__, **status}
+        return {
+            "name": host.name,
+            "tenant": host.tenant,
+            "eids": host.prefixes,
+            "version": __version__,
+            **status,
+        }
 
     def _readiness(self) -> Json:
         obstacles = [obstacle.what for obstacle in self._service.running().obstacles()]
@@ -138,7 +144,7 @@ class ControlSocket:
         while True:
             traces = await self._query_servers(eid, Purpose.REFRESH)
             if now() > deadline or any(trace.records for trace in traces):
-                return {"tenant": identity.tenant, **_best_mapping(eid, traces)}
+                return {"tenant": self._service.config.agent.tenant, **_best_mapping(eid, traces)}
 
     async def _trace(self, eid: IPAddress) -> Json:
         """Report each step that a packet to an address would take, up to the one that stops it."""

@@ -43,7 +43,7 @@ EXTEND_TIMEOUT_US = 30_000_000
 RESTART_ONLY = (  # A reload cannot change these settings.
     "agent.state_dir",
     "agent.socket",
-    "agent.tenant",
+    "agent.instance_id",
     "metrics.listen",
     "gateway.interface",
     *(f"{interface}.interface" for interface in Interface),

@@ -69,7 +69,7 @@ class Assignments:
             return None
         is_same_cluster = last is not None and last.cluster == answer.cluster
         has_new_id = last and is_same_cluster and last.assignment.peer_id != assigned.peer_id
-        if has_new_id or assigned.tenant != self.config.agent.tenant:
+        if has_new_id or assigned.instance_id != self.config.agent.instance_id:
             agent.start_over(now)
         agent.set_suspended(now, is_suspended=assigned.suspended)
         agent.set_policy(now, has_policy=assigned.has_policy)
@@ -90,7 +90,9 @@ class Assignments:
         Returns the acceptable part of the host's group.
         """
         decision = following.decide(self._files, self.config, assigned, local)
-        is_member = not assigned.suspended and assigned.tenant == decision.config.agent.tenant
+        is_member = (
+            not assigned.suspended and assigned.instance_id == decision.config.agent.instance_id
+        )
         offered = assigned.group if is_member else None
         group, group_refusals = membership.decide(decision.config, offered, local)
         decision.refusals.extend(group_refusals)

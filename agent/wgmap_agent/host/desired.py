@@ -82,7 +82,7 @@ def identity(
     section = config.agent
     locators = config.underlay.locator
     return Identity(
-        tenant=section.tenant,
+        tenant=section.instance_id,
         prefixes=section.prefixes,
         overlay=section.overlay,
         control_address=control_address(config.control.prefix, control_key),
@@ -274,8 +274,8 @@ async def base_state(
     # Each server relays to an address of ours in its own relay prefix.
     relay_prefixes = []
     for key in dict.fromkeys(server.control_key for server in servers):
-        relay = relay_prefix(key, agent.tenant)
-        address = relay_address(key, agent.control_address, agent.tenant)
+        relay = relay_prefix(key, agent.instance_id)
+        address = relay_address(key, agent.control_address, agent.instance_id)
         state[Kind.ADDRESS, (control, host_prefix(address))] = True
         state[Kind.ROUTE, relay] = RouteEntry(control, address)
         relay_prefixes.append(relay)

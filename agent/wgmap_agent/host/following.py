@@ -67,7 +67,7 @@ def decide(
 
     ``local`` has the directly connected networks, and the addresses of the map servers.
     """
-    is_foreign = config.agent.tenant not in (assigned.tenant, *assigned.moved_from)
+    is_foreign = config.agent.instance_id not in (assigned.instance_id, *assigned.moved_from)
     if is_foreign and files.identity is not None:
         refusal = "its key was enrolled in another tenant; to go there, it must join again"
         return Decision(files, config, [refusal], [])
@@ -164,6 +164,7 @@ def _identity(
     agent = {
         "name": assigned.name,
         "tenant": assigned.tenant,
+        "instance_id": assigned.instance_id,
         "prefixes": list(map(str, prefixes)),
         "overlay": list(map(str, overlay)),
     }
@@ -183,7 +184,8 @@ def _overridden(
     can_register = all(is_covered(prefix, prefixes) for prefix in agent.prefixes)
     comparisons = (
         ("agent", "name", agent.name == assigned.name, True),
-        ("agent", "tenant", agent.tenant == assigned.tenant, False),
+        ("agent", "tenant", agent.tenant == assigned.tenant, True),
+        ("agent", "instance_id", agent.instance_id == assigned.instance_id, False),
         ("agent", "prefixes", set(agent.prefixes) == set(prefixes), can_register),
         ("agent", "overlay", set(agent.overlay) == set(overlay), True),
         ("names", "domain", assigned.domain in {"", config.names.domain}, True),
@@ -197,4 +199,4 @@ def make_report(config: AgentConfig, digest: bytes = b"", reasons: Collection[st
     """Return the report about the assignment with a digest, of which ``reasons`` refuse a part."""
     refusal = "".join(char if " " <= char <= "~" else "?" for char in "; ".join(reasons))
     routes = tuple(map(prefix_to_bytes, config.agent.routes))
-    return Report(0, __version__, routes, digest, refusal[:MAX_REFUSAL], config.agent.tenant)
+    return Report(0, __version__, routes, digest, refusal[:MAX_REFUSAL], config.agent.instance_id)

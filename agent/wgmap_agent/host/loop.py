@@ -128,7 +128,7 @@ class Loop:
         # The sets are read first, because the base state has a rule for each of them.
         kernel_state = self._kernel.firewall.read_elements() | await self._kernel.read()
 
-        saved = store.load(f"{control_key.public} {config.agent.tenant}")
+        saved = store.load(f"{control_key.public} {config.agent.instance_id}")
         self._saved = saved
         group = membership.still_accepted(config, saved.group)
         identity = desired.identity(config, control_key.public, data_key.public, group)

@@ -17,6 +17,7 @@ from wgmap_cluster.cli.client import Client
 
 CONTROL_PORT = 51822
 ADDRESS = UNDERLAY4[10]  # between the addresses of the servers and those of the agents
+FIRST_INSTANCE_ID = 101  # The cluster gives lower ones to the hostile tenant and its bystander.
 BATCH = 100  # peers in one import request
 
 
@@ -54,10 +55,16 @@ def enrol(server: ServerEntry, peers: Sequence[Mapping[str, object]]) -> None:
 
 
 def add_tenants(server: ServerEntry, count: int) -> list[int]:
-    """Add named tenants with the cluster's overlay; return their numbers. Raises WgmapError."""
+    """Add tenants with the cluster's overlay; return their instance IDs. Raises WgmapError."""
     client = Client(server.admin_socket)
-    names = (f"tenant{number}" for number in range(1, count + 1))
-    return [client.change("POST", "/v1/tenants", {"name": name})["tenant"] for name in names]
+    numbers = list(range(FIRST_INSTANCE_ID, FIRST_INSTANCE_ID + count))
+    for number in numbers:
+        client.change("POST", "/v1/tenants", {"name": _tenant_name(number), "instance_id": number})
+    return numbers
+
+
+def _tenant_name(instance_id: int) -> str:
+    return f"tenant{instance_id}" if instance_id else "default"
 
 
 def enrolment(identity: Identity) -> dict[str, object]:
@@ -66,7 +73,7 @@ def enrolment(identity: Identity) -> dict[str, object]:
         "name": identity.name,
         "prefixes": [str(host_prefix(identity.eid))],
         "control_key": str(identity.key.public),
-        "tenant": identity.tenant,
+        "tenant": _tenant_name(identity.tenant),
         "allowed_endpoints": [str(UNDERLAY4)],
     }
 

@@ -26,7 +26,7 @@ SERVER_VARIABLE = "WGMAP_SERVER"
 CA_VARIABLE = "WGMAP_CA"
 TOKEN_VARIABLE = "WGMAP_TOKEN"  # noqa: S105  # only its name
 DEFAULT_SOCKET = Path("/run/wgmap/admin.sock")
-SECONDS_PER_UNIT = {"s": 1, "min": 60, "h": 3600, "d": 86400}
+SECONDS_PER_UNIT = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 # A field begins an error, perhaps with a position in its list, or is told by its underscore.
 _FIELD = re.compile(r"^([a-z_]+)(?:\.\d+)?(?=: )|\b([a-z]+(?:_[a-z]+)+)\b")
 

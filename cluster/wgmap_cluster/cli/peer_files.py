@@ -20,7 +20,8 @@ _Word: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.:/+=\
 
 class _Agent(Section):
     name: _Word
-    tenant: int
+    tenant: _Word
+    instance_id: int
     prefixes: list[_Word]
     overlay: list[_Word]
 

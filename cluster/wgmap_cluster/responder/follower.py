@@ -68,7 +68,8 @@ def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
             _collect_peer_effects(tables, peer.number, None if deleted else peer, effects)
         case Tenant(number) as tenant if not deleted:
             old = tables.tenant(number)
-            if old and (old.overlay, old.domain) != (tenant.overlay, tenant.domain):
+            assigned = tenant.name, tenant.overlay, tenant.domain
+            if old and (old.name, old.overlay, old.domain) != assigned:
                 effects.reassigned_tenants.add(number)
             if tables.is_suspended(number) != tenant.suspended:
                 effects.reassigned_tenants.add(number)

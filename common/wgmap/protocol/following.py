@@ -40,7 +40,7 @@ class Assignment(Struct, frozen=True, array_like=True):
     """The settings of a host that the log decides."""
 
     name: str
-    tenant: int
+    instance_id: int  # of its tenant
     peer_id: int  # It changes when the peer is resumed or moved.
     suspended: bool
     prefixes: Annotated[tuple[_Prefix, ...], Meta(max_length=64)]  # addresses and routed networks
@@ -50,6 +50,7 @@ class Assignment(Struct, frozen=True, array_like=True):
     has_policy: bool = False  # Then a peer may open only what its records grant.
     is_exit: bool = False  # The peer or its group may forward to the Internet.
     group: Membership | None = None
+    tenant: str = "default"  # The name is only for display.
 
     def digest(self) -> bytes:
         """Return the hash by which a report names this assignment."""

@@ -38,7 +38,7 @@ NEW = bytes([70]) + KEY[1:]
 @pytest.fixture
 def twice(tmp_path: Path) -> Iterator[Lab]:
     with running_lab(tmp_path, "--servers=1", "--patient") as lab:
-        lab.wgmap("tenant", "set", str(TENANT), "--name", "other")
+        lab.wgmap("tenant", "add", "other", "--instance-id", str(TENANT))
         a1, a2 = lab.file.agents[:2]
         for host, name, twin in (("a3", "b1", a1), ("a4", "b2", a2)):
             enrol_again(lab, lab.file.agent(host), name, twin)
@@ -64,7 +64,7 @@ def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> Non
         json.loads(keygen.stdout)["control_key"],
         *prefixes,
         "--tenant",
-        str(TENANT),
+        "other",
         "--allowed-endpoint",
         "192.0.2.0/24",
         "--allowed-endpoint",
@@ -113,8 +113,8 @@ def test_tenants_with_the_same_addresses_never_meet(twice: Lab, base: int) -> No
         assert prefix in peers(lab, here)[keys[there.name]]
         assert set(peers(lab, here)) == {keys[there.name]}
         assert set(peers(lab, there)) == {keys[here.name]}, "the push stays in its network"
-    table = {tenant: resolve(lab, str(shared), tenant)["key"] for tenant in (0, TENANT)}
-    assert table == {0: keys["a2"], TENANT: keys["a4"]}
+    table = {tenant: resolve(lab, str(shared), tenant)["key"] for tenant in ("default", "other")}
+    assert table == {"default": keys["a2"], "other": keys["a4"]}
 
     # A change is notified only within its tenant, and no peer can act in the other.
     kill(b2.pids["agent"])
@@ -130,7 +130,7 @@ def test_tenants_with_the_same_addresses_never_meet(twice: Lab, base: int) -> No
     wait_until(lambda: new not in peers(lab, b1), "b1 has dropped it")
     assert lab.ping(a1, a2, eid=shared) is not None
     assert set(peers(lab, a1)) == {keys["a2"]}
-    assert not resolve(lab, str(shared), TENANT)["found"]
+    assert not resolve(lab, str(shared), "other")["found"]
     assert resolve(lab, str(shared), 0)["found"]
 
 
@@ -182,8 +182,8 @@ def next_message(receiver: socket.socket) -> bytes:
     return rawport.receive(receiver).data
 
 
-def resolve(lab: Lab, eid: str, tenant: int) -> dict[str, object]:
-    arguments = ("resolve", eid, "--json", "--tenant", str(tenant))
+def resolve(lab: Lab, eid: str, tenant: str) -> dict[str, object]:
+    arguments = ("resolve", eid, "--json", "--tenant", tenant)
     mapping: dict[str, object] = json.loads(lab.wgmap(*arguments, check=False))
     return mapping
 

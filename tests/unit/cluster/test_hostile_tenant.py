@@ -359,7 +359,7 @@ async def test_many_unheld_groups_hide_none_of_another_tenant(tmp_path: Path) ->
         host = member(f"a{number}", 1000 + number, of=cluster.machine.state.cluster.last_peer)
         await cluster.apply(add(replace(host, tenant=tenant)))
     await cluster.api.fleet.settle()
-    assert metrics._unheld_groups(cluster.api.fleet)[str(VICTIM)] == 1
+    assert metrics._unheld_groups(cluster.machine.state, cluster.api.fleet)[f"t{VICTIM}"] == 1
     warnings = cluster.api.fleet_summary.summarize()["warnings"]
     assert f"t{VICTIM}" in [warning["tenant"] for warning in warnings]
 

@@ -29,7 +29,7 @@ def control_chains(
     """Return the chains for an agent with this control address, and servers with these keys."""
     name = config.control.interface
     prefix = config.control.prefix
-    tenant = config.agent.tenant
+    tenant = config.agent.instance_id
     relay_addresses = [relay_address(key, address, tenant) for key in server_keys]
     relay_prefixes = [relay_prefix(key, tenant) for key in server_keys]
     interface = InnerInterface(_LABEL, name, (address, *relay_addresses), (prefix, *relay_prefixes))

@@ -118,4 +118,4 @@ async def new_tenant(lab: Lab, netns: str, name: str) -> AsyncIterator[Portal]:
     )
     headers = {"Authorization": f"Bearer {token}"}
     async with aiohttp.ClientSession(connector=connector, headers=headers, timeout=TIMEOUT) as http:
-        yield Portal(lab, added["tenant"], http)
+        yield Portal(lab, added["instance_id"], http)

@@ -51,14 +51,10 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
     """Return the changes of tenants and peers, the invitations, policies and refused hosts.
 
     ``known`` is the output of ``wgmap --json peer list``, and ``tenants`` that of
-    ``wgmap --json tenant list``. An agent gives its tenant by name or by number.
+    ``wgmap --json tenant list``.
     """
-    numbers = {"0": 0}
-    rows = {row["tenant"]: row for row in json.loads(tenants)}
-    for row in rows.values():
-        for label in filter(None, (str(row["tenant"]), row["name"])):
-            numbers[label] = row["tenant"]
-    namesakes: dict[str, dict[int, dict[str, Any]]] = {}  # by name and tenant
+    rows = {row["name"]: row for row in json.loads(tenants)}
+    namesakes: dict[str, dict[str, dict[str, Any]]] = {}  # by name and tenant
     for row in json.loads(known):
         namesakes.setdefault(row["name"].lower(), {})[row["tenant"]] = row
     invitations = {}
@@ -66,10 +62,10 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
     refused = []
     for agent in agents:
         name = agent["name"]
-        tenant = str(agent["tenant"])
+        tenant = agent["tenant"]
         selection = ["--tenant", tenant]
         peers = namesakes.get(name.lower(), {})
-        peer = peers.get(numbers[tenant]) if tenant in numbers else None
+        peer = peers.get(tenant)
         if reason := _refusal(agent, peer, list(peers)):
             refused.append(f"{name}: {reason}")
         elif peer is None:
@@ -83,8 +79,8 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
                 invitations[f"{tenant}/{name}"] = [*selection, "--replace"]
             if arguments := _changes(agent, peer):
                 changed.append({"name": name, "arguments": [*selection, *arguments]})
-    commands, disagreements = _tenants(agents, numbers, rows)
-    policies, conflicts = _policies(agents, numbers)
+    commands, disagreements = _tenants(agents, rows)
+    policies, conflicts = _policies(agents, rows)
     return {
         "tenants": commands,
         "invitations": invitations,
@@ -96,28 +92,27 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
 
 
 def _tenants(
-    agents: list[dict[str, Any]], numbers: dict[str, int], rows: dict[int, dict[str, Any]]
+    agents: list[dict[str, Any]], rows: dict[str, dict[str, Any]]
 ) -> tuple[list[list[str]], list[str]]:
     """Return the arguments of ``wgmap tenant``, and a sentence for each host that disagrees."""
-    firsts: dict[int | str, dict[str, Any]] = {}  # by number, or by name for a new tenant
+    firsts: dict[str, dict[str, Any]] = {}  # by tenant
     disagreements = []
     for agent in agents:
-        tenant = str(agent["tenant"])
-        first = firsts.setdefault(numbers.get(tenant, tenant), agent)
+        tenant = agent["tenant"]
+        first = firsts.setdefault(tenant, agent)
         disagreements += [
             f"{agent['name']}: agent_{setting}: differs from that of {first['name']};"
             f" set it once for all hosts of tenant {tenant}"
             for setting in _differences(agent, first)
         ]
     commands = []
-    for key, agent in firsts.items():
-        tenant = str(agent["tenant"])
+    for tenant, agent in firsts.items():
         options = {
             "overlay": _repeat_option("--overlay", agent["overlay"]),
             "domain": ["--domain", agent["domain"]],
         }
-        if settings := _differences(agent, rows.get(key, {"overlay": [], "domain": None})):
-            verb = "set" if tenant in numbers or tenant.isdecimal() else "add"
+        if settings := _differences(agent, rows.get(tenant, {"overlay": [], "domain": None})):
+            verb = "set" if tenant in rows else "add"
             arguments = [word for setting in settings for word in options[setting]]
             commands.append([verb, tenant, *arguments])
     return commands, disagreements
@@ -133,24 +128,24 @@ def _differences(agent: dict[str, Any], other: dict[str, Any]) -> list[str]:
 
 
 def _policies(
-    agents: list[dict[str, Any]], numbers: dict[str, int]
+    agents: list[dict[str, Any]], rows: dict[str, dict[str, Any]]
 ) -> tuple[list[dict[str, Any]], list[str]]:
     """Return the policy file of each tenant, and a sentence for each host that names another."""
-    policies: dict[int | str, dict[str, Any]] = {}  # by number, or by name for a new tenant
+    policies: dict[str, dict[str, Any]] = {}  # by tenant
     conflicts = []
     for agent in agents:
         if not agent["policy"]:
             continue
-        tenant = str(agent["tenant"])
-        wanted = {"tenant": tenant, "file": agent["policy"], "is_new": tenant not in numbers}
-        first = policies.setdefault(numbers.get(tenant, tenant), wanted)
+        tenant = agent["tenant"]
+        wanted = {"tenant": tenant, "file": agent["policy"], "is_new": tenant not in rows}
+        first = policies.setdefault(tenant, wanted)
         if first["file"] != wanted["file"]:
             reason = f"another host of tenant {tenant} names {first['file']}"
             conflicts.append(f"{agent['name']}: agent_policy: {reason}")
     return list(policies.values()), conflicts
 
 
-def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[int]) -> str:
+def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str]) -> str:
     """Return why an agent cannot be enrolled, or "". ``homes`` are the tenants with its name."""
     if peer is not None and peer["revoked"]:
         return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"

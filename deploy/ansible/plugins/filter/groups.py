@@ -54,15 +54,11 @@ def group_changes(agents: list[dict[str, Any]], known: str) -> dict[str, list[An
         group = agent["group"]
         if not group["name"]:
             continue
-        first = wanted.setdefault((str(agent["tenant"]), group["name"].lower()), group)
+        first = wanted.setdefault((agent["tenant"], group["name"].lower()), group)
         if differing := [setting for setting in group if group[setting] != first[setting]]:
             reason = f"another member of {group['name']} has another value for its {differing[0]}"
             refused.append(f"{agent['name']}: agent_group: {reason}")
-    present = {
-        (label, row["name"].lower()): row
-        for row in json.loads(known)
-        for label in (str(row["tenant"]), row["tenant_name"])
-    }
+    present = {(row["tenant"], row["name"].lower()): row for row in json.loads(known)}
     commands = []
     for (tenant, name), group in wanted.items():
         row = present.get((tenant, name))

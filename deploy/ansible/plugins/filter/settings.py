@@ -198,10 +198,12 @@ def _name(value: Any) -> str | None:
 
 
 def _tenant(value: Any) -> str | None:
-    if str(value).isdecimal():
-        return _integer_check(0, (1 << 32) - 1)(value)
-    is_valid = isinstance(value, str) and TENANT_NAME.fullmatch(value)
-    return None if is_valid else f"{value} is neither a number nor a name in small letters"
+    is_valid = isinstance(value, str) and TENANT_NAME.fullmatch(value) and not value.isdecimal()
+    return (
+        None
+        if is_valid
+        else f"{value} is not a tenant's name: use small letters, and no bare number"
+    )
 
 
 def _tags(value: Any) -> str | None:

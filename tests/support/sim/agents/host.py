@@ -177,7 +177,8 @@ class Host(Machine):
         prefixes = [str(prefix) for prefix in sorted(self.prefixes, key=prefix_to_bytes)]
         agent = {
             "name": self.name,
-            "tenant": self.tenant,
+            "tenant": f"t{self.tenant}" if self.tenant else "default",
+            "instance_id": self.tenant,
             "prefixes": prefixes,
             "overlay": [str(OVERLAY)],
         }

@@ -43,6 +43,7 @@ PEER: Json = {
 PORT_IN_USE = {"what": "port 51820 is in use", "since_s": 61.0, "fix": "end the program"}
 STATUS: Json = {
     "name": "web1",
+    "tenant": "default",
     "eids": ["10.66.1.1/32", "fd66::1/128"],
     "version": "1.2.3",
     "registered": True,

@@ -18,7 +18,13 @@ OVERLAY = "10.66.0.0/16"
 ADDRESS = "10.66.0.2/32"
 LAN = "192.168.1.0/24"
 MAP_SERVER = "10.9.0.1/32"
-AGENT = {"name": "web1", "tenant": 0, "prefixes": [ADDRESS], "overlay": [OVERLAY]}
+AGENT = {
+    "name": "web1",
+    "tenant": "default",
+    "instance_id": 0,
+    "prefixes": [ADDRESS],
+    "overlay": [OVERLAY],
+}
 SERVER = {
     "name": "ms1",
     "control_key": "YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWE=",
@@ -47,9 +53,11 @@ def prefixes_of(decision: Decision) -> str:
 
 def test_a_host_takes_all_its_settings() -> None:
     moved = replace(assignment("172.16.0.9/32", "172.16.0.0/16"), moved_from=(0,))
-    decision = follow(replace(moved, name="cpe", tenant=7, domain="acme.example"))
+    decision = follow(
+        replace(moved, name="cpe", tenant="acme", instance_id=7, domain="acme.example")
+    )
     config = decision.config
-    assert (config.agent.name, config.agent.tenant) == ("cpe", 7)
+    assert (config.agent.name, config.agent.tenant, config.agent.instance_id) == ("cpe", "acme", 7)
     assert (prefixes_of(decision), config.names.domain) == ("172.16.0.9/32", "acme.example")
     assert (decision.refusals, decision.overrides) == ([], [])
     assert decision.files.combine() == config
@@ -60,9 +68,11 @@ def test_a_host_takes_all_its_settings() -> None:
 def test_a_tenant_that_enrols_a_former_key_of_another_does_not_get_the_host(
     moved_from: tuple[int, ...],
 ) -> None:
-    decision = follow(replace(assignment("10.66.0.3/32"), tenant=7, moved_from=moved_from))
+    decision = follow(
+        replace(assignment("10.66.0.3/32"), tenant="acme", instance_id=7, moved_from=moved_from)
+    )
     assert decision.files.identity == IDENTITY
-    assert decision.config.agent.tenant == 0
+    assert decision.config.agent.instance_id == 0
     (refusal,) = decision.refusals
     assert "another tenant" in refusal
 

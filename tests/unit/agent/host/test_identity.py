@@ -16,7 +16,8 @@ from wgmap_agent.config import IDENTITY, load, place
 IDENTITY_TEXT = """
 [agent]
 name = "web1"
-tenant = 0
+tenant = "default"
+instance_id = 0
 prefixes = ["10.66.0.2/32"]
 overlay = ["10.66.0.0/16"]
 [control]

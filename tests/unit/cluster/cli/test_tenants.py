@@ -1,4 +1,4 @@
-"""`wgmap` for tenants: tenants, tokens, `--server`, questions, and the words of errors."""
+"""`wgmap` for an ISP: tenants, tokens, `--server`, questions, and the words of errors."""
 
 import asyncio
 import io
@@ -69,7 +69,7 @@ async def test_a_tenant_from_its_order_to_its_cancellation(opened: Opened, tmp_p
     trace = await remote(tmp_path, token, opened.url, "trace a1 --from a1")
     assert "STOP enrolled: a1 is suspended" in trace.out
     assert "one tenant" in (await remote(tmp_path, token, opened.url, "status")).err
-    for command in ("peer resume a1", "invite --ephemeral", "peer delete a1"):
+    for command in ("peer resume a1", "invite --ephemeral --valid 1m", "peer delete a1"):
         await run(token, command)
     await run(admin, "token revoke crm")
     await run(admin, "tenant delete acme")

@@ -73,7 +73,7 @@ async def test_peer_add_json(cluster: Cluster) -> None:
     await cluster.set_tenant(7)
     added = await json_of(cluster, *ADD_KEY, "--tenant", "t7")
     assert (added["name"], added["tenant"], added["control_key"]) == ("a1", "t7", KEY)
-    assert parse(added["config"].encode(), AgentConfig, "printed").agent.tenant == 7
+    assert parse(added["config"].encode(), AgentConfig, "printed").agent.instance_id == 7
     assert "/etc/wgmap/agent.toml" in added["config"], "where package and rollout have it"
 
 

@@ -119,13 +119,14 @@ def test_an_agent_whose_key_was_enrolled_again_is_asked_to_report() -> None:
     assert messages(network.send("a1", data)) == [(control("a1"), Notice())]
 
 
-def test_a_change_of_a_tenant_is_paced_and_stays_in_it() -> None:
+@pytest.mark.parametrize("changed", [Tenant(1, domain="acme"), Tenant(1, name="acme")])
+def test_a_change_of_a_tenant_is_paced_and_stays_in_it(changed: Tenant) -> None:
     rate, burst = BROADCAST_RATE
     count = burst + int(rate)
     network = Network(Tenant(1), Tenant(2))
     rows = [enrolled(f"a{number}", tenant=1) for number in range(256, 256 + count)]
     network.change(*(up_to_date(network, row) for row in (*rows, enrolled("a1", tenant=2))))
-    early = messages(network.change(Tenant(1, domain="acme")) + network.tick(0.5))
+    early = messages(network.change(changed) + network.tick(0.5))
     assert burst <= len(early) < count
     asked = {address for address, _ in early + messages(network.tick(1.0))}
     assert asked == {control(row.name) for row in rows}

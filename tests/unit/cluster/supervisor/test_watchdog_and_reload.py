@@ -127,7 +127,7 @@ def test_a_reload_restarts_the_children_and_answers_meanwhile(
     after = server.pids()
     assert after["supervisor"] == before["supervisor"]
     assert all(after[role] != before[role] for role in ROLES if role != "supervisor")
-    assert "nothing has changed" not in capsys.readouterr().err
+    assert "wgmap-server: reloaded" in capsys.readouterr().err
     assert main(["reload", "--config", str(server.config)]) == 0
     assert "nothing has changed" in capsys.readouterr().err
     assert server.pids() == after

@@ -1,8 +1,8 @@
 ---
 agent_name: "{{ inventory_hostname }}"
 
-# The name or number of its tenant. A missing one is made.
-agent_tenant: 0
+# The name of its tenant. A missing one is made.
+agent_tenant: default
 
 # Overlay prefixes of this host. If the list is empty, the host gets the next free addresses.
 agent_prefixes: []

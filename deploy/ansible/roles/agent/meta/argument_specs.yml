@@ -10,9 +10,9 @@ argument_specs:
         type: str
         description: Its name in its tenant; the default is the inventory's name.
       agent_tenant:
-        type: raw
-        default: 0
-        description: The name or number of its tenant. A missing one is made.
+        type: str
+        default: default
+        description: The name of its tenant. A missing one is made.
       agent_prefixes:
         type: list
         elements: str

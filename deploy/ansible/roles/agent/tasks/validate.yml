@@ -33,8 +33,8 @@
     that: >-
       ansible_play_hosts | union(groups.agents | default([])) | map('extract', hostvars)
       | selectattr('agent_prefixes', 'defined') | selectattr('agent_prefixes', 'sequence')
-      | selectattr('agent_prefixes', 'contains', item) | map(attribute='agent_tenant', default=0)
-      | map('string') | select('equalto', agent_tenant | string) | length == 1
+      | selectattr('agent_prefixes', 'contains', item) | map(attribute='agent_tenant', default='default')
+      | select('equalto', agent_tenant) | length == 1
     fail_msg: "agent_prefixes: {{ item }} is given to more hosts than {{ inventory_hostname }}"
     quiet: true
   loop: "{{ agent_prefixes }}"

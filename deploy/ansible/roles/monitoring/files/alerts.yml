@@ -184,20 +184,20 @@ groups:
 
       - alert: WgmapPoolAlmostEmpty
         # The servers export only the pools that are low, so the threshold is theirs.
-        expr: min by (instance_id) (wgmap_server_low_pool_free_addresses) >= 0
+        expr: min by (tenant) (wgmap_server_low_pool_free_addresses) >= 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The address pool of tenant {{ $labels.instance_id }} is almost empty."
+          summary: "The address pool of tenant {{ $labels.tenant }} is almost empty."
           description: Once it is empty, no further host of that tenant can join. Enrolled hosts keep working.
           runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmappoolalmostempty
 
       - alert: WgmapGroupUnheld
-        expr: max by (instance_id) (wgmap_server_groups_unheld) > 0
+        expr: max by (tenant) (wgmap_server_groups_unheld) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "No member holds a group of tenant {{ $labels.instance_id }}."
+          summary: "No member holds a group of tenant {{ $labels.tenant }}."
           description: The group's networks, service addresses and devices get no traffic from the overlay.
           runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmapgroupunheld
 
