@@ -205,8 +205,8 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client that falls behind is dropped.
   One token can hold 8 streams. No limit is shared, so no token can take another's.
 - **Tenants.** A token with a tenant may use only the routes that are marked for tenants, and
-  sees only that tenant. Elsewhere `tenant` is a name or a number. It can be left out if only
-  one tenant has a peer of that name; new peers and invitations are then in tenant 0.
+  sees only that tenant. Elsewhere `tenant` is a tenant's name. It can be left out if only
+  one tenant has a peer of that name; new peers and invitations are then in `default`.
 - **Repetition.** Every change [can be repeated](../provisioning.md#repeat-a-request) without harm.
 - **Limits.** A token may send 50 requests per second, on 16 connections; beyond that the status is
   429. All tokens of a tenant together have twice that, and may send 2 MB on one connection.

@@ -442,8 +442,8 @@ def _limits() -> str:
     control = ControlSection()
     rows = (
         ("map servers", f"{MAX_SERVERS}", "fixed"),
-        ("tenants, and so tenants", f"{MAX_TENANTS:,}", "fixed"),
-        ("peers of a tenant", f"{TENANT_PEERS:,}", "`--max-peers`; tenant 0 has no limit"),
+        ("tenants", f"{MAX_TENANTS:,}", "fixed"),
+        ("peers of a tenant", f"{TENANT_PEERS:,}", "`--max-peers`; `default` has no limit"),
         ("memory of a tenant's rows", f"{TENANT_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
         ("tokens", f"{MAX_TOKENS:,}", "fixed"),
         ("prefixes of a peer", f"{MAX_PREFIXES}", "fixed"),

@@ -7,7 +7,7 @@ An operator's token may be stolen, so the servers get no say about the host's ot
 - An address must not lie in a directly connected network, or be that of a map server.
 - A routed network must be one that the host offers.
 - It is an exit only if it offers that.
-- The tenant changes only by a move. Any tenant can enrol a key that has become free.
+- The host changes its tenant only by a move, because any tenant can enrol a key that is free.
 
 A refused address or network is left out, and the others are used. Nothing here does I/O.
 """

@@ -51,7 +51,7 @@ class Run(_Record):
     agents: int
     devices: tuple[str, ...] = ()  # their names
     gateways: tuple[str, ...] = ()  # the agents that are members of the group
-    tenants: int = 0  # tenants besides 0
+    tenants: int = 0  # besides the default tenant
     attacks: tuple[str, ...] = ()  # of the hostile tenant, if there is one
     clients: int
     probes: bool = False  # whether probe clients ran; their names start with p

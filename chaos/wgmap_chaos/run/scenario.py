@@ -71,7 +71,7 @@ class LoadSection(Section):
 
     clients: Annotated[int, Field(ge=2, le=2000)] = 200
     askers: Annotated[int, Field(ge=1, le=2000)] = 3  # clients that look up, and so subscribe
-    tenants: Annotated[int, Field(ge=0, le=100)] = 0  # named tenants besides 0; each has clients
+    tenants: Annotated[int, Field(ge=0, le=100)] = 0  # besides the default; each has clients
     registers: Rate = 6.0
     lookups: Rate = 30.0
     refreshes: Rate = 8.0

@@ -69,7 +69,7 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
     reaches only the server's control address, although Linux would accept any of the others.
     """
     relay = relay_range(spec.key.public)
-    main = relay_prefix(spec.key.public)  # of tenant 0
+    main = relay_prefix(spec.key.public)  # of the default tenant
     data_ports = ", ".join(map(str, control.relay_ports))
     # nft cannot compare two fields, but it can look them up in a set of all equal pairs.
     equal_bytes = ", ".join(f"{value} . {value}" for value in range(256))

@@ -21,7 +21,7 @@ MODEST_SENDER = (20.0, 32_000)
 
 
 class LogGate:
-    """Decides which commands of hosts are proposed. Tenant 0 has no limit."""
+    """Decides which commands of hosts are proposed. The default tenant has no limit."""
 
     def __init__(self, follower: Follower, counters: Counter[str]) -> None:
         self._follower = follower

@@ -70,7 +70,7 @@ _HOST_LENGTH_BY_SIZE = {size: bytes((8 * size,)) for size in _SIZE_BY_AFI.values
 # Those four bytes for a /64. With the control prefix, each agent asks whether a server is alive.
 _SUBNET_HEADERS = {bytes((flags, 64, 0, 2)) for flags in (0, _NOTIFY_BIT)}
 _SUBNET_HOST_BITS = bytes(8)
-# The start of an Instance ID LCAF (RFC 8060, section 4.1). Its length and the tenant follow.
+# The start of an Instance ID LCAF (RFC 8060, section 4.1). Its length and the ID follow.
 _INSTANCE_LCAF_START = AFI_LCAF.to_bytes(2) + bytes((0, 0, TYPE_INSTANCE_ID, 0))
 _INSTANCE_LCAF_BYTES = 12  # up to the AFI of the address inside
 

@@ -12,7 +12,7 @@ Gateways learn of revoked devices by polling, which no other peer may delay. So 
 wait like a tenant of their own, the ``poll_account``. It may use half of the tenant's time, even
 while the tenant is in debt.
 
-Tenant 0 is the operator's. It is never held back, and tenants take none of its room.
+The default tenant is the operator's. It is never held back, and the others take none of its room.
 """
 
 import heapq
@@ -77,7 +77,7 @@ class Timetable:
 
 
 class TenantTime(ProcessorBudget):
-    """The tenants' accounts of processor time for one kind of work. The keys are tenants."""
+    """The tenants' accounts of processor time for one kind of work."""
 
     def __init__(self, share: float) -> None:
         """``share`` is each tenant's part of a processor."""
@@ -85,7 +85,7 @@ class TenantTime(ProcessorBudget):
         self._piece_ends_at = inf  # by the processor's clock
 
     def piece(self, tenant: int, now: float) -> AbstractContextManager[None]:
-        """Return a context that charges one piece of work to a tenant, if that is a tenant's."""
+        """Return a context that charges one piece of work to a tenant, unless it is the default."""
         return self._measure_piece(tenant, now) if tenant else _UNMEASURED
 
     @contextmanager
@@ -153,7 +153,7 @@ class Turns:
 class Room:
     """Counts how much of a table each tenant holds.
 
-    Tenant 0 has ``capacity`` for itself. The tenants share as much again, with the reserve of
+    The default tenant has ``capacity``. The others share as much again, with the reserve of
     ``has_room``, and each may hold ``share`` times its scale.
     """
 

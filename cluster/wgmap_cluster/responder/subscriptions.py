@@ -31,7 +31,7 @@ class Subscription(Struct, frozen=True, gc=False):
     agent: int
     started_at: float
     expires_at: float
-    tenant: int = 0  # the agent's tenant
+    tenant: int = 0  # of the agent
     fingerprint: int = 0  # of the last verdict that the agent was told, or is being told
 
 
@@ -41,7 +41,7 @@ _ByAgent: TypeAlias = dict[int, Subscription]  # oldest first
 class Subscriptions:
     """The subscribers of each subject, in bounded memory.
 
-    Beyond ``max_per_subject``, or the room of tenant 0, the oldest subscription there is evicted.
+    Beyond ``max_per_subject``, or the default tenant's room, the oldest one there is evicted.
     An agent with ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody
     else's. Nor does a tenant without room.
 

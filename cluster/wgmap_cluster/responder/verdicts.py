@@ -10,7 +10,7 @@ from wgmap_cluster.state.policies import content
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import Peer
 
-MAIN_CACHE_SIZE = 1 << 16  # for tenant 0; each of thousands of tenants gets the default
+MAIN_CACHE_SIZE = 1 << 16  # for the default tenant; thousands of others get smaller caches
 
 
 class _Judged(NamedTuple):

@@ -234,7 +234,7 @@ class Revocation(Base, frozen=True, tag=7):
 
 
 class Tenant(Base, frozen=True, tag=8):
-    """A tenant: a virtual network with its own addresses and names. Tenant 0 needs no row."""
+    """A virtual network with its own addresses and names. The default tenant needs no row."""
 
     number: Word
     overlay: Prefixes = ()  # empty: the cluster's

@@ -94,7 +94,7 @@ def _number_host(state: State, command: Join) -> Search[Join]:
 
 def _number_tenant(state: State, command: SetTenant) -> SetTenant:
     number = state.cluster.last_tenant + 1
-    while number in state.tenants:  # An operator has made this tenant by its number.
+    while number in state.tenants:  # An operator has chosen this instance ID.
         number += 1
     return replace(command, free_number=number)
 

@@ -380,7 +380,7 @@ class State:
         return (number, group.number) if group else (number,)
 
     def tenant(self, number: int) -> Tenant | None:
-        """Return a tenant, or None if it does not exist. Tenant 0 always exists."""
+        """Return a tenant, or None if it does not exist. The default tenant always exists."""
         return self.tenants.get(number, None if number else DEFAULT_TENANT)
 
     def is_suspended(self, tenant: int) -> bool:

@@ -1,6 +1,6 @@
 """The caller of a request, and the part of the cluster that it may see.
 
-A tenant's token is bound to one tenant. Handlers find tenants and peers only through the
+A token can be bound to one tenant. Handlers find tenants and peers only through the
 ``Caller``, to which another tenant's look exactly like those that do not exist.
 """
 

@@ -144,6 +144,7 @@ def test_status_begins_with_the_host_and_shows_peers_by_name() -> None:
     lines = format_status(STATUS | {"problems": [], "peers": [PEER, nameless]}).splitlines()
     assert lines[0] == "web1 (10.66.1.1, fd66::1) is healthy: registered; tunnels: 2 up"
     assert [line.split()[:2] for line in lines[-2:]] == [["web2", "10.66.2.1"], ["-", "fd66::/32"]]
+    assert format_status(STATUS | {"tenant": "acme"}).startswith("web1 of tenant acme (")
     router = STATUS | {"eids": [f"10.77.{third}.0/24" for third in range(64)]}
     assert format_status(router).startswith(
         "web1 (10.77.0.0/24, 10.77.1.0/24, 10.77.2.0/24 and 61 more) is degraded: "

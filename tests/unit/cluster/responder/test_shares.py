@@ -191,7 +191,7 @@ def test_all_requests_of_a_tenant_get_a_quarter_of_the_time(server: Server, ask:
     assert not server.service.counters["shed.late"], "no alert says that the server is overloaded"
 
 
-def test_tenant_0_gets_all_the_time_that_tenants_leave(server: Server) -> None:
+def test_the_default_tenant_gets_all_the_time_that_others_leave(server: Server) -> None:
     server.packet_s = 0.05
     server.flood(look_up, 2.0, tenant=0)
     assert server.used_s >= 2.0
@@ -385,7 +385,7 @@ def test_hosts_that_acknowledge_nothing_evict_no_notification_of_others(
     assert len(repeated) <= 1 + 10
 
 
-def test_tenants_and_tenant_0_evict_no_subscriptions_of_each_other() -> None:
+def test_the_default_tenant_and_others_evict_no_subscriptions_of_each_other() -> None:
     subscriptions = Subscriptions(Room(100, 25))
     for tenant, count in ((OTHER_TENANT, 10), (0, 150), (TENANT, 150)):
         for agent in range(count):
@@ -421,7 +421,7 @@ def test_a_larger_tenant_has_more_room(
     assert len(server.service._notifier._subscriptions) == held
 
 
-def test_any_number_of_tenants_fills_a_bounded_room_and_none_of_tenant_0() -> None:
+def test_any_number_of_tenants_fills_a_bounded_room_and_none_of_the_operators() -> None:
     room = Room(1600, 400)
     for tenant in (*range(1, 100), 0):
         while not room.is_full(tenant):
