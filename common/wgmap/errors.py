@@ -59,6 +59,12 @@ class ChangedError(ConflictError):
     http_status = 412
 
 
+class GoneError(WgmapError):
+    """The events after a position are no longer known; list again."""
+
+    http_status = 410
+
+
 class TooFastError(WgmapError):
     """The caller has used up a rate. The same request may succeed after ``retry_after_s``."""
 

@@ -1,37 +1,68 @@
 """``wgmap events``: the recent events of the cluster, or a live stream of new events."""
 
 import json
+import time
 from collections.abc import Iterator
+from urllib.parse import quote
 
 import click
 
 from wgmap.cli.program import print_result
-from wgmap.errors import UnavailableError
+from wgmap.errors import GoneError, UnavailableError
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import given, tenant_filter, with_client
 from wgmap_cluster.cli.tables import Row
 
+RECONNECT_S = 1.0
+
 
 @click.command()
-@click.option("--follow", is_flag=True, help="Keep printing new events.")
+@click.option("--follow", is_flag=True, help="Keep printing new events, also if a server fails.")
+@click.option("--after", metavar="ID", help="Begin after this event; --json shows the IDs.")
 @tenant_filter
 @with_client
-def events(client: Client, follow: bool, tenant: str | None) -> None:
+def events(client: Client, follow: bool, after: str | None, tenant: str | None) -> None:
     """Show recent events in the cluster."""
     client.progress.say("waiting for events")
-    for event in receive_events(client, tenant, follow=follow):
-        if event["event"] == "dropped":
-            raise UnavailableError(f"this client was too slow: {event['detail']}")
+    if follow:
+        received = _follow_events(client, tenant, after)
+    else:
+        received = receive_events(client, tenant, after, follow=False)
+    for event in received:
         client.progress.stop()
         print_result(event, format_event(event))
-    if follow:
-        raise UnavailableError("the server ended the stream")
 
 
-def receive_events(client: Client, tenant: str | None = None, *, follow: bool) -> Iterator[Row]:
-    """Yield the recent events, or with ``follow`` the new events as they happen."""
+def _follow_events(client: Client, tenant: str | None, after: str | None) -> Iterator[Row]:
+    """Yield each new event once. A stream that ends is continued on any server that answers."""
+    last_failure = ""
+    while True:
+        try:
+            for event in receive_events(client, tenant, after, follow=True):
+                if event["event"] == "dropped":
+                    raise GoneError(event["detail"])
+                after = event["id"] or after
+                last_failure = ""
+                if event["event"] != "started":
+                    yield event
+        except UnavailableError as error:
+            if after is None:
+                raise
+            if str(error) != last_failure:
+                client.progress.stop()
+                click.echo(f"wgmap: {error}; trying again", err=True)
+            last_failure = str(error)
+        time.sleep(RECONNECT_S)
+
+
+def receive_events(
+    client: Client, tenant: str | None = None, after: str | None = None, *, follow: bool
+) -> Iterator[Row]:
+    """Yield the recent events or those after an ID, and with ``follow`` the new ones."""
+    query = given({"follow": int(follow), "tenant": tenant})
+    headers = {"Last-Event-ID": quote(after)} if after else {}
     partial_line = b""
-    for chunk in client.receive("/v1/events", given({"follow": int(follow), "tenant": tenant})):
+    for chunk in client.receive("/v1/events", query, headers=headers):
         *lines, partial_line = (partial_line + chunk).split(b"\n")
         # Blank lines are the server's keepalives.
         yield from (json.loads(line) for line in lines if line)

@@ -32,7 +32,7 @@ from wgmap_cluster.state.audit import CLONED, clones
 from wgmap_cluster.state.commands import Join, JoinServer, Note, Refused
 from wgmap_cluster.state.machine import Machine, decide
 from wgmap_cluster.state.registration import sorted_mappings
-from wgmap_cluster.state.rows import TABLES, Audit, Author, VersionFloor, filter_rows
+from wgmap_cluster.state.rows import TABLES, Audit, Author, Event, VersionFloor, filter_rows
 from wgmap_cluster.stream.messages import (
     CALLS,
     MAX_BUFFERED_BYTES,
@@ -63,7 +63,7 @@ from wgmap_cluster.stream.messages import (
 from wgmap_cluster.stream.proposer import Proposer, UpgradeRequiredError
 
 # The tables that a responder needs. The admin process gets all tables.
-RESPONDER_TABLES = tuple(kind for kind in TABLES if kind not in {Audit, VersionFloor})
+RESPONDER_TABLES = tuple(kind for kind in TABLES if kind not in {Audit, Event, VersionFloor})
 FRAME_ROWS = 256  # rows per frame of a full copy: under 2 ms of work on either side
 # Frames of changes are smaller: each row causes notifications, and lookups wait meanwhile.
 CHANGE_ROWS = 16

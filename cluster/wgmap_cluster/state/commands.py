@@ -238,6 +238,7 @@ class Register(Command, frozen=True, tag=5):
     tenant: Word
     data_key: Key  # b"" for a plain LISP client
     offers: Annotated[tuple[Offer, ...], Meta(max_length=MAX_PREFIXES)]
+    wall_s: WallTime = 0
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
@@ -289,6 +290,7 @@ class SetPresence(Command, frozen=True, tag=60):
     """Record that hosts and devices have come online or gone offline."""
 
     rows: Annotated[tuple[Presence, ...], Meta(max_length=MAX_BATCH)]
+    wall_s: WallTime = 0
 
 
 class JoinServer(Command, frozen=True, tag=8):

@@ -12,6 +12,7 @@ from wgmap_cluster.state import (
     audit,
     cluster,
     commands,
+    events,
     holding,
     invitations,
     life_cycle,
@@ -181,17 +182,19 @@ class Machine:
         rows: tuple[Row, ...] = ()
         result: Done | Refused
         try:
-            applied = decide(self.state, commands.decode(command))
-            rows = applied.rows
-            result = Done(applied.subjects)
+            decoded = commands.decode(command)
+            applied = decide(self.state, decoded)
         except commands.NewerCommandError as error:
             raise CannotApplyError(str(error)) from error
         except commands.CommandError as error:
             result = Refused(Reason.BAD_COMMAND, str(error))
         except RefusedError as error:
             result = error.refused
-        for row in rows:
-            self.state.put(row)
+        else:
+            for row in applied.rows:
+                self.state.put(row)
+            rows = (*applied.rows, *events.store(self.state, decoded, applied.rows))
+            result = Done(applied.subjects)
         self.changes.add(index, rows)
         return result
 

@@ -18,6 +18,7 @@ from wgmap_cluster.state.rows import (
     Allocation,
     Audit,
     Cluster,
+    Event,
     Invitation,
     Mapping,
     Peer,
@@ -162,5 +163,5 @@ def _check(row: Row) -> None:
             check(keys=(key,))
         case Audit() | Allocation() | Token() | Policy() | PolicyPiece() | Presence():
             pass
-        case Server() | Invitation() | Tombstone():
+        case Server() | Invitation() | Event() | Tombstone():
             raise ValueError("it is not restored")

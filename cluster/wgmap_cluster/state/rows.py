@@ -383,6 +383,22 @@ class Presence(Base, frozen=True, tag=15):
     key = property(attrgetter("peer"))
 
 
+class Event(Base, frozen=True, tag=16):
+    """A recent event, and its places in the feeds (``state.events``)."""
+
+    number: Long  # in the cluster's feed
+    tenant: Word | None  # None: it concerns the whole cluster
+    tenant_name: str  # at that time
+    wall: str
+    kind: str
+    subject: str
+    detail: str
+    prefixes: Prefixes  # They precede the detail, and are formatted only for a client.
+    feed: Long = 0  # the ID of its tenant's feed; a later tenant of that number has another
+    serial: Long = 0  # its number in that feed
+    first_serial: Long = 0  # of the oldest event that the feed had after this one was added
+
+
 class Tombstone(Base, frozen=True, tag=255):
     """The removal of a row: the number of its table, and its key."""
 
@@ -409,6 +425,7 @@ Row: TypeAlias = (
     | Policy
     | PolicyPiece
     | Presence
+    | Event
     | Tombstone
 )
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import force_setattr
 from sortedcontainers import SortedDict, SortedList
 
+from wgmap_cluster.state.event_index import EventIndex
 from wgmap_cluster.state.footprint import Footprint, PricedRow
 from wgmap_cluster.state.group_index import GroupIndex
 from wgmap_cluster.state.invitation_index import InvitationIndex
@@ -31,6 +32,7 @@ from wgmap_cluster.state.rows import (
     Audit,
     Author,
     Cluster,
+    Event,
     Invitation,
     Mapping,
     Peer,
@@ -107,6 +109,7 @@ class State:
         self.policies: dict[int, Policy] = {}  # by tenant
         self._policy_pieces = SortedDict()  # by tenant, then by digest and number
         self.presence: dict[int, Presence] = {}  # by peer number
+        self.events: dict[int, Event] = {}
         self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
             {},  # the single Cluster row
             self.servers,
@@ -124,6 +127,7 @@ class State:
             self.policies,
             self._policy_pieces,
             self.presence,
+            self.events,
         )
         # Peer numbers by tenant, then by name in lower case. Revoked peers are included.
         self.names: dict[int, dict[str, int]] = {}
@@ -141,6 +145,7 @@ class State:
         self.peer_counts: Counter[int] = Counter()  # by tenant, without revoked peers
         self.mapping_counts: Counter[int] = Counter()  # by tenant
         self.floor_counts: Counter[int] = Counter()  # by tenant: the number of version floors
+        self.event_index = EventIndex()
         self.groups = GroupIndex()
         self._footprints = defaultdict[int, Footprint](Footprint)  # by tenant
         self.invitation_index = InvitationIndex()
@@ -172,6 +177,9 @@ class State:
             table = self.tables[table_of(kind)]
             old = table.get(key)
             table[key] = row
+        if kind is Event:
+            self.event_index.replace(old, new)
+            return
         if old is not None or new is not None:
             self._index_row(kind, key, old, new)
         if isinstance(old, PricedRow):
@@ -212,6 +220,7 @@ class State:
         """
         large: list[dict[Any, Any]] = [self.peers, self.registrations, self.mappings, self.presence]
         large += [self.keys, self.addresses, self.data_keys, self.peer_mappings]
+        large += [self.events, self.event_index.by_serial]
         large += [*self.names.values(), *self._owners.values()]
         for dictionary in large:
             while dictionary:

@@ -26,6 +26,8 @@ from wgmap_cluster.state.commands import (
     Invite,
     Join,
     JoinServer,
+    Register,
+    SetPresence,
     Origin,
     encode,
     version_of,
@@ -95,10 +97,20 @@ class ClusterTime:
     def __init__(self, log: OperatorsLog) -> None:
         self._log = log
         self._read_at: dict[tuple[str, int], float] = {}  # by a server and the time in its note
+        self._offset_s = 0.0  # from ``now`` to Unix time
+        self._offset_until = 0.0
 
     def unix_time(self) -> float:
         """Return the seconds since 1970."""
         return median_high(self._clocks())
+
+    def estimate(self) -> float:
+        """Return ``unix_time`` for a hot path: the clocks are compared only once in a second."""
+        time = now()
+        if time >= self._offset_until:
+            self._offset_s = self.unix_time() - time
+            self._offset_until = time + 1
+        return time + self._offset_s
 
     def deadline(self, valid_s: int) -> int:
         """Return the Unix time at which a right ends that begins now."""
@@ -153,8 +165,10 @@ class Proposer:
         return await self._log.propose(encode(command), deadline_s)
 
     def _with_wall_time(self, command: Command) -> Command:
-        if isinstance(command, Expire | Invite | Join | JoinServer):
+        if isinstance(command, Expire | Invite | Join | JoinServer | SetPresence):
             return msgspec.structs.replace(command, wall_s=int(self._time.unix_time()))
+        if isinstance(command, Register):
+            return msgspec.structs.replace(command, wall_s=int(self._time.estimate()))
         return command
 
     async def propose_with_retry(self, command: Command) -> Proposal:

@@ -1,150 +1,81 @@
-"""The stream of events: changes of the state, of the leader, and of the servers' reachability.
+"""The stream of events, which a client can continue on any server.
 
-Every server reports all commands that it applies. Each tenant has a feed of its own, besides that
-of the whole cluster, so a busy tenant displaces no other's events. Feeds are bounded, and a slow
-client is dropped, so clients never delay the server. Only the audit trail is a lasting record.
+A stream is a position in a ``Feed``, so clients never delay the server. The cluster's stream also
+has this server's *observations* of the leader and of the other servers. They matter most while
+nothing can enter the log, so they are local, and have no ID.
 """
 
 import asyncio
 import json
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
-from itertools import groupby
-from operator import attrgetter
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from operator import itemgetter
 from typing import Annotated, NamedTuple, TypeAlias
 
 from pydantic import Field
 from typing_extensions import TypedDict
 
-from wgmap.errors import UnavailableError
+from wgmap.errors import GoneError, UnavailableError
 from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.executor import catch_up
 from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import JSON_LINES, Pieces, Route
+from wgmap_cluster.admin.feed import Feed
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
-from wgmap_cluster.state.audit import CONTINUED
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.rows import (
-    Audit,
-    Cluster,
-    Mapping,
-    Registration,
-    Role,
-    Row,
-    Tenant,
-    Tombstone,
-    table_of,
-)
-from wgmap_cluster.state.state import State
+from wgmap_cluster.state.rows import Event, Role
 from wgmap_cluster.stream.proposer import ClusterTime
 from wgmap_cluster.stream.watch import follow
 
-MAX_RECENT = 1000  # events in the cluster's feed; a client that falls further behind is dropped
-MAX_RECENT_OF_TENANT = 200
+MAX_RECENT = 1000  # events in the answer to a request without a position
+MAX_OBSERVATIONS = 200
+EVENTS_PER_PIECE = 100  # Other requests are served between the pieces.
 MAX_PER_CALLER = 8  # streams of one token or user. No limit is shared, so none can be used up.
 KEEPALIVE_S = 5.0  # without events a blank line is sent, which detects a client that has gone
 POLL_S = 0.2  # between two checks of the log's status
-
-_EVENT_OF_AUDIT_ACTION = {
-    "enrol": "enrolled",
-    "set": "changed",
-    "revoke": "revoked",
-    "suspend": "suspended",
-    "resume": "resumed",
-    "delete": "deleted",
-    "move away": "moved away",
-    "bootstrap": "cluster created",
-    "invite server": "server invited",
-    "add server": "server added",
-    "retire server": "server retiring",
-    "remove server": "server removed",
-    "add tenant": "tenant added",
-    "suspend tenant": "tenant suspended",
-    "resume tenant": "tenant resumed",
-    "delete tenant": "tenant deleted",
-    "create token": "token created",
-    "revoke token": "token revoked",
-    "set tenant": "tenant changed",
-    "apply policy": "policy applied",
-    "remove policy": "policy removed",
-    "restore": "restored",
-    "invite": "invited",
-    "withdraw invitation": "invitation withdrawn",
-}
 
 Follow: TypeAlias = Annotated[
     bool, Field(description="Keep the connection open and stream new events.")
 ]
 
 
-class Event(TypedDict):
+class EventView(TypedDict):
     """One line of the stream."""
 
-    index: int  # in the log; 0 if no command caused the event, and in the feed of a tenant
-    time: str  # the cluster's, when this server saw the event
+    id: str | None  # the position after it; null for an observation, and for "dropped"
+    time: str
     event: str
     subject: str
     detail: str
     tenant: str | None  # null if the whole cluster is concerned
 
 
-class SavedFeeds(NamedTuple):
-    """The events that one admin process hands to the next."""
+class Observation(NamedTuple):
+    """A change that only this server may have seen."""
 
-    last_audit: int  # A tenant that was made after this audit row has none of these events.
-    feeds: list[tuple[int | None, list[Event]]]  # by tenant; None is the cluster
-
-
-class _Change(NamedTuple):
-    event: str
-    subject: str
-    detail: str = ""
-    tenant: int | None = None
-    tenant_name: str = ""
-
-
-class Feed:
-    """The recent events of the cluster or of one tenant, which streams read at their own pace."""
-
-    def __init__(self, size: int = MAX_RECENT_OF_TENANT) -> None:
-        self.recent: deque[Event] = deque(maxlen=size)  # oldest first
-        self.published = 0  # the number of events so far; each stream counts how many it has sent
-        self._wakeup = asyncio.Event()
-
-    def add(self, event: Event) -> None:
-        """Add an event, and wake the streams."""
-        self.recent.append(event)
-        self.published += 1
-        self.wake()
-
-    def wake(self) -> None:
-        """End every ``wait``."""
-        self._wakeup.set()
-        self._wakeup.clear()
-
-    async def wait(self) -> bool:
-        """Wait for ``wake``; return False after KEEPALIVE_S without it."""
-        try:
-            async with asyncio.timeout(KEEPALIVE_S):
-                return await self._wakeup.wait()
-        except TimeoutError:
-            return False
+    after: int  # the number of the cluster's last event at that time
+    view: EventView
 
 
 class EventHub:
-    """Collects events in their feeds, and handles /v1/events."""
+    """Handles /v1/events, and wakes the streams of the feeds that grow."""
 
-    def __init__(self, machine: Machine, log: OperatorsLog) -> None:
-        """Start with empty feeds, which ``run`` fills."""
+    def __init__(
+        self, machine: Machine, log: OperatorsLog, is_current: Callable[[], Awaitable[bool]]
+    ) -> None:
+        """``is_current`` returns whether a quorum confirms this server's copy of the state."""
         self._machine = machine
         self._log = log
+        self._is_current = is_current
         self._time = ClusterTime(log)
-        self._feeds: dict[int | None, Feed] = defaultdict(Feed, {None: Feed(MAX_RECENT)})
-        self.recent = self._feeds[None].recent
+        self.observations = deque[Observation](maxlen=MAX_OBSERVATIONS)  # oldest first
+        self._observed = 0  # the number of observations by this process
         self.followers = Counter[str]()  # open streams, by caller
-        self._last_audit = 0  # when the feeds were last brought up to date
+        self._wakeups = defaultdict[int | None, asyncio.Event](asyncio.Event)  # by tenant
         self._closed = False
         self._leader: str | None = None
         self._connected: dict[str, bool] = {}  # by server
@@ -153,90 +84,127 @@ class EventHub:
         """Return the routes of this resource."""
         return [Route("GET", "/v1/events", self.stream_events, Role.READ, media=JSON_LINES)]
 
+    def with_positions(self, routes: Iterable[Route]) -> list[Route]:
+        """Return a resource's routes, of which the reading ones name a position in the stream."""
+        return [
+            replace(route, position=self._end) if route.method == "GET" else route
+            for route in routes
+        ]
+
+    def _end(self, caller: Caller, tenant: str | None) -> str:
+        return self._feed(caller.select_tenant(self._machine.state, tenant)).end()
+
+    def _feed(self, tenant: int | None) -> Feed:
+        return Feed(self._machine.state, tenant)
+
+    def recent(self, tenant: int | None = None) -> list[EventView]:
+        """Return the last events of a tenant, or those of the cluster with the observations."""
+        feed = self._feed(tenant)
+        numbered = [(event.number, _view(feed, event)) for event in feed.last(MAX_RECENT)]
+        if tenant is None:
+            numbered += self.observations
+        return [view for _, view in sorted(numbered, key=itemgetter(0))]
+
     async def stream_events(
         self,
         origin: Origin,
         follow: Follow = False,
         tenant: TenantRef | None = None,
+        last_event_id: str | None = None,
         caller: Caller = ROOT,
     ) -> Pieces:
         """Return the recent events as JSON lines, or stream new events.
 
-        A client that reads too slowly gets the event "dropped", and its stream ends.
+        With ``Last-Event-ID`` they begin after that event; the status 410 says to list again. A
+        stream without it begins with "started", which has an ID. A client that reads too slowly
+        gets "dropped", and must list again too.
         """
-        feed = self._feeds[caller.select_tenant(self._machine.state, tenant)]
-        if not follow:
-            yield _json_lines(feed.recent)
+        if last_event_id is not None:
+            await catch_up(self._machine, self._log)  # The client may have been at a faster server.
+        selected = caller.select_tenant(self._machine.state, tenant)
+        if follow:
+            pieces = self._follow(origin, selected, last_event_id)
+        elif last_event_id is not None:
+            pieces = self._replay(selected, last_event_id)
+        else:
+            yield _json_lines(self.recent(selected))
             return
+        async with aclosing(pieces):
+            async for piece in pieces:
+                yield piece
+
+    async def _replay(self, tenant: int | None, position: str) -> Pieces:
+        feed = self._feed(tenant)
+        events = feed.after(position)
+        for start in range(0, len(events), EVENTS_PER_PIECE):
+            piece = events[start : start + EVENTS_PER_PIECE]
+            yield _json_lines(_view(feed, event) for event in piece)
+
+    async def _follow(self, origin: Origin, tenant: int | None, given: str | None) -> Pieces:
         name = origin.operator
         if self.followers[name] >= MAX_PER_CALLER:
             raise UnavailableError(f"{name} has {MAX_PER_CALLER} event streams already; close one")
+        position = given or self._feed(tenant).end()
+        self._feed(tenant).check(position)
+        observed = self._observed
         self.followers[name] += 1
         try:
-            sent = feed.published
-            yield b""  # This sends the headers, so the client knows that it was admitted.
-            while feed.published > sent or not self._closed:
-                unsent = feed.published - sent
-                sent = feed.published
-                if unsent > len(feed.recent):
-                    detail = f"more than {len(feed.recent)} events were not read"
-                    yield _json_lines([{"event": "dropped", "detail": detail}])
+            # Even an empty piece sends the headers, so the client knows that it was admitted.
+            yield b"" if given else _json_lines([self._own_line("started") | {"id": position}])
+            while True:
+                feed = self._feed(tenant)
+                if events := feed.after(position, EVENTS_PER_PIECE):
+                    position = feed.position(events[-1])
+                    yield _json_lines(_view(feed, event) for event in events)
+                elif tenant is None and observed < self._observed:
+                    unsent = list(self.observations)[observed - self._observed :]
+                    observed = self._observed
+                    yield _json_lines(view for _, view in unsent)
+                elif self._closed:
                     return
-                if unsent:
-                    yield _json_lines(list(feed.recent)[-unsent:])
-                elif not await feed.wait():
+                elif not await self._wait(tenant):
+                    if origin.address and await self._is_cut_off():
+                        return  # A client over TCP gets its events from another server.
                     yield b"\n"
+        except GoneError as error:
+            yield _json_lines([self._own_line("dropped", detail=str(error))])
         finally:
             self.followers -= Counter([name])  # Subtraction also deletes entries that reach 0.
+
+    async def _is_cut_off(self) -> bool:
+        with suppress(UnavailableError):
+            return not await self._is_current()
+        return True
+
+    async def _wait(self, tenant: int | None) -> bool:
+        """Wait for news in a feed; return False after KEEPALIVE_S without any."""
+        try:
+            async with asyncio.timeout(KEEPALIVE_S):
+                return await self._wakeups[tenant].wait()
+        except TimeoutError:
+            return False
+
+    def _wake(self, tenants: Iterable[int | None]) -> None:
+        for tenant in self._wakeups.keys() & tenants:
+            self._wakeups.pop(tenant).set()
 
     def close(self) -> None:
         """End all streams."""
         self._closed = True
-        for feed in self._feeds.values():
-            feed.wake()
-
-    def save(self) -> SavedFeeds:
-        """Return the events of all feeds, for ``resume``."""
-        feeds = [(tenant, list(feed.recent)) for tenant, feed in self._feeds.items()]
-        return SavedFeeds(self._last_audit, feeds)
-
-    def resume(self, saved: SavedFeeds) -> None:
-        """Continue the feeds of the previous process."""
-        self._last_audit = saved.last_audit
-        for tenant, events in saved.feeds:
-            self._feeds[tenant].recent.extend(events)
-        self._forget_tenants(self._vanished_tenants())
+        self._wake(self._wakeups)
 
     async def run(self) -> None:
-        """Collect events until cancelled."""
+        """Watch the state and the log until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow_changes())
             tasks.create_task(self._poll_log_status())
 
     async def _follow_changes(self) -> None:
-        async for change in follow(self._machine, index=0):
+        async for change in follow(self._machine, Event):
             if change is None:
-                self._publish(0, _Change("snapshot installed", "", "the whole state was replaced"))
-                self._forget_tenants(self._vanished_tenants())
-            elif len(change.rows) > 1 or type(change.rows[0]) is not Registration:
-                # A registration alone has changed no mapping.
-                for derived in _derive_events(self._machine.state, change.rows):
-                    self._publish(change.index, derived)
-                self._forget_tenants(row.key for row in change.rows if _deletes_tenant(row))
-            self._last_audit = self._machine.state.cluster.last_audit
-
-    def _vanished_tenants(self) -> Iterator[int]:
-        """Yield the tenants that were deleted, and perhaps made again, in changes not seen."""
-        for tenant in self._feeds:
-            if tenant is not None:
-                row = self._machine.state.tenant(tenant)
-                if row is None or row.first_audit > self._last_audit:
-                    yield tenant
-
-    def _forget_tenants(self, tenants: Iterable[int | None]) -> None:
-        """Empty their feeds, because another tenant may get one of these numbers."""
-        for tenant in tenants:
-            self._feeds[tenant].recent.clear()
+                self._wake(self._wakeups)
+            else:
+                self._wake({None, *(row.tenant for row in change.rows if isinstance(row, Event))})
 
     async def _poll_log_status(self) -> None:
         while True:
@@ -249,71 +217,37 @@ class EventHub:
         if leader != self._leader:
             detail = f"after {self._leader}" if self._leader else ""
             event = "leader elected" if leader else "leader lost"
-            self._publish(0, _Change(event, leader or "", detail))
+            self._observe(event, leader or "", detail)
             self._leader = leader
         connected = {name: server.connected for name, server in status.others.items()}
         for name, is_connected in sorted(connected.items()):
             if is_connected != self._connected.get(name, is_connected):
-                self._publish(0, _Change("reachable" if is_connected else "unreachable", name))
+                self._observe("reachable" if is_connected else "unreachable", name)
         self._connected = connected
 
-    def _publish(self, index: int, change: _Change) -> None:
-        event = Event(
-            index=index,
-            time=self._time.isoformat(timespec="milliseconds"),
-            event=change.event,
-            subject=change.subject,
-            detail=change.detail,
-            tenant=change.tenant_name or None,
+    def _observe(self, event: str, subject: str, detail: str = "") -> None:
+        after = self._machine.state.event_index.last_number
+        self.observations.append(Observation(after, self._own_line(event, subject, detail)))
+        self._observed += 1
+        self._wake([None])
+
+    def _own_line(self, event: str, subject: str = "", detail: str = "") -> EventView:
+        time = self._time.isoformat()
+        return EventView(
+            id=None, time=time, event=event, subject=subject, detail=detail, tenant=None
         )
-        self._feeds[None].add(event)
-        if change.tenant is not None:  # The index would show how busy the other tenants are.
-            self._feeds[change.tenant].add({**event, "index": 0})
 
 
-def _deletes_tenant(row: Row) -> bool:
-    return isinstance(row, Tombstone) and row.table == table_of(Tenant)
+def _view(feed: Feed, event: Event) -> EventView:
+    return EventView(
+        id=feed.position(event),
+        time=event.wall,
+        event=event.kind,
+        subject=event.subject,
+        detail=" ".join(filter(None, (*map(text, event.prefixes), event.detail))),
+        tenant=event.tenant_name or None,
+    )
 
 
 def _json_lines(events: Iterable[object]) -> bytes:
     return b"".join(json.dumps(event).encode() + b"\n" for event in events)
-
-
-def _derive_events(state: State, rows: Sequence[Row]) -> Iterator[_Change]:
-    """Yield the events for the rows that one command changed."""
-    cluster = next((row for row in rows if isinstance(row, Cluster)), None)
-    if cluster is not None and cluster.restored:
-        return  # These rows come from a backup, so their events are long past.
-    entries = [row for row in rows if isinstance(row, Audit) and row.action != CONTINUED]
-    # An import is one event for each tenant, or it would displace all others.
-    for (action, tenant), group in groupby(entries, attrgetter("action", "tenant")):
-        first, *others = group
-        detail = f"and {len(others)} more" if others else first.detail
-        event = _EVENT_OF_AUDIT_ACTION.get(action, action)
-        yield _Change(event, first.subject, detail, tenant, first.tenant_name)
-    if not entries:
-        yield from _mapping_events(state, rows, is_expiry=cluster is not None)
-
-
-def _mapping_events(state: State, rows: Sequence[Row], *, is_expiry: bool) -> Iterator[_Change]:
-    """Expire advances the clock in the cluster's row, by which it differs from a withdrawal."""
-    tenant = 0
-    added: list[bytes] = []
-    removed: list[bytes] = []
-    for row in rows:
-        match row:
-            case Mapping(tenant, prefix):
-                added.append(prefix)
-            case Tombstone(table, (int(tenant), bytes(prefix))) if table == table_of(Mapping):
-                removed.append(prefix)
-            case Registration(number):  # This row follows the mappings of its peer.
-                peer = state.peers.get(number)  # It may have been deleted or moved since.
-                events = ("registered", added), ("expired" if is_expiry else "withdrawn", removed)
-                for event, prefixes in events:
-                    if prefixes and peer is not None and peer.tenant == tenant:
-                        detail = " ".join(map(text, prefixes))
-                        yield _Change(event, peer.name, detail, tenant, state.tenant_label(tenant))
-                added = []
-                removed = []
-            case _:
-                pass

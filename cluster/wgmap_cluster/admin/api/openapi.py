@@ -11,7 +11,7 @@ from typing_extensions import TypedDict
 
 from wgmap import __version__
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.route import BYTES, JSON, Route
+from wgmap_cluster.admin.api.route import BYTES, JSON, LAST_EVENT_ID, Route
 from wgmap_cluster.state.rows import Role
 
 Json: TypeAlias = dict[str, Any]
@@ -124,6 +124,10 @@ def _parameter_schema(schema: Json) -> Json:
 
 
 def _headers(route: Route) -> list[Json]:
+    if "last_event_id" in route.hints:
+        text = "Begin after the event with this ID, or after the list that had this header."
+        schema = {"type": "string"}
+        return [{"name": LAST_EVENT_ID, "in": "header", "description": text, "schema": schema}]
     if "revision" not in route.hints:
         return []
     schema = {"type": "string", "pattern": '^("[0-9]{1,18}"|\\*)$'}
@@ -140,6 +144,8 @@ def _responses(route: Route, schemas: Json) -> Json:
         errors += WRITE_ERRORS
     if "revision" in route.hints:
         errors.append(HTTPStatus.PRECONDITION_FAILED)
+    if "last_event_id" in route.hints:
+        errors.append(HTTPStatus.GONE)
     success = {route.media: {"schema": schema}}
     problem = {PROBLEM_JSON: {"schema": _schema(Problem, schemas, "serialization")}}
     return {

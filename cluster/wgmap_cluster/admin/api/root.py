@@ -86,7 +86,7 @@ class AdminApi:
         self.backups = Backups(config.server, machine, log, execute)
         self.audit_trail = AuditTrail(machine)
         self.contacts = Contacts(self.name, machine, log)
-        self.events = EventHub(machine, log)
+        self.events = EventHub(machine, log, self.is_current)
         self.history = History(counters, self.time)
         self.test_alert = TestAlert(has_metrics=config.metrics.listen is not None)
 
@@ -103,14 +103,14 @@ class AdminApi:
             [
                 *self.status.routes(),
                 *self.fleet_summary.routes(),
-                *self.peers.routes(),
-                *self.groups.routes(),
+                *self.events.with_positions(self.peers.routes()),
+                *self.events.with_positions(self.groups.routes()),
                 *self.devices.routes(),
                 *self.revocations.routes(),
-                *self.mappings.routes(),
-                *self.tenants.routes(),
+                *self.events.with_positions(self.mappings.routes()),
+                *self.events.with_positions(self.tenants.routes()),
                 *self.policies.routes(),
-                *self.invitations.routes(),
+                *self.events.with_positions(self.invitations.routes()),
                 *self.tokens.routes(),
                 *self.servers.routes(),
                 *self.backups.routes(),

@@ -8,6 +8,7 @@ the names of its parameters say where their values come from:
 - ``origin``: the caller, for the audit trail;
 - ``caller``: its rights. Only a handler with this parameter is open to tenants' tokens;
 - ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
+- ``last_event_id``: the value of Last-Event-ID, or None;
 - any other name: the path or the query, in which a parameter of type ``tuple`` may be repeated.
 
 It returns a JSON value, an iterator of values (streamed as an array), a ``Page``, or ``Pieces``.
@@ -27,13 +28,15 @@ from pydantic import ValidationError, create_model
 
 from wgmap.config import Section, SectionT, describe_validation_error
 from wgmap.errors import ConfigError
+from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.state.rows import Role
 
 JSON = "application/json"
 JSON_LINES = "application/jsonl"
 BYTES = "application/octet-stream"
+LAST_EVENT_ID = "Last-Event-ID"
 MAX_BODY_BYTES = 64 * 1024
-_SPECIAL_PARAMETERS = frozenset({"body", "caller", "pieces", "origin", "revision"})
+_SPECIAL_PARAMETERS = frozenset({"body", "caller", "pieces", "origin", "revision", "last_event_id"})
 
 Pieces: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
 
@@ -48,6 +51,8 @@ class Route:
     role: Role
     response_type: Any = None  # for OpenAPI, if it differs from the handler's return type
     etag: Callable[[Any], int] | None = None  # computes the ETag from the response
+    # Returns the end of the stream of events for a caller and a tenant's name.
+    position: Callable[[Caller, str | None], str] | None = None
     creates: bool = False  # whether the status is 201 if the response has "changed": true
     media: str = JSON
     max_body_bytes: int = MAX_BODY_BYTES

@@ -28,7 +28,7 @@ from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.openapi import PROBLEM_JSON, Problem
 from wgmap_cluster.admin.api.paging import Page
-from wgmap_cluster.admin.api.route import Pieces, Route, parse
+from wgmap_cluster.admin.api.route import LAST_EVENT_ID, Pieces, Route, parse
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.rows import Author, Token
@@ -62,10 +62,13 @@ def make_handler(route: Route) -> Handler:
         arguments |= await _special_arguments(route, request)
         if AUTHORIZE in request:
             await request[AUTHORIZE]()
+        headers = {}
+        if route.position:  # It is read first, so the answer reflects all events up to it.
+            headers[LAST_EVENT_ID] = route.position(request[CALLER], arguments.get("tenant"))
         result = route.function(**arguments)
         if inspect.isawaitable(result):
             result = await result
-        return await _respond(route, request, result)
+        return await _respond(route, request, result, headers)
 
     return handle
 
@@ -108,6 +111,8 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
         arguments["pieces"] = _stream_body(request)
     if "revision" in route.hints:
         arguments["revision"] = _parse_if_match(request.headers.get("If-Match", "*"))
+    if "last_event_id" in route.hints:
+        arguments["last_event_id"] = request.headers.get(LAST_EVENT_ID) or None
     if "body" in route.hints:
         try:
             data = await request.clone(client_max_size=route.max_body_bytes).read()
@@ -170,15 +175,17 @@ async def _stream_body(request: web.Request) -> Pieces:
         yield piece
 
 
-async def _respond(route: Route, request: web.Request, result: Any) -> web.StreamResponse:
+async def _respond(route: Route, request: web.Request, result: Any, headers: dict[str, str]) -> web.StreamResponse:
     if isinstance(result, Iterator):
-        return await _stream_response(request, route.media, _encode_array(result))
+        return await _stream_response(request, route.media, _encode_array(result), headers)
     if isinstance(result, AsyncGenerator):
-        return await _stream_response(request, route.media, result)
+        return await _stream_response(request, route.media, result, headers)
     if isinstance(result, Page):
         pieces = _encode_array(iter(result.rows))
-        return await _stream_response(request, route.media, pieces, _page_headers(request, result))
-    headers = {"ETag": f'"{route.etag(result)}"'} if route.etag else {}
+        headers |= _page_headers(request, result)
+        return await _stream_response(request, route.media, pieces, headers)
+    if route.etag:
+        headers["ETag"] = f'"{route.etag(result)}"'
     status = HTTPStatus.CREATED if route.creates and result["changed"] else HTTPStatus.OK
     return web.json_response(result, headers=headers, status=status)
 
@@ -202,7 +209,7 @@ def _encode_piece(rows: Iterator[object]) -> Iterator[str]:
 
 
 async def _stream_response(
-    request: web.Request, media: str, pieces: Pieces, headers: dict[str, str] | None = None
+    request: web.Request, media: str, pieces: Pieces, headers: dict[str, str]
 ) -> web.StreamResponse:
     """Send pieces as fast as the client reads, and yield to the event loop between them."""
     response = web.StreamResponse(headers=headers)
