@@ -2,6 +2,7 @@
 
 const TOKEN_KEY = "wgmap-token";
 const CODE = "#once="; // in the link that `wgmap ui` prints
+const STREAM_MARKS = new Set(["started", "dropped"]); // the first and the last line of a stream
 
 export class Problem extends Error {
   constructor(status, detail) {
@@ -89,20 +90,26 @@ export async function page(path, options) {
   };
 }
 
-export async function recent() {
+async function recent() {
   const text = await (await ask("/v1/events")).text();
-  return text.split("\n").filter(Boolean).map((line) => JSON.parse(line));
+  return text.split("\n").filter(Boolean);
 }
 
-// Stream events until the tab is closed, and reconnect after a failure.
+// Stream events until the tab is closed, and reconnect after a failure. `connected` gets the recent events, and `each` all later ones.
+// The page lists again instead of sending Last-Event-ID, which a server without a quorum could not answer.
 export async function follow(each, connected) {
   for (;;) {
+    const stream = new AbortController();
     try {
-      const reader = (await ask("/v1/events?follow=1")).body.getReader();
-      connected();
-      await lines(reader, (line) => each(JSON.parse(line)));
+      const reader = (await ask("/v1/events?follow=1", { signal: stream.signal })).body.getReader();
+      const listed = await recent(); // The stream is open already, so the two overlap and leave no gap.
+      connected(listed.map((line) => JSON.parse(line)));
+      await lines(reader, (line) => {
+        const event = JSON.parse(line);
+        if (!STREAM_MARKS.has(event.event) && !listed.includes(line)) each(event);
+      });
     } catch {
-      // The loop reconnects below.
+      stream.abort(); // The loop reconnects below.
     }
     await new Promise((resolve) => setTimeout(resolve, 1000));
   }

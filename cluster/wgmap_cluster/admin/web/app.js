@@ -164,15 +164,14 @@ async function askHistory() {
 }
 
 function onEvent(event) {
-  if (event.event === "dropped") return; // The stream ends, and the next one starts with the recent events.
   known.events.push(event);
   if (known.events.length > MAX_EVENTS) known.events.shift();
   areTenantsStale ||= event.event.startsWith("tenant ");
   changed();
 }
 
-async function onConnection() {
-  known.events = await api.recent().catch(() => []);
+function onConnection(events) {
+  known.events = events;
   areTenantsStale = true;
   changed();
 }

@@ -382,7 +382,6 @@ async def populate_other_tenant(opened: Opened) -> str:
     await opened.ask("PATCH", "/v1/peers/secret", admin, json={"tags": ["secret"]})
     await opened.ask("PUT", "/v1/policy?tenant=other", admin, json={"text": POLICY})
     _, invited = await opened.ask("POST", "/v1/invitations", admin, json={"tenant": "other"})
-    await eventually(lambda: "invited" in [each["event"] for each in cluster.api.events.recent])
     assert len(cluster.machine.state.mappings) == len(cluster.machine.state.revocations) == 1
     return str(invited["id"])
 
@@ -457,14 +456,13 @@ async def test_a_tenant_uses_the_names_and_addresses_of_another_and_touches_noth
 
 async def test_a_tenants_stream_has_only_its_own_events(opened: Opened) -> None:
     token = await issue(opened.cluster, "tenant", Role.READ, OWN)
-    events = opened.cluster.api.events.recent
-    await eventually(lambda: "tenant" in [event["subject"] for event in events])
     async with opened.session(token) as session, session.get("/v1/events?follow=1") as stream:
+        assert b"started" in await stream.content.readline()
         await populate_other_tenant(opened)
         await opened.cluster.apply(DeletePeer("a1", OWN, ORIGIN))
         line = await anext(line async for line in stream.content if line.strip())
     event = json.loads(line)
-    assert (event["event"], event["tenant"], event["index"]) == ("deleted", "own", 0)
+    assert (event["event"], event["tenant"]) == ("deleted", "own")
 
 
 # Repetitions.

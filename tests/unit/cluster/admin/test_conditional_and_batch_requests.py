@@ -264,8 +264,9 @@ async def test_revocations_in_bounded_answers(cluster: Cluster) -> None:
 
 
 async def test_a_client_that_does_not_read_is_dropped_and_told(
-    cluster: Cluster, http: Http
+    cluster: Cluster, http: Http, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("wgmap_cluster.state.events.MAX_EVENTS", MAX_RECENT)
     async with http.get("/v1/events?follow=1") as response:
         await eventually(lambda: cluster.api.events.followers.total() == 1)
         for nonce in range(1, 9 * MAX_RECENT):
@@ -273,7 +274,7 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
         async with asyncio.timeout(TIMEOUT_S):
             lines = (await response.content.read()).splitlines()
     last = json.loads(lines[-1])
-    assert (last["event"], str(MAX_RECENT) in last["detail"]) == ("dropped", True)
+    assert (last["event"], "list again" in last["detail"]) == ("dropped", True)
     assert 1 < len(lines) < 9 * MAX_RECENT
     await eventually(lambda: cluster.api.events.followers.total() == 0)
 

@@ -1,4 +1,4 @@
-"""The event stream: its contents, and the handling of clients that do not read."""
+"""The event stream: its contents and its limits. ``test_event_positions.py`` continues it."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import STALENESS_S, Cluster, config, found, serving
 from support.builders.state_machine import load_snapshot, set_peer
 from support.waiting import TIMEOUT_S, eventually
-from wgmap.errors import UnavailableError
+from wgmap.errors import GoneError, UnavailableError
 from wgmap_cluster.admin import recent
 from wgmap_cluster.admin.api.events import MAX_PER_CALLER, MAX_RECENT
 from wgmap_cluster.admin.api.root import AdminApi
@@ -34,7 +34,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 def events_of(cluster: Cluster) -> list[tuple[str, str, str]]:
     return [
-        (event["event"], event["subject"], event["detail"]) for event in cluster.api.events.recent
+        (event["event"], event["subject"], event["detail"]) for event in cluster.api.events.recent()
     ]
 
 
@@ -48,7 +48,6 @@ async def test_a_peers_life(cluster: Cluster) -> None:
     await cluster.apply(state_machine.register(1, 3, "10.66.1.1/32", ttl=1))
     await cluster.apply(Expire(999.0, (1,)))
     await cluster.apply(set_peer(cluster.machine, "a1", new_name="b1"))
-    await eventually(lambda: events_of(cluster)[-1][0] == "changed")
     assert [each for each in events_of(cluster) if "leader" not in each[0]][2:-1] == [
         ("registered", "a1", "10.66.1.1/32"),
         ("withdrawn", "a1", "10.66.1.1/32"),
@@ -65,26 +64,6 @@ async def test_who_leads(cluster: Cluster) -> None:
     await eventually(lambda: events_of(cluster)[-1] == ("leader elected", "ms2", ""))
 
 
-async def test_what_is_kept_is_bounded(cluster: Cluster) -> None:
-    for nonce in range(1, MAX_RECENT + 10):
-        await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
-    await eventually(lambda: len(cluster.api.events.recent) == MAX_RECENT)
-
-
-async def test_a_client_that_is_too_slow_is_notified_and_dropped(cluster: Cluster) -> None:
-    hub = cluster.api.events
-    slow = hub.stream_events(READER, follow=True)
-    assert await anext(slow) == b""
-    for nonce in range(1, MAX_RECENT + 50):
-        await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
-    await eventually(
-        lambda: f'"index": {cluster.machine.index}' in json.dumps(list(hub.recent)[-1:])
-    )
-    assert json.loads(await anext(slow))["event"] == "dropped"
-    assert [piece async for piece in slow] == []
-    assert hub.followers.total() == 0
-
-
 async def test_streams_are_limited_for_each_caller_and_no_limit_is_shared(cluster: Cluster) -> None:
     hub = cluster.api.events
     async with AsyncExitStack() as held:
@@ -94,60 +73,36 @@ async def test_streams_are_limited_for_each_caller_and_no_limit_is_shared(cluste
                 first = await held.enter_async_context(
                     aclosing(hub.stream_events(caller, follow=True))
                 )
-                assert await anext(first) == b""
+                assert b"started" in await anext(first)
             with pytest.raises(UnavailableError, match="close one"):
                 await anext(hub.stream_events(caller, follow=True))
     assert hub.followers.total() == 0
 
 
-async def subjects(api: AdminApi, tenant: int) -> list[str]:
-    [lines] = [piece async for piece in api.events.stream_events(READER, tenant=tenant)]
-    return [json.loads(line)["subject"] for line in lines.splitlines()]
-
-
-async def test_a_busy_tenant_displaces_no_events_of_another(cluster: Cluster) -> None:
-    await cluster.set_tenant(7)
-    for nonce in range(1, MAX_RECENT + 10):
-        await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
-    await eventually(lambda: len(cluster.api.events.recent) == MAX_RECENT)
-    assert await subjects(cluster.api, 7) == ["t7"]
-
-
-async def test_events_and_charts_survive_a_restart_but_not_their_tenant(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    for number, name in ((7, "kept"), (8, "gone")):
-        await cluster.set_tenant(number, name=name)
-    await eventually(lambda: "gone" in [subject for _, subject, _ in events_of(cluster)])
+async def test_events_and_charts_survive_a_restart(cluster: Cluster, tmp_path: Path) -> None:
+    await eventually(lambda: ("leader elected", "ms1", "") in events_of(cluster))
     cluster.api.history.take_sample()
     recent.save(cluster.api, tmp_path)
-    before = list(cluster.api.events.recent)
-    await cluster.apply(DeleteTenant(8, state_machine.ORIGIN))
-    await cluster.set_tenant(8, name="successor")
 
     copy = Machine()  # A new admin process gets the whole state, and none of the earlier changes.
     load_snapshot(copy, cluster.machine.snapshot())
     api = AdminApi(config("ms1", STALENESS_S), copy, cluster.log, cluster.log, cluster.note)
     recent.load(api, tmp_path)
-    running = asyncio.create_task(api.events.run())
-    await eventually(lambda: len(api.events.recent) > len(before))
-    running.cancel()
-    assert list(api.events.recent)[: len(before)] == before
-    assert (await subjects(api, 7), await subjects(api, 8)) == (["kept"], [])
+    assert api.events.recent() == cluster.api.events.recent()
     assert api.history.list_samples() == cluster.api.history.list_samples() != []
 
 
 async def test_a_damaged_file_and_that_of_another_cluster_are_ignored(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    await eventually(lambda: bool(events_of(cluster)))
+    await eventually(lambda: bool(cluster.api.events.observations))
     recent.save(cluster.api, tmp_path)
     other = await found(tmp_path / "other.sock")
     other.machine.state.put(replace(other.machine.state.cluster, id=b"o" * 16))
     recent.load(other.api, tmp_path)
     (tmp_path / recent.FILE).write_text('{"events": 1')
     recent.load(other.api, tmp_path)
-    assert not other.api.events.recent
+    assert not other.api.events.observations
 
 
 async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path: Path) -> None:
@@ -176,10 +131,13 @@ async def test_restored_rows_are_no_events(cluster: Cluster, tmp_path: Path) -> 
             yield piece
 
     async with serving(tmp_path / "other.sock") as other:
+        position = other.api.events.recent()[0]["id"]
         await other.api.backups.restore(body(), state_machine.ORIGIN)
-        await eventually(lambda: events_of(other)[-1][0] == "restored")
         told = [event for event, _, _ in events_of(other) if event != "leader elected"]
         assert told == ["cluster created", "restored"]
+        for earlier in (position, cluster.api.events.recent()[0]["id"]):
+            with pytest.raises(GoneError):
+                await anext(other.api.events.stream_events(READER, last_event_id=earlier))
 
 
 async def test_servers_lost_and_found_are_reported(cluster: Cluster) -> None:

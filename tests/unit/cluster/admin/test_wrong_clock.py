@@ -44,8 +44,8 @@ async def test_tokens_and_records_have_the_time_of_the_majority(opened: Opened, 
     status, entries = await opened.ask("GET", "/v1/audit", created["token"])
     assert status == 200
     assert [row["time"][:4] for row in entries if row["subject"] == "brief"] == [str(year)]
-    events = opened.cluster.api.events.recent
-    await eventually(lambda: any(event["time"].startswith(str(year)) for event in events))
+    events = opened.cluster.api.events.recent()
+    assert any(event["time"].startswith(str(year)) for event in events)
     set_clocks(opened, year + 1, "ms2", "ms3")
     assert (await opened.ask("GET", "/v1/peers", created["token"]))[0] == 401
 

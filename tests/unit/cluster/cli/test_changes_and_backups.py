@@ -330,7 +330,7 @@ async def test_events_of_before_and_those_that_come(cluster: Cluster) -> None:
     finally:
         process.terminate()
         await process.wait()
-    assert (event["event"], event["subject"], event["index"]) == ("revoked", "a1", 4)
+    assert (event["event"], event["subject"], event["id"][:2]) == ("revoked", "a1", "4-")
 
 
 # ------------------------------------------------------------------------- backup and restore

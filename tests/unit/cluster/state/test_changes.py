@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.state_machine import Driver, enrol, load_snapshot, register
+from wgmap_cluster.state.rows import Event
 from wgmap_cluster.state.machine import Changes, ChangeSet, Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
@@ -70,7 +71,7 @@ def test_a_machine_keeps_what_each_command_changes() -> None:
     kinds = [
         list(map(type, (changes.since(index) or ChangeSet(0, ())).rows)) for index in (1, 2, 3)
     ]
-    assert kinds == [[Peer, Audit, Cluster], [Mapping, Registration], []]
+    assert kinds == [[Peer, Audit, Cluster, Event], [Mapping, Registration, Event], []]
     assert driver.machine.index == 4
 
     other = Machine()

@@ -136,6 +136,7 @@ def test_a_moved_peer_is_new_to_its_tenant_and_gone_from_the_former(driver: Driv
 
 
 def test_churn_leaves_every_table_bounded(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wgmap_cluster.state.events.MAX_EVENTS", 10)
     monkeypatch.setattr(peers, "MAX_REVOCATIONS", 4)
     monkeypatch.setattr(audit, "MAX_ROWS", 10)
     state = driver.machine.state

@@ -16,6 +16,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap_cluster.state.rows import Event
 from wgmap_cluster.state.commands import (
     Command,
     CreateToken,
@@ -104,7 +105,7 @@ def test_a_full_tenant_prevents_no_suspension(driver: Driver) -> None:
 
 def test_a_suspension_is_one_flag_that_ends_registrations(driver: Driver) -> None:
     driver.done(SUSPEND)
-    assert list(map(type, driver.changed())) == [Tenant, Audit, Cluster]
+    assert list(map(type, driver.changed())) == [Tenant, Audit, Cluster, Event]
     assert (driver.apply(SUSPEND), driver.changed()) == (Done(0), [])
     assert driver.refused(register(1, 2, "10.66.1.0/24", tenant=ACME)) is Reason.SUSPENDED
 
@@ -122,7 +123,7 @@ def test_an_ephemeral_peer_gets_its_whole_grace_period_after_a_suspension(driver
 
 
 def rows_of(machine: Machine) -> list[Row]:
-    return [row for table in machine.copies() for row in table if type(row) not in (Audit, Cluster)]
+    return [row for table in machine.copies() for row in table if type(row) not in (Audit, Cluster, Event)]
 
 
 def test_a_tenant_is_deleted_in_bounded_steps_on_which_all_servers_agree() -> None:

@@ -137,7 +137,7 @@ def test_a_deleted_tenant_leaves_nothing_to_the_next_of_its_number(driver: Drive
     driver.done(Revoke("web", ORIGIN, tenant=ACME))
     driver.done(DeleteTenant(ACME, ORIGIN))
     kinds = {type(row).__name__ for table in driver.machine.copies() for row in table}
-    assert kinds == {"Cluster", "Server", "Audit"}
+    assert kinds == {"Cluster", "Server", "Audit", "Event"}
     assert not state.audit_trail(tenant=ACME).first(9)
     driver.done(set_tenant(ACME))
     assert [row.action for row in state.audit_trail(tenant=ACME).last(9)] == ["add tenant"]
