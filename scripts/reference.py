@@ -202,7 +202,8 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
   relative to the URL of the request.
 - **Conditional changes.** Send a peer's or tenant's `ETag` as `If-Match`. If it has changed
   since, the status is 412.
-- **Events.** `GET /v1/events?follow=1` streams JSON lines. A client [continues](../provisioning.md#follow-the-events) with `Last-Event-ID`.
+- **Events.** `GET /v1/events?follow=1` streams JSON lines. A client
+  [continues](../provisioning.md#follow-the-events) with `Last-Event-ID`.
   One token can hold 8 streams. No limit is shared, so no token can take another's.
 - **Tenants.** A token with a tenant may use only the routes that are marked for tenants, and
   sees only that tenant. Elsewhere `tenant` is a tenant's name. It can be left out if only

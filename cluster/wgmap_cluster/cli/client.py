@@ -159,7 +159,11 @@ class Client:
             return _read_json(response)
 
     def receive(
-        self, path: str, query: Values | None = None, timeout_s: float = READ_TIMEOUT_S, headers: Headers | None = None
+        self,
+        path: str,
+        query: Values | None = None,
+        timeout_s: float = READ_TIMEOUT_S,
+        headers: Headers | None = None,
     ) -> Iterator[bytes]:
         """Send a GET request and yield the chunks of the response as they arrive."""
         with self._request("GET", with_query(path, query), None, timeout_s, headers) as response:

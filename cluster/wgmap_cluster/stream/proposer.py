@@ -26,9 +26,9 @@ from wgmap_cluster.state.commands import (
     Invite,
     Join,
     JoinServer,
+    Origin,
     Register,
     SetPresence,
-    Origin,
     encode,
     version_of,
 )

@@ -175,7 +175,9 @@ async def _stream_body(request: web.Request) -> Pieces:
         yield piece
 
 
-async def _respond(route: Route, request: web.Request, result: Any, headers: dict[str, str]) -> web.StreamResponse:
+async def _respond(
+    route: Route, request: web.Request, result: Any, headers: dict[str, str]
+) -> web.StreamResponse:
     if isinstance(result, Iterator):
         return await _stream_response(request, route.media, _encode_array(result), headers)
     if isinstance(result, AsyncGenerator):

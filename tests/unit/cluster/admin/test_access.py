@@ -21,7 +21,6 @@ from support.builders import groups, state_machine
 from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, issue, opening
 from support.processes.ui_proxy import proxied
-from support.waiting import eventually
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import policies
 from wgmap_cluster.admin.http import auth, ui_files

@@ -16,10 +16,10 @@ from support.builders.state_machine import load_snapshot, set_peer
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.errors import GoneError, UnavailableError
 from wgmap_cluster.admin import recent
-from wgmap_cluster.admin.api.events import MAX_PER_CALLER, MAX_RECENT
+from wgmap_cluster.admin.api.events import MAX_PER_CALLER
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.api.route import Pieces
-from wgmap_cluster.state.commands import DeleteTenant, Expire, Origin, Renew
+from wgmap_cluster.state.commands import Expire, Origin, Renew
 from wgmap_cluster.state.machine import Machine
 
 READER = Origin("ms1", "token grafana", "")

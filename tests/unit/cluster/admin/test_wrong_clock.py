@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 from support.builders.tls_api import Opened, opening
-from support.waiting import eventually
 from wgmap_cluster.log.interface import MemberStatus
 from wgmap_cluster.stream.proposer import ServerNote
 

@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.state_machine import Driver, enrol, load_snapshot, register
-from wgmap_cluster.state.rows import Event
 from wgmap_cluster.state.machine import Changes, ChangeSet, Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
     TABLES,
     Audit,
     Cluster,
+    Event,
     Mapping,
     Peer,
     Registration,

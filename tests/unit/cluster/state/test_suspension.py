@@ -16,7 +16,6 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
-from wgmap_cluster.state.rows import Event
 from wgmap_cluster.state.commands import (
     Command,
     CreateToken,
@@ -35,7 +34,7 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.life_cycle import EPHEMERAL_GRACE_S, is_abandoned
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Audit, Cluster, Role, Row, Tenant, Token
+from wgmap_cluster.state.rows import Audit, Cluster, Event, Role, Row, Tenant, Token
 
 ACME = 7
 TOKEN = Token("acme", bytes(32), Role.ADMIN, ACME)
@@ -123,7 +122,12 @@ def test_an_ephemeral_peer_gets_its_whole_grace_period_after_a_suspension(driver
 
 
 def rows_of(machine: Machine) -> list[Row]:
-    return [row for table in machine.copies() for row in table if type(row) not in (Audit, Cluster, Event)]
+    return [
+        row
+        for table in machine.copies()
+        for row in table
+        if type(row) not in (Audit, Cluster, Event)
+    ]
 
 
 def test_a_tenant_is_deleted_in_bounded_steps_on_which_all_servers_agree() -> None:
