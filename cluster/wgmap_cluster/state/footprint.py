@@ -14,7 +14,7 @@ from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Invitation, Mapping, Peer, Policy, PolicyPiece, Revocation
 
 TUNNEL = 47_000  # a peer of the control interface in wireguard-go; the kernel's is smaller
-PEER = 5600  # with its registration and presence
+PEER = 7600  # with its registration, its presence, and its place in the feed of events
 MAPPING = 7000
 INDEXED_PREFIX = 900
 LISTED_PREFIX = 200
