@@ -192,7 +192,7 @@ class MetricsSection(DocumentedSection):
 
 
 class AdminSection(DocumentedSection):
-    """``[admin]``: the admin API over TCP, with TLS and tokens; off by default."""
+    """``[admin]``: the admin API over TCP, with TLS and tokens; see `wgmap-server open-api`."""
 
     listen: EndpointField | None = None
     """ADDRESS:PORT; requires the other two keys."""

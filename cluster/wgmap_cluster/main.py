@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from wgmap.addresses import HostPort, IPNetwork, parse_network
+from wgmap.addresses import Endpoint, HostPort, IPNetwork, parse_network
 from wgmap.cli import unit
 from wgmap.cli.program import JSON_OPTION, PATH, finalize, print_result, run
 from wgmap.cli.progress import Progress
@@ -17,11 +17,13 @@ from wgmap.errors import ExitCode, NotFoundError, UnavailableError, WgmapError
 from wgmap_cluster.cli.client import Client
 
 if TYPE_CHECKING:
+    from wgmap_cluster.api_setup import Opened
     from wgmap_cluster.config import ServerConfig
 
 UNIT = "wgmap-server.service"
 JOURNAL = "journalctl -u wgmap-server"
 START_TIMEOUT_S = 120.0  # A new server must receive the whole log in this time.
+API_TIMEOUT_S = 30.0  # A running server notices a new certificate within a few seconds.
 POLL_INTERVAL_S = 0.1
 
 config_option = click.option(
@@ -155,6 +157,59 @@ def _find_obstacle(client: Client, config: "ServerConfig") -> str | None:
     if config.etcd is None and any(row["state"] == "unreachable" for row in servers):
         advice += f", and check that the servers reach each other on UDP port {config.mesh.port}"
     return f"does not answer authoritatively yet; {advice}"
+
+
+@program.command("open-api")
+@click.option(
+    "--listen",
+    type=Endpoint.parse,
+    metavar="ADDRESS:PORT",
+    help="Address of the API. Default: 0.0.0.0:8443, or [::]:8443 on a server with only IPv6.",
+)
+@click.option(
+    "--host",
+    "hosts",
+    type=HostPort.parse,
+    multiple=True,
+    metavar="HOST",
+    help="Address or DNS name in the certificate. May be repeated. Default: server.endpoints.",
+)
+@config_option
+def open_api(listen: Endpoint | None, hosts: tuple[HostPort, ...], config: Path) -> None:
+    """Serve the API and the web UI over TLS, and print the certificate for clients.
+
+    A key, a self-signed certificate and the section [admin] are written if they are missing, and a
+    running server is reloaded. Put the output of all servers into one file for `wgmap --ca`.
+    """
+    from wgmap_cluster import api_setup, state_dir  # noqa: PLC0415  # slow to import
+
+    opened = api_setup.prepare(config, listen, [given.host for given in hosts])
+    server = opened.config.server
+    is_running = state_dir.is_locked(server.state_dir)
+    if is_running and not opened.is_served():
+        _start_api(config, opened)
+    urls = opened.urls()
+    verb = "serves" if is_running else "is not running, but will serve"
+    click.echo(f"{server.name} {verb} the API at {' and '.join(urls) or opened.listen}", err=True)
+    value = {"urls": urls, "certificate": opened.certificate, "serving": is_running}
+    print_result(value, opened.certificate.rstrip())
+
+
+def _start_api(path: Path, opened: "Opened") -> None:
+    """Reload the server, and wait until it serves the certificate. Raises WgmapError."""
+    from wgmap_cluster.supervisor.supervisor import reload  # noqa: PLC0415  # slow to import
+
+    with Progress("wgmap-server") as progress:
+        progress.say("waiting until the API answers")
+        reload(path)
+        deadline = now() + API_TIMEOUT_S
+        while not opened.is_served():
+            if now() > deadline:
+                problem = f"{opened.listen} does not answer with this server's certificate"
+                raise UnavailableError(f"{problem}; see wgmap status and {JOURNAL}")
+            time.sleep(POLL_INTERVAL_S)
+    # The next server is often opened at once, and two that reload together may be the majority.
+    _wait_until_serving(opened.config, "opened its API")
 
 
 @program.command("reload")

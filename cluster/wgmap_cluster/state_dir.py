@@ -59,6 +59,15 @@ def lock_holder(directory: Path) -> int:
     raise FileNotFoundError(directory)
 
 
+def is_locked(directory: Path) -> bool:
+    """Return whether a server runs on a state directory."""
+    try:
+        lock_holder(directory)
+    except FileNotFoundError:
+        return False
+    return True
+
+
 def write(path: Path, text: str, *, durable: bool = True) -> bool:
     """Replace a file atomically, with mode 0600.
 

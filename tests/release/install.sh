@@ -42,7 +42,7 @@ for package in wgmap-agent wgmap-server; do
 done
 /usr/lib/wgmap-server/bin/python -I -c "import wgmap_cluster.log.etcd.client"
 
-apt-get install -y -qq --no-install-recommends wireguard-go iputils-ping openssl pipx \
+apt-get install -y -qq --no-install-recommends wireguard-go iputils-ping pipx \
     gcc libc6-dev python3-dev >/dev/null
 pipx install .
 

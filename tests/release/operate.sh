@@ -21,16 +21,9 @@ ip address add 192.0.2.1/24 dev switch
 
 cd /etc/wgmap
 wgmap-server init --name ms1 --endpoint 192.0.2.1 --no-start
-openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=wgmap \
-    -addext subjectAltName=IP:192.0.2.1 -keyout api.key -out api.crt
-cat >>server.toml <<END
-[admin]
-listen = "192.0.2.1:8443"
-certificate = "/etc/wgmap/api.crt"
-key = "/etc/wgmap/api.key"
-END
 mkdir -p /run/wgmap
 chown -R root: /var/lib/wgmap # Without systemd, the server runs as root.
+wgmap-server open-api
 wgmap-server run &>/tmp/server.log &
 eventually wgmap status --check
 

@@ -273,7 +273,7 @@ def _describe(target: Target, error: OSError) -> str:
     is_local = isinstance(target, SocketTarget)
     match error:
         case ssl.SSLCertVerificationError():
-            advice = "use a name from the certificate, and give its issuer with --ca FILE"
+            advice = "use a name from the certificate, and give it or its issuer with --ca FILE"
             reason = f"its certificate is refused: {error.verify_message} ({advice})"
         case ssl.SSLError():
             reason = "TLS failed (is this the port of the server's admin.listen?)"

@@ -46,7 +46,8 @@ CA_OPTION = global_option(
     "--ca",
     type=PATH,
     metavar="FILE",
-    help=f"Issuer of the servers' certificates. Default: ${CA_VARIABLE} or the system's CAs.",
+    help=f"The servers' certificates, or their issuer."
+    f" Default: ${CA_VARIABLE} or the system's CAs.",
 )
 tenant_option = click.option(
     "--tenant",

@@ -104,6 +104,7 @@ async def test_a_group_is_changed_shown_and_deleted(cluster: Cluster) -> None:
             "port": 443,
             "exit": True,
             "tags": ["gw"],
+            "description": "",
             "members": ["gw1"],
             "holder": "gw1",
             "devices": 1,
