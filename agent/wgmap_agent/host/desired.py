@@ -274,8 +274,8 @@ async def base_state(
     # Each server relays to an address of ours in its own relay prefix.
     relay_prefixes = []
     for key in dict.fromkeys(server.control_key for server in servers):
-        relay = relay_prefix(key, agent.instance_id)
-        address = relay_address(key, agent.control_address, agent.instance_id)
+        relay = relay_prefix(key, agent.tenant)
+        address = relay_address(key, agent.control_address, agent.tenant)
         state[Kind.ADDRESS, (control, host_prefix(address))] = True
         state[Kind.ROUTE, relay] = RouteEntry(control, address)
         relay_prefixes.append(relay)

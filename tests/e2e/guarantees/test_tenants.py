@@ -123,7 +123,7 @@ def test_tenants_with_the_same_addresses_never_meet(twice: Lab, base: int) -> No
     new = str(PublicKey(NEW))
     wait_until(lambda: new in peers(lab, b1), "b1 is notified of the new key")
     assert set(peers(lab, a1)) == {keys["a2"]}, "a1 is not"
-    assert resolve(lab, str(shared), 0)["key"] == keys["a2"]
+    assert resolve(lab, str(shared), "default")["key"] == keys["a2"]
 
     # A revocation affects only the peer's own tenant.
     lab.wgmap("peer", "revoke", "b2", check=False)
@@ -131,7 +131,7 @@ def test_tenants_with_the_same_addresses_never_meet(twice: Lab, base: int) -> No
     assert lab.ping(a1, a2, eid=shared) is not None
     assert set(peers(lab, a1)) == {keys["a2"]}
     assert not resolve(lab, str(shared), "other")["found"]
-    assert resolve(lab, str(shared), 0)["found"]
+    assert resolve(lab, str(shared), "default")["found"]
 
 
 def test_the_relay_stays_within_a_tenant(twice: Lab) -> None:
