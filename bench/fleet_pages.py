@@ -6,8 +6,6 @@ client asks them in turn over their unix sockets, and does not decode the JSON.
 
 import asyncio
 import gc
-import math
-from array import array
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from ipaddress import IPv4Address
@@ -23,13 +21,21 @@ from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import host
-from wgmap_cluster.state.rows import Cluster, Locator, Mapping, Peer, Registration, Row, Tenant
-from wgmap_cluster.stream.messages import Presence
+from wgmap_cluster.state.rows import (
+    Cluster,
+    Locator,
+    Mapping,
+    Peer,
+    Presence,
+    Registration,
+    Row,
+    Tenant,
+)
 
 SIZES = (1000, 100_000)
 TENANTS = 10
 FIRST_ADDRESS = IPv4Address("10.64.0.0")
-CLOCK_S = 1000.0  # The registrations are this old, so only the presence makes a peer online.
+CLOCK_S = 1000.0
 # Each query fills a page of 100 peers in both fleets, except the last two, which find one peer.
 QUERIES = {
     "no filter": "",
@@ -74,13 +80,10 @@ async def _ask_all(directory: Path, sizes: tuple[int, ...], rounds: int) -> list
 def _make_api(directory: Path, size: int) -> AdminApi:
     """Return an API whose fleet has ``size`` peers, of which two thirds are online."""
     replica = Replica(directory / "unused.sock")
-    replica.machine.put(1, tuple(_rows(size)), begins=True, ends=True)
-    online = array("q", (number for number in range(1, size + 1) if number % 3))
-    presence = Presence(online.tobytes(), (array("d", [math.inf]) * len(online)).tobytes())
+    presence = (Presence(number, number % 3 > 0, 0) for number in range(1, size + 1))
+    replica.machine.put(1, (*_rows(size), *presence), begins=True, ends=True)
     config = ServerConfig(server=ServerSection(name="ms1", state_dir=directory))
-    return AdminApi(
-        config, replica.machine, replica, replica, replica.note, presence=lambda: presence
-    )
+    return AdminApi(config, replica.machine, replica, replica, replica.note)
 
 
 def _rows(size: int) -> Iterator[Row]:

@@ -159,7 +159,7 @@ def metrics() -> str:
     agent = agent_metrics.page(Status(registered=False, servers=(), peers=(), counters={}))
     gateway = agent_metrics.gateway_page(GatewayStatus("", "", 0, False, 0, 0, {}))
     replica = Replica(Path())
-    fleet = Fleet(replica.machine, replica.presence)
+    fleet = Fleet(replica.machine)
     server = server_metrics.families(replica, {}, None, TestAlert(has_metrics=True), fleet, {})
     servers = (server_metrics.RESPONDER, server_metrics.REPLICA, server_metrics.RAFT)
     return (

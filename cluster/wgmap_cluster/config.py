@@ -54,6 +54,9 @@ class ServerSection(DocumentedSection):
     """Unix socket on which the server answers `wgmap`; only its owner can open it."""
     staleness_s: float = Field(default=1.0, gt=0.1, le=60)
     """No authoritative answer is older than this many seconds."""
+    offline_after_s: float = Field(default=120.0, ge=5, le=86400)
+    """A host or device is offline after this many seconds of silence. Keep it above four times the
+    hosts' `control.keepalive_s`, and equal on all servers."""
 
 
 class ControlSection(DocumentedSection):

@@ -132,6 +132,9 @@ def _export_metrics(lab: Lab, addresses: dict[str, str]) -> None:
             config["metrics"] = {"listen": addresses[host.name]}
             if "mesh" in config:
                 config["control"]["relay_total"] = 1  # MB/s, which any machine can send
+                config["server"]["offline_after_s"] = 15
+            elif "agent" in config:
+                config["control"]["keepalive_s"] = 2
             host.config.write_text(tomli_w.dumps(config))
 
 

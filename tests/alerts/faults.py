@@ -9,7 +9,7 @@ import threading
 import tomllib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
 import tomli_w
@@ -52,15 +52,24 @@ def stopped(lab: Lab, *names: str) -> Iterator[None]:
 
 
 @contextmanager
-def blocked(lab: Lab, name: str, match: str) -> Iterator[None]:
-    """Make a host's firewall drop incoming packets."""
+def blocked(lab: Lab, name: str, match: str, hook: str = "input") -> Iterator[None]:
+    """Make a host's firewall drop packets."""
     netns = next(member.netns for member in lab.file.members if member.name == name)
-    chain = f"chain c {{ type filter hook input priority 0; {match} drop; }}"
+    chain = f"chain c {{ type filter hook {hook} priority 0; {match} drop; }}"
     lab.run(netns, "nft", f"table inet fault {{ {chain}; }}")
     try:
         yield
     finally:
         lab.run(netns, "nft", "delete table inet fault")
+
+
+@contextmanager
+def unheard(lab: Lab, *names: str) -> Iterator[None]:
+    """Drop all UDP packets that these hosts send."""
+    with ExitStack() as stack:
+        for name in names:
+            stack.enter_context(blocked(lab, name, "meta l4proto udp", "output"))
+        yield
 
 
 @contextmanager

@@ -81,6 +81,14 @@ CASES = {
     "agent stopped": Case(
         lambda lab: faults.stopped(lab, "a2"), {"WgmapAgentDown": "a2"}, {"a2": "no agent answers"}
     ),
+    "most hosts gone": Case(
+        lambda lab: faults.unheard(lab, "a2", "a3", "a4"),
+        {"WgmapFleetOffline": "", "WgmapTenantOffline": "tenant default"},
+        {},
+    ),
+    "all hosts gone": Case(
+        lambda lab: faults.unheard(lab, "a1", "a2", "a3", "a4"), {"WgmapNoHostHeard": ""}, {}
+    ),
     "agent firewalled": Case(
         faults.started_behind_firewall,
         {"WgmapAgentNotRegistered": "a2"},

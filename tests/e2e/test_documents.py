@@ -24,7 +24,9 @@ log = logging.getLogger(__name__)
 # They have the addresses 192.0.2.1 and following.
 HOSTS = ("ms1", "ms2", "ms3", "ms4", "web1", "web2", "db1", "gw1", "crm", "cpe1", "cpe2")
 # A reader repeats these while daemons start. Every other command must work the first time.
-REPEATED = re.compile(r"wgmap status|wgmap-agent resolve")
+REPEATED = re.compile(
+    r"wgmap status|wgmap-agent resolve|wgmap peer list|wgmap tenant (list|show)|api GET 'peers"
+)
 
 
 def follow(names: tuple[str, ...], shells: dict[str, Shell]) -> None:

@@ -109,11 +109,15 @@ def forget(lab: Lab, device: StockDevice) -> None:
 
 
 def writes(lab: Lab) -> list[type[commands.Command]]:
-    """Return the types of the log's commands, without the leader's ticks and hosts' renewals."""
+    """Return the types of the log's commands, without ticks, renewals and presence."""
     path = lab.file.server("ms1").state_dir / WAL_NAME
     entries = (entry for entry, _, _ in LogImage(path, path.read_bytes()).entries)
     kinds = (type(commands.decode(each[1:])) for each in entries if each.startswith(COMMAND_ENTRY))
-    return [kind for kind in kinds if kind not in (commands.Expire, commands.Renew)]
+    return [
+        kind
+        for kind in kinds
+        if kind not in (commands.Expire, commands.Renew, commands.SetPresence)
+    ]
 
 
 def move(lab: Lab, name: str) -> None:
@@ -203,6 +207,10 @@ def routing(lab: Lab, device: StockDevice, address: object) -> Iterator[None]:
 
 
 # Reaching
+
+
+def test_a_connected_device_is_online(site: Lab, phone: StockDevice) -> None:
+    wait_until(lambda: phone.name in site.wgmap("peer", "list", "--online"), "the servers know")
 
 
 def test_a_device_and_the_overlay_reach_each_other(site: Lab, phone: StockDevice) -> None:

@@ -95,7 +95,7 @@ def test_unchanged_registrations_cost_no_log_entries(server: Server) -> None:
     wait_until(lambda: applied(server) - before >= PEERS)
     # Peers that were seen are recorded in the log, not only acknowledged.
     wait_until(
-        lambda: all(peer["last_seen_s"] < 4 * TICK_S for peer in ask(server, "peers")),
+        lambda: all(peer["online"] for peer in ask(server, "peers")),
         "all were seen lately",
     )
 

@@ -77,6 +77,7 @@ class Peer:
     last_handshake: float | None = None  # as of the last dump
     rx_bytes: int = 0  # as of the last dump
     hinted_at: float = -inf
+    is_heard: bool = False  # since the last hint
     former_endpoint: Endpoint | None = None
     returned_at: float = -inf  # to the former endpoint
     flapped_at: float = -inf
@@ -409,6 +410,7 @@ class Gateway:
             return
         if has_received:
             peer.expires_at = now + SILENT_S
+        peer.is_heard |= has_received or has_new_session
         endpoint = _usable(state.endpoint) or peer.endpoint
         has_moved = endpoint != peer.endpoint
         if has_moved:
@@ -458,7 +460,8 @@ class Gateway:
         peer.hinted_at = now
         address, port = peer.endpoint
         message = peer.initiation.message if peer.initiation else b""
-        self.client.send_hint(Hint(bytes(peer.key), address.packed, port, message))
+        self.client.send_hint(Hint(bytes(peer.key), address.packed, port, message, peer.is_heard))
+        peer.is_heard = False
 
 
 def _query(key: PublicKey) -> DeviceQuery:

@@ -65,7 +65,6 @@ async def _run(config: ServerConfig) -> None:
                 voters,
                 replica.note,
                 replica.counters,
-                presence=replica.presence,
                 lease_until=lambda: replica.lease_until,
             )
             server = AdminServer(api, config.server.admin_socket, config.admin)

@@ -5,14 +5,13 @@ a tag, a group, online or offline. A page is a slice of such a list, so its cost
 the size of the fleet. Only a search for a text or a wide prefix, or a combination of facets, reads
 a whole list.
 
-The index is computed from the tables and from the replica's ``Presence``, and follows both.
+The index is computed from the tables and follows their changes.
 Changed peers wait by tenant, so that no tenant waits or pays for the indexing of another.
 """
 
 import asyncio
 import re
 import unicodedata
-from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -23,30 +22,29 @@ from itertools import islice, product
 from operator import attrgetter
 from typing import Literal, NamedTuple, NoReturn, TypeAlias
 
-from wgmap.clock import now
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.pools import Pool, pool_of
 from wgmap_cluster.state.rows import (
     Mapping,
     Peer,
+    Presence,
     Registration,
     Row,
     Tenant,
     filter_rows,
 )
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.messages import Presence
 
-# Agents send a keepalive every 25 s. The replica reads its device at least every 25 s, and SWEEP_S
-# follows, so a host that has gone is offline within three minutes.
-OFFLINE_AFTER_S = 140.0
-SWEEP_S = 5.0
+SETTLE_S = 1.0
 PEERS_PER_TURN = 100  # Then other requests are served.
 ENTRIES_PER_TURN = 500  # likewise in a scan, which does far less for each peer
 LOW_POOL_PERCENT = 10  # of its addresses are free
 ALL = "all"
 ONLINE = "online"
-OFFLINE = "offline"  # Only a host that is not revoked is either.
+OFFLINE = "offline"  # A host or device that was never heard, or is revoked, is neither.
+HOSTS = "hosts"  # those that are not revoked
+HOSTS_ONLINE = "hosts online"
+HOSTS_OFFLINE = "hosts offline"
 DEVICES = "devices"  # those that are not revoked
 GATEWAY = "gateway"  # a group with a gateway key that is not revoked
 UNHELD = "unheld"  # an active group whose prefixes no member holds
@@ -131,19 +129,13 @@ class Fleet:
     def __init__(
         self,
         machine: Machine,
-        presence: Callable[[], Presence],
         measure: Callable[[int], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        """``presence`` returns the replica's last report; ``measure`` is ``Meter.measure``."""
+        """``measure`` is ``Meter.measure``."""
         self._measure = measure
         self._machine = machine
-        self._presence = presence
-        self._last_presence: Presence | None = None
-        self._heard_at: dict[int, float] = {}  # by peer number
         self._state: State | None = None  # the one that was indexed
         self._index = 0  # of the last command whose peers were marked
-        self._clock = 0.0  # the replicated clock, and when it reached that value here
-        self._clock_at = now()
         self._overlay: tuple[bytes, ...] = ()
         self._dirty: dict[int, dict[int, None]] = {}  # by tenant: the peers to index again
         self._entries: dict[int, Entry] = {}  # by peer number
@@ -154,25 +146,14 @@ class Fleet:
     # Following.
 
     async def run(self) -> NoReturn:
-        """Follow the changes, and find the peers that have come or gone, until cancelled."""
+        """Follow the changes until cancelled."""
         while True:
-            await self.sweep()
-            await asyncio.sleep(SWEEP_S)
-
-    async def sweep(self) -> None:
-        """Compare every peer's facet with the time at which it was last heard."""
-        await self.settle()
-        numbers = self._machine.state.peer_numbers()
-        while batch := list(islice(numbers, PEERS_PER_TURN)):
-            for entry in filter(None, map(self._entries.get, batch)):
-                if (ONLINE in entry.facets) != self._is_heard(entry.peer):
-                    self._mark_peers(entry.peer.tenant, [entry.peer.number])
-            await asyncio.sleep(0)
-        await self.settle()
+            await self.settle()
+            await asyncio.sleep(SETTLE_S)
 
     async def settle(self, tenant: int | None = None) -> None:
         """Index the changes so far, of one tenant or of all. Later ones cannot prolong this."""
-        self._read_news()
+        self._read_changes()
         entries = None
         while entries is not self._entries:  # The index may start again meanwhile.
             entries = self._entries
@@ -187,11 +168,11 @@ class Fleet:
                 with self._measure(owner) if tenant is None else nullcontext():
                     self._update_marked(owner, batch)
                 await asyncio.sleep(0)
-                self._read_news()
+                self._read_changes()
 
     def step(self, tenant: int | None = None) -> None:
         """Index a few changed peers, of one tenant or of any."""
-        self._read_news()
+        self._read_changes()
         left = PEERS_PER_TURN
         for owner in list(self._dirty) if tenant is None else [tenant]:
             while batch := list(islice(self._dirty.get(owner, ()), left)):
@@ -212,22 +193,8 @@ class Fleet:
         if marked := dict.fromkeys(numbers):
             self._dirty.setdefault(tenant, {}).update(marked)
 
-    def _read_news(self) -> None:
-        self._read_presence()
-        self._read_changes()
-
-    def _read_presence(self) -> None:
-        presence = self._presence()
-        if presence is not self._last_presence:
-            self._last_presence = presence
-            peers = array("q", presence.peers)
-            self._heard_at = dict(zip(peers, array("d", presence.heard_at), strict=True))
-
     def _read_changes(self) -> None:
         state = self._machine.state
-        if state.cluster.clock != self._clock:
-            self._clock = state.cluster.clock
-            self._clock_at = now()
         if state is not self._state or state.cluster.overlay != self._overlay:
             self._start_again(state)
         while self._index < self._machine.index:
@@ -251,7 +218,7 @@ class Fleet:
             self._mark_peers(tenant, names.values())
 
     def _mark(self, state: State, rows: Collection[Row]) -> None:
-        for row in filter_rows(rows, (Peer, Registration)):
+        for row in filter_rows(rows, (Peer, Registration, Presence)):
             entry = self._entries.get(row.key)
             # A peer that has moved changes the lists of two tenants.
             for peer in filter(None, (entry.peer if entry else None, state.peers.get(row.key))):
@@ -296,8 +263,13 @@ class Fleet:
             yield group_facet(peer.spec.group)
         if peer.revoked:
             return
+        is_online = state.is_online(peer.number)
+        if is_online is not None:
+            yield ONLINE if is_online else OFFLINE
         if peer.spec.is_host:
-            yield ONLINE if self._is_heard(peer) else OFFLINE
+            yield HOSTS
+            if is_online is not None:
+                yield HOSTS_ONLINE if is_online else HOSTS_OFFLINE
         if peer.spec.is_device:
             yield DEVICES
         if peer.spec.pools:
@@ -337,29 +309,7 @@ class Fleet:
             self._pools[tenant] = pool_of(self._machine.state, tenant)
         return self._pools[tenant]
 
-    def _is_heard(self, peer: Peer) -> bool:
-        age_s = self.last_seen_s(peer)
-        return not peer.revoked and age_s is not None and age_s < OFFLINE_AFTER_S
-
     # Queries. A tenant of None stands for all tenants.
-
-    def last_seen_s(self, peer: Peer) -> float | None:
-        """Return the time since a peer last reached this server or renewed at any; None: never."""
-        time = now()
-        ages = []
-        if (heard_at := self._heard_at.get(peer.number)) is not None:
-            ages.append(time - heard_at)
-        if (registration := self._machine.state.registrations.get(peer.number)) is not None:
-            # The replicated clock stops without a leader, and the age must not.
-            ages.append(self._clock + time - self._clock_at - registration.seen)
-        return max(0.0, min(ages)) if ages else None
-
-    def is_online(self, peer: Peer) -> bool:
-        """Return whether a peer is online, in agreement with the lists."""
-        entry = self._entries.get(peer.number)
-        if entry is None or peer.number in self._dirty.get(peer.tenant, ()):
-            return self._is_heard(peer)
-        return ONLINE in entry.facets
 
     def count(self, facet: str, tenant: int | None = None) -> int:
         """Return the number of peers with a facet."""

@@ -13,7 +13,7 @@ from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.root import AdminApi
-from wgmap_cluster.admin.fleet import DEVICES, ONLINE, UNHELD, Fleet
+from wgmap_cluster.admin.fleet import DEVICES, HOSTS, HOSTS_OFFLINE, HOSTS_ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ControlSection
@@ -274,6 +274,12 @@ def families(
     ):
         by_tenant = {state.tenant_label(number): sizes[number] for number in tenants}
         yield gauge(f"{PREFIX}_tenant_{name}", text, by_tenant, "tenant")
+    yield gauge(
+        f"{PREFIX}_deaf",
+        "1 on the leader while the servers hear no host, and so declare nobody offline.",
+        float(last_status is not None and replica.note().is_deaf),
+    )
+    yield from _presence_families(fleet, state)
     yield from _fleet_families(state, fleet)
     yield gauge(
         f"{PREFIX}_control_tunnels",
@@ -309,11 +315,21 @@ def _unheld_groups(state: State, fleet: Fleet) -> dict[str, float]:
     return {state.tenant_label(tenant): fleet.count(UNHELD, tenant) for tenant in tenants}
 
 
+def _presence_families(fleet: Fleet, state: State) -> Iterator[Metric]:
+    """Count for every tenant, however small: the alerts must miss no customer."""
+    tenants = fleet.tenants_with(HOSTS)
+    for name, facet in (("online", HOSTS_ONLINE), ("offline", HOSTS_OFFLINE)):
+        counts = {state.tenant_label(tenant): fleet.count(facet, tenant) for tenant in tenants}
+        text = f"Hosts that are {name}, by tenant."
+        yield gauge(f"{PREFIX}_tenant_peers_{name}", text, counts, "tenant")
+
+
 def _fleet_families(state: State, fleet: Fleet) -> Iterator[Metric]:
     for name, facet, text in (
-        ("peers_online", ONLINE, "Hosts that were heard within the last three minutes."),
+        ("peers_online", HOSTS_ONLINE, "Hosts that are online."),
+        ("peers_offline", HOSTS_OFFLINE, "Hosts that are offline, and were online before."),
         ("peers_suspended", "suspended", "Suspended peers."),
-        ("devices", DEVICES, "Devices that are not revoked. They are peers, but never online."),
+        ("devices", DEVICES, "Devices that are not revoked."),
     ):
         yield gauge(f"{PREFIX}_{name}", text, fleet.count(facet))
     yield gauge(

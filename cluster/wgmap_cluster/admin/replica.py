@@ -18,14 +18,12 @@ from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state_dir import free_bytes
 from wgmap_cluster.stream.messages import (
     CALLS,
-    NO_PRESENCE,
     Attach,
     Call,
     CountersView,
     Frame,
     Lease,
     Link,
-    Presence,
     ReplicaStatus,
     Returned,
     ToFollower,
@@ -56,7 +54,6 @@ class Replica:
         self.last_status: ReplicaStatus | None = None  # None while the replica is starting
         self._counters = no_counters()
         self.relay_counters: dict[str, int] = {}
-        self._presence = NO_PRESENCE
         self.lease_until = 0.0  # until then this server's answers are authoritative
         self._numbers = count(1)
         self._calls: dict[int, asyncio.Future[Returned]] = {}
@@ -103,8 +100,6 @@ class Replica:
                     "responders": last["responders"],
                     "histograms": last["histograms"] | counters["histograms"],
                 }
-            case Presence():
-                self._presence = message
             case Lease(until):
                 self.lease_until = until
             case Returned(number):
@@ -133,10 +128,6 @@ class Replica:
     def counters(self) -> CountersView:
         """Return the counters of the server's processes, as last reported."""
         return self._counters
-
-    def presence(self) -> Presence:
-        """Return when this server last heard each agent, as last reported."""
-        return self._presence
 
     def free_bytes(self) -> int | None:
         """Return the free space in the state directory, also while the replica cannot start."""

@@ -36,6 +36,8 @@ LIST_COLUMNS = {
     "name": "name",
     "tenant": "tenant",
     "state": "state",
+    "online": "online",
+    "seen": "last_seen",
     "group": "group",
     "exit": "exit",
     "prefixes": "prefixes",

@@ -41,7 +41,7 @@ LIST_COLUMNS = {
     "tenant": "tenant",
     "state": "state",
     "online": "online",
-    "seen": "last_seen_s",
+    "seen": "last_seen",
     "connection": "connection",
     "version": "version",
     "kind": "kind",
@@ -54,7 +54,7 @@ DETAIL_FIELDS = {
     "state": "state",
     "kind": "kind",
     "online": "online",
-    "last seen": "last_seen_s",
+    "last seen": "last_seen",
     "connection": "connection",
     "version": "version",
     "tenant": "tenant",
@@ -278,7 +278,7 @@ list_options = combine(
 @peer.command("list")
 @list_options
 @click.option(
-    "--online/--offline", default=None, help="List only hosts that were lately heard, or were not."
+    "--online/--offline", default=None, help="List only peers that are online, or offline."
 )
 @click.option(
     "--kind", type=click.Choice(["host", "group", "device"]), help="List only peers of this kind."

@@ -2,6 +2,7 @@
 
 import ipaddress
 from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
 from typing import Any, TypeAlias
 
 from wgmap.addresses import Endpoint
@@ -70,11 +71,19 @@ def _format_scalar(field: str, value: Any) -> str:
         return "yes" if value else "no"
     if field.endswith("_s"):
         return format_duration(value)
+    if field == "last_seen":
+        return format_age(value)
     if field.endswith("key"):
         return format_key(value) or "-"
     if field == "state" and value in STATE_COLOURS:
         return STATE_COLOURS[value](value)
     return str(value)
+
+
+def format_age(time: str) -> str:
+    """Format the duration since a time of RFC 3339."""
+    age = datetime.now(UTC) - datetime.fromisoformat(time)
+    return format_duration(max(0, int(age.total_seconds())))
 
 
 def format_duration(seconds: float) -> str:

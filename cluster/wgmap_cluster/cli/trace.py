@@ -23,7 +23,7 @@ from wgmap_cluster.cli.groups import fetch_group
 from wgmap_cluster.cli.mappings import eid_argument, resolve_eid
 from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.policies import describe_decision
-from wgmap_cluster.cli.tables import Row, format_duration, format_value
+from wgmap_cluster.cli.tables import Row, format_age, format_value
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.contacts import ContactsView, ContactView, NotificationView
@@ -117,11 +117,11 @@ def _source_step(peer: "PeerView", tenant: str) -> Step:
     if peer["tenant"] != tenant:
         detail = f"{name} is in tenant {peer['tenant']}, which has addresses of its own"
         return Step("source", False, detail)
-    if peer["kind"] != "host":
-        return Step("source", None, _describe_last_seen(peer))
-    if not peer["registered"]:
+    if peer["kind"] == "group":
+        return Step("source", None, f"the group {name}")
+    if peer["kind"] == "host" and not peer["registered"]:
         return Step("source", False, f"{name} is not registered: its agent is not connected")
-    return Step("source", True, _describe_last_seen(peer))
+    return _presence_step("source", peer)
 
 
 def _policy_steps(client: Client, source: str, eid: str, tenant: str) -> Iterator[Step]:
@@ -149,7 +149,7 @@ def _enrolment_step(client: Client, resolved: "ResolveView") -> Step:
         scope = "peer" if owner["suspended"] else "tenant"
         return Step("enrolled", False, f"{owner['name']} is suspended: wgmap {scope} resume")
     if owner is not None and not _is_free_in_pool(client, owner, eid):
-        return Step("enrolled", True, _describe_last_seen(owner))
+        return _presence_step("enrolled", owner)
     matches = client.get("/v1/peers", query | {"state": "revoked"})
     revoked = ", ".join(peer["name"] for peer in matches)
     nobody = f"no device of {owner['name']} has {eid}" if owner else f"nobody may register {eid}"
@@ -167,16 +167,16 @@ def _is_free_in_pool(client: Client, owner: "PeerView", eid: str) -> bool:
     return covering <= set(group["pools"])
 
 
-def _describe_last_seen(peer: "PeerView") -> str:
+def _presence_step(step: str, peer: "PeerView") -> Step:
+    """Stop at an offline peer. One that was never seen may have connected a moment ago."""
+    name = peer["name"]
     if peer["kind"] == "group":
-        return f"the group {peer['name']}"
-    if peer["kind"] == "device":
-        return (
-            f"{peer['name']}, a device; only the gateway {peer['group']} knows if it is connected"
-        )
-    age_s = peer["last_seen_s"]
-    last_seen = "never seen" if age_s is None else f"seen {format_duration(age_s)} ago"
-    return f"{peer['name']}, {last_seen}"
+        return Step(step, True, f"the group {name}")
+    if peer["last_seen"] is None:
+        return Step(step, True if peer["kind"] == "host" else None, f"{name}, never seen")
+    if peer["online"]:
+        return Step(step, True, f"{name}, online")
+    return Step(step, False, f"{name} is offline, last seen {format_age(peer['last_seen'])} ago")
 
 
 def _mapping_step(client: Client, view: "ResolveView") -> Step:

@@ -1,12 +1,10 @@
 """Tells when WireGuard peers were last heard, and which have been silent for too long."""
 
-from array import array
 from collections.abc import Iterable
 from dataclasses import dataclass
 
 from wgmap.wg.interface import Dump, PeerState
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.stream.messages import Presence
 
 SESSION_TIMEOUT_S = 180.0  # WireGuard's REJECT_AFTER_TIME: no session outlives it
 
@@ -43,34 +41,21 @@ class Activity:
         return True
 
 
-class LastHeard:
+class ReceivedBytes:
     """Follows the counters of received bytes, which every keepalive of an agent raises."""
 
     def __init__(self) -> None:
-        self._peers: dict[int, tuple[int, float]] = {}  # by number: the counter, and its last rise
+        self._counters: dict[int, int] = {}  # by peer number
 
-    def update(
-        self, keys: Iterable[tuple[int, PublicKey]], dump: Dump, now: float, unix_time: float
-    ) -> Presence:
-        """Read the peers with these numbers and keys from a dump. Raises WireGuardError.
+    def update(self, keys: Iterable[tuple[int, PublicKey]], dump: Dump) -> list[int]:
+        """Return the peers that were heard since the last dump. Raises WireGuardError.
 
-        A peer that is seen for the first time was heard at its last handshake, if not later.
+        A first reading may be of any age, and a reset sets the counter to 0. Neither counts.
         """
-        peers = {}
-        numbers = array("q")
-        times = array("d")
-        for number, key in keys:
-            received = dump.rx_bytes(key)
-            known = self._peers.get(number)
-            if known is not None:
-                has_risen = received not in (0, known[0])  # A reset sets the counter to 0.
-                heard_at = now if has_risen else known[1]
-            elif handshake_s := dump.handshake_s(key):
-                heard_at = now - max(0.0, unix_time - handshake_s)
-            else:
-                continue
-            peers[number] = received, heard_at
-            numbers.append(number)
-            times.append(heard_at)
-        self._peers = peers
-        return Presence(numbers.tobytes(), times.tobytes())
+        former = self._counters
+        self._counters = {number: dump.rx_bytes(key) for number, key in keys}
+        return [
+            number
+            for number, received in self._counters.items()
+            if received not in (0, former.get(number, received))
+        ]

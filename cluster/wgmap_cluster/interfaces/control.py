@@ -38,12 +38,11 @@ from wgmap.wg.interface import (
 )
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster import state_dir
-from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity, LastHeard
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity, ReceivedBytes
 from wgmap_cluster.interfaces.setup import interface_index, run_with_interface
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Invitation, Peer, Tenant, filter_rows
 from wgmap_cluster.stream import link_owners
-from wgmap_cluster.stream.messages import NO_PRESENCE
 from wgmap_cluster.stream.watch import follow
 
 MAX_BATCH_PEERS = 500  # in one request; this fits into one netlink message
@@ -263,8 +262,8 @@ class ControlPeers:
         self._plan = ControlPlan(relay)
         self._plan_lock = asyncio.Lock()  # A thread may be at work on the plan.
         self._tables_changed = asyncio.Event()
-        self._last_heard = LastHeard()
-        self.presence = NO_PRESENCE  # as of the last ``count_reachable``
+        self._received = ReceivedBytes()
+        self.heard: list[int] = []  # the peers that the last ``count_reachable`` found active
 
     async def run(self) -> None:
         """Keep the interface synchronized with the tables until cancelled."""
@@ -274,7 +273,7 @@ class ControlPeers:
             tasks.create_task(run_with_interface(self._open_wireguard, self._synchronize))
 
     async def count_reachable(self) -> int | None:
-        """Count the agents with a handshake in the last 180 s, and update ``presence``.
+        """Count the agents with a handshake in the last 180 s, and update ``heard``.
 
         It also tells the TLS listener whose links it has. Returns None if the interface is
         unreadable.
@@ -284,8 +283,8 @@ class ControlPeers:
         with suppress(WireGuardError):
             dump = await self._wireguard.dump()
             unix_time = time.clock_gettime(time.CLOCK_REALTIME)
-            self.presence = await asyncio.to_thread(
-                self._last_heard.update, self._plan.peer_keys(), dump, clock.now(), unix_time
+            self.heard = await asyncio.to_thread(
+                self._received.update, self._plan.peer_keys(), dump
             )
             if self._tls_directory:
                 owners = self._endpoint_owners(dump, unix_time)

@@ -6,11 +6,10 @@ have a deadline in wall time (``state.invitations``).
 
 A new leader restarts every peer's grace period, because a server that died may have received
 renewals that it never replicated. So does a leader that was suspended or stopped: it received no
-renewals meanwhile, and perhaps no other server did. And so does every tick at which no server hears
-any host, because then the fault is likely the servers' own.
+renewals meanwhile, and perhaps no other server did. And so does every tick at which the servers are
+deaf (``presence``), because then the fault is likely their own.
 """
 
-from array import array
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
@@ -23,10 +22,8 @@ from wgmap_cluster.state.life_cycle import is_abandoned
 from wgmap_cluster.state.registration import expires_at
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.messages import Presence
 
 TICK_S = 5.0
-DEAF_AFTER_S = 60.0  # Agents send a keepalive every 25 s.
 # A longer gap between ticks counts as a suspension. The shortest grace period is far longer: 180 s.
 MAX_TICK_GAP_S = 3 * TICK_S
 MAX_CHECKED = 10_000  # peers per tick, a few milliseconds; later ticks check the rest
@@ -34,9 +31,19 @@ MAX_EXPIRED = 100  # peers in one Expire command
 MAX_EXPIRED_MAPPINGS = 512  # of those peers together
 
 
-def hears_hosts(presence: Presence, now: float) -> bool:
-    """Return whether any host has lately reached the server with this fresh ``presence``."""
-    return any(now - heard_at < DEAF_AFTER_S for heard_at in array("d", presence.heard_at))
+class PeerScan:
+    """Passes over all peers again and again, in steps of MAX_CHECKED."""
+
+    def __init__(self) -> None:
+        self._unchecked: Iterator[int] = iter(())  # the remaining peers of the current pass
+
+    def step(self, state: State) -> list[int]:
+        """Return the numbers of the peers to check in this tick."""
+        numbers = list(islice(self._unchecked, MAX_CHECKED))
+        if not numbers:
+            self._unchecked = state.peer_numbers()
+            numbers = list(islice(self._unchecked, MAX_CHECKED))
+        return numbers
 
 
 class LeaderClock:
@@ -53,7 +60,7 @@ class LeaderClock:
         self._local_base = 0.0  # the local time at which this leader began or resumed
         self._replicated_base = 0.0  # the replicated clock at that moment
         self._grace_since = 0.0  # replicated clock; earlier silence does not count
-        self._unchecked: Iterator[int] = iter(())  # the remaining peers of the current pass
+        self._scan = PeerScan()
 
     def tick(
         self, now: float, term: int | None, state: State, *, is_deaf: bool = False
@@ -75,7 +82,7 @@ class LeaderClock:
         clock = max(state.cluster.clock, self._replicated_base + now - self._local_base)
         if is_deaf:
             self._grace_since = clock
-        numbers = self._next_numbers(state)
+        numbers = self._scan.step(state)
         peers = filter(None, map(state.peers.get, numbers))
         since = self._grace_since
         gone = {peer.number: peer for peer in peers if is_abandoned(state, peer, clock, since)}
@@ -84,14 +91,6 @@ class LeaderClock:
         staying = [number for number in numbers if number not in gone]
         expired = filter(None, map(state.peers.get, self._expired_peers(state, staying, clock)))
         return Expire(clock, tuple(peer.number for peer in _next_batch(state, expired)))
-
-    def _next_numbers(self, state: State) -> list[int]:
-        """Return the peers to check in this tick."""
-        numbers = list(islice(self._unchecked, MAX_CHECKED))
-        if not numbers:
-            self._unchecked = state.peer_numbers()
-            numbers = list(islice(self._unchecked, MAX_CHECKED))
-        return numbers
 
     def _expired_peers(self, state: State, peers: list[int], clock: float) -> Iterator[int]:
         """Yield the peers whose grace period is over. A peer recurs until its expiry is applied."""

@@ -27,12 +27,21 @@ from wgmap.daemon.stream_server import StreamServer
 from wgmap.net import unix
 from wgmap_cluster.log.interface import LogError, Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import OperatorsVoters, RefusedError
+from wgmap_cluster.replica.presence import HeardPeers
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import CLONED, clones
 from wgmap_cluster.state.commands import Join, JoinServer, Note, Refused
 from wgmap_cluster.state.machine import Machine, decide
 from wgmap_cluster.state.registration import sorted_mappings
-from wgmap_cluster.state.rows import TABLES, Audit, Author, Event, VersionFloor, filter_rows
+from wgmap_cluster.state.rows import (
+    TABLES,
+    Audit,
+    Author,
+    Event,
+    Presence,
+    VersionFloor,
+    filter_rows,
+)
 from wgmap_cluster.stream.messages import (
     CALLS,
     MAX_BUFFERED_BYTES,
@@ -50,7 +59,6 @@ from wgmap_cluster.stream.messages import (
     Link,
     PairsQuery,
     PairsReply,
-    Presence,
     Propose,
     ProposeResult,
     Removed,
@@ -63,7 +71,9 @@ from wgmap_cluster.stream.messages import (
 from wgmap_cluster.stream.proposer import Proposer, UpgradeRequiredError
 
 # The tables that a responder needs. The admin process gets all tables.
-RESPONDER_TABLES = tuple(kind for kind in TABLES if kind not in {Audit, Event, VersionFloor})
+RESPONDER_TABLES = tuple(
+    kind for kind in TABLES if kind not in {Audit, Event, Presence, VersionFloor}
+)
 FRAME_ROWS = 256  # rows per frame of a full copy: under 2 ms of work on either side
 # Frames of changes are smaller: each row causes notifications, and lookups wait meanwhile.
 CHANGE_ROWS = 16
@@ -140,10 +150,6 @@ class Session:
             self._wake.set()
         else:
             self._publisher.counters["feed.dropped"] += 1
-
-    def send_now(self, message: ToFollower) -> None:
-        """Send a periodic message ahead of the changes, or drop it if the follower is slow."""
-        self._link.send(message)
 
     def send_status(self) -> None:
         """Send the server's status at once: without a quorum, the queue might never be sent.
@@ -257,7 +263,8 @@ class Session:
                 request = self._requests.get(number)
                 if request is not None and not request.done():
                     request.set_result(message)
-            case ResponderNote(counters, histograms):
+            case ResponderNote(counters, histograms, heard):
+                self._publisher.heard.add(heard, self.last_report)
                 self.histograms = histograms
                 self.counters = counters
                 self.last_report = now()
@@ -373,6 +380,7 @@ class Publisher:
         self.proposer = proposer
         self.status = status
         self.counters: Counter[str] = Counter()
+        self.heard = HeardPeers()
         self.request_numbers = count(1)  # for requests to responders
         self._sessions: set[Session] = set()
 
@@ -385,12 +393,6 @@ class Publisher:
         """Send the server's status to all followers."""
         for session in self._sessions:
             session.send_status()
-
-    def send_presence(self, presence: Presence) -> None:
-        """Tell the admin process when each agent was last heard."""
-        for session in self._sessions:
-            if session.is_admin:
-                session.send_now(presence)
 
     def served_index(self) -> int | None:
         """Return the log index that all responders have reached, or None without responders."""

@@ -8,8 +8,12 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, TypeAlias
 
+import msgspec
+
 from wgmap.clock import now
 from wgmap.daemon.log import Log
+from wgmap.net.errors import NetworkError
+from wgmap.net.iproute import Network
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.certificates import read_expiries
 from wgmap_cluster.config import ServerConfig
@@ -20,9 +24,16 @@ from wgmap_cluster.log.interface import Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import Voters
 from wgmap_cluster.replica import memory
 from wgmap_cluster.replica.addresses import endpoints_change, observed_changes
-from wgmap_cluster.replica.expiry import TICK_S, LeaderClock, hears_hosts
+from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
 from wgmap_cluster.replica.members import MemberKeeper
 from wgmap_cluster.replica.newcomers import newcomers
+from wgmap_cluster.replica.presence import (
+    FRESH_PART,
+    HEARING_REQUEST,
+    PRESENCE_TICK_S,
+    Hearing,
+    PresenceJudge,
+)
 from wgmap_cluster.replica.publisher import Publisher
 from wgmap_cluster.state.commands import Command, DeletePeer, Refused
 from wgmap_cluster.state.machine import Machine
@@ -31,6 +42,7 @@ from wgmap_cluster.state_dir import MESH_KEY, free_bytes, load_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
 from wgmap_cluster.stream.proposer import (
+    ClusterTime,
     Proposer,
     ServerNote,
     UpgradeRequiredError,
@@ -42,12 +54,13 @@ ADDRESSES_INTERVAL_S = 1.0
 KEY_CHECK_S = 0.2
 CERTIFICATES_S = 0.5
 RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
+MACHINE_ADDRESSES_S = 30.0
 RENEWALS = 8  # per lease duration
 # Counting the reachable agents dumps the interface, which takes longer with more peers. So the
 # pause between two counts is a multiple of the last count's duration, within these bounds.
 COUNT_PAUSE_FACTOR = 60
 MIN_COUNT_PAUSE_S = 1.0
-MAX_COUNT_PAUSE_S = 25.0
+MAX_COUNT_PAUSE_PART = 1 / 5  # of ``server.offline_after_s``
 _LOG = Log("replica")
 Part: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
@@ -83,9 +96,10 @@ class Replica:
         self._lease_until = 0.0  # by this server's own clock
         self._had_lease = False
         self.publisher = Publisher(machine, log, voters, self._proposer, self.status)
-        log.on_asked(self.publisher.answer_query)
+        log.on_asked(self._answer)
         self._reachable: int | None = None
-        self._hears_hosts = control is None  # Without tunnels there are no keepalives to miss.
+        self._judge: PresenceJudge | None = None  # on the leader
+        self._machine_addresses: list[bytes] = []
         self._certificates: dict[str, int] = {}
         self._relay: dict[str, int] = {}
         self._caught_up = asyncio.Event()
@@ -107,7 +121,7 @@ class Replica:
                 responder.counters.get("subscriptions.full")
                 for responder in self.publisher.responders
             ),
-            hears_hosts=self._hears_hosts and self.publisher.count_responding() > 0,
+            is_deaf=self._judge is not None and self._judge.is_deaf(now()),
             certificates=self._certificates,
         )
 
@@ -147,6 +161,8 @@ class Replica:
             self._count_relayed,
             self._read_certificates,
             self._keep_tunnels,
+            self._read_machine_addresses,
+            self._keep_presence,
             self._keep_clock,
             self._keep_addresses,
             self._keep_cluster_key,
@@ -197,14 +213,17 @@ class Replica:
             await asyncio.sleep(PUBLISH_S)
 
     async def _count_reachable(self) -> None:
-        """Periodically count the reachable agents for the note, and report when each was heard."""
+        """Periodically count the reachable agents for the note, and record the ones just heard."""
+        max_pause_s = MAX_COUNT_PAUSE_PART * self._config.server.offline_after_s
+        counted_at = now()
         while self._control is not None:
             began = now()
             self._reachable = await self._control.count_reachable()
-            self.publisher.send_presence(self._control.presence)
-            self._hears_hosts = hears_hosts(self._control.presence, now())
+            if self._reachable is not None:
+                self.publisher.heard.add(self._control.heard, counted_at)
+                counted_at = began
             pause_s = COUNT_PAUSE_FACTOR * (now() - began)
-            await asyncio.sleep(min(max(MIN_COUNT_PAUSE_S, pause_s), MAX_COUNT_PAUSE_S))
+            await asyncio.sleep(min(max(MIN_COUNT_PAUSE_S, pause_s), max_pause_s))
 
     async def _count_relayed(self) -> None:
         """Read the relay's counters for the metrics. The admin process lacks the capability."""
@@ -229,6 +248,48 @@ class Replica:
         if self._control is not None:
             await self._control.run()
 
+    async def _read_machine_addresses(self) -> None:
+        while self._control is not None:
+            with suppress(NetworkError):  # The last reading holds.
+                async with Network() as network:
+                    addresses = await network.addresses()
+                self._machine_addresses = [address.interface.ip.packed for address in addresses]
+            await asyncio.sleep(MACHINE_ADDRESSES_S)
+
+    async def _answer(self, request: bytes) -> bytes:
+        """Answer a server's request. Without a responder, hosts reach this server in vain."""
+        if request != HEARING_REQUEST:
+            return await self.publisher.answer_query(request)
+        has_tunnels = self._control is not None
+        since = now() - FRESH_PART * self._config.server.offline_after_s
+        hearing = self.publisher.heard.report(
+            since, self._machine_addresses, has_tunnels=has_tunnels
+        )
+        return msgspec.msgpack.encode(hearing) if self.publisher.count_responding() else b""
+
+    async def _collect_hearings(self) -> list[Hearing]:
+        others = connected_notes(self.log.status())
+        requests = (self.log.ask(name, HEARING_REQUEST) for name in others)
+        replies = await asyncio.gather(self._answer(HEARING_REQUEST), *requests)
+        return [msgspec.msgpack.decode(reply, type=Hearing) for reply in replies if reply]
+
+    async def _keep_presence(self) -> None:
+        """On the leader, record the peers that have come online or gone offline."""
+        time = ClusterTime(self.log)
+        next_tick = now()
+        while True:
+            await asyncio.sleep(next_tick - now())
+            next_tick = now() + PRESENCE_TICK_S
+            if self.log.status().leader != self._proposer.name:
+                self._judge = None
+                continue
+            hearings = await self._collect_hearings()
+            state = self.machine.state
+            if self._judge is None or not self._judge.is_current(now()):
+                self._judge = PresenceJudge(now(), self._config.server.offline_after_s)
+            if command := self._judge.tick(now(), time.unix_time(), state, hearings):
+                await self._propose(command)
+
     async def _keep_clock(self) -> None:
         """On the leader, advance the replicated clock, and expire registrations and peers."""
         clock = LeaderClock()
@@ -236,8 +297,7 @@ class Replica:
             await asyncio.sleep(TICK_S)
             status = self.log.status()
             term = status.term if status.leader == self._proposer.name else None
-            notes = self.note(), *connected_notes(status).values()
-            is_deaf = not any(note.hears_hosts for note in notes)
+            is_deaf = self._judge is None or self._judge.is_deaf(now())
             command = clock.tick(now(), term, self.machine.state, is_deaf=is_deaf)
             if command is None:
                 continue

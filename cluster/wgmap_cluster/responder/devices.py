@@ -5,7 +5,7 @@ for a device.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import TypeAlias
 
@@ -46,7 +46,15 @@ _Message: TypeAlias = DeviceQuery | PairQuery | ChangeQuery | Hint
 class Devices:
     """Serves the members of groups that have a gateway key."""
 
-    def __init__(self, follower: Follower, counters: Counter[str], budget: Budget) -> None:
+    def __init__(
+        self,
+        follower: Follower,
+        counters: Counter[str],
+        budget: Budget,
+        on_heard: Callable[[int], None],
+    ) -> None:
+        """``on_heard`` gets the number of each device that its gateway has heard."""
+        self._on_heard = on_heard
         self._follower = follower
         self._counters = counters
         self._budget = budget
@@ -174,6 +182,8 @@ class Devices:
         if len(hint.address) not in _ADDRESS_SIZES:
             raise RefusedError("malformed")
         self._counters["device.hint"] += 1
+        if hint.is_heard and (heard := self._find_device(hint.key, group)):
+            self._on_heard(heard.number)
         for number in tables.groups.members(group.number):
             member = tables.peers[number]
             if number == sender.number or not member.is_active:

@@ -52,7 +52,6 @@ from wgmap_cluster.stream.messages import (
     Frame,
     Lease,
     PairsQuery,
-    Presence,
     ProposeResult,
     Removed,
     ReplicaStatus,
@@ -93,7 +92,10 @@ class Service:
         self.names = DnsServer(self.follower, self._lookups, self.counters, self.budget)
         self._joining = Joining(self.follower, self.counters, self.budget.request_time, gate)
         self._reports = Reports(self.follower, gate)
-        self._devices = Devices(self.follower, self.counters, self.budget)
+        self._heard_since_note = set[int]()
+        self._devices = Devices(
+            self.follower, self.counters, self.budget, self._heard_since_note.add
+        )
         self._holders = Holders(self.follower, self.counters, gate)
         self._join_limit = RateLimiter(*settings.joins)
         self._reassembly = parts.Reassembly(self.counters)
@@ -218,6 +220,7 @@ class Service:
     ) -> Iterable[Action]:
         if now >= self._period_ends_at:
             self._start_period(now)
+        self._heard_since_note.add(peer.number)
         self._heard_this_period.add(peer.number)
         self._heard_last_period.discard(peer.number)
         message_type = data[0] >> 4 if data else 0
@@ -301,7 +304,7 @@ class Service:
                 return [self._notifier.list_contacts(message, now)]
             case PairsQuery():
                 return [self._notifier.list_pairs(message)]
-            case Returned() | ReplicaStatus() | Presence():
+            case Returned() | ReplicaStatus():
                 pass  # These are meant for the admin process.
         return []
 
@@ -383,4 +386,6 @@ class Service:
             "peer_notification": self._notifier.outboxes.ack_latency.snapshot(),
         }
         counters = {name: value for name, value in self.counters.items() if value}
-        return ResponderNote(counters | gauges, histograms)
+        heard = tuple(self._heard_since_note)
+        self._heard_since_note.clear()
+        return ResponderNote(counters | gauges, histograms, heard)

@@ -159,6 +159,7 @@ class ResponderNote(Message, frozen=True, tag=10):
 
     counters: dict[str, int]
     histograms: dict[str, Buckets] = {}
+    heard: tuple[int, ...] = ()  # the hosts and devices with a sign of life since the last note
 
 
 class Call(Message, frozen=True, tag=12):
@@ -211,17 +212,6 @@ class ReplicaStatus(Message, frozen=True, tag=14):
     relay: dict[str, int] = {}  # the relay's counters; empty until they have been read
 
 
-class Presence(Message, frozen=True, tag=16):
-    """Replica: when the control interface last received from each agent, for the admin process.
-
-    Both fields are the bytes of an ``array``, which take no time to encode in a large fleet.
-    """
-
-    peers: bytes  # their numbers; type code "q"
-    heard_at: bytes  # CLOCK_BOOTTIME seconds; type code "d"
-
-
-NO_PRESENCE = Presence(b"", b"")
 # The methods of ``OperatorsLog`` and ``OperatorsVoters`` that the admin process may call, with the
 # types of their arguments and result.
 VOTER_CALLS = {"hand_over"}
@@ -241,7 +231,6 @@ ToFollower: TypeAlias = (
     | PairsQuery
     | Returned
     | ReplicaStatus
-    | Presence
 )
 ToReplica: TypeAlias = (
     Attach | Propose | Cloned | Barrier | ResponderNote | ContactsReply | PairsReply | Call

@@ -64,7 +64,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     fsync_s: float | None = None  # LogStatus.fsync_s, rounded so that notes seldom change
     newcomers: tuple[str, ...] = ()  # servers without a vote to which it has a tunnel
     evicts_subscriptions: bool = False  # whether its responder has lately had no room for them
-    hears_hosts: bool = False  # whether any host lately reaches it, and its responder runs
+    is_deaf: bool = False  # whether it leads, and the servers hear no host
     certificates: dict[str, int] = {}  # ``certificates.read_expiries``
 
     def encode(self) -> bytes:

@@ -103,6 +103,7 @@ class Hint(Struct, frozen=True, array_like=True, tag=7):
     port: Annotated[int, Meta(ge=1, le=65535)]
     # Its last accepted initiation, if that is known. A member that has seen it refuses replays.
     initiation: Annotated[bytes, Meta(max_length=INITIATION_BYTES)] = b""
+    is_heard: bool = False  # whether it has sent anything since the last hint
 
 
 class Hinted(Struct, frozen=True, array_like=True, tag=8):

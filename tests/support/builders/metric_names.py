@@ -21,7 +21,7 @@ def agent_names() -> set[str]:
 def server_names() -> set[str]:
     """Return the names of a server's metrics, on either engine."""
     replica = Replica(Path())
-    fleet = Fleet(replica.machine, replica.presence)
+    fleet = Fleet(replica.machine)
     families = server.families(replica, {}, None, TestAlert(has_metrics=True), fleet, {})
     return _names([*families, *server.etcd_families({}, {})])
 

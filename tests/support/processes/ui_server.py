@@ -23,13 +23,13 @@ from support.fakes.contacts import Responders
 from wgmap_cluster.admin.api.history import SAMPLE_S, Sample
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Locator, Mapping, Peer, Registration, Role
+from wgmap_cluster.state.rows import Locator, Mapping, Peer, Presence, Registration, Role
 from wgmap_cluster.state.state import State
 
 FIRST = int(ipaddress.ip_address("10.64.0.0"))
 BY_HAND = ("cpe-berlin-01", "cpe-hamburg-02", "router-office", "backup-vault", "build-farm-7")
 MANY = len(BY_HAND) + 1  # the number of the first peer that is not one of these
-FAR_FUTURE_S = 1e9  # A peer that was seen then stays online, however long a test takes.
+SEEN_S = 1_700_000_000
 # The API refuses such a tag. The page must not rely on that.
 HOSTILE_TAG = "<img/src=x/onerror=alert(1)>"
 LONG_NAME = "w" * 63
@@ -43,9 +43,10 @@ def fill(state: State, count: int) -> None:
         control = ipaddress.ip_address("fd77:676d:6170::").packed[:8] + (1000 + number).to_bytes(8)
         key = number.to_bytes(4) * 8
         state.put(Peer(peer, f"cpe-{number:06d}", key, control, 0, PeerSpec((prefix,))))
+        state.put(Presence(peer, number % 10 != 9, SEEN_S))
         if number % 10 == 9:
             continue
-        state.put(Registration(peer, 1, b"", FAR_FUTURE_S, 60, key))
+        state.put(Registration(peer, 1, b"", 0.0, 60, key))
         place = Locator((0xC6120000 + number).to_bytes(4), 51820, 1, 100)
         state.put(Mapping(0, prefix, peer, key, (place,), 60, 1 + number % 7))
 
@@ -145,8 +146,8 @@ async def run(folder: Path, count: int) -> None:
             await cluster.apply(state_machine.register(number, 1, own, at=at, data=100 + number))
         await cluster.apply(Revoke("build-farm-7", state_machine.ORIGIN))
         state = cluster.machine.state
-        for registration in list(state.registrations.values()):
-            state.put(replace(registration, seen=FAR_FUTURE_S))
+        for number in state.peer_mappings:
+            state.put(Presence(number, online=True, seen_s=SEEN_S))
         fill(state, count)
         cluster.api.fleet._start_again(state)  # No command has told the index of these rows.
         await cluster.api.fleet.settle()

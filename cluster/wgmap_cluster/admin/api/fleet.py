@@ -7,7 +7,15 @@ from typing_extensions import TypedDict
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.fleet import DEVICES, OFFLINE, ONLINE, UNHELD, Fleet, group_facet
+from wgmap_cluster.admin.fleet import (
+    DEVICES,
+    HOSTS,
+    HOSTS_OFFLINE,
+    HOSTS_ONLINE,
+    UNHELD,
+    Fleet,
+    group_facet,
+)
 from wgmap_cluster.admin.health import unheld_problem
 from wgmap_cluster.log.interface import Problem
 from wgmap_cluster.rate_limit import in_turns
@@ -27,11 +35,12 @@ class WarningView(TypedDict):
 
 
 class FleetView(TypedDict):
-    """The numbers of peers. ``peers`` counts hosts: it is ``online`` plus ``offline``."""
+    """The numbers of peers. ``peers`` counts hosts, and is the sum of the next three."""
 
     peers: int
     online: int
     offline: int
+    never_joined: int
     devices: int  # that are not revoked
     suspended: int
     revoked: int
@@ -80,12 +89,14 @@ class FleetSummary:
             what = f"the pool of tenant {label} {level if usage.free else 'is empty'}"
             fix = f"add a range: wgmap tenant set {label} --pool PRESENT --pool NEW"
             warnings.append({"tenant": label, "what": what, "fix": fix})
-        online = fleet.count(ONLINE, tenant)
-        offline = fleet.count(OFFLINE, tenant)
+        hosts = fleet.count(HOSTS, tenant)
+        online = fleet.count(HOSTS_ONLINE, tenant)
+        offline = fleet.count(HOSTS_OFFLINE, tenant)
         return {
-            "peers": online + offline,
+            "peers": hosts,
             "online": online,
             "offline": offline,
+            "never_joined": hosts - online - offline,
             "devices": fleet.count(DEVICES, tenant),
             "suspended": fleet.count("suspended", tenant),
             "revoked": fleet.count("revoked", tenant),

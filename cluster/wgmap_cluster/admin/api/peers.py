@@ -2,6 +2,7 @@
 
 import ipaddress
 from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
 from operator import itemgetter
@@ -88,7 +89,7 @@ OwnPrefixes: TypeAlias = Annotated[
     tuple[NetworkField, ...], Field(min_length=1, max_length=MAX_PREFIXES)
 ]
 LispAuth: TypeAlias = Literal["sha256", "sha1"]
-Online: TypeAlias = Annotated[bool, Field(description="Only hosts that are online, or offline.")]
+Online: TypeAlias = Annotated[bool, Field(description="Only peers that are online, or offline.")]
 InGroup: TypeAlias = Annotated[NameField, Field(description="Only this group's hosts and devices.")]
 GroupFinder: TypeAlias = Callable[[str], int]  # from the name of a group to its number
 
@@ -305,10 +306,10 @@ class PeerView(SettingsView):
     suspended: bool  # the peer itself; ``state`` also shows the suspension of its tenant
     locked: bool  # suspended by the cluster's operators, so that its tenant cannot change it
     revoked: bool
-    # Whether a server has heard from the host lately; it follows within 3 minutes. It is null for
-    # groups and devices, which never talk to a server.
+    # Whether the servers hear the host, or its gateway the device; it follows within 4 minutes. It
+    # is null for a peer that was never heard or is revoked, and for a group.
     online: bool | None
-    last_seen_s: float | None  # null if it was never seen
+    last_seen: str | None  # RFC 3339; the present time while it is online
     connection: Literal["direct", "nat", "relay"] | None  # as registered; null without a mapping
     version: str | None  # the release of its agent; null until that has reported
 
@@ -348,6 +349,14 @@ class ImportedView(TypedDict):
 
     enrolled: int
     unchanged: int
+
+
+def _last_seen(peer: Peer, state: State) -> str | None:
+    row = state.presence.get(peer.number)
+    if row is None:
+        return None
+    time = datetime.now(UTC) if row.online else datetime.fromtimestamp(row.seen_s, UTC)
+    return time.isoformat(timespec="seconds")
 
 
 def _connection(peer: Peer, state: State) -> Literal["direct", "nat", "relay"] | None:
@@ -610,7 +619,6 @@ class Peers:
     def view(self, peer: Peer) -> PeerView:
         """Convert a peer to JSON."""
         state = self._machine.state
-        last_seen_s = self._fleet.last_seen_s(peer)
         status = peer_state(state, peer)
         address = peer.control_address
         return {
@@ -626,8 +634,8 @@ class Peers:
             "suspended": peer.suspended,
             "locked": peer.locked,
             "revoked": peer.revoked,
-            "online": self._fleet.is_online(peer) if peer.spec.is_host else None,
-            "last_seen_s": None if last_seen_s is None else round(last_seen_s, 3),
+            "online": state.is_online(peer.number),
+            "last_seen": _last_seen(peer, state),
             "connection": _connection(peer, state),
             "version": peer.report.version if peer.report else None,
         }

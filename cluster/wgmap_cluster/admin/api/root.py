@@ -33,7 +33,7 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.messages import NO_PRESENCE, CountersView, Presence, no_counters
+from wgmap_cluster.stream.messages import CountersView, no_counters
 from wgmap_cluster.stream.proposer import ClusterTime, ServerNote
 
 
@@ -49,13 +49,12 @@ class AdminApi:
         note: Callable[[], ServerNote],
         counters: Callable[[], CountersView] = no_counters,
         *,
-        presence: Callable[[], Presence] = lambda: NO_PRESENCE,
         lease_until: Callable[[], float] = lambda: math.inf,
     ) -> None:
         """``note`` returns the status that this server publishes, ``counters`` its counters.
 
-        ``presence`` returns when it last heard each agent, and ``lease_until`` until when
-        ``machine`` is known to be current. ``voters`` is None on etcd.
+        ``lease_until`` returns until when ``machine`` is known to be current.
+        ``voters`` is None on etcd.
         """
         self.name = config.server.name
         staleness_s = config.server.staleness_s
@@ -67,7 +66,7 @@ class AdminApi:
         self._note = note
         self._lease_until = lease_until
         self.meter = Meter()
-        self.fleet = Fleet(machine, presence, self.meter.measure)
+        self.fleet = Fleet(machine, self.meter.measure)
         self.fleet_summary = FleetSummary(machine, self.fleet)
         self.status = Status(
             self.name, machine, log, voters, note, counters, fleet=self.fleet_summary

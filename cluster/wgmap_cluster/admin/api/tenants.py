@@ -25,7 +25,7 @@ from wgmap_cluster.admin.api.fields import (
     pack_prefixes,
 )
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.fleet import ONLINE, PEERS_PER_TURN, Fleet, search_text
+from wgmap_cluster.admin.fleet import HOSTS_ONLINE, PEERS_PER_TURN, Fleet, search_text
 from wgmap_cluster.agent_config import is_outdated
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
@@ -302,7 +302,7 @@ class Tenants:
             "overlay": format_prefixes(state.overlay(number)),
             "own_overlay": bool(row.overlay),
             "peers": state.peer_counts[number],
-            "online": self._fleet.count(ONLINE, number),
+            "online": self._fleet.count(HOSTS_ONLINE, number),
             "max_peers": peer_limit(row),
             "bytes": state.footprint(number).size,
             "max_bytes": byte_limit(row),

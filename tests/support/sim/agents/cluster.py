@@ -20,6 +20,7 @@ from wgmap.lisp.messages import LISP_PORT
 from wgmap.lisp.sync_token import CLONED, OF_REGISTRATION, SYNC_TOKEN_BYTES, SyncToken
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.protocol.dns import DNS_PORT
+from wgmap_cluster.replica.presence import HeardPeers
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.outbox import XTR_ID_BIT
@@ -32,6 +33,7 @@ from wgmap_cluster.stream.messages import (
     Lease,
     Propose,
     ProposeResult,
+    ResponderNote,
     Source,
     ToFollower,
 )
@@ -73,6 +75,7 @@ class Responder(ServerHost):
         relay = self.info.control_key if is_relay else None
         self._settings = Settings(self.info.control_address, relay=relay)
         self._timer = Timer(self.world, self._on_timer)
+        self.heard = HeardPeers()
         self.is_cut_off = False
         self.restart()
 
@@ -151,6 +154,8 @@ class Responder(ServerHost):
                 self._send(action)
             elif isinstance(action, Requeue):
                 self._execute(self.service.serve(action.data, action.source, now, action.deadline))
+            elif isinstance(action, ResponderNote):
+                self.heard.add(action.heard, now)
             elif isinstance(action, Barrier):
                 self.on_replica_message(BarrierDone(action.number, ok=self._has_quorum))
             elif isinstance(action, Propose):

@@ -162,17 +162,14 @@ async def test_repeating_after_an_unknown_end_succeeds(cluster: Cluster) -> None
     assert not await add(cluster)
 
 
-async def test_peers_are_shown_with_what_they_registered(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("wgmap_cluster.admin.fleet.now", lambda: 0.0)
+async def test_peers_are_shown_with_what_they_registered(cluster: Cluster) -> None:
     await add(cluster)
     enrolled = cluster.api.peers.show_peer("a1")
-    assert (enrolled["registered"], enrolled["last_seen_s"]) == (False, None)
+    assert (enrolled["registered"], enrolled["last_seen"]) == (False, None)
 
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
     registered = cluster.api.peers.show_peer("a1")
-    assert (registered["registered"], registered["last_seen_s"]) == (True, 0.0)
+    assert registered["registered"]
     (mapping,) = cluster.api.peers.show_peer("a1")["mappings"]
     assert mapping["prefix"] == "10.66.1.1/32"
 

@@ -3,7 +3,6 @@
 import asyncio
 import ipaddress
 import re
-from array import array
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -32,7 +31,7 @@ from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.executor import Executor
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.api.peers import Peers
-from wgmap_cluster.admin.fleet import OFFLINE_AFTER_S, Fleet, natural_order, peer_state
+from wgmap_cluster.admin.fleet import Fleet, natural_order, peer_state
 from wgmap_cluster.state.commands import (
     Command,
     DeletePeer,
@@ -41,12 +40,12 @@ from wgmap_cluster.state.commands import (
     NewPeer,
     Revoke,
     SetPeer,
+    SetPresence,
     SetSuspended,
     SetTenant,
 )
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Peer, Role
-from wgmap_cluster.stream.messages import NO_PRESENCE, Presence
+from wgmap_cluster.state.rows import Peer, Presence, Role
 
 NAMES = ("cpe", "cpe-1", "CPE-2", "cpe-7", "cpe-007", "cpe-10", "cpe-10a", "cpe1", "web")  # sorted
 TENANTS = (0, 2, 10)
@@ -76,19 +75,18 @@ QUERIES = st.fixed_dictionaries(
 
 
 class World:
-    """A state machine with its index, and the model's own record of when peers were heard."""
+    """A state machine with its index, and the model's own record of the online peers."""
 
     def __init__(self) -> None:
         self.driver = Driver()
         self.time = 0.0
-        self.heard_at: dict[int, float] = {}
-        self.presence = NO_PRESENCE
+        self.online: dict[int, bool] = {}
         self.machine = self.driver.machine
         for tenant in TENANTS:
             self.driver.done(set_tenant(tenant, pool=(prefix(POOLS[0]),)))
 
     def start(self) -> None:
-        self.fleet = Fleet(self.machine, lambda: self.presence)
+        self.fleet = Fleet(self.machine)
         log = ClusterLog(self.machine)
         self.peers = Peers(
             self.machine, log, Executor("ms1", self.machine, log).execute, self.fleet
@@ -104,7 +102,6 @@ class World:
         elif action == "wait":
             self.time += 4 * choice
             self.driver.done(Expire(self.time, tuple(state.peers)))
-            self.fleet.step()  # The index notes when the replicated clock moves.
         elif action == "pool":
             self.driver.done(SetTenant(tenant, ORIGIN, pool=(prefix(POOLS[choice % 2]),)))
         elif action == "snapshot":
@@ -129,14 +126,12 @@ class World:
         if action in commands:
             self.driver.apply(commands[action])
         elif action == "hear":
-            self.heard_at[peer.number] = self.time
-            times = array("d", self.heard_at.values())
-            self.presence = Presence(array("q", self.heard_at).tobytes(), times.tobytes())
+            online = not self.online.get(peer.number)
+            self.online[peer.number] = online
+            self.driver.done(SetPresence((Presence(peer.number, online, 0),)))
 
-    def is_online(self, peer: Peer) -> bool:
-        registration = self.machine.state.registrations.get(peer.number)
-        times = [self.heard_at.get(peer.number), registration.seen if registration else None]
-        return any(self.time - time < OFFLINE_AFTER_S for time in times if time is not None)
+    def is_online(self, peer: Peer) -> bool | None:
+        return None if peer.revoked else self.online.get(peer.number)
 
     def matches(self, peer: Peer, query: dict[str, Any]) -> bool:
         state = peer_state(self.machine.state, peer)
@@ -151,12 +146,12 @@ class World:
             is_found
             and query.get("tenant") in (None, peer.tenant)
             and query.get("state") in (None, state)
-            and query.get("online") in (None, None if peer.revoked else self.is_online(peer))
+            and query.get("online") in (None, self.is_online(peer))
             and set(query.get("tag", ())) <= {*peer.spec.tags, *keys}
         )
 
     async def check(self, queries: Sequence[dict[str, Any]]) -> None:
-        await self.fleet.sweep()
+        await self.fleet.settle()
         state = self.machine.state
         peers = sorted(state.peers.values(), key=lambda row: (NAMES.index(row.name), row.tenant))
         for query in ({}, {"online": True}, *queries):
@@ -164,7 +159,7 @@ class World:
                 (
                     peer.name,
                     state.tenant_label(peer.tenant),
-                    not peer.revoked and self.is_online(peer),
+                    self.is_online(peer),
                 )
                 for peer in peers
                 if self.matches(peer, query)
@@ -201,7 +196,7 @@ def test_the_index_agrees_with_a_scan_of_the_tables(
                 world.take(step)
         await world.check(queries)
 
-    with patch.multiple(fleet, now=lambda: world.time, PEERS_PER_TURN=2, ENTRIES_PER_TURN=2):
+    with patch.multiple(fleet, PEERS_PER_TURN=2, ENTRIES_PER_TURN=2):
         asyncio.run(play())
 
 

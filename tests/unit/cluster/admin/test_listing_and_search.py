@@ -55,10 +55,7 @@ async def names(cluster: Cluster, query: str) -> list[str]:
     return [row["name"].removeprefix("cpe-") for row in rows]
 
 
-async def test_pages_together_are_the_whole(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("wgmap_cluster.admin.fleet.now", lambda: 0.0)
+async def test_pages_together_are_the_whole(cluster: Cluster) -> None:
     whole, _ = await get(cluster, "/v1/peers")
     path = "/v1/peers?limit=3"
     pages = []

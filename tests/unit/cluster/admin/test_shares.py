@@ -21,7 +21,6 @@ from wgmap_cluster.admin.fleet import ALL, Fleet
 from wgmap_cluster.admin.http import auth, connections, routing
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.state.rows import Role
-from wgmap_cluster.stream.messages import NO_PRESENCE
 
 HOSTILE = 1
 VICTIM = 2
@@ -144,14 +143,14 @@ async def test_only_an_operator_may_send_without_end_on_a_connection(
 async def test_each_tenant_pays_for_the_index_of_its_own_peers() -> None:
     driver = Driver()
     measure = Mock(return_value=nullcontext())
-    index = Fleet(driver.machine, lambda: NO_PRESENCE, measure)
+    index = Fleet(driver.machine, measure)
     await index.settle()
     for tenant in (HOSTILE, VICTIM):
         driver.done(set_tenant(tenant))
         driver.done(enrol("a1", tenant, tenant=tenant))
     await FleetSummary(driver.machine, index).show_fleet(caller=Caller(Role.READ, VICTIM))
     assert (index.count(ALL, HOSTILE), index.count(ALL, VICTIM)) == (0, 1)
-    await index.sweep()
+    await index.settle()
     measure.assert_called_once_with(HOSTILE)
 
 
@@ -160,7 +159,7 @@ async def test_endless_changes_do_not_hold_up_an_operators_list(
 ) -> None:
     monkeypatch.setattr(fleet, "PEERS_PER_TURN", 1)
     driver = Driver()
-    settling = asyncio.create_task(Fleet(driver.machine, lambda: NO_PRESENCE).settle())
+    settling = asyncio.create_task(Fleet(driver.machine).settle())
     for number in range(1, 30):
         driver.done(enrol(f"a{number}", number))
         if number % 2 == 0:

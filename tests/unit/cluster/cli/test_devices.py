@@ -23,7 +23,8 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster import agent_config
 from wgmap_cluster.admin import device_config, metrics
 from wgmap_cluster.cli.client import Client
-from wgmap_cluster.state.commands import Expire
+from wgmap_cluster.state.commands import Expire, SetPresence
+from wgmap_cluster.state.rows import Presence
 
 
 def key(number: int) -> str:
@@ -421,7 +422,7 @@ async def test_imported_devices_are_no_offline_hosts(cluster: Cluster, tmp_path:
     assert await json_of(cluster, "peer list --state enrolled") == []
     assert len(await json_of(cluster, "peer list --kind host")) == 1
     status = await json_of(cluster, "status --check")
-    assert (status["peers"], status["online"], status["devices"]) == (252, 1, 250)
+    assert (status["peers"], status["online"], status["devices"]) == (252, 0, 250)
     assert (await json_of(cluster, "tenant list"))[0]["pool_free"] == free
     assert (await json_of(cluster, "group show access"))["pool_free"] == 3
     for search in ("10.66.128.9", key(1007)):
@@ -443,13 +444,21 @@ async def test_an_address_leads_to_its_device_and_its_gateway(cluster: Cluster) 
     assert ("phone1" in shown, "online" in shown) == (True, False)
     assert "gw1" in await run(cluster, "resolve phone1")
     steps = await trace("phone1")
-    assert (steps["enrolled"][0], steps["mapping"][0]) == (True, True)
+    assert (steps["enrolled"][0], steps["mapping"][0]) == (None, True)
     assert (await trace("access"))["enrolled"] == (True, "the group access")
     assert (await trace("gw1 --from phone1"))["source"][0] is None
     assert (await trace("10.66.128.3 --from phone1"))["enrolled"] == (
         False,
         "no device of access has 10.66.128.3",
     )
+    number = cluster.machine.state.names[0]["phone1"]
+    await cluster.apply(SetPresence((Presence(number, True, 0),)))
+    assert (await trace("phone1"))["enrolled"] == (True, "phone1, online")
+    await cluster.apply(SetPresence((Presence(number, False, 60),)))
+    passes, detail = (await trace("phone1"))["enrolled"]
+    assert (passes, detail.startswith("phone1 is offline, last seen ")) == (False, True)
+    [view] = await json_of(cluster, "peer list --offline")
+    assert (view["online"], view["last_seen"]) == (False, "1970-01-01T00:01:00+00:00")
     await run(cluster, "peer suspend phone1")
     assert "phone1 is suspended" in (await trace("phone1"))["enrolled"][1]
     await run(cluster, "peer revoke phone1")

@@ -63,7 +63,7 @@ async def test_a_tenant_from_its_order_to_its_cancellation(opened: Opened, tmp_p
     await run(token, f"peer add a1 --prefix 10.66.1.1/32 --control-key {KEY} --tag gold")
     assert "give --tenant" in (await remote(tmp_path, admin, opened.url, "peer show a1")).err
     await run(token, "peer suspend a1")
-    _, row = (await run(token, "peer list --tag gold --offline --search A")).splitlines()
+    _, row = (await run(token, "peer list --tag gold --search A")).splitlines()
     assert row.split()[:3] == ["a1", "acme", "suspended"]
     assert "acme" in await run(token, "peer show 10.66.1.1")
     trace = await remote(tmp_path, token, opened.url, "trace a1 --from a1")

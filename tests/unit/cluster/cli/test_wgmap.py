@@ -153,8 +153,7 @@ async def test_conflicts_and_unknown_names_end_with_1(cluster: Cluster) -> None:
 # -------------------------------------------------------------------- list, show, revoke
 
 
-async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wgmap_cluster.admin.fleet.now", lambda: 0.0)
+async def test_peer_list(cluster: Cluster) -> None:
     assert await json_of(cluster, "peer", "list") == []
     await wgmap(cluster, *ADD_KEY)
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
@@ -170,7 +169,7 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
             "prefixes": ["10.66.1.1/32", "fd66::1/128"],
             "allowed_endpoints": [],
             "registered": True,
-            "last_seen_s": 0.0,
+            "last_seen": None,
             "limit": 64,
             "tags": [],
             "description": "",
@@ -179,7 +178,7 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
             "state": "registered",
             "suspended": False,
             "locked": False,
-            "online": True,
+            "online": None,
             "kind": "host",
             "group": None,
             "exit": False,

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import errno
 import ipaddress
-from array import array
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from ipaddress import IPv6Address
@@ -22,7 +21,7 @@ from wgmap.addresses import Endpoint, control_address, host_prefix, relay_addres
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces import control, setup
-from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, LastHeard
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, ReceivedBytes
 from wgmap_cluster.interfaces.control import (
     JOIN_GRACE_S,
     RESET_KEEPALIVE_S,
@@ -139,23 +138,21 @@ def test_the_key_of_a_deleted_peer_is_enrolled_again_while_the_tables_are_read()
     assert [(change.key, change.remove) for change in plan.pop_changes()] == [(key(1), False)]
 
 
-async def test_a_peer_was_last_heard_when_its_counter_last_rose() -> None:
+async def test_a_peer_is_heard_when_its_counter_rises() -> None:
     device = MemoryInterface()
     await device.configure(InterfaceConfig(peers=(PeerConfig(key(1)), PeerConfig(key(2)))))
-    last_heard = LastHeard()
+    received = ReceivedBytes()
 
-    async def heard(now: float, rx_bytes: int, handshake: float | None) -> dict[int, float]:
-        known = device.peers[key(1)]
-        device.peers[key(1)] = replace(known, rx_bytes=rx_bytes, last_handshake=handshake)
+    async def heard(rx_bytes: int) -> list[int]:
+        device.peers[key(1)] = replace(device.peers[key(1)], rx_bytes=rx_bytes)
         keys = [(number, key(number)) for number in (1, 2, 3)]  # 2 never connects; 3 is missing
-        presence = last_heard.update(keys, await device.dump(), now, 5000.0 + now)
-        return dict(zip(array("q", presence.peers), array("d", presence.heard_at), strict=True))
+        return received.update(keys, await device.dump())
 
-    assert await heard(100.0, 148, 5040.0) == {1: 40.0}, "at first, its handshake tells"
-    assert await heard(110.0, 148, 5040.0) == {1: 40.0}
-    assert await heard(120.0, 180, 5040.0) == {1: 120.0}
-    assert await heard(130.0, 0, None) == {1: 120.0}, "a reset is no sign of life"
-    assert await heard(140.0, 92, 5135.0) == {1: 140.0}
+    assert await heard(148) == [], "these bytes may be old"
+    assert await heard(148) == []
+    assert await heard(180) == [1]
+    assert await heard(0) == [], "a reset is no sign of life"
+    assert await heard(92) == [1]
 
 
 def test_plain_clients_are_no_wireguard_peers() -> None:

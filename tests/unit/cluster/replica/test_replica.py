@@ -41,6 +41,7 @@ from wgmap_cluster.log.voters import Member, RefusedError
 from wgmap_cluster.membership_file import SavedMembership
 from wgmap_cluster.replica import replica as module
 from wgmap_cluster.replica.members import keep_file
+from wgmap_cluster.replica.presence import Hearing
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Done, Refused
@@ -48,7 +49,6 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Tenant
 from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
-from wgmap_cluster.stream.proposer import ServerNote
 
 CONFIG = """
 [server]
@@ -231,14 +231,17 @@ async def test_an_operator_has_the_numbers_of_replica_log_and_responders(whole: 
 
 
 def hear_hosts_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    note = ServerNote(0, True, 1, hears_hosts=True)
-    monkeypatch.setattr(module, "connected_notes", lambda _: {"ms2": note})
+    async def collect(_: object) -> list[Hearing]:
+        return [Hearing((), (), has_tunnels=False)]
+
+    monkeypatch.setattr(module.Replica, "_collect_hearings", collect)
 
 
 async def test_the_leader_moves_the_clock_and_ends_registrations(
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
+    monkeypatch.setattr(module, "PRESENCE_TICK_S", 0.02)
     monkeypatch.setattr("wgmap_cluster.state.registration.GRACE_TTLS", 0.005)
     whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
     whole.before(register(1, 1, "10.66.1.0/24", ttl=1))
@@ -255,6 +258,7 @@ async def test_the_leader_deletes_an_ephemeral_peer_only_while_a_server_hears_ho
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
+    monkeypatch.setattr(module, "PRESENCE_TICK_S", 0.02)
     monkeypatch.setattr("wgmap_cluster.state.registration.GRACE_TTLS", 0.001)
     spec = PeerSpec((prefix("10.66.1.0/24"),), ephemeral=True)
     whole.before(bootstrap(1), commands.Enrol((commands.NewPeer("a1", 0, spec, key(1)),), ORIGIN))

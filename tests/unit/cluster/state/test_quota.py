@@ -27,7 +27,6 @@ from wgmap_cluster.state.commands import Reason
 from wgmap_cluster.state.peer_spec import MAX_DESCRIPTION, MAX_TAGS, PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.rows import MAX_LOCATORS, HostReport, Row
-from wgmap_cluster.stream.messages import Presence
 
 ACME = 1
 WIDEST = MAX_DESCRIPTION * "\N{MUSICAL SYMBOL EIGHTH NOTE}"  # For searches, each becomes three.
@@ -114,6 +113,7 @@ def peer(number: int, spec: PeerSpec) -> rows.Peer:
 
 def router(number: int, count: int = MAX_PREFIXES) -> Iterator[Row]:
     yield peer(number, PeerSpec(networks(number, count)))
+    yield rows.Presence(number, online=True, seen_s=1 << 30)
     yield rows.Registration(number, 1 << 60, bytes(16), 1.0, 1000, key(number))
     for port, network in enumerate(networks(number, count), 1000):
         locators = MAX_LOCATORS * (rows.Locator(bytes(16), port, 1, 1, bytes(16)),)
@@ -155,7 +155,7 @@ def test_the_prices_cover_the_memory_of_the_worst_rows(shape: str) -> None:
     made = [row for number in range(1000, 1022) for row in SHAPES[shape](number)]
     (piece,) = rows.pack(made, 1 << 30)
     replica, admin, responder = Driver().machine, Driver().machine, Tables()
-    fleet = Fleet(admin, lambda: Presence(b"", b""))
+    fleet = Fleet(admin)
     tracemalloc.start()
     try:
         for state in (replica.state, admin.state, responder):

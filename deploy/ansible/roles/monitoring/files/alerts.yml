@@ -201,6 +201,39 @@ groups:
           description: The group's networks, service addresses and devices get no traffic from the overlay.
           runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmapgroupunheld
 
+      - alert: WgmapNoHostHeard
+        expr: max(wgmap_server_deaf) == 1 and max(wgmap_server_peers_online) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The map servers hear no host.
+          description: Their uplink may be down. Until they hear a host, nobody is declared offline and nothing expires.
+          runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmapnohostheard
+
+      - alert: WgmapFleetOffline
+        expr: >-
+          max(wgmap_server_peers_offline) >= 3
+          and max(wgmap_server_peers_offline) >= 0.25 * max(wgmap_server_peers_online)
+          and max(wgmap_server_peers_online) <= 0.8 * max(max_over_time(wgmap_server_peers_online[1h]))
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A fifth or more of all hosts went offline within an hour.
+          description: A network that many hosts share may be down, or their way to the map servers.
+          runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmapfleetoffline
+
+      - alert: WgmapTenantOffline
+        expr: >-
+          max by (tenant) (wgmap_server_tenant_peers_offline) >= 3
+          and max by (tenant) (wgmap_server_tenant_peers_offline) >= max by (tenant) (wgmap_server_tenant_peers_online)
+          and max by (tenant) (wgmap_server_tenant_peers_online) <= 0.5 * max by (tenant) (max_over_time(wgmap_server_tenant_peers_online[1h]))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Half or more of the hosts of tenant {{ $labels.tenant }} went offline within an hour."
+          description: The tenant's site or its uplink may be down.
+          runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmaptenantoffline
+
       - alert: WgmapAgentDown
         expr: up{job="wgmap-agent"} == 0
         for: 5m

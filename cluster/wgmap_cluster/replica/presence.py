@@ -1,0 +1,165 @@
+"""Decides which hosts and devices are online. Every server listens, and the leader judges.
+
+At every tick the leader collects a ``Hearing`` from each server, and proposes at most one
+``SetPresence``. A peer is online as soon as any server hears it, and offline after
+``server.offline_after_s`` in which none has. So a peer that flaps changes at most twice in that
+time.
+
+The servers are *deaf* while they hear no host, for then the fault is likely their own. Silence
+counts neither here nor in ``expiry`` meanwhile. A host on a server's own machine is heard even
+without an uplink, so it proves nothing, unless no other host is online. The share of silent hosts
+would be a worse test: a large tenant could stop the events and the expiry of all others.
+"""
+
+from collections import OrderedDict, deque
+from collections.abc import Collection, Iterable, Iterator
+from itertools import accumulate, islice, pairwise
+from math import inf
+
+from msgspec import Struct
+
+from wgmap_cluster.replica.expiry import MAX_TICK_GAP_S, PeerScan
+from wgmap_cluster.state.commands import SetPresence
+from wgmap_cluster.state.rows import Presence
+from wgmap_cluster.state.state import State
+
+PRESENCE_TICK_S = 1.0
+HEARING_REQUEST = b"hearing"  # for ``ReplicatedLog.ask``
+MAX_HEARD = 6000  # peers in one Hearing, of up to 9 bytes each
+MAX_ADDRESSES = 256  # in one Hearing
+MAX_CHANGES = 1500  # in one SetPresence, of up to 17 bytes each
+# Parts of ``offline_after_s``. By default each is longer than the 25 s between two keepalives, plus
+# the 24 s between two readings of a large control interface.
+FRESH_PART = 1 / 2  # A server reports no older news.
+DEAF_PART = 1 / 2  # Without any host for this long, the servers are deaf.
+LISTENING_PART = 2 / 3  # A leader that is new, or was deaf, listens for this long before it judges.
+
+
+class Hearing(Struct, frozen=True, array_like=True):
+    """A server's report of the peers that it has heard since its last report."""
+
+    gaps: tuple[int, ...]  # between their sorted numbers; most take one byte
+    addresses: tuple[bytes, ...]  # of the server's machine
+    has_tunnels: bool  # Without tunnels there are no keepalives to miss.
+
+
+class HeardPeers:
+    """The peers that this server has heard, and has not reported yet."""
+
+    def __init__(self) -> None:
+        self._heard_after = OrderedDict[int, float]()  # by peer number
+
+    def add(self, numbers: Iterable[int], after: float) -> None:
+        """Queue peers that were heard after a time. One that is queued already keeps its place."""
+        for number in numbers:
+            self._heard_after[number] = max(after, self._heard_after.get(number, after))
+
+    def report(
+        self, since: float, addresses: Iterable[bytes], *, has_tunnels: bool = True
+    ) -> Hearing:
+        """Remove and return the first peers. If the report is lost, they are soon heard again.
+
+        News from before ``since`` is dropped, so that a server that was cut off revives nobody.
+        """
+        count = min(len(self._heard_after), MAX_HEARD)
+        taken = (self._heard_after.popitem(last=False) for _ in range(count))
+        numbers = sorted(number for number, after in taken if after >= since)
+        gaps = tuple(number - previous for previous, number in pairwise([0, *numbers]))
+        return Hearing(gaps, tuple(islice(addresses, MAX_ADDRESSES)), has_tunnels)
+
+
+class PresenceJudge:
+    """Computes the ``SetPresence`` commands of one leader, while it ticks without a gap."""
+
+    def __init__(self, now: float, offline_after_s: float) -> None:
+        self._offline_after_s = offline_after_s
+        self._last_tick = now
+        # The former leader's times are lost. Its online peers count as heard shortly before now.
+        self._assumed_heard_at = now - (1 - LISTENING_PART) * offline_after_s
+        self._heard_at: dict[int, float] = {}  # by peer number
+        self._host_heard_at = -inf
+        self._listening_since = now
+        self._server_addresses = set[bytes]()
+        self._scan = PeerScan()
+        self._due: dict[int, OrderedDict[int, None]] = {}  # by tenant: the peers that may change
+        self._turns = deque[int]()  # of the tenants in ``_due``
+
+    def is_current(self, now: float) -> bool:
+        """Return whether the judge has ticked lately. After a gap, silence proves nothing."""
+        return now - self._last_tick <= MAX_TICK_GAP_S
+
+    def is_deaf(self, now: float) -> bool:
+        """Return whether the servers hear no host."""
+        return now - self._host_heard_at >= DEAF_PART * self._offline_after_s
+
+    def tick(
+        self, now: float, unix_time: float, state: State, hearings: Collection[Hearing]
+    ) -> SetPresence | None:
+        """Return the command to propose now. If it is lost, a later pass finds its peers again."""
+        self._last_tick = now
+        if self.is_deaf(now):
+            self._listening_since = now
+        self._forget_deleted(state)
+        heard = [number for hearing in hearings for number in accumulate(hearing.gaps)]
+        self._heard_at |= dict.fromkeys(heard, now)
+        for hearing in hearings:
+            self._server_addresses.update(hearing.addresses)
+        if any(not hearing.has_tunnels for hearing in hearings) or self._has_witness(state, heard):
+            self._host_heard_at = now
+        for number in (*heard, *self._scan.step(state)):
+            if self._has_changed(now, state, number):
+                self._queue(state.peers[number].tenant, number)
+        changed = (number for number in self._take_due() if self._has_changed(now, state, number))
+        rows = []
+        for number in islice(changed, MAX_CHANGES):
+            seen_s = round(unix_time - self._silence_s(now, number))
+            rows.append(Presence(number, not state.is_online(number), seen_s))
+        return SetPresence(tuple(rows)) if rows else None
+
+    def _has_witness(self, state: State, heard: list[int]) -> bool:
+        """Return whether these peers show that hosts can reach the servers."""
+        if any(self._is_remote_host(state, number) for number in heard):
+            return True
+        online = filter(state.is_online, state.peer_mappings)
+        return bool(heard) and not any(self._is_remote_host(state, number) for number in online)
+
+    def _is_remote_host(self, state: State, number: int) -> bool:
+        """Return whether a peer is registered, and not at the address of a server."""
+        mapping = next(iter(state.peer_mappings.get(number, {}).values()), None)
+        return mapping is not None and all(
+            self._server_addresses.isdisjoint((locator.address, locator.private_address))
+            for locator in mapping.locators
+        )
+
+    def _forget_deleted(self, state: State) -> None:
+        if len(self._heard_at) > 2 * len(state.peers):
+            for number in self._heard_at.keys() - state.peers.keys():
+                del self._heard_at[number]
+
+    def _silence_s(self, now: float, number: int) -> float:
+        return now - self._heard_at.get(number, self._assumed_heard_at)
+
+    def _has_changed(self, now: float, state: State, number: int) -> bool:
+        is_silent = self._silence_s(now, number) >= self._offline_after_s
+        if state.is_online(number):
+            listened_s = now - self._listening_since
+            return is_silent and listened_s >= LISTENING_PART * self._offline_after_s
+        peer = state.peers.get(number)
+        return number in self._heard_at and not is_silent and peer is not None and not peer.revoked
+
+    def _queue(self, tenant: int, number: int) -> None:
+        if tenant not in self._due:
+            self._due[tenant] = OrderedDict()
+            self._turns.append(tenant)
+        self._due[tenant][number] = None
+
+    def _take_due(self) -> Iterator[int]:
+        """Remove and yield the queued peers. No tenant's peers keep another's waiting."""
+        while self._turns:
+            tenant = self._turns.popleft()
+            number, _ = self._due[tenant].popitem(last=False)
+            if self._due[tenant]:
+                self._turns.append(tenant)
+            else:
+                del self._due[tenant]
+            yield number

@@ -1,0 +1,85 @@
+"""The leader's judgement of silence, with real agents, gateways and responders."""
+
+from support.builders.state_machine import ORIGIN
+from support.sim.agents.device import POOL
+from support.sim.agents.lab import Lab
+from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
+from wgmap_cluster.replica.presence import PresenceJudge
+from wgmap_cluster.state.commands import DeletePeer
+from wgmap_cluster.state.life_cycle import EPHEMERAL_GRACE_S
+
+OFFLINE_AFTER_S = 120.0
+PROMISED_S = 240.0
+
+
+class Leader:
+    """The periodic tasks of the replica of a lab's only server."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.addresses: list[bytes] = []  # of its machine
+        self._lab = lab
+        self._clock = LeaderClock()
+        self._judge = PresenceJudge(lab.now, OFFLINE_AFTER_S)
+        self._received: dict[str, int] = {}
+
+    def run(self, seconds: float) -> list[tuple[str, bool]]:
+        """Lead for a time, and return the names of the peers that have come or gone."""
+        lab = self._lab
+        changes = []
+        for _ in range(int(seconds / TICK_S)):
+            lab.run(TICK_S)
+            self._read_counters()
+            hearing = lab.servers[0].heard.report(0.0, self.addresses)
+            if command := self._judge.tick(lab.now, lab.now, lab.state, [hearing]):
+                lab.apply(command)
+                changes += [(lab.state.peers[row.peer].name, row.online) for row in command.rows]
+            expire = self._clock.tick(lab.now, 1, lab.state, is_deaf=self._judge.is_deaf(lab.now))
+            assert expire is not None
+            lab.apply(expire)
+            for peer in self._clock.abandoned:
+                lab.apply(DeletePeer(peer.name, peer.tenant, ORIGIN, if_abandoned=True))
+        return sorted(changes)
+
+    def _read_counters(self) -> None:
+        [server] = self._lab.servers
+        for host in self._lab.hosts:
+            received = server.wireguard.peers[host.control.key].rx_bytes
+            if received != self._received.get(host.name, 0):
+                server.heard.add([self._lab.state.names[0][host.name]], self._lab.now)
+            self._received[host.name] = received
+
+
+def test_only_its_own_outage_ends_an_ephemeral_host() -> None:
+    lab = Lab(delay=0.01, servers=1, agents=3)
+    resident, alice, bob = lab.hosts
+    lab.set_peer(bob, ephemeral=True)
+    lab.start()
+    leader = Leader(lab)
+    [mapping, *_] = lab.state.peer_mappings[resident.number].values()
+    leader.addresses = [mapping.locators[0].address]
+    assert leader.run(TICK_S) == [("a1", True), ("a2", True), ("a3", True)]
+    for has_uplink in (False, True):
+        alice.is_connected = has_uplink
+        bob.is_connected = has_uplink
+        assert leader.run(EPHEMERAL_GRACE_S + 30) == []
+    assert lab.time_ping(alice, bob) < 0.5, lab.trace()
+    bob.is_connected = False
+    assert leader.run(PROMISED_S) == [("a3", False)]
+    assert leader.run(EPHEMERAL_GRACE_S) == []
+    assert list(lab.state.peers) == list(lab.state.presence) == [resident.number, alice.number]
+
+
+def test_a_device_is_online_while_its_gateway_hears_it() -> None:
+    lab = Lab(delay=0.01, servers=1, agents=0)
+    lab.add_gateway_group()
+    lab.add_member(1).set_group_address(has_address=True)
+    phone = lab.add_device(2, POOL[4])
+    lab.start()
+    leader = Leader(lab)
+    assert leader.run(TICK_S) == [("a1", True)]
+    phone.up()
+    assert leader.run(PROMISED_S) == [("d2", True)]
+    phone.down()
+    assert leader.run(PROMISED_S) == [("d2", False)]
+    phone.up()
+    assert leader.run(TICK_S) == [("d2", True)]

@@ -1,0 +1,123 @@
+"""The leader's judgement of online and offline, and its cost for the log."""
+
+from collections.abc import Iterable
+
+import msgspec
+import pytest
+
+from support.builders.state_machine import ORIGIN, Driver, enrol, register
+from wgmap_cluster.log.interface import MAX_ASK_BYTES, MAX_COMMAND_BYTES
+from wgmap_cluster.replica.presence import (
+    MAX_ADDRESSES,
+    MAX_CHANGES,
+    MAX_HEARD,
+    HeardPeers,
+    Hearing,
+    PresenceJudge,
+)
+from wgmap_cluster.state.commands import Done, Revoke, SetPresence, encode
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.rows import Peer, Presence
+
+OFFLINE_AFTER_S = 120
+
+
+class Leader:
+    """A judge of the hosts 1 and 2, which are online at the time 1001."""
+
+    def __init__(self) -> None:
+        self.driver = Driver()
+        self.state = self.driver.machine.state
+        for number in (1, 2):
+            self.driver.done(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
+            self.driver.done(register(number, 1, f"10.66.{number}.0/24", data=100 + number))
+        self.now = 1000
+        self.judge = PresenceJudge(self.now, OFFLINE_AFTER_S)
+        self.run(1, [1, 2])
+
+    def run(self, seconds: int, *heard_by_servers: Iterable[int]) -> list[tuple[Presence, ...]]:
+        """Tick every second, and return the rows of each entry."""
+        hearings = []
+        for numbers in heard_by_servers:
+            heard = HeardPeers()
+            heard.add(numbers, 0.0)
+            hearings.append(heard.report(0.0, ()))
+        entries = []
+        for _ in range(seconds):
+            self.now += 1
+            if command := self.judge.tick(self.now, self.now, self.state, hearings):
+                self.driver.done(command)
+                entries.append(command.rows)
+        return entries
+
+
+def test_a_host_is_offline_once_when_no_server_hears_it() -> None:
+    leader = Leader()
+    assert leader.run(299, [1], [2]) == []
+    assert leader.run(OFFLINE_AFTER_S - 1, [1], []) == []
+    assert leader.run(1, [1], []) == [(Presence(2, False, 1300),)]
+    assert leader.run(300, [1], []) == []
+    assert leader.driver.apply(SetPresence((Presence(2, False, 999),))) == Done(0)
+
+
+def test_a_new_leader_listens_first_and_repeats_nothing() -> None:
+    leader = Leader()
+    leader.judge = PresenceJudge(leader.now, OFFLINE_AFTER_S)
+    assert leader.run(60, [1]) == []
+    leader.run(1, [1, 2])
+    assert leader.run(OFFLINE_AFTER_S - 1, [1]) == []
+    for entries in (1, 0):
+        leader.judge = PresenceJudge(leader.now, OFFLINE_AFTER_S)
+        assert len(leader.run(90, [1])) == entries
+
+
+def test_deaf_servers_declare_nobody_offline() -> None:
+    leader = Leader()
+    assert leader.run(1000, []) == []
+    assert leader.judge.is_deaf(leader.now)
+    assert leader.run(60, [1]) == [], "the others get time to return"
+    assert leader.run(30, [1]) == [(Presence(2, False, 1001),)]
+
+
+@pytest.mark.parametrize(("silent_s", "entries"), [(100, 0), (OFFLINE_AFTER_S, 10)])
+def test_a_host_that_flaps_costs_an_entry_a_minute_at_most(silent_s: int, entries: int) -> None:
+    leader = Leader()
+    cycles = (leader.run(silent_s, [1]) + leader.run(1, [1, 2]) for _ in range(5))
+    assert sum(map(len, cycles)) == entries
+
+
+@pytest.mark.slow
+def test_a_whole_fleet_goes_in_few_entries_and_delays_no_other_tenant() -> None:
+    leader = Leader()
+    fleet = range(3, 100_003)
+    spec = PeerSpec()
+    for number in fleet:
+        tenant = int(number == fleet[-1])
+        leader.state.put(Peer(number, f"a{number}", b"", b"", tenant, spec))
+        leader.state.put(Presence(number, True, 0))
+    entries = leader.run(160, [1, 2])  # This leader waits for 80 s.
+    assert sorted(row.peer for rows in entries for row in rows) == list(fleet)
+    assert len(entries) <= 70
+    assert any(row.peer == fleet[-1] for rows in entries[:12] for row in rows)
+
+
+def test_a_revoked_peer_is_neither_online_nor_offline() -> None:
+    leader = Leader()
+    leader.driver.done(Revoke("a2", ORIGIN))
+    assert leader.run(5, [1, 2, 99]) == []
+    assert list(leader.state.presence) == [1]
+
+
+def test_a_server_reports_no_old_news() -> None:
+    heard = HeardPeers()
+    heard.add([7, 8], 10.0)
+    heard.add([8], 100.0)
+    assert heard.report(50.0, ()).gaps == (8,)
+    assert heard.report(50.0, ()).gaps == ()
+
+
+def test_the_largest_messages_fit() -> None:
+    hearing = Hearing((1 << 62,) * MAX_HEARD, (bytes(16),) * MAX_ADDRESSES, has_tunnels=True)
+    assert len(msgspec.msgpack.encode(hearing)) < MAX_ASK_BYTES
+    command = SetPresence((Presence(1 << 62, True, 1 << 31),) * MAX_CHANGES)
+    assert len(encode(command)) < MAX_COMMAND_BYTES
