@@ -124,6 +124,12 @@ class PackageTree:
         else:
             self._render("mesh.conf.j2", f"{UNITS}/{name}-wg@wgm-mesh.service.d/30-package.conf")
 
+    def add_monitoring(self) -> None:
+        """Add the alerts and the dashboard to the server's package."""
+        if self._package.role == "map_server":
+            for file in (ROLES / "monitoring/files").iterdir():
+                self._write(f"usr/share/{self._package.name}/{file.name}", file.read_bytes())
+
     def build(self, version: str, directory: Path) -> Path:
         """Add the control files and build the package; return its path."""
         name = self._package.name
@@ -214,6 +220,7 @@ def main() -> None:
             tree.add_modules(options.wheelhouse)
             tree.add_programs()
             tree.add_units()
+            tree.add_monitoring()
             print(tree.build(version, options.directory))  # noqa: T201  # the result
 
 

@@ -20,6 +20,7 @@ from wgmap.config import (
     EndpointField,
     HostPortField,
     InterfaceField,
+    KeyField,
     ListenField,
     NameField,
     Network6Field,
@@ -191,7 +192,18 @@ class MetricsSection(DocumentedSection):
     """``[metrics]``: the listener for Prometheus and health checks."""
 
     listen: ListenField | None = None
-    """Path of a unix socket, or ADDRESS:PORT. Without it there are no metrics."""
+    """Path of a unix socket, or ADDRESS:PORT. Without it there are no metrics. `wgmap-server init`
+    and `join` write 127.0.0.1:9342."""
+
+
+class BackupSection(DocumentedSection):
+    """``[backup]``: the daily backups, in the folder ``backups`` of the state directory."""
+
+    keep: int = Field(default=7, ge=0, le=1000)
+    """Number of backups that are kept. 0 switches them off, and their alert too."""
+    encrypt_to: KeyField | None = None
+    """WireGuard public key to which each backup is encrypted as a whole. Only then does a backup
+    include this server's private keys."""
 
 
 class AdminSection(DocumentedSection):
@@ -234,6 +246,7 @@ class ServerConfig(Section):
     etcd: EtcdSection | None = None
     overlay: OverlaySection = OverlaySection()
     metrics: MetricsSection = MetricsSection()
+    backup: BackupSection = BackupSection()
     admin: AdminSection = AdminSection()
 
     @model_validator(mode="after")

@@ -10,9 +10,9 @@ import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from ipaddress import ip_address
+from ipaddress import IPv6Network, ip_address
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from wgmap.addresses import HostPort, IPNetwork, prefix_to_bytes
 from wgmap.cli import join_client
@@ -21,6 +21,8 @@ from wgmap.errors import ConfigError, ConflictError, WgmapError
 from wgmap.net.iproute import Network
 from wgmap.net.routes import SCOPE_UNIVERSE
 from wgmap.protocol.joining import Invitation, ServerRequest, Status
+from wgmap.wg import keyfile
+from wgmap.wg.keys import PrivateKey
 from wgmap_cluster import membership_file, state_dir
 from wgmap_cluster.config import DEFAULT_OVERLAY, DEFAULT_STATE_DIR, ControlSection, ServerConfig
 from wgmap_cluster.endpoints import own_endpoints
@@ -39,6 +41,7 @@ from wgmap_cluster.state.state import State
 # Documentation addresses (RFC 5737, RFC 3849), which only a default route covers.
 _ELSEWHERE = {socket.AF_INET: "203.0.113.1", socket.AF_INET6: "2001:db8:ffff::1"}
 _ANY_PORT = 9
+_METRICS = "127.0.0.1:9342"  # They have no authentication, and a server's addresses are public.
 
 
 def init(
@@ -56,7 +59,6 @@ def init(
         _require_endpoints(path, endpoints, config)
         settings = None
     else:
-        name = name or socket.gethostname().partition(".")[0]
         settings = _settings(name, endpoints or _own_addresses(()))
         settings["overlay"] = {"prefixes": list(map(str, overlay or DEFAULT_OVERLAY))}
         config = check(settings, ServerConfig, "the options")
@@ -81,6 +83,53 @@ def init(
     else:
         _found_embedded_log(config, command)
     return config
+
+
+class Refounding(NamedTuple):
+    """The checked settings of the first server of a cluster that is restored."""
+
+    path: Path
+    config: ServerConfig
+    settings: dict[str, Any] | None  # to be written to ``path``, if that is missing
+
+
+def plan_refounding(
+    path: Path, name: str, endpoints: Sequence[HostPort], control_prefix: IPv6Network
+) -> Refounding:
+    """Check, without any change, that a cluster for a backup can be founded here.
+
+    ``name`` counts only if the file at ``path`` is missing. Raises ConfigError, ConflictError.
+    """
+    if not path.exists():
+        settings = _settings(name, endpoints or _own_addresses(()))
+        if control_prefix != ControlSection().prefix:
+            settings["control"] = {"prefix": str(control_prefix)}
+        return Refounding(path, check(settings, ServerConfig, "the options"), settings)
+    config = load(path, ServerConfig)
+    _require_agreement(path, "control.prefix", control_prefix, config.control.prefix)
+    _require_endpoints(path, endpoints, config)
+    if config.etcd:
+        etcd_founding.require_unused(config.etcd)
+    return Refounding(path, config, None)
+
+
+def clear(plan: Refounding, saved_keys: Mapping[str, bytes]) -> Path | None:
+    """Prepare a stopped server for ``init``, and return the folder of its former state, if any.
+
+    Hosts know a server by its keys. So it gets ``saved_keys``, by file name, or else keeps its own.
+    Raises ConfigError, and ConflictError if the server runs.
+    """
+    directory = plan.config.server.state_dir
+    with state_dir.as_owner(directory), state_dir.locked(directory):
+        keys = {}
+        for name in (state_dir.CONTROL_KEY, state_dir.MESH_KEY):
+            saved = saved_keys.get(name)
+            keys[name] = PrivateKey(saved) if saved else keyfile.find(directory / name)
+        aside = state_dir.set_aside(directory)
+        for name, key in keys.items():
+            keyfile.load_or_create(directory / name, key)
+    _write_settings(plan.path, plan.settings)
+    return aside
 
 
 def _found_embedded_log(config: ServerConfig, command: Bootstrap) -> None:
@@ -176,9 +225,13 @@ def join(path: Path, invitation: Invitation, endpoints: Sequence[HostPort]) -> S
     return config
 
 
-def _settings(name: str, endpoints: Sequence[HostPort]) -> dict[str, Any]:
+def _settings(name: str | None, endpoints: Sequence[HostPort]) -> dict[str, Any]:
+    name = name or socket.gethostname().partition(".")[0]
     server = {"name": name, "state_dir": str(DEFAULT_STATE_DIR)}
-    return {"server": {**server, "endpoints": list(map(str, endpoints))}}
+    return {
+        "server": {**server, "endpoints": list(map(str, endpoints))},
+        "metrics": {"listen": _METRICS},
+    }
 
 
 def _require_agreement(path: Path, key: str, given: object, configured: object) -> None:

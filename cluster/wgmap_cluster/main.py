@@ -2,7 +2,9 @@
 
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict
+from ipaddress import IPv6Network
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,8 +15,10 @@ from wgmap.cli import unit
 from wgmap.cli.program import JSON_OPTION, PATH, finalize, print_result, run
 from wgmap.cli.progress import Progress
 from wgmap.clock import now
-from wgmap.errors import ExitCode, NotFoundError, UnavailableError, WgmapError
+from wgmap.errors import ConflictError, ExitCode, NotFoundError, UnavailableError, WgmapError
+from wgmap_cluster.cli.backup import decrypt_option, revoke_option, send_restore
 from wgmap_cluster.cli.client import Client
+from wgmap_cluster.cli.command import confirm, yes_option
 
 if TYPE_CHECKING:
     from wgmap_cluster.api_setup import Opened
@@ -113,6 +117,84 @@ def join_cluster(endpoints: tuple[HostPort, ...], config: Path, no_start: bool) 
         progress.say("waiting for the map servers")
         settings = founding.join(config, invitation, endpoints)
     _finish(config, settings, "joined the cluster", start=not no_start)
+
+
+@program.command("restore")
+@click.argument("source", type=PATH, help="A backup, or a state directory, also this server's own.")
+@decrypt_option
+@revoke_option
+@endpoint_option
+@config_option
+@yes_option
+def restore_cluster(
+    source: Path,
+    decrypt_with: Path | None,
+    revoke: Path | None,
+    endpoints: tuple[HostPort, ...],
+    config: Path,
+    yes: bool,
+) -> None:
+    """Found a new cluster from a backup, with this machine as its first server.
+
+    A server that runs here is stopped, and its state is kept aside. The configuration file is
+    written if it is missing. Open invitations are not restored.
+    """
+    from wgmap_cluster import founding  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
+
+    source = source.resolve()
+    revoked = [] if revoke is None else backup_file.read_peer_names(revoke)
+    try:
+        opened = backup_file.open_source(source, decrypt_with)
+    except ConflictError:  # A state directory cannot be read while its server runs.
+        _stop_last_server(config, yes=yes)
+        opened = backup_file.open_source(source, decrypt_with)
+    control_prefix = IPv6Network(opened.head.control_prefix)
+    plan = founding.plan_refounding(config, opened.head.server, endpoints, control_prefix)
+    _stop_last_server(config, yes=yes)
+
+    server = plan.config.server
+    saved_keys = {keys.server: keys.by_file for keys in opened.keys}
+    if aside := founding.clear(plan, saved_keys.get(server.name, {})):
+        click.echo(f"wgmap-server: the former state is kept in {aside}", err=True)
+        if source.is_relative_to(server.state_dir.resolve()):
+            moved = aside / source.relative_to(server.state_dir.resolve())
+            source = moved if moved.exists() else source
+    founding.init(config, None, (), ())
+    if not unit.is_installed(UNIT, config):
+        raise UnavailableError(
+            "the new cluster is still empty, because systemd has no unit to start; start"
+            f" wgmap-server run --config {config}, and then run wgmap restore {source}, with any"
+            " --decrypt-with and --revoke"
+        )
+    unit.restart(UNIT)
+    _wait_until_serving(plan.config, f"founded a cluster for `wgmap restore {source}`")
+    with Progress("wgmap-server") as progress:
+        report = send_restore(Client(server.admin_socket, progress), opened, revoked)
+    click.echo(f"wgmap: {report.notice}", err=True)
+    print_result(report.value, report.text)
+
+
+def _stop_last_server(path: Path, *, yes: bool) -> None:
+    """Stop this machine's service. Raises ConflictError if it reaches other servers."""
+    from wgmap.config import load  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.config import ServerConfig  # noqa: PLC0415  # slow to import
+
+    if not path.exists():
+        return
+    own = load(path, ServerConfig).server
+    with Progress("wgmap-server") as progress, suppress(UnavailableError):
+        client = Client(own.admin_socket, progress)
+        servers = client.get("/v1/status")["servers"]
+        running = {row["name"] for row in servers if row["state"] != "unreachable"}
+        if others := ", ".join(sorted(running - {own.name})):
+            raise ConflictError(
+                f"the old cluster still runs on {others}, and hosts would follow both clusters;"
+                " stop wgmap-server there first"
+            )
+        confirm(client, f"Stop {own.name}, and replace its cluster?", yes=yes)
+    if unit.is_installed(UNIT, path):
+        unit.systemctl("stop", UNIT)
 
 
 def _finish(path: Path, config: "ServerConfig", outcome: str, *, start: bool) -> None:

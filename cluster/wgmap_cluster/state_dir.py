@@ -8,6 +8,7 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,6 +19,9 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 
 CONTROL_KEY = "control.key"
 MESH_KEY = "mesh.key"
+LATEST_BACKUP = "backups/latest"  # a link to the newest daily backup
+NO_BACKUP = 0  # in place of its time
+_ASIDE = "before-restore-"
 _LOCK = "lock"  # It contains the process ID of its holder.
 _MIB = 1024 * 1024
 _LOG = Log("state_dir")
@@ -95,6 +99,34 @@ def free_bytes(directory: Path) -> int | None:
         return shutil.disk_usage(directory).free // _MIB * _MIB
     except OSError:
         return None
+
+
+def backup_time(directory: Path) -> int:
+    """Return the Unix time of the newest daily backup, or NO_BACKUP."""
+    try:
+        return int((directory / LATEST_BACKUP).stat().st_mtime)
+    except OSError:
+        return NO_BACKUP
+
+
+def set_aside(directory: Path) -> Path | None:
+    """Move a locked directory's state into a new folder, and return that; None without a state.
+
+    The folder is inside the directory, which may be a file system of its own. Raises ConfigError.
+    """
+    staying = _LOCK, _ASIDE, "lost+found"
+    paths = [path for path in directory.iterdir() if not path.name.startswith(staying)]
+    if not paths:
+        return None
+    aside = directory / f"{_ASIDE}{datetime.now(UTC):%Y-%m-%dT%H%M%SZ}"
+    try:
+        aside.mkdir(mode=0o700)
+        for path in paths:
+            path.rename(aside / path.name)
+        keyfile.sync_directory(aside)
+    except OSError as error:
+        raise ConfigError(f"cannot move {error.filename} to {aside}: {error.strerror}") from error
+    return aside
 
 
 @contextmanager

@@ -17,13 +17,13 @@ import tomli_w
 from support.builders import tls
 from support.lab import Lab
 from support.processes.ansible import REPOSITORY
-from support.processes.monitoring import VARIABLES
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.faults import disks, processes, releases, wallclock
 from wgmap_chaos.lab import environment, removal, shell, topology
 from wgmap_cluster.cli.client import Client
+from wgmap_cluster.log.raft.settings import Settings as RaftSettings
 from wgmap_cluster.supervisor.supervisor import reload
 
 TIMEOUT_S = 120.0
@@ -91,7 +91,7 @@ def missed_changes(lab: Lab) -> Iterator[None]:
     client = Client(lab.file.server("ms1").admin_socket)
     client.change("POST", "/v1/tenants", {"name": "busy"})
     with cut_off(lab), ThreadPoolExecutor(64) as pool:
-        list(pool.map(change, range(VARIABLES["monitoring_limits"]["lag_entries"] + 500)))
+        list(pool.map(change, range(RaftSettings().retain_entries + 500)))
         yield
 
 
@@ -229,6 +229,18 @@ def old_api_certificate(lab: Lab) -> Iterator[None]:
     reload(config)
     yield
     tls.make(lab.directory, hours=365 * 24)
+
+
+@contextmanager
+def no_backups(lab: Lab) -> Iterator[None]:
+    """Put a file in the place of the backups of ms3. A restart spares the wait for its retry."""
+    folder = lab.file.server("ms3").state_dir / "backups"
+    with stopped(lab, "ms3"):
+        shutil.rmtree(folder)
+        folder.touch()
+    yield
+    with stopped(lab, "ms3"):
+        folder.unlink()
 
 
 @contextmanager

@@ -73,6 +73,7 @@ CASES = {
     ),
     "pool low": Case(faults.low_pool, {"WgmapPoolAlmostEmpty": "tenant acme"}, {}),
     "certificate old": Case(faults.old_api_certificate, {"WgmapCertificateExpiring": "ms3"}, {}),
+    "no backups": Case(faults.no_backups, {"WgmapBackupOld": "ms3"}, {}),
     "group unheld": Case(
         faults.unheld_group,
         {"WgmapGroupUnheld": "tenant default"},

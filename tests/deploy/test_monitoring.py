@@ -64,6 +64,7 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
     "WgmapCertificateExpiring": {
         S + "certificate_expiry_timestamp_seconds": (str(14 * DAY_S), str(15 * DAY_S))
     },
+    "WgmapBackupOld": {S + "backup_timestamp_seconds": (str(-2 * DAY_S), str(-DAY_S))},
     "WgmapNeedsUpgrade": {
         S + 'build_info{instance="ms1", version="1"}': ("1", "_"),
         S + 'build_info{instance="ms2", version="2"}': ("1", "1"),
@@ -173,6 +174,7 @@ def test_thresholds_are_the_constants_of_the_code() -> None:
     thresholds = {
         "WgmapMapServerLagging": RaftSettings().retain_entries,
         "WgmapDiskAlmostFull": health.MIN_FREE_BYTES,
+        "WgmapBackupOld": health.MAX_BACKUP_AGE_S,
         "WgmapEtcdSlow": node._SLOW_SYNC_S,
         "WgmapLookupsSlow": AgentSettings().lookup_retry_s,
         "WgmapPeerNotificationSlow": AgentSettings().staleness_s,

@@ -26,6 +26,7 @@ HOSTS = ("ms1", "ms2", "ms3", "ms4", "web1", "web2", "db1", "gw1", "crm", "cpe1"
 # A reader repeats these while daemons start. Every other command must work the first time.
 REPEATED = re.compile(
     r"wgmap status|wgmap-agent resolve|wgmap peer list|wgmap tenant (list|show)|api GET 'peers"
+    r"|readlink"
 )
 
 

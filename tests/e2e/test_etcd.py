@@ -56,7 +56,7 @@ async def refound(lab: Lab, backup: Path, etcd_settings: Mapping[str, Any]) -> N
     for server in lab.file.servers:
         await servers.terminate(lab, server.name)
         for path in server.state_dir.iterdir():
-            if path.suffix != ".key":
+            if path.suffix != ".key" and not path.is_dir():
                 path.unlink()
         settings = tomllib.loads(server.config.read_text())
         server.config.write_text(to_toml({**settings, "etcd": etcd_settings}))

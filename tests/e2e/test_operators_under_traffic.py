@@ -164,8 +164,8 @@ def _lose_everything(lab: Lab, keys: Path) -> None:
     servers = lab.file.servers
     kill(*(pid for server in servers for pid in lab.pids(server.name)))
     for server in servers:
-        for path in server.state_dir.iterdir():
-            path.unlink()
+        shutil.rmtree(server.state_dir)
+        server.state_dir.mkdir(mode=0o700)
         for path in (keys / server.name).iterdir():
             shutil.copy(path, server.state_dir)
 

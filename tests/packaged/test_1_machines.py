@@ -1,7 +1,9 @@
 """The units work on machines that have settings and programs of their own, and disturb none."""
 
+import json
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -25,6 +27,25 @@ def test_a_new_site_has_no_problems(site: Site) -> None:
     site.wgmap("doctor")
     site.web1.run("wgmap-agent doctor")
     site.web1.run("wgmap-agent status --check")
+
+
+def test_the_server_takes_backups_inside_its_sandbox(site: Site) -> None:
+    def has_backup() -> bool:
+        [server] = json.loads(site.wgmap("status --json"))["servers"]
+        return server["backup_age_s"] is not None
+
+    wait_until(has_backup, "the status shows a backup")
+    latest = Path("/var/lib/wgmap/backups/latest")
+    assert latest.owner() == "wgmap-server"
+    assert latest.stat().st_mode & 0o777 == 0o600
+
+
+def test_the_servers_package_can_be_monitored(site: Site) -> None:
+    files = {file.name for file in Path("/usr/share/wgmap-server").iterdir()}
+    assert files == {"alerts.yml", "dashboard.json"}
+    with site.ms1.namespace.entered(), closing(HTTPConnection("127.0.0.1", 9342)) as connection:
+        connection.request("GET", "/metrics")
+        assert b"\nwgmap_server_backup_timestamp_seconds " in connection.getresponse().read()
 
 
 def test_the_packages_make_no_machine_track_its_connections(site: Site) -> None:

@@ -60,6 +60,13 @@ def test_agents_reach_each_other(fleet: Fleet, source: str, target: str) -> None
     assert first_reply_ms(netns, eid(target), REPLY_S) is not None
 
 
+def test_every_server_takes_backups(fleet: Fleet) -> None:
+    def ages() -> list[int | None]:
+        return [server["backup_age_s"] for server in fleet.status("ms1")["servers"]]
+
+    fleet.until(lambda: None not in ages(), "each server has a backup")
+
+
 def test_private_keys_stay_where_they_were_made(fleet: Fleet) -> None:
     secrets = {}
     for name in (*fleet.servers, *AGENTS):

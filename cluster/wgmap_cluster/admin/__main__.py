@@ -10,6 +10,7 @@ import os
 import sys
 from pathlib import Path
 
+from wgmap.clock import now
 from wgmap.config import load
 from wgmap.daemon import collector, log
 from wgmap.daemon.signals import on_shutdown_signal
@@ -18,6 +19,7 @@ from wgmap_cluster import capabilities, watchdog
 from wgmap_cluster.admin import metrics, recent
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.audit_journal import AuditJournal
+from wgmap_cluster.admin.daily_backups import DailyBackups
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.replica import Replica
@@ -78,6 +80,8 @@ async def _run(config: ServerConfig) -> None:
             capabilities.drop(_directories(config))
             await replica.has_state.wait()
             tasks.create_task(AuditJournal(replica.machine, config.server.state_dir).run())
+            backups = DailyBackups(config, replica.machine, lambda: now() < replica.lease_until)
+            tasks.create_task(backups.run())
             recent.load(api, config.server.state_dir)
             await server.start()
             try:

@@ -16,11 +16,13 @@ from wgmap_cluster.log.interface import Cause, Problem, Refusal
 from wgmap_cluster.log.raft.settings import MIB, Settings
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state_dir import NO_BACKUP
 from wgmap_cluster.stream.proposer import ServerNote
 
 # The Raft log and a snapshot each exist twice while they are rewritten.
 MIN_FREE_BYTES = 4 * Settings().snapshot_bytes
 MAX_CLOCK_SKEW_S = 30  # between wall clocks; far above the age of a ServerNote
+MAX_BACKUP_AGE_S = 26 * 3600  # a day, and time for some retries
 CHECK_INTERVAL_S = 1.0
 SLOW_FSYNC_S = 0.3  # A renewal of the lease may wait for several fsyncs, and then comes too late.
 NO_CHANGES = "no changes are possible (established tunnels keep working)"
@@ -36,6 +38,7 @@ class ServerView(TypedDict):
     authoritative: bool | None
     reachable_agents: int | None
     version: str | None  # the release that it runs
+    backup_age_s: int | None  # of its newest daily backup; null without one
 
 
 class HealthView(TypedDict):
@@ -138,6 +141,27 @@ def certificate_problems(cluster: ClusterFacts, within_s: float = 0.0) -> Iterat
                 date = f"{datetime.fromtimestamp(expiry, UTC):%Y-%m-%d at %H:%M} UTC"
                 fix = f"renew the files of {subject} and its key; no reload is needed"
                 yield Problem(f"{subject} {verb} on {date}", fix)
+
+
+def backup_age_s(note: ServerNote) -> int | None:
+    """Return the age of a server's newest daily backup by its own clock, or None without one."""
+    if not note.backup_time or note.wall_s is None:
+        return None
+    return max(0, note.wall_s - note.backup_time)
+
+
+def backup_problems(cluster: ClusterFacts) -> Iterator[Problem]:
+    """Describe the servers whose daily backup is overdue, although they could take one."""
+    for server in cluster.servers:
+        name = server["name"]
+        note = cluster.notes.get(name)
+        if note is None or not server["authoritative"]:
+            continue
+        fix = f"if this lasts, see journalctl -u wgmap-server --grep backup on {name}"
+        if note.backup_time == NO_BACKUP:
+            yield Problem(f"{name} has no backup yet", fix)
+        elif (age_s := backup_age_s(note) or 0) > MAX_BACKUP_AGE_S:
+            yield Problem(f"the last backup of {name} is {age_s // 3600} hours old", fix)
 
 
 def unheld_problem(state: State, group: Peer) -> Problem:

@@ -293,6 +293,11 @@ def families(
         "setting",
     )
     yield gauge(
+        f"{PREFIX}_backup_timestamp_seconds",
+        "Unix time of the newest daily backup; 0 without one, absent if they are switched off.",
+        replica.note().backup_time if last_status else None,
+    )
+    yield gauge(
         f"{PREFIX}_responders",
         "Responders that are up to date.",
         last_status.responding if last_status else 0,

@@ -13,6 +13,7 @@ from wgmap_cluster.cli.command import Report, given, with_client
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.backup import RestoredView
     from wgmap_cluster.admin.backup import Head
+    from wgmap_cluster.cli.backup_file import Opened
 
 NO_KEYS_NOTICE = (
     "the servers' private keys are NOT in this backup: after a restore, agents must search for the"
@@ -20,6 +21,20 @@ NO_KEYS_NOTICE = (
 )
 CLUSTER_KEY_NOTICE = (
     "it has the cluster's key, with which anybody can pose as the cluster: guard it"
+)
+
+revoke_option = click.option(
+    "--revoke",
+    type=PATH,
+    metavar="FILE",
+    help="File with the names of the peers that were revoked after the backup, one per line."
+    " Outside of the default tenant, write TENANT/NAME.",
+)
+decrypt_option = click.option(
+    "--decrypt-with",
+    type=PATH,
+    metavar="FILE",
+    help="File with the private key of an encrypted backup.",
 )
 
 
@@ -37,13 +52,15 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
     An existing file is replaced only after the new backup has been verified. Without a quorum the
     backup has what this server knows, it replaces no file, and the exit code is 3.
     """
+    from wgmap_cluster.admin import backup_store  # noqa: PLC0415  # slow to import
     from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
 
     if encrypt_to is None and backup_file.has_keys(file):
         fix = "add --encrypt-to KEY, or write to another file"
         raise ConfigError(f"{file} has a server's keys, which would be lost: {fix}")
     chunks = client.receive("/v1/backup", given({"encrypt_to": encrypt_to}))
-    summary, is_encrypted, lisp_secrets = backup_file.save(file, chunks, client.progress)
+    chunks = backup_file.with_progress(chunks, None, client.progress)
+    summary, is_encrypted, lisp_secrets = backup_store.save(file, chunks)
     value = {
         "file": str(file),
         "cluster_id": summary.cluster_id.hex(),
@@ -79,19 +96,8 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
 
 @click.command()
 @click.argument("file", type=PATH, help="A file written by `wgmap backup`, or a state directory.")
-@click.option(
-    "--revoke",
-    type=PATH,
-    metavar="FILE",
-    help="File with the names of the peers that were revoked after the backup, one per line."
-    " Outside of the default tenant, write TENANT/NAME.",
-)
-@click.option(
-    "--decrypt-with",
-    type=PATH,
-    metavar="FILE",
-    help="File with the private key of an encrypted backup.",
-)
+@revoke_option
+@decrypt_option
 @click.option(
     "--keys-dir",
     type=PATH,
@@ -109,36 +115,36 @@ def restore(
     """Restore a backup, or a stopped server's state directory, into an empty cluster.
 
     A state directory is only read. All changes in its log are restored, including the last ones,
-    which the server did not yet know to be committed.
+    which the server did not yet know to be committed. `wgmap-server restore` also founds the
+    empty cluster.
     """
     from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
 
     if keys_dir is not None and decrypt_with is None:
         raise ConfigError("--keys-dir requires --decrypt-with")
     client.progress.say(f"checking {file}")
-    warnings = []
-    if file.is_dir():
-        from wgmap_cluster.cli import stopped_server  # noqa: PLC0415  # slow to import
-
-        if decrypt_with is not None:
-            raise ConfigError(f"{file} is a directory, whose keys are not encrypted: copy them")
-        salvage = stopped_server.read(file)
-        opened = backup_file.load(file, salvage.chunks)
-        if salvage.uncommitted:
-            warnings.append(
-                f"changes that were stored, but not known to be committed: {salvage.uncommitted};"
-                " they are restored, and wgmap audit shows those of operators"
-            )
-    else:
-        opened = backup_file.load(file, backup_file.read_chunks(file), decrypt_with)
+    opened = backup_file.open_source(file, decrypt_with)
     if keys_dir is not None:
         written = backup_file.extract_keys(file, opened, keys_dir)
         text = "\n".join([*written, "next: put them into the state directories"])
         return Report({"written": written}, text)
     revoked = [] if revoke is None else backup_file.read_peer_names(revoke)
+    return send_restore(client, opened, revoked)
+
+
+def send_restore(client: Client, opened: "Opened", revoked: list[str]) -> Report:
+    """Restore a backup into the client's empty cluster, and report the losses."""
+    from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
+
     body = backup_file.restore_request(opened.chunks, revoked, client.progress)
     view = client.change("POST", "/v1/restore", body)
-    return _restore_report(view, [*warnings, *_differences(view, opened.head)])
+    warnings = _differences(view, opened.head)
+    if opened.uncommitted:
+        warnings.append(
+            f"changes that were stored, but not known to be committed: {opened.uncommitted};"
+            " they are restored, and wgmap audit shows those of operators"
+        )
+    return _restore_report(view, warnings)
 
 
 def _restore_report(view: "RestoredView", warnings: list[str]) -> Report:
@@ -160,6 +166,7 @@ def _differences(view: "RestoredView", head: "Head") -> list[str]:
     warnings = [
         f"what was enrolled, changed or revoked {lost} is not known here;"
         " your own records or the old servers' logs may show it",
+        "open invitations are not restored: hosts that have not joined yet need new ones",
     ]
     # Agents learn the list of servers from any server whose key they know.
     replaced = {*view["servers_missing"], *view["servers_rekeyed"]}

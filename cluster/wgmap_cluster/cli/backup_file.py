@@ -1,21 +1,18 @@
-"""Writes, verifies and reads the files of ``wgmap backup`` and ``wgmap restore``.
+"""Opens the files of a restore, and makes its request.
 
 The admin process defines the format. Errors of the file system are raised as ConfigError.
 """
 
 import hashlib
 import json
-import os
 import re
-import tempfile
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from wgmap.cli.progress import Progress
-from wgmap.errors import ConfigError, ConflictError
+from wgmap.errors import ConfigError
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.backup import (
@@ -25,25 +22,14 @@ from wgmap_cluster.admin.backup import (
     Head,
     Keys,
     Rows,
-    Summary,
     decrypt,
     encode_file,
     read,
-    summarize,
 )
-from wgmap_cluster.cli.client import CHUNK_BYTES
-from wgmap_cluster.state.rows import Peer
+from wgmap_cluster.admin.backup_store import inspect, read_chunks
 
 MAX_REVOKE_BYTES = 900 * 1024
 _SAFE_FILE_NAME = re.compile(r"\w[\w.-]*")
-
-
-class Saved(NamedTuple):
-    """The facts that a new backup shows without a key."""
-
-    summary: Summary
-    is_encrypted: bool
-    lisp_secrets: int = 0  # peers whose shared secret is readable
 
 
 class Opened(NamedTuple):
@@ -52,6 +38,7 @@ class Opened(NamedTuple):
     head: Head
     keys: list[Keys]
     chunks: list[bytes]  # a plain backup without the keys, which no other server must get
+    uncommitted: int = 0  # as in ``stopped_server.Salvage``
 
 
 def has_keys(path: Path) -> bool:
@@ -61,33 +48,16 @@ def has_keys(path: Path) -> bool:
     return False
 
 
-def save(path: Path, chunks: Iterable[bytes], progress: Progress) -> Saved:
-    """Write a backup to a temporary file, verify it, and rename it to ``path``.
+def open_source(path: Path, key_file: Path | None) -> Opened:
+    """Open a backup, or a stopped server's state directory. Raises ConfigError, ConflictError."""
+    if not path.is_dir():
+        return load(path, read_chunks(path), key_file)
+    from wgmap_cluster.cli import stopped_server  # noqa: PLC0415  # slow to import
 
-    So ``path`` always holds a complete backup. Raises BackupError if the data is damaged, and
-    ConflictError if a backup that no quorum has confirmed would replace a file.
-    """
-    try:
-        descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
-        temporary = Path(name)
-        try:
-            with os.fdopen(descriptor, "wb") as file:
-                file.writelines(_with_progress(chunks, None, progress))
-                file.flush()
-                os.fsync(file.fileno())
-            saved = _inspect(read(read_chunks(temporary)))
-            if not saved.summary.confirmed and path.exists() and path.stat().st_size:
-                raise ConflictError(
-                    f"no quorum confirms this backup, so it may have less than {path},"
-                    " which is kept: write to another file"
-                )
-            temporary.rename(path)
-        finally:
-            temporary.unlink(missing_ok=True)
-        keyfile.sync_directory(path.parent)
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror or error}") from error
-    return saved
+    if key_file is not None:
+        raise ConfigError(f"{path} is a directory, whose keys are not encrypted: copy them")
+    salvage = stopped_server.read(path)
+    return load(path, salvage.chunks)._replace(uncommitted=salvage.uncommitted)
 
 
 def load(path: Path, chunks: Iterable[bytes], key_file: Path | None = None) -> Opened:
@@ -101,7 +71,7 @@ def load(path: Path, chunks: Iterable[bytes], key_file: Path | None = None) -> O
         if not isinstance(head, Head):
             raise ConfigError(f"{path} is encrypted: give its private key with --decrypt-with")
         data: list[Frame] = [head, *(frame for frame in frames if isinstance(frame, Rows))]
-        _inspect(iter(data))  # A row that cannot be read would leave a restore half done.
+        inspect(iter(data))  # A row that cannot be read would leave a restore half done.
     except BackupError as error:
         raise ConfigError(f"{path}: {error}") from error
     keys = [frame for frame in frames if isinstance(frame, Keys)]
@@ -118,7 +88,7 @@ def restore_request(chunks: list[bytes], revoked: list[str], progress: Progress)
         digest.update(chunk)
     digest.update("\n".join(revoked).encode())
     yield json.dumps({"digest": digest.hexdigest(), "revoke": revoked}).encode() + b"\n"
-    yield from _with_progress(chunks, sum(map(len, chunks)), progress)
+    yield from with_progress(chunks, sum(map(len, chunks)), progress)
     progress.say("waiting until the whole backup is committed")
 
 
@@ -159,35 +129,10 @@ def extract_keys(backup: Path, opened: Opened, keys_dir: Path) -> list[str]:
     return written
 
 
-def _inspect(frames: Iterator[Frame]) -> Saved:
-    """Read a backup to its end, with all rows that are not encrypted. Raises BackupError."""
-    head = next(frames)
-    counts: Counter[type] = Counter()
-    lisp_secrets = 0
-    for frame in frames:
-        if isinstance(frame, Rows):
-            rows = frame.rows()
-            counts.update(map(type, rows))
-            lisp_secrets += sum(isinstance(row, Peer) and bool(row.spec.lisp_key) for row in rows)
-    if isinstance(head, Envelope):
-        return Saved(head.summary, is_encrypted=True)
-    assert isinstance(head, Head), "the reader has checked that"
-    return Saved(summarize(head, counts), is_encrypted=False, lisp_secrets=lisp_secrets)
-
-
-def read_chunks(path: Path) -> Iterator[bytes]:
-    """Yield the bytes of a file. Raises ConfigError."""
-    try:
-        with path.open("rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                yield chunk
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror or error}") from error
-
-
-def _with_progress(
+def with_progress(
     chunks: Iterable[bytes], total_bytes: int | None, progress: Progress
 ) -> Iterator[bytes]:
+    """Yield the chunks, and show the number of their bytes."""
     done_bytes = 0
     for chunk in chunks:
         yield chunk

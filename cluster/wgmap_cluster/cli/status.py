@@ -32,6 +32,7 @@ SERVER_COLUMNS = {
     "authoritative": "authoritative",
     "agents": "reachable_agents",
     "version": "version",
+    "backup": "backup_age_s",
 }
 
 

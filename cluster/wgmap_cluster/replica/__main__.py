@@ -158,7 +158,7 @@ def open_log(
     if len(saved.servers) == 1 and not log_directory.exists(directory):
         raise ConfigError(
             f"{directory} has no log, and there is no other server that has a copy; run"
-            " `wgmap-server init`, and then `wgmap restore` if you have a backup"
+            " `wgmap-server init`, or `wgmap-server restore` if you have a backup"
         )
     is_alone = config.control.insecure_listen is not None
     return RaftLog(

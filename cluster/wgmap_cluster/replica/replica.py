@@ -38,7 +38,7 @@ from wgmap_cluster.replica.publisher import Publisher
 from wgmap_cluster.state.commands import Command, DeletePeer, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Author
-from wgmap_cluster.state_dir import MESH_KEY, free_bytes, load_key
+from wgmap_cluster.state_dir import MESH_KEY, backup_time, free_bytes, load_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
 from wgmap_cluster.stream.proposer import (
@@ -107,13 +107,14 @@ class Replica:
     def note(self) -> ServerNote:
         """Return the current note that this server publishes to the others."""
         status = self.log.status()
+        directory = self._config.server.state_dir
         return ServerNote(
             applied=status.applied,
             authoritative=now() < self._lease_until,
             reachable_agents=self._reachable,
             candidate=self._voters is not None and self._voters.is_candidate(),
             served=self.publisher.served_index(),
-            free_bytes=free_bytes(self._config.server.state_dir),
+            free_bytes=free_bytes(directory),
             wall_s=int(datetime.now(UTC).timestamp()),
             fsync_s=round(status.fsync_s, 1),
             newcomers=newcomers(self._mesh.linked(), self._voters) if self._mesh else (),
@@ -123,6 +124,7 @@ class Replica:
             ),
             is_deaf=self._judge is not None and self._judge.is_deaf(now()),
             certificates=self._certificates,
+            backup_time=backup_time(directory) if self._config.backup.keep else None,
         )
 
     def status(self) -> ReplicaStatus:

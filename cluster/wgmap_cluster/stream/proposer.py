@@ -66,6 +66,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     evicts_subscriptions: bool = False  # whether its responder has lately had no room for them
     is_deaf: bool = False  # whether it leads, and the servers hear no host
     certificates: dict[str, int] = {}  # ``certificates.read_expiries``
+    backup_time: int | None = None  # ``state_dir.backup_time``; None if backups are switched off
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""

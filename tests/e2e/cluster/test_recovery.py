@@ -4,7 +4,6 @@ The tests share a lab, and the last one follows docs/recovery.md.
 """
 
 import json
-import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -15,7 +14,7 @@ from support.lab import Lab, add_anew, execute, program, running_lab
 from support.signals import kill, kill_remaining
 from support.waiting import wait_until
 from wgmap.errors import WgmapError
-from wgmap_chaos.lab import founding, observation, shell
+from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -90,11 +89,10 @@ def test_one_survivor_becomes_a_healthy_cluster_without_touching_a_host(
     assert "stop it first" in execute(*wgmap, "restore", str(survivor.state_dir)).stderr
 
     stop(survivor)
-    old = survivor.state_dir.rename(tmp_path / "old")
-    survivor.state_dir.mkdir(mode=0o700)
-    for key in old.glob("*.key"):
-        shutil.copy(key, survivor.state_dir)
-    founding.init(survivor.netns, survivor.config)
+    source = str(survivor.state_dir)
+    founded = execute(program("wgmap-server"), "restore", source, "--config", str(survivor.config))
+    [old] = survivor.state_dir.glob("before-restore-*")
+    assert f"run wgmap restore {old}," in founded.stderr, "a lab has no systemd"
     start(site, survivor.name, survivor.netns, "wgmap-server", survivor.config)
     wait_until(lambda: authoritative_servers(site) == 1, "it is a cluster", PATIENCE_S)
     site.wgmap("restore", str(old))

@@ -77,7 +77,7 @@ class Backups:
         self, server: ServerSection, machine: Machine, log: OperatorsLog, execute: Execute
     ) -> None:
         self._name = server.name
-        self._state_dir = server.state_dir
+        self._server = server
         self._machine = machine
         self._log = log
         self._execute = execute
@@ -105,7 +105,7 @@ class Backups:
         try:
             confirmed = await self._log.read_barrier(BARRIER_TIMEOUT_S) is not None
             require_complete(self._machine.state)
-            encryption = None if encrypt_to is None else Encryption(encrypt_to, self._load_keys())
+            encryption = load_encryption(self._server, encrypt_to)
             if confirmed:
                 await self._audit_backup(origin, encrypt_to)
             else:
@@ -134,12 +134,6 @@ class Backups:
         except UpgradeRequiredError as error:
             # During an upgrade, or while a server is down, the backup matters more than its entry.
             _log_unaudited(origin, str(error))
-
-    def _load_keys(self) -> Keys:
-        private_keys = {
-            name: load_key(self._state_dir, name).reveal() for name in (CONTROL_KEY, MESH_KEY)
-        }
-        return Keys(self._name, private_keys)
 
     async def restore(self, pieces: Pieces, origin: Origin) -> RestoredView:
         """Restore a backup into an empty cluster. The body is a line of JSON, then the backup.
@@ -208,6 +202,14 @@ class Backups:
                 name for name, key in head.servers if control_keys.get(name, key) != key
             ],
         }
+
+
+def load_encryption(server: ServerSection, recipient: PublicKey | None) -> Encryption | None:
+    """Load the server's private keys for a recipient, if there is one. Raises ConfigError."""
+    if recipient is None:
+        return None
+    keys = {name: load_key(server.state_dir, name).reveal() for name in (CONTROL_KEY, MESH_KEY)}
+    return Encryption(recipient, Keys(server.name, keys))
 
 
 def _log_unaudited(origin: Origin, reason: str) -> None:

@@ -14,6 +14,8 @@ from wgmap_cluster.admin.health import (
     HealthView,
     ProblemView,
     ServerView,
+    backup_age_s,
+    backup_problems,
     certificate_problems,
     summarize,
 )
@@ -101,9 +103,9 @@ class Status:
         state = self._machine.state
         counts = state.counts()
         fleet = self._fleet.summarize()
-        expiring = certificate_problems(facts, certificates.WARNING_S)
+        risks = [*certificate_problems(facts, certificates.WARNING_S), *backup_problems(facts)]
         warnings = [
-            WarningView(tenant=DEFAULT_TENANT.name, what=what, fix=fix) for what, fix in expiring
+            WarningView(tenant=DEFAULT_TENANT.name, what=what, fix=fix) for what, fix in risks
         ]
         warnings += fleet["warnings"]
         reported = {problem["what"] for problem in problems}
@@ -196,4 +198,5 @@ class Status:
             "authoritative": note.authoritative if note else None,
             "reachable_agents": note.reachable_agents if note else None,
             "version": note.release if note else None,
+            "backup_age_s": backup_age_s(note) if note else None,
         }

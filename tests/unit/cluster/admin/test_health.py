@@ -5,7 +5,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from wgmap_cluster.admin.health import ClusterFacts, HealthMonitor, ServerView, summarize
+from wgmap_cluster.admin.health import (
+    ClusterFacts,
+    HealthMonitor,
+    ServerView,
+    backup_problems,
+    summarize,
+)
 from wgmap_cluster.log.interface import Cause, Problem, Refusal
 from wgmap_cluster.stream.proposer import ServerNote
 
@@ -22,6 +28,7 @@ def cluster(state: str = "follower", **of_ms5: Any) -> ClusterFacts:
             authoritative=note.authoritative,
             reachable_agents=note.reachable_agents,
             version=note.release,
+            backup_age_s=None,
         )
         for name, note in notes.items()
     ]
@@ -61,6 +68,20 @@ def test_on_etcd_servers_need_no_majority(seen: ClusterFacts, state: str, text: 
     summary = summarize(seen, HealthMonitor(cluster).find_problems(seen))
     assert summary["state"] == state
     assert summary["text"].endswith(text)
+
+
+@pytest.mark.parametrize(
+    ("backup_time", "warnings"),
+    [
+        (None, []),
+        (0, ["ms5 has no backup yet"]),
+        (75 * 3600, []),
+        (70 * 3600, ["the last backup of ms5 is 30 hours old"]),
+    ],
+)
+def test_an_overdue_backup_is_named(backup_time: int | None, warnings: list[str]) -> None:
+    seen = cluster(wall_s=100 * 3600, backup_time=backup_time)
+    assert [problem.what for problem in backup_problems(seen)] == warnings
 
 
 def test_without_etcd_no_server_is_blamed() -> None:

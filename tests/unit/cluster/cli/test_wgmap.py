@@ -238,7 +238,7 @@ async def test_revoke_not_confirmed_by_all_ends_with_3(cluster: Cluster) -> None
 
 def server(*values: object) -> dict[str, object]:
     fields = ("name", "state", "applied_index", "authoritative", "reachable_agents", "version")
-    return dict(zip(fields, values, strict=True))
+    return dict(zip(fields, values, strict=True), backup_age_s=None)
 
 
 async def test_status_check_fails_unless_the_cluster_is_healthy(cluster: Cluster) -> None:
@@ -282,7 +282,7 @@ async def test_status(cluster: Cluster) -> None:
         "restoring": False,
     }
     lines = (await wgmap(cluster, "status")).out.splitlines()
-    assert lines[-1].split() == ["ms3", "unreachable", *"----"]
+    assert lines[-1].split() == ["ms3", "unreachable", *"-----"]
     assert lines[0] == f"degraded: {health['text']}. Next: {health['advice']}"
 
 

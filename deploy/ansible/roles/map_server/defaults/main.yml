@@ -34,6 +34,10 @@ map_server_control_interface: wgm-ctl
 # the underlay is not protected: use an address of a management network.
 map_server_metrics: ""
 
+# The daily backups: their number, and a WireGuard public key to which they are encrypted.
+map_server_backups_keep: 7
+map_server_backups_encrypt_to: ""
+
 # The admin API over TLS: listen, certificate and key, as in the section [admin].
 map_server_admin: {}
 

@@ -87,6 +87,14 @@ argument_specs:
         type: str
         default: wgm-ctl
         description: Interface of the control tunnels.
+      map_server_backups_keep:
+        type: int
+        default: 7
+        description: Number of daily backups that each server keeps; 0, none are taken.
+      map_server_backups_encrypt_to:
+        type: str
+        default: ""
+        description: WireGuard public key to which they are encrypted; empty, they are readable.
       map_server_metrics:
         type: str
         default: ""

@@ -137,6 +137,15 @@ groups:
           description: Once it has expired, clients refuse the server's API, or firewalls its TLS port.
           runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmapcertificateexpiring
 
+      - alert: WgmapBackupOld
+        expr: time() - wgmap_server_backup_timestamp_seconds > 93600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no backup of the last 26 hours."
+          description: A restore from this server's backups would lose more than a day.
+          runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmapbackupold
+
       - alert: WgmapNeedsUpgrade
         expr: count(count by (version) (wgmap_server_build_info)) > 1
         for: 1h

@@ -1,0 +1,53 @@
+"""A real Prometheus watches a new server, with the file that docs/monitoring.md shows."""
+
+import re
+import runpy
+from pathlib import Path
+
+import pytest
+
+from support.documents import pages
+from support.documents.shell import shell
+from support.netns import netbed
+from support.processes.ansible import PROGRAMS, needs_ansible
+from support.processes.monitoring import RULES
+from support.waiting import TIMEOUT_S, wait_until
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow, needs_ansible]
+API = "http://127.0.0.1:9090/api/v1"
+
+
+def test_the_packages_alerts_fire_for_a_server_after_init(tmp_path: Path) -> None:
+    script = runpy.run_path(str(pages.ROOT / "scripts/package.py"))
+    for package in script["PACKAGES"]:
+        script["PackageTree"](package, tmp_path).add_monitoring()
+    guide = pages.read("monitoring")
+    for path in re.findall(r"/(usr/share/[\w/.-]+)", guide):
+        assert (tmp_path / path).is_file()
+    settings = re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[0]
+    settings = settings.replace("/usr/", f"{tmp_path}/usr/").replace("15s", "2s")
+    folder = tmp_path / "ms1"
+    folder.mkdir()
+    (folder / "prometheus.yml").write_text(settings)
+
+    with netbed("mon") as bed, shell(folder, bed.namespace("ms1").name) as host:
+
+        def run(command: str) -> str:
+            code, printed = host.run(command, 3 * TIMEOUT_S)
+            assert code == 0, printed
+            return printed
+
+        def holds(query: str) -> bool:
+            _, printed = host.run(f"curl -s {API}/query --data-urlencode 'query={query}'")
+            return '"value"' in printed
+
+        run(f"{PROGRAMS}/prometheus --config.file=prometheus.yml --storage.tsdb.path=data 2> log &")
+        run("apt install wgmap-server")
+        run("wgmap-server init --endpoint 192.0.2.1")
+        run("wgmap test-alert")
+        firing = 'ALERTS{alertname="WgmapTestAlert", alertstate="firing"}'
+        wait_until(lambda: holds(firing), "the test alert fires")
+        assert set(re.findall(r'"name":"(Wgmap\w+)"', run(f"curl -s {API}/rules"))) == set(RULES)
+        wait_until(lambda: holds("wgmap_server_backup_timestamp_seconds > 0"), "a backup is taken")
+        assert not holds(RULES["WgmapBackupOld"]["expr"])
+        assert re.search(r"BACKUP\nms1 .* \d+ (s|min)$", run("wgmap status"))
