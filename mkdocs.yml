@@ -43,6 +43,7 @@ nav:
       - routers.md
       - provisioning.md
       - servers.md
+      - sign-in.md
       - backup.md
       - recovery.md
       - monitoring.md

@@ -124,6 +124,8 @@ def _type_name(annotation: object) -> str:
     origin = typing.get_origin(annotation)
     if origin is typing.Annotated:
         return _type_name(typing.get_args(annotation)[0])
+    if origin is typing.Literal:
+        return " or ".join(f"`{value}`" for value in typing.get_args(annotation))
     if origin is dict:
         return f"table of {_type_name(typing.get_args(annotation)[1])}"
     if origin is tuple:

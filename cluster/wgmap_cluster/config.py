@@ -6,7 +6,7 @@ The docstrings of the sections and their keys become docs/reference/configuratio
 import ipaddress
 import ssl
 from pathlib import Path
-from typing import Annotated, NamedTuple, Self
+from typing import Annotated, Literal, NamedTuple, Self
 
 from pydantic import Field, StringConstraints, model_validator
 
@@ -26,6 +26,7 @@ from wgmap.config import (
     Network6Field,
     NetworkField,
     Section,
+    explained,
 )
 from wgmap.errors import ConfigError
 from wgmap.lisp.messages import LISP_PORT
@@ -39,6 +40,10 @@ DEFAULT_STATE_DIR = Path("/var/lib/wgmap")
 DEFAULT_OVERLAY = (ipaddress.IPv4Network("10.66.0.0/16"), ipaddress.IPv6Network("fd66::/64"))
 Port = Annotated[int, Field(gt=0, lt=65536)]
 Megabytes = Annotated[int, Field(gt=0, le=4000)]  # nft counts bytes in 32 bits
+Word = Annotated[str, StringConstraints(min_length=1)]
+Issuer = Annotated[
+    str, StringConstraints(pattern=r"^https://[^\s?#]+$"), explained("must be https://HOST[/PATH]")
+]
 
 
 class ServerSection(DocumentedSection):
@@ -206,6 +211,35 @@ class BackupSection(DocumentedSection):
     include this server's private keys."""
 
 
+class OidcRole(DocumentedSection):
+    """``[[admin.oidc.roles]]``: the first entry that matches gives a person's rights."""
+
+    claim: Word = "groups"
+    """Name of a claim of the ID token. People must not be able to set it themselves."""
+    value: Word
+    """The entry matches if the claim is this text, or a list that has it."""
+    role: Literal["read", "operate", "admin"]
+    """The role, as for a token."""
+    tenant: NameField | None = None
+    """Name of the only tenant that the person sees; absent: the whole cluster."""
+
+
+class OidcSection(DocumentedSection):
+    """``[admin.oidc]``: lets people sign in to the API with an OpenID Connect provider."""
+
+    issuer: Issuer
+    """URL of the provider, exactly as in the claim `iss`."""
+    client_id: Word
+    """ID of this cluster's public client at the provider, and so the audience of ID tokens."""
+    scopes: tuple[Word, ...] = ("email", "profile")
+    """Scopes that clients ask for, besides `openid`."""
+    name_claim: Word = "email"
+    """The claim that names a person in the audit trail. `email` needs `email_verified`."""
+    ca: Path | None = None
+    """File of the authority of the provider's certificate (PEM); absent: the system's."""
+    roles: tuple[OidcRole, ...] = Field(min_length=1)
+
+
 class AdminSection(DocumentedSection):
     """``[admin]``: the admin API over TCP, with TLS and tokens; see `wgmap-server open-api`."""
 
@@ -215,6 +249,7 @@ class AdminSection(DocumentedSection):
     """File of the certificate chain (PEM)."""
     key: Path | None = None
     """File of its private key (PEM, mode 0600)."""
+    oidc: OidcSection | None = None
 
     @model_validator(mode="after")
     def _check(self) -> Self:

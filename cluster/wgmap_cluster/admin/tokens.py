@@ -8,12 +8,41 @@ import hashlib
 import hmac
 import secrets
 from collections.abc import Mapping
+from typing import NamedTuple, TypeAlias
 
+from wgmap_cluster.state.commands import PersonId
 from wgmap_cluster.state.rows import Role, Token
+from wgmap_cluster.state.state import State
+from wgmap_cluster.state.tokens import has_lost_tenant
 
 ROLE_HEADER = "Wgmap-Role"  # on the admin socket: the role to which a client limits itself
 ROLES = {role.name.lower(): role for role in Role}
 _DUMMY_DIGEST = bytes(32)  # compared for unknown names, so that the timing reveals nothing
+
+
+class TokenError(Exception):
+    """A bearer token gives no rights. The message is for its sender and for the journal."""
+
+
+class Person(NamedTuple):
+    """The holder of a verified ID token (``oidc``), who has the same limits as an API token."""
+
+    id: PersonId
+    role: Role
+    expires_at: int  # Unix time
+
+    @property
+    def tenant(self) -> int | None:
+        """The only tenant that the person sees; None: the whole cluster."""
+        return self.id.tenant
+
+    @property
+    def operator(self) -> str:
+        """The name in the audit trail. No token and no user of a host has such a name."""
+        return f"person {self.id.name}"
+
+
+Holder: TypeAlias = Token | Person
 
 
 def make(
@@ -40,12 +69,16 @@ def find(tokens: Mapping[str, Token], text: str) -> Token | None:
     return token if is_match else None
 
 
-def is_valid(tokens: Mapping[str, Token], token: Token, unix_time: float) -> bool:
-    """Return whether a token is still among ``tokens``, and has not expired."""
-    return tokens.get(token.name) == token and not has_expired(token, unix_time)
+def is_valid(state: State, holder: Holder, unix_time: float) -> bool:
+    """Return whether a token that was accepted earlier still counts."""
+    if has_expired(holder, unix_time):
+        return False
+    if isinstance(holder, Person):
+        return not has_lost_tenant(state, holder.id)
+    return state.tokens.get(holder.name) == holder
 
 
-def has_expired(token: Token, unix_time: float) -> bool:
+def has_expired(token: Holder, unix_time: float) -> bool:
     """Return whether a token's time is over."""
     return token.expires_at is not None and token.expires_at <= unix_time
 

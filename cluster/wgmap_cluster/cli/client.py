@@ -4,7 +4,7 @@ import http.client
 import json
 import ssl
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -123,13 +123,19 @@ class Client:
     """
 
     def __init__(
-        self, targets: Path | Sequence[Target], progress: Progress | None = None, token: str = ""
+        self,
+        targets: Path | Sequence[Target],
+        progress: Progress | None = None,
+        token: str | Callable[[], str] = "",
     ) -> None:
-        """``targets`` may be the path of an admin socket, which needs no ``token``."""
+        """``targets`` may be the path of an admin socket, which needs no ``token``.
+
+        The token of a sign-in is given as a function, because a long command outlives it.
+        """
         self.targets: list[Target] = (
             [SocketTarget(targets)] if isinstance(targets, Path) else list(targets)
         )
-        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._token = token
         self.progress = progress or Progress("wgmap")
         self.progress.say(f"waiting for the server at {self.targets[0]}")
 
@@ -176,7 +182,9 @@ class Client:
     def _request(
         self, method: str, path: str, body: Body, timeout_s: float, headers: Headers | None = None
     ) -> Iterator[http.client.HTTPResponse]:
-        headers = self._headers | (headers or {})
+        headers = dict(headers or {})
+        if token := self._token() if callable(self._token) else self._token:
+            headers["Authorization"] = f"Bearer {token}"
         is_repeatable = not isinstance(body, Iterator)
         failures: list[str] = []
         may_be_done = False
@@ -306,7 +314,7 @@ def _read_json(response: http.client.HTTPResponse) -> Any:
     # The body has problem details (RFC 9457). For a batch, "position" is the rejected item's index.
     detail = body.get("detail") or f"the server answered {response.status}"
     if response.status == HTTPStatus.UNAUTHORIZED:
-        detail = f"$WGMAP_TOKEN is refused: {detail}"
+        detail = f"the sign-in or $WGMAP_TOKEN is refused: {detail}"
     problem = _ERRORS_BY_STATUS.get(response.status, WgmapError)(detail)
     problem.position = body.get("position")
     raise problem

@@ -17,7 +17,8 @@ import click
 from wgmap.cli.program import PATH, global_option, global_value, print_result
 from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError, ExitCode, WgmapError
-from wgmap_cluster.cli.client import Client, url_targets
+from wgmap_cluster.cli import sign_in
+from wgmap_cluster.cli.client import Client, UrlTarget, url_targets
 
 Decorator: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
 
@@ -39,8 +40,8 @@ SERVER_OPTION = global_option(
     "--server",
     multiple=True,
     metavar="URL",
-    help=f"API of a server over TLS, with the token in ${TOKEN_VARIABLE}. Repeat it, or separate"
-    f" URLs by commas, for failover. Default: ${SERVER_VARIABLE}.",
+    help=f"API of a server over TLS, after `wgmap login` or with a token in ${TOKEN_VARIABLE}."
+    f" Repeat it, or separate URLs by commas, for failover. Default: ${SERVER_VARIABLE}.",
 )
 CA_OPTION = global_option(
     "--ca",
@@ -104,20 +105,33 @@ def print_warnings(warnings: Sequence[str]) -> None:
         click.echo(f"wgmap: warning: {warning}", err=True)
 
 
-def _make_client(progress: Progress) -> Client:
-    """Choose the servers. An option counts more than a variable. Raises ConfigError."""
+def remote_targets() -> list[UrlTarget]:
+    """Return the servers, or none for the socket. Options precede variables. Raises ConfigError."""
     socket = global_value("--socket")
     servers = global_value("--server")
     if socket and servers:
         raise ConfigError("give either --socket or --server, not both")
     urls = ",".join(servers or [os.environ.get(SERVER_VARIABLE, "")]).replace(",", " ").split()
     if socket or not urls:
-        return Client(socket or Path(os.environ.get(SOCKET_VARIABLE) or DEFAULT_SOCKET), progress)
-    token = os.environ.get(TOKEN_VARIABLE, "").strip()
-    if not (token and token.isascii() and token.isprintable()):
-        raise ConfigError(f"--server needs a token in ${TOKEN_VARIABLE}: wgmap token create")
+        return []
     ca = global_value("--ca") or os.environ.get(CA_VARIABLE)
-    return Client(url_targets(urls, Path(ca) if ca else None), progress, token)
+    return url_targets(urls, Path(ca) if ca else None)
+
+
+def _make_client(progress: Progress) -> Client:
+    """Choose the servers and the token. An API token precedes a sign-in. Raises ConfigError."""
+    targets = remote_targets()
+    if not targets:
+        socket = global_value("--socket") or os.environ.get(SOCKET_VARIABLE) or DEFAULT_SOCKET
+        return Client(Path(socket), progress)
+    token = os.environ.get(TOKEN_VARIABLE, "").strip()
+    if not token and os.access(sign_in.path(), os.R_OK):
+        return Client(targets, progress, lambda: sign_in.current_token(list(map(str, targets))))
+    if not (token and token.isascii() and token.isprintable()):
+        raise ConfigError(
+            f"--server needs a token in ${TOKEN_VARIABLE} (wgmap token create), or wgmap login"
+        )
+    return Client(targets, progress, token)
 
 
 def _name_options(message: str) -> str:

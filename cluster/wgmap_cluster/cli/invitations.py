@@ -1,11 +1,12 @@
 """``wgmap invite`` and ``wgmap invitation``: create, list and withdraw invitations."""
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from wgmap_cluster.cli.client import Client, path_segment
+from wgmap.errors import ConfigError
+from wgmap_cluster.cli.client import Client, path_segment, with_query
 from wgmap_cluster.cli.command import (
     Report,
     given,
@@ -86,15 +87,24 @@ def list_invitations(client: Client, **filters: Any) -> Report:
 
 
 @invitation.command("withdraw")
-@click.argument("invitation_id", metavar="ID", help="ID, as shown by `wgmap invitation list`.")
+@click.argument(
+    "invitation_id", metavar="ID", required=False, help="ID, as shown by `wgmap invitation list`."
+)
+@click.option("--person", metavar="NAME", help="Withdraw all open invitations of this person.")
 @with_client
-def withdraw_invitation(client: Client, invitation_id: str) -> Report:
+def withdraw_invitation(client: Client, invitation_id: str | None, person: str | None) -> Report:
     """Withdraw an invitation, so that no more hosts can join."""
+    if (invitation_id is None) == (person is None):
+        raise ConfigError("give either an ID or --person")
+    if invitation_id is None:
+        views = client.change("DELETE", with_query("/v1/invitations", {"person": person}), {})
+        notice = "" if views else f"{person} has no open invitations; see wgmap invitation list"
+        return Report(views, _format_invitations(views), notice=notice)
     view = client.change("DELETE", f"/v1/invitations/{path_segment(invitation_id)}", {})
     return Report(view, _format_invitations([view]))
 
 
-def _format_invitations(views: Iterable[Row]) -> str:
+def _format_invitations(views: Sequence[Row]) -> str:
     rows = (
         {
             **view,
@@ -103,4 +113,5 @@ def _format_invitations(views: Iterable[Row]) -> str:
         }
         for view in views
     )
-    return format_table(rows, COLUMNS)
+    has_people = any(view["person"] for view in views)
+    return format_table(rows, COLUMNS | {"person": "person"} if has_people else COLUMNS)

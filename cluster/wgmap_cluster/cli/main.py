@@ -14,6 +14,7 @@ from wgmap_cluster.cli import (
     events,
     groups,
     invitations,
+    login,
     mappings,
     peers,
     policies,
@@ -49,6 +50,8 @@ program = click.Group(
         doctor.doctor,
         alerts.send_test_alert,
         tokens.token,
+        login.login,
+        login.logout,
         ui.ui,
     ],
 )

@@ -64,6 +64,7 @@ MAX_BATCH = 2048  # peers in one Renew, Expire or SetPresence
 Time = Annotated[float, Meta(ge=0, le=2**52)]  # of the replicated clock
 # The servers' Unix time when a command was proposed (``stream.proposer``); 0 if it is unknown.
 WallTime = Annotated[int, Meta(ge=0, le=2**52)]
+MAX_PERSON_BYTES = 128  # of a name
 Text = Annotated[str, Meta(max_length=256)]
 # The position in a pool at which the proposer has found free addresses; 0 if it has found none.
 HostNumber = Long
@@ -98,6 +99,14 @@ def check_server(server: Server) -> None:
         raise ValueError("a server without an address")
 
 
+class PersonId(Struct, frozen=True, array_like=True):
+    """A person who has signed in, and the tenant to which the person is limited, if any."""
+
+    name: Annotated[str, Meta(max_length=MAX_PERSON_BYTES)]
+    tenant: Word | None = None
+    first_audit: Long = 0  # of the tenant; it tells the tenant from a later one of that number
+
+
 class Origin(Struct, frozen=True, array_like=True):
     """The source of a request, for the audit trail: the server, the operator and the wall time."""
 
@@ -107,6 +116,7 @@ class Origin(Struct, frozen=True, array_like=True):
     address: Text = ""  # of a client of the API over TCP
     author: Author = Author.OPERATOR
     token: TokenId | None = None  # The command takes effect only while this token exists.
+    person: PersonId | None = None  # Likewise only while this person's tenant exists.
 
 
 class Command(Struct, frozen=True, array_like=True):

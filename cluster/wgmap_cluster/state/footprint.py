@@ -55,6 +55,7 @@ class Footprint:
                 self.paid_bytes += delta * _revocation_bytes(row.prefixes)
             case Invitation(spec=spec):
                 self.paid_bytes += delta * (INVITATION + _spec_bytes(spec) + TUNNEL * len(row.keys))
+                self.paid_bytes += delta * 4 * len(row.person)  # A character takes up to 4 bytes.
             case Policy():
                 self.paid_bytes += delta * POLICY
             case PolicyPiece():

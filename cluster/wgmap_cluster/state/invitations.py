@@ -69,6 +69,7 @@ def invite(state: State, command: commands.Invite) -> Applied:
         deadline=_deadline(state, command),
         for_server=command.for_server,
         token=command.origin.token,
+        person=command.origin.person.name if command.origin.person else "",
     )
     superseded = withdraw_for(state, None, name) if command.for_server else []
     audit_rows = record(state, command.origin, entry)

@@ -278,6 +278,8 @@ def decide(state: State, command: commands.Command) -> Applied:
     origin: commands.Origin | None = getattr(command, "origin", None)
     if origin is not None and origin.token is not None and state.token(origin.token) is None:
         raise RefusedError(Reason.TOKEN_REVOKED)
+    if origin is not None and origin.person and tokens.has_lost_tenant(state, origin.person):
+        raise RefusedError(Reason.TOKEN_REVOKED, "its tenant was deleted")
     tenant = suspension.tenant_of(state, command)
     if tenant is not None:
         suspension.check_tenant(state, tenant)

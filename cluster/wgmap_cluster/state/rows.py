@@ -280,6 +280,7 @@ class Invitation(Base, frozen=True, tag=9):
     for_server: bool = False  # It admits the map server ``name``, and no host.
     token: TokenId | None = None  # It was made with this token, and ends with it.
     expired: bool = False  # set by the first ``Expire`` that lists it after its time
+    person: str = ""  # the name of its maker, if that was a person who had signed in
 
     key = property(attrgetter("id"))
 

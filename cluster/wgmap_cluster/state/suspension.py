@@ -39,11 +39,13 @@ def suspend_tenant(state: State, command: commands.SuspendTenant) -> Applied:
 
 
 def tenant_of(state: State, command: commands.Command) -> int | None:
-    """Return the tenant whose token or invitation gives a command; None for all others."""
+    """Return the tenant whose token, person or invitation gives a command; None for all others."""
     if isinstance(command, commands.Join):
         invitation = state.invitations.get(command.invitation)
         return invitation.tenant if invitation else None
     origin: commands.Origin | None = getattr(command, "origin", None)
+    if origin and origin.person:
+        return origin.person.tenant
     token = state.token(origin.token) if origin and origin.token else None
     return token.tenant if token else None
 

@@ -10,6 +10,14 @@ from wgmap_cluster.state.tenants import require_tenant
 MAX_TOKENS = 16_384
 
 
+def has_lost_tenant(state: State, person: commands.PersonId) -> bool:
+    """Return whether a person's tenant was deleted, which ends a sign-in as it ends tokens."""
+    if person.tenant is None:
+        return False
+    tenant = state.tenant(person.tenant)
+    return tenant is None or tenant.first_audit != person.first_audit
+
+
 def create_token(state: State, command: commands.CreateToken) -> Applied:
     """Add a token. Its name must be free, because the audit trail tells tokens by their names."""
     token = command.token

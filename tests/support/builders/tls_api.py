@@ -16,7 +16,7 @@ from support.builders.state_machine import ORIGIN
 from wgmap.addresses import Endpoint
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.config import AdminSection
+from wgmap_cluster.config import AdminSection, OidcSection
 from wgmap_cluster.state.commands import CreateToken
 from wgmap_cluster.state.rows import Role
 
@@ -60,11 +60,12 @@ class Opened:
             return await response.text()
 
 
-def section(files: tls.Files, port: int) -> AdminSection:
+def section(files: tls.Files, port: int, oidc: OidcSection | None = None) -> AdminSection:
     return AdminSection(
         listen=Endpoint.parse(f"127.0.0.1:{port}"),
         certificate=files.certificate,
         key=files.key,
+        oidc=oidc,
     )
 
 
@@ -83,12 +84,12 @@ async def issue(cluster: Cluster, name: str, role: Role, tenant: int | None = No
 
 
 @asynccontextmanager
-async def opening(folder: Path) -> AsyncIterator[Opened]:
+async def opening(folder: Path, oidc: OidcSection | None = None) -> AsyncIterator[Opened]:
     files = tls.make(folder)
     port = free_port()
     cluster = await found(folder / "admin.sock")
     issued = {role.name.lower(): await issue(cluster, role.name.lower(), role) for role in Role}
-    server = AdminServer(cluster.api, cluster.socket, section(files, port))
+    server = AdminServer(cluster.api, cluster.socket, section(files, port, oidc))
     await server.start()
     try:
         url = f"https://127.0.0.1:{port}"

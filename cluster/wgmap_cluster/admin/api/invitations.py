@@ -12,7 +12,7 @@ from wgmap.errors import NotFoundError
 from wgmap.protocol import joining
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.cluster_key import current_key
-from wgmap_cluster.admin.api.executor import Execute
+from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import Prefixes, TenantRef, validity
 from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, group_finder, settings_view
 from wgmap_cluster.admin.api.route import Route
@@ -35,6 +35,7 @@ NameTemplate = Annotated[
     explained("must be 1 to 40 of {host}, {n}, letters, digits, and after the first '_', '.', '-'"),
 ]
 ValidField = Annotated[int, Field(strict=True), validity(MAX_VALID_DAYS)]
+PersonName = Annotated[str, Field(min_length=1, description="The name, in upper or lower case.")]
 _RANDOM = secrets.SystemRandom()
 _STATES = {Reason.WITHDRAWN: "withdrawn", Reason.USED: "used", Reason.EXPIRED: "expired"}
 
@@ -61,6 +62,7 @@ class InvitationView(SettingsView):
     uses: int
     joined: int
     last: str | None  # the peer that joined last
+    person: str | None  # its maker, if that was a person who had signed in
     expires_s: float | None  # null unless the invitation is open
 
 
@@ -86,6 +88,7 @@ class Invitations:
         return [
             Route("GET", "/v1/invitations", self.list_invitations, Role.READ, list[InvitationView]),
             Route("POST", "/v1/invitations", self.invite, Role.OPERATE),
+            Route("DELETE", "/v1/invitations", self.withdraw_invitations, Role.OPERATE),
             Route("DELETE", "/v1/invitations/{invitation}", self.withdraw_invitation, Role.OPERATE),
         ]
 
@@ -93,7 +96,7 @@ class Invitations:
         """Create an invitation. The response is the only copy of its secret.
 
         A repetition makes another invitation. Of those for one name, only one can be used.
-        An invitation ends at the latest with the token that made it.
+        An invitation ends at the latest with the API token that made it, but outlives a sign-in.
         """
         body.check_rights(caller)
         state = self._machine.state
@@ -173,6 +176,17 @@ class Invitations:
         await self._execute(Withdraw(invitation, origin))
         return self._view(self._machine.state.invitations[invitation])
 
+    async def withdraw_invitations(
+        self, person: PersonName, origin: Origin, caller: Caller = ROOT
+    ) -> list[InvitationView]:
+        """Withdraw all open invitations that a person has made. After an error, repeat this."""
+        await catch_up(self._machine, self._log)
+        state = self._machine.state
+        visible = (row for row in state.invitations.values() if caller.sees(tenant_of(row)))
+        made = (row for row in visible if row.person.casefold() == person.casefold())
+        open_ids = [row.id for row in made if not end_reason(state, row)]
+        return [await self.withdraw_invitation(each, origin, caller) for each in open_ids]
+
     def _view(self, row: rows.Invitation) -> InvitationView:
         state = self._machine.state
         closed = end_reason(state, row)
@@ -186,5 +200,6 @@ class Invitations:
             "uses": row.uses,
             "joined": row.joined,
             "last": row.last or None,
+            "person": row.person or None,
             "expires_s": None if closed else row.expires - state.cluster.clock,
         }

@@ -1,10 +1,11 @@
 """Authentication over TCP: bearer tokens, and rate limits for requests with and without one.
 
 The guard only finds the caller's rights. ``routing`` decides whether they are enough.
+
+A refusal ends its connection. A wrong ID token therefore needs a TLS handshake of its own, and the
+pace of handshakes (``connections``) also limits the signatures that strangers can have checked.
 """
 
-from collections import Counter
-from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from ipaddress import ip_address
 
@@ -17,14 +18,15 @@ from wgmap.errors import ForbiddenError, UnavailableError
 from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import Caller
+from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TENANT, MAX_PER_TOKEN, Connections
-from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, TOKEN, problem
-from wgmap_cluster.admin.metering import Meter
-from wgmap_cluster.rate_limit import SourceLimiter, source_of
-from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Token
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, HOLDER, problem
+from wgmap_cluster.admin.oidc import id_tokens
+from wgmap_cluster.admin.oidc.discovery import SETTINGS_PATH
+from wgmap_cluster.admin.oidc.provider import Provider
+from wgmap_cluster.admin.tokens import Holder, Person, TokenError
+from wgmap_cluster.rate_limit import SourceLimiter, processor_s, source_of
 
 REQUESTS = (50.0, 200)  # per second and burst, for each token
 TENANT_REQUESTS = (100.0, 400)  # likewise for all tokens of one tenant
@@ -39,45 +41,52 @@ _LOG = Log("admin")
 
 
 class Guard:
-    """Lets requests with a valid token, and those for the web UI's files, reach their handlers."""
+    """Lets requests with a valid token reach their handlers. Others get the means to sign in."""
 
-    def __init__(
-        self,
-        machine: Machine,
-        connections: Connections,
-        is_current: Callable[[], Awaitable[bool]],
-        counters: Counter[str],
-        meter: Meter,
-        time: ClusterTime,
-    ) -> None:
-        """``is_current`` returns whether a quorum confirms this server's copy of the state."""
-        self._machine = machine
-        self._is_current = is_current
+    def __init__(self, api: AdminApi, connections: Connections, provider: Provider | None) -> None:
+        """Without a ``provider``, only API tokens are accepted."""
+        self._machine = api.machine
+        self._is_current = api.is_current
+        self._provider = provider
         self._connections = connections
         self._requests = RateLimiter(*REQUESTS)
         self._tenant_requests = RateLimiter(*TENANT_REQUESTS)
-        self._meter = meter
-        self._time = time
+        self._meter = api.meter
+        self._time = api.time
         self._failures = RateLimiter(*FAILURES)
         self._logged_failures = SourceLimiter(*LOGGED_FAILURES)
-        self._counters = counters
+        self._counters = api.counters
 
     @web.middleware
     async def authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Record the name and rights of the request's token and call the handler, or refuse."""
         if ui_files.is_requested(request):
-            return await handler(request)
-        holder = tokens.find(self._machine.state.tokens, tokens.bearer_token(request.headers))
-        if holder is None:
-            return self._unauthorized(request, "needs a valid bearer token")
+            return await ui_files.send(
+                request, self._provider.token_origin if self._provider else ""
+            )
+        if request.method == "GET" and request.path == SETTINGS_PATH:
+            return web.json_response(
+                await self._provider.client_settings() if self._provider else None
+            )
+        try:
+            holder = await self._find_holder(tokens.bearer_token(request.headers))
+        except TokenError as error:
+            return self._unauthorized(request, str(error))
         if tokens.has_expired(holder, self._time.unix_time()):
-            answer = self._unauthorized(request, "the token has expired; ask for a new one")
+            advice = "sign in again" if isinstance(holder, Person) else "ask for a new one"
+            answer = self._unauthorized(request, f"the token has expired; {advice}")
             if answer.status == HTTPStatus.UNAUTHORIZED:  # Its source is within the rate limit.
                 await self._require_quorum()  # A lone server has only its own clock.
             return answer
+        return await self._admit(request, holder, handler)
+
+    async def _admit(
+        self, request: web.Request, holder: Holder, handler: Handler
+    ) -> web.StreamResponse:
+        """Call the handler with the rights of a valid token, within the token's limits."""
         if refusal := self._check_limits(request, holder):
             return _too_many(refusal)
-        request[TOKEN] = holder
+        request[HOLDER] = holder
         request[CALLER] = Caller(holder.role, holder.tenant)
         request[AUTHORIZE] = lambda: self._authorize(holder, request.path)
         with self._connections.serving(request.protocol):
@@ -86,9 +95,33 @@ class Guard:
             request[_IS_LAST] = self._connections.is_used_up(request.protocol)
             return await self._meter.run(holder.tenant, handler(request))
 
-    def _check_limits(self, request: web.Request, holder: Token) -> str | None:
+    async def _find_holder(self, text: str) -> Holder:
+        """Identify a token, which may have expired. Raises TokenError or UnavailableError."""
+        if self._provider is not None and id_tokens.is_id_token(text):
+            try:
+                return self._verify(text, self._provider)
+            except id_tokens.UnknownKeyError:
+                await self._provider.refresh()
+                return self._verify(text, self._provider)
+        token = tokens.find(self._machine.state.tokens, text)
+        if token is None:
+            raise TokenError("needs a valid bearer token")
+        return token
+
+    def _verify(self, text: str, provider: Provider) -> Person:
+        """Verify an ID token. A tenant pays for a valid one, as for the rest of its request."""
+        started_at = processor_s()
+        unix_time = self._time.unix_time()
+        person = id_tokens.verify(
+            text, provider.keys, provider.config, self._machine.state, unix_time
+        )
+        if person.tenant is not None and not tokens.has_expired(person, unix_time):
+            self._meter.charge(person.tenant, processor_s() - started_at)
+        return person
+
+    def _check_limits(self, request: web.Request, holder: Holder) -> str | None:
         """Count a request against its token's limits, and return why it is refused, or None."""
-        if not self._requests.allows(holder.name, now()):
+        if not self._requests.allows((holder.tenant, holder.operator), now()):
             return "too many requests with this token"
         tenant = holder.tenant
         if tenant is not None and not self._tenant_requests.allows(tenant, now()):
@@ -99,11 +132,11 @@ class Guard:
             return f"this token has {MAX_PER_TOKEN} connections, or its tenant {MAX_PER_TENANT}"
         return None
 
-    async def _authorize(self, holder: Token, path: str) -> None:
+    async def _authorize(self, holder: Holder, path: str) -> None:
         """Check the token again once the whole request is here, which its sender can delay."""
         if path not in DIAGNOSTIC_PATHS:
             await self._require_quorum()
-        if not tokens.is_valid(self._machine.state.tokens, holder, self._time.unix_time()):
+        if not tokens.is_valid(self._machine.state, holder, self._time.unix_time()):
             raise ForbiddenError("the token has just been revoked, or has expired")
 
     async def _require_quorum(self) -> None:
@@ -113,7 +146,7 @@ class Guard:
             )
 
     def _unauthorized(self, request: web.Request, detail: str) -> web.Response:
-        self._report_wrong_token(request)
+        self._report_wrong_token(request, detail)
         source = source_of(ip_address(request.remote)) if request.remote else None
         if not self._failures.allows(source, now()):
             return _too_many("too many requests without a valid token")
@@ -121,7 +154,7 @@ class Guard:
         answer.headers["WWW-Authenticate"] = 'Bearer realm="wgmap"'
         return answer
 
-    def _report_wrong_token(self, request: web.Request) -> None:
+    def _report_wrong_token(self, request: web.Request, reason: str) -> None:
         text = tokens.bearer_token(request.headers)
         if not text:
             return
@@ -130,7 +163,9 @@ class Guard:
             # Only a known name is logged, because any other text may be somebody's secret.
             named = self._machine.state.tokens.get(text.partition(".")[0])
             caller = named.operator if named else "unknown"
-            _LOG.warning("wrong or expired token", caller=caller, client=request.remote)
+            _LOG.warning(
+                "wrong or expired token", caller=caller, client=request.remote, reason=reason
+            )
 
 
 async def close_unless_admitted(request: web.Request, response: web.StreamResponse) -> None:

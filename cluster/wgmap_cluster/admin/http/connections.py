@@ -29,7 +29,6 @@ from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.certificates import Certificate
 from wgmap_cluster.rate_limit import ProcessorBudget, source_of
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Token
 from wgmap_cluster.stream.proposer import ClusterTime
 
 MAX_ANONYMOUS = 256  # each takes a TLS buffer of 256 KB
@@ -58,7 +57,7 @@ class Connection:
     client: socket.socket
     source: bytes
     accepted_at: float
-    holder: Token | None = None
+    holder: tokens.Holder | None = None
     is_waiting: bool = True  # for the turn of its handshake; asyncio does not have the socket yet
     is_serving: bool = False
     received_bytes: int = 0
@@ -185,7 +184,7 @@ class Connections:
         limit.charge(self._open[protocol].source, time_s, 1)
         return protocol
 
-    def claim(self, protocol: asyncio.BaseProtocol, holder: Token) -> bool:
+    def claim(self, protocol: asyncio.BaseProtocol, holder: tokens.Holder) -> bool:
         """Count a connection against a token; False if its share is used up, or it is closed."""
         connection = self._open.get(protocol)
         if connection is None or connection.is_finished():
@@ -194,8 +193,8 @@ class Connections:
             return True
         self._forget_finished()
         holders = (other.holder for other in self._open.values() if other is not connection)
-        names = [other.name for other in holders if other and other.tenant == holder.tenant]
-        if names.count(holder.name) >= MAX_PER_TOKEN:
+        names = [other.operator for other in holders if other and other.tenant == holder.tenant]
+        if names.count(holder.operator) >= MAX_PER_TOKEN:
             return False
         if holder.tenant is not None and len(names) >= MAX_PER_TENANT:
             return False
@@ -261,13 +260,12 @@ class Connections:
         while True:
             await asyncio.sleep(SWEEP_S)
             self._forget_finished()
-            issued = self._machine.state.tokens
             unix_time = self._time.unix_time()
             for protocol, connection in list(self._open.items()):
                 if connection.holder is None:
                     may_stay = now() - connection.accepted_at < AUTH_TIMEOUT_S
                 else:
-                    may_stay = tokens.is_valid(issued, connection.holder, unix_time)
+                    may_stay = tokens.is_valid(self._machine.state, connection.holder, unix_time)
                 if not may_stay:
                     self._close(protocol)
 

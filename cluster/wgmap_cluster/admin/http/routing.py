@@ -29,6 +29,7 @@ from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.openapi import PROBLEM_JSON, Problem
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.api.route import LAST_EVENT_ID, Pieces, Route, parse
+from wgmap_cluster.admin.tokens import Holder, Person
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.rows import Author, Token
@@ -40,7 +41,7 @@ WRITE_S = 30.0  # timeout for writing one piece of a response
 READ_BYTES = 64 * 1024
 READ_S = 60.0  # timeout for reading one piece of a request
 MAX_ETAG_DIGITS = 18  # so that the number fits 63 bits
-TOKEN = web.RequestKey("token", Token)  # set if the request has a valid token
+HOLDER: web.RequestKey[Holder] = web.RequestKey("holder")  # set if the request has a valid token
 CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler runs without them
 # The last check of a token, just before the handler runs.
 AUTHORIZE: web.RequestKey[Callable[[], Awaitable[None]]] = web.RequestKey("authorize")
@@ -125,23 +126,25 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
 
 
 def _origin(request: web.Request) -> Origin:
+    holder = request.get(HOLDER)
     return Origin(
         server=request.app[SERVER],
         operator=_caller_name(request),
         wall=request.app[TIME].isoformat(),
         address=request.remote or "",
         author=Author.TENANT if request[CALLER].is_tenant else Author.OPERATOR,
-        token=request[TOKEN].id if TOKEN in request else None,
+        token=holder.id if isinstance(holder, Token) else None,
+        person=holder.id if isinstance(holder, Person) else None,
     )
 
 
 def _caller_name(request: web.Request) -> str:
-    """Return the token's name over TCP, or the client's user on the unix socket.
+    """Return the token's or person's name over TCP, or the client's user on the unix socket.
 
     The name is for the audit trail and grants nothing. It is empty if the client has hung up.
     """
-    if TOKEN in request:
-        return request[TOKEN].operator
+    if HOLDER in request:
+        return request[HOLDER].operator
     connection = request.get_extra_info("socket")
     if connection is None:
         return ""

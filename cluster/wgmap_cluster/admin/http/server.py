@@ -25,6 +25,7 @@ from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.auth import Guard, close_unless_admitted
 from wgmap_cluster.admin.http.connections import Connections
 from wgmap_cluster.admin.http.routing import CALLER, REFUSALS, SERVER, TIME, make_handler, problems
+from wgmap_cluster.admin.oidc.provider import Provider
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
 from wgmap_cluster.certificates import Certificate
@@ -61,6 +62,7 @@ class AdminServer:
         self._tcp: tuple[Certificate, Port] | None = None
         if tcp is not None and tcp.listen is not None and tcp.certificate is not None:
             self._tcp = Certificate(tcp.certificate, tcp.tls), Port("admin.listen", tcp.listen)
+        self._provider = Provider(tcp.oidc) if tcp and tcp.oidc else None
         self._cleanup = AsyncExitStack()  # stops everything in the reverse order of starting
 
     async def start(self) -> None:
@@ -94,14 +96,9 @@ class AdminServer:
         self._api.status.watch(port)
         connections = Connections(self._api.machine, self._api.meter, self._api.time)
         cleanup.callback(connections.close_waiting)
-        guard = Guard(
-            self._api.machine,
-            connections,
-            self._api.is_current,
-            self._api.counters,
-            self._api.meter,
-            self._api.time,
-        )
+        if self._provider is not None:
+            cleanup.callback(asyncio.create_task(self._provider.run()).cancel)
+        guard = Guard(self._api, connections, self._provider)
         runner = await self._start_runner(cleanup, guard)
 
         async def serve() -> None:

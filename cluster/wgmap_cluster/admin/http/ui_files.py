@@ -1,4 +1,4 @@
-"""The files of the web UI. They hold no secret, and are all that is served without a token."""
+"""The files of the web UI. They hold no secret, and are served without a token."""
 
 from pathlib import Path
 
@@ -7,11 +7,12 @@ from aiohttp import web
 FOLDER = Path(__file__).parent.parent / "web"
 FILES = {f"/{file.name}": file for file in FOLDER.iterdir()} | {"/": FOLDER / "index.html"}
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
+# This forbids foreign resources, inline scripts and styles, and framing.
+POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:;"
+    " base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src 'self' {provider}"
+)
 HEADERS = {
-    # This forbids foreign resources, inline scripts and styles, and framing.
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self';"
-    " img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none';"
-    " frame-ancestors 'none'",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-cache",  # after an upgrade browsers get the new files
@@ -23,9 +24,13 @@ def is_requested(request: web.Request) -> bool:
     return request.method == "GET" and request.path in FILES
 
 
-async def send(request: web.Request) -> web.Response:
-    """Send a file in one piece: a connection without a token may be closed at any moment."""
+async def send(request: web.Request, provider: str = "") -> web.Response:
+    """Send a file in one piece: a connection without a token may be closed at any moment.
+
+    ``provider`` is the only other origin to which the page may send requests, to sign in.
+    """
     path = FILES[request.path]
+    headers = HEADERS | {"Content-Security-Policy": POLICY.format(provider=provider).rstrip()}
     return web.Response(
-        body=path.read_bytes(), content_type=TYPES[path.suffix], charset="utf-8", headers=HEADERS
+        body=path.read_bytes(), content_type=TYPES[path.suffix], charset="utf-8", headers=headers
     )

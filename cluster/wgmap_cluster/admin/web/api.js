@@ -12,9 +12,14 @@ export class Problem extends Error {
 }
 
 let signIn = async () => {};
+let renew = async () => {};
 
 export function onSignIn(callback) {
   signIn = callback;
+}
+
+export function beforeRequests(callback) {
+  renew = callback;
 }
 
 export function keep(token) {
@@ -34,6 +39,7 @@ export async function exchangeCode() {
 }
 
 async function ask(path, options = {}) {
+  await renew();
   const headers = { ...options.headers };
   const token = sessionStorage.getItem(TOKEN_KEY);
   // fetch throws for a header that is not Latin-1, and the page would never ask for another token.
@@ -46,12 +52,13 @@ async function ask(path, options = {}) {
     if (error.name === "AbortError") throw error;
     throw new Problem(0, "this server does not answer");
   }
+  if (response.ok) return response;
+  const refusal = await problem(response);
   if (response.status === 401) {
     const needsLink = response.headers.get("WWW-Authenticate") === 'Bearer realm="ui"';
-    await signIn(needsLink, Boolean(token));
+    await signIn(needsLink, token && refusal.message);
   }
-  if (!response.ok) throw await problem(response);
-  return response;
+  throw refusal;
 }
 
 async function problem(response) {

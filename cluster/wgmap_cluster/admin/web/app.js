@@ -1,4 +1,4 @@
-// The entry point of the web UI: navigation between views, polling, signing in, and the keyboard.
+// The entry point of the web UI: navigation between views, polling, and the keyboard.
 
 import * as api from "./api.js";
 import { Audit } from "./audit.js";
@@ -14,6 +14,7 @@ import * as panel from "./panel.js";
 import { Peers } from "./peers.js";
 import { AccessRules } from "./policy.js";
 import * as session from "./session.js";
+import * as signIn from "./sign_in.js";
 import * as timeline from "./timeline.js";
 
 const STATUS_MS = 1000;
@@ -176,35 +177,6 @@ function onConnection(events) {
   changed();
 }
 
-// ------------------------------------------------------------------------------------- token
-
-let asking = null;
-
-// Ask for a token, or for a new link. The promise is resolved when the dialog closes.
-function signIn(needsLink, wasRefused) {
-  if (asking) return asking;
-  const input = make("input", { type: "password", id: "token", autocomplete: "off", "aria-label": "Token" });
-  const onsubmit = (event) => {
-    event.preventDefault();
-    api.keep(input.value.trim());
-    dialogs.close();
-    if (views) location.reload(); // The new token may be another tenant's, so nothing of this page may stay.
-  };
-  const form = make(
-    "form",
-    { onsubmit },
-    dialogs.heading("Token"),
-    make("p", { class: "soft" }, "Enter an API token; only this tab stores it. Create one with: wgmap token create"),
-    input,
-    wasRefused ? dialogs.outcome("bad", "The last token is wrong, revoked or expired.") : null,
-    dialogs.actions(make("button", { class: "primary" }, "Sign in")),
-  );
-  const notice = [dialogs.heading("This link is no longer valid"), make("p", { class: "soft" }, "A link works once, for one tab. Get a new one with: wgmap ui")];
-  dialogs.show(...(needsLink ? notice : [form]));
-  asking = dialogs.closed().then(() => (asking = null));
-  return asking;
-}
-
 // ---------------------------------------------------------------------------------- keyboard
 
 function help() {
@@ -286,7 +258,7 @@ document.getElementById("theme").addEventListener("click", theme);
 if (api.hasCode()) await api.exchangeCode();
 // A new link for the same port differs only in its fragment, so the browser does not load the page again.
 window.addEventListener("hashchange", () => api.hasCode() && location.reload());
-api.onSignIn(signIn);
+await signIn.start(() => views !== null);
 await startSession();
 await loadTenants();
 views = makeViews();

@@ -59,6 +59,7 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("POST", "/v1/tenants/{tenant}/resume"): (OPERATORS, 200, 403),
     ("POST", "/v1/tenants/{tenant}/suspend"): (OPERATORS, 200, 403),
     ("GET", "/v1/invitations"): (READERS, 200, 200),
+    ("DELETE", "/v1/invitations"): (OPERATORS, 400, 400),
     ("POST", "/v1/invitations"): (OPERATORS, 400, 400),
     ("DELETE", "/v1/invitations/{invitation}"): (OPERATORS, 404, 404),
     ("POST", "/v1/leader"): (ADMINS, 400, 403),
@@ -278,6 +279,7 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
         for name in ("events", "fleet", "groups", "invitations")
     },
     **{("GET", f"/v1/{name}"): [("~", None)] for name in ("openapi.json", "revocations", "whoami")},
+    ("DELETE", "/v1/invitations"): [("~?person=ada", None)],
     ("GET", "/v1/tenants"): [("~", None), ("~?search=other", None)],
     ("GET", "/v1/audit"): [(f"~{query}", None) for query in (*IN_OTHER, "?since_time=0")],
     ("GET", "/v1/tenants/{tenant}"): [(f"/v1/tenants/{each}", None) for each in ELSEWHERE],
@@ -493,6 +495,7 @@ REPEATED: list[tuple[str, str, str, object, int, int]] = [
     ("DELETE", "/v1/tenants/{tenant}", "acme", None, 200, 404),
 ]
 REPEATED_ELSEWHERE = {
+    ("DELETE", "/v1/invitations"),
     ("POST", "/v1/invitations"),  # below
     ("POST", "/v1/server-invitations"),  # test_servers.py
     ("DELETE", "/v1/servers/{name}"),  # test_servers.py

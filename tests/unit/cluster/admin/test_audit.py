@@ -55,6 +55,8 @@ async def test_wrong_tokens_are_all_counted_and_some_are_logged(
             await opened.ask("GET", "/v1/whoami", token)
     assert opened.cluster.api.counters["wrong_tokens"] == 3
     assert [line for line in caplog.messages if "token" in line] == [
-        'wrong or expired token caller="token admin" client=127.0.0.1',
-        "wrong or expired token caller=unknown client=127.0.0.1",
+        'wrong or expired token caller="token admin" client=127.0.0.1'
+        ' reason="needs a valid bearer token"',
+        "wrong or expired token caller=unknown client=127.0.0.1"
+        ' reason="needs a valid bearer token"',
     ]

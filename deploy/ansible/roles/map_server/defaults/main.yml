@@ -41,6 +41,9 @@ map_server_backups_encrypt_to: ""
 # The admin API over TLS: listen, certificate and key, as in the section [admin].
 map_server_admin: {}
 
+# Sign-in with OpenID Connect: issuer, client_id and roles, as in the section [admin.oidc].
+map_server_oidc: {}
+
 # The inventory group that lists the members.
 map_server_group: map_servers
 

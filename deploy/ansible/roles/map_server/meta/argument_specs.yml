@@ -103,6 +103,10 @@ argument_specs:
         type: dict
         default: {}
         description: The keys of the section [admin], for the API over TLS; you provide its files.
+      map_server_oidc:
+        type: dict
+        default: {}
+        description: The keys of the section [admin.oidc], for signing in to the API; roles is a list.
       map_server_group:
         type: str
         default: map_servers

@@ -1,0 +1,48 @@
+"""The addresses of a provider (OpenID Connect Discovery 1.0). No I/O, and no slow imports."""
+
+import json
+import re
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+SETTINGS_PATH = "/sign-in"  # Here a server names its provider to clients that have no token yet.
+MAX_DOCUMENT_BYTES = 256 * 1024  # of any answer of a provider
+# The host becomes a part of the web UI's Content-Security-Policy, so it has no separators.
+_HTTPS_URL = re.compile(r"https://[A-Za-z0-9.:\[\]_-]+(/[!-~]*)?")
+
+
+class Endpoints(NamedTuple):
+    """The URLs of a provider, under the names of its document."""
+
+    jwks_uri: str
+    authorization_endpoint: str
+    token_endpoint: str
+    device_authorization_endpoint: str = ""
+    revocation_endpoint: str = ""
+
+
+def document_url(issuer: str) -> str:
+    """Return the URL of a provider's discovery document."""
+    return f"{issuer.rstrip('/')}/.well-known/openid-configuration"
+
+
+def parse_object(body: bytes) -> dict[str, Any]:
+    """Decode an answer of a provider; raises ValueError."""
+    with suppress(RecursionError, ValueError):
+        if isinstance(document := json.loads(body), dict):
+            return document
+    raise ValueError("its answer is not a JSON object")
+
+
+def parse(document: dict[str, object], issuer: str) -> Endpoints:
+    """Check a discovery document; raises ValueError."""
+    if document.get("issuer") != issuer:
+        raise ValueError(f"it calls itself {document.get('issuer')!r:.200}; see admin.oidc.issuer")
+    urls = {}
+    for name in Endpoints._fields:
+        url = document.get(name)
+        if isinstance(url, str) and _HTTPS_URL.fullmatch(url):
+            urls[name] = url
+        elif name not in Endpoints._field_defaults:
+            raise ValueError(f"its {name} is not an https URL")
+    return Endpoints(**urls)

@@ -1,0 +1,144 @@
+"""Verifies an ID token (OpenID Connect Core 1.0, 3.1.3.7), and finds its person's rights. No I/O.
+
+A token costs at most one check of a signature. Its header only selects one of the provider's keys,
+and that key determines the algorithm. Refusals quote nothing that the provider has not signed.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+import jwt
+
+from wgmap_cluster.admin.tokens import ROLES, Person, TokenError
+from wgmap_cluster.config import OidcRole, OidcSection
+from wgmap_cluster.state.commands import MAX_PERSON_BYTES, PersonId
+from wgmap_cluster.state.state import State
+
+ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA")
+MAX_SKEW_S = 60  # by which the provider's clock may be ahead
+MAX_LIFETIME_S = 86_400  # No ID token can be revoked, so none counts for longer.
+Keys: TypeAlias = Mapping[str | None, jwt.PyJWK]  # by their IDs
+Claims: TypeAlias = Mapping[str, Any]
+
+
+class UnknownKeyError(TokenError):
+    """A token names a key that the provider did not have when it was last asked."""
+
+
+def is_id_token(text: str) -> bool:
+    """Return whether a bearer token has the three parts of a JWT. An API token has two."""
+    return text.count(".") == 2
+
+
+def parse_keys(document: Mapping[str, Any]) -> Keys:
+    """Return the usable signing keys of a key set (RFC 7517); raises ValueError."""
+    entries = document.get("keys")
+    if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
+        raise ValueError("its jwks_uri has no list of keys")
+    keys: dict[str | None, jwt.PyJWK] = {}
+    for entry in entries:
+        with suppress(jwt.PyJWTError, LookupError, NotImplementedError, TypeError, ValueError):
+            key = jwt.PyJWK(entry)
+            if key.algorithm_name in ALGORITHMS and key.public_key_use in (None, "sig"):
+                keys[key.key_id] = key
+    if len(keys) == 1:  # A token need not name the only key.
+        keys[None] = next(iter(keys.values()))
+    return keys
+
+
+def verify(text: str, keys: Keys, config: OidcSection, state: State, unix_time: float) -> Person:
+    """Return the person of a token, which may have expired. Raises TokenError."""
+    claims = _signed_claims(text, keys, config)
+    audiences = claims["aud"] if isinstance(claims["aud"], list) else [claims["aud"]]
+    recipients = [claims["azp"]] if "azp" in claims else audiences
+    if recipients != [config.client_id]:
+        raise TokenError("the ID token was given to another client than admin.oidc.client_id")
+    expires_at = _expiry(claims, unix_time)
+    name = _name(claims, config.name_claim)
+    rule = next((rule for rule in config.roles if _matches(rule, claims)), None)
+    if rule is None:
+        raise TokenError(f"{name} has no role here; ask an operator for one in admin.oidc.roles")
+    if rule.tenant is None:
+        return Person(PersonId(name), ROLES[rule.role], expires_at)
+    tenant = state.tenant_named(rule.tenant)
+    if tenant is None:
+        raise TokenError(f"{name} has a role in the tenant {rule.tenant}, which does not exist")
+    return Person(PersonId(name, tenant.number, tenant.first_audit), ROLES[rule.role], expires_at)
+
+
+def _signed_claims(text: str, keys: Keys, config: OidcSection) -> Claims:
+    try:
+        key = _select_key(jwt.get_unverified_header(text), keys)
+        return jwt.decode(
+            text,
+            key,
+            algorithms=[key.algorithm_name],
+            issuer=config.issuer,
+            audience=config.client_id,
+            options={
+                "require": ["iss", "aud", "sub", "iat", "exp"],
+                "enforce_minimum_key_length": True,
+                # The library would read this server's clock, and not the cluster's.
+                "verify_exp": False,
+                "verify_iat": False,
+                "verify_nbf": False,
+            },
+        )
+    except jwt.InvalidIssuerError:
+        raise TokenError(f"the ID token has another issuer than {config.issuer}") from None
+    except jwt.InvalidAudienceError:
+        raise TokenError(f"the ID token has another audience than {config.client_id}") from None
+    except jwt.MissingRequiredClaimError as error:
+        raise TokenError(f"the ID token lacks the claim {error.claim}") from None
+    except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+        raise TokenError("the ID token has a wrong signature") from None
+    except jwt.InvalidKeyError:
+        raise TokenError("the provider's key is unfit; RSA needs 2048 bits") from None
+    except (jwt.PyJWTError, RecursionError, ValueError):
+        raise TokenError("the ID token is malformed") from None
+
+
+def _select_key(header: Mapping[str, Any], keys: Keys) -> jwt.PyJWK:
+    if header.get("alg") not in ALGORITHMS:
+        raise TokenError(f"the ID token's algorithm is not one of {', '.join(ALGORITHMS)}")
+    # The same keys sign access tokens and logout tokens (RFC 8725, 3.11).
+    if header.get("typ", "JWT") not in ("JWT", "jwt"):
+        raise TokenError("the token has another type than an ID token")
+    if header.get("kid") not in keys:
+        raise UnknownKeyError("the ID token is signed with an unknown key; sign in again")
+    return keys[header.get("kid")]
+
+
+def _expiry(claims: Claims, unix_time: float) -> int:
+    """Return the Unix time at which a token ends; raises TokenError before it begins."""
+    try:
+        issued_at = int(claims["iat"])
+        begins_at = max(issued_at, int(claims.get("nbf", 0)))
+        expires_at = int(claims["exp"])
+    except (OverflowError, TypeError, ValueError):
+        raise TokenError("the ID token has a malformed time") from None
+    if begins_at > unix_time + MAX_SKEW_S:
+        raise TokenError("the ID token is not valid yet; check the clocks of provider and servers")
+    return min(expires_at, issued_at + MAX_LIFETIME_S)
+
+
+def _claim(claims: Claims, name: str) -> object:
+    """Return a claim, or None. Many providers let anybody type in any email address."""
+    if name == "email" and claims.get("email_verified") is not True:
+        return None
+    return claims.get(name)
+
+
+def _name(claims: Claims, claim: str) -> str:
+    name = _claim(claims, claim)
+    if not isinstance(name, str) or not name:
+        raise TokenError(f"the ID token has no verified {claim}; see admin.oidc.name_claim")
+    if not name.isprintable() or len(name.encode()) > MAX_PERSON_BYTES:
+        raise TokenError(f"the {claim} must be printable, in at most {MAX_PERSON_BYTES} bytes")
+    return name
+
+
+def _matches(rule: OidcRole, claims: Claims) -> bool:
+    value = _claim(claims, rule.claim)
+    return rule.value in value if isinstance(value, list) else rule.value == value

@@ -1,0 +1,61 @@
+"""``wgmap login`` and ``wgmap logout``: sign in with the servers' OpenID Connect provider."""
+
+import os
+
+import click
+
+from wgmap.cli.program import print_result
+from wgmap.errors import ConfigError, ExitCode, WgmapError
+from wgmap_cluster.admin.oidc.discovery import SETTINGS_PATH
+from wgmap_cluster.cli import sign_in
+from wgmap_cluster.cli.client import Client
+from wgmap_cluster.cli.command import (
+    SERVER_VARIABLE,
+    TOKEN_VARIABLE,
+    print_warnings,
+    remote_targets,
+)
+
+
+@click.command()
+def login() -> ExitCode:
+    """Sign in with your company's identity provider.
+
+    Confirm the printed code in a browser, on any machine. Later commands for the same servers then
+    need no token.
+    """
+    targets = remote_targets()
+    if not targets:
+        raise ConfigError(f"name the servers with --server or ${SERVER_VARIABLE}")
+    settings = Client(targets).get(SETTINGS_PATH)
+    if settings is None:
+        raise WgmapError("this server has no [admin.oidc]; use a token: wgmap token create")
+    signed_in = sign_in.run_device_flow(settings, list(map(str, targets)), _tell)
+    rights = Client(targets, token=lambda: signed_in.id_token).get("/v1/whoami")
+    with sign_in.locked():
+        sign_in.save(signed_in)
+    if os.environ.get(TOKEN_VARIABLE):
+        print_warnings([f"commands use ${TOKEN_VARIABLE} instead, until you unset it"])
+    scope = "the whole cluster" if rights["tenant"] is None else f"tenant {rights['tenant']}"
+    print_result(rights, f"{rights['name']} has the role {rights['role']} in {scope}", indent=2)
+    return ExitCode.OK
+
+
+@click.command()
+def logout() -> ExitCode:
+    """Forget the sign-in, and tell the provider to renew it no more."""
+    with sign_in.locked():
+        signed_in = sign_in.load()
+        sign_in.path().unlink(missing_ok=True)
+    if signed_in is not None:
+        try:
+            sign_in.revoke(signed_in)
+        except WgmapError as error:
+            print_warnings([f"a copy of the sign-in could still be renewed: {error}"])
+    text = "signed out" if signed_in else "nobody was signed in"
+    print_result({"changed": signed_in is not None}, text, indent=2)
+    return ExitCode.OK
+
+
+def _tell(text: str) -> None:
+    click.echo(f"wgmap: {text}", err=True)

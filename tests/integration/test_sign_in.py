@@ -1,0 +1,169 @@
+"""People sign in at a real OpenID Connect provider, in Chromium, with the guide's configuration."""
+
+import asyncio
+import os
+import re
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from support.builders import tls
+from support.builders.oidc import guide_section
+from support.builders.tls_api import Opened, free_port, opening
+from support.processes.browser import Browser, browser, needs_browser
+from wgmap_cluster.admin.oidc import provider
+from wgmap_cluster.cli import sign_in
+
+ROOT = Path(__file__).parents[2]
+WGMAP = Path(sys.executable).with_name("wgmap")
+ONLY_LOOPBACK = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"  # Its pages want fonts.
+WHOAMI = "return import('./api.js').then((api) => api.get('/v1/whoami'))"
+RENEWAL = "JSON.parse(sessionStorage['wgmap-renewal'])"
+needs_provider = pytest.mark.skipif(
+    not (ROOT / ".venv/provider").exists(), reason="needs a provider (scripts/setup.sh browser)"
+)
+pytestmark = [needs_browser, needs_provider, pytest.mark.slow]
+
+
+class Site(NamedTuple):
+    server: Opened
+    provider: subprocess.Popen[str]
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    """The server starts first, and so must recover from a provider that was down."""
+    (tmp_path / "provider").mkdir()
+    files = tls.make(tmp_path / "provider")
+    issuer = f"https://127.0.0.1:{free_port()}"
+    monkeypatch.setattr(provider, "FETCH_TIMEOUT_S", 60)
+    async with opening(tmp_path, guide_section(issuer, files.certificate)) as server:
+        await server.cluster.set_tenant(7, name="acme")
+        monkeypatch.setenv("WGMAP_SERVER", server.url)
+        monkeypatch.setenv("WGMAP_CA", str(tmp_path / "tls.crt"))
+        monkeypatch.setenv("SSL_CERT_FILE", str(files.certificate))
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+        script = ROOT / "tests/support/processes/oidc_provider.mjs"
+        with running("node", script, issuer, f"{server.url}/", *files) as process:
+            await asyncio.to_thread(read_until, process, "listening")
+            yield Site(server, process)
+
+
+@pytest.fixture
+def page() -> Iterator[Browser]:
+    with browser(1280, 900, "--ignore-certificate-errors", ONLY_LOOPBACK) as window:
+        yield window
+
+
+@contextmanager
+def running(*command: str | Path) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def read_until(process: subprocess.Popen[str], pattern: str) -> str:
+    output = ""
+    for line in process.stdout or ():
+        output += line
+        if match := re.search(pattern, line):
+            return match[0]
+    raise AssertionError(output)
+
+
+def wgmap(line: str, code: int = 0, **variables: str) -> str:
+    command = [str(WGMAP), *line.split()]
+    ended = subprocess.run(
+        command, capture_output=True, text=True, check=False, env=os.environ | variables
+    )
+    assert ended.returncode == code, ended.stderr
+    return ended.stdout + ended.stderr
+
+
+def enter_account(page: Browser, account: str) -> None:
+    page.fill("input[name=login]", account)
+    page.type("input[name=password]", "any\n")
+    page.click("input[value=consent] ~ button")
+
+
+async def test_the_web_ui_signs_in_renews_and_signs_out(site: Site, page: Browser) -> None:
+    await asyncio.to_thread(use_the_web_ui, site, page)
+
+
+def use_the_web_ui(site: Site, page: Browser) -> None:
+    url = site.server.url
+    page.open(url)
+    page.click("#provider")
+    page.wait_for("input[name=login]")
+    page.open(f"{url}/?code=of-an-attacker&state=guessed")
+    page.says("dialog", "this tab did not begin that sign-in")
+
+    page.open(f"{url}/#peers")
+    page.click("#provider")
+    enter_account(page, "eve.canteen")
+    page.says("dialog", "eve@example.net has no role here")
+
+    page.click("#provider")
+    enter_account(page, "ada.acme-support")
+    page.says("#own-tenant", "acme")
+    assert page.address().startswith(f"{url}/#peers")
+
+    first = page.run(f"return {RENEWAL}.token")
+    page.run(f"sessionStorage['wgmap-renewal'] = JSON.stringify({{ ...{RENEWAL}, dueAt: 0 }})")
+    assert page.run(WHOAMI)["name"] == "person ada@example.net"
+    assert page.run(f"return {RENEWAL}.token") != first
+
+    site.provider.kill()
+    page.click("#sign-out")
+    page.wait_for("#provider")
+    assert (
+        page.run("return sessionStorage['wgmap-token'] ?? sessionStorage['wgmap-renewal']") is None
+    )
+    page.type("#token", site.server.tokens["read"] + "\n")
+    page.wait_for("nav a")
+    assert page.run(WHOAMI)["name"] == "token read"
+
+
+async def test_the_command_line_signs_in_renews_and_signs_out(site: Site, page: Browser) -> None:
+    await asyncio.to_thread(use_the_command_line, site, page)
+
+
+def use_the_command_line(site: Site, page: Browser) -> None:
+    with running(WGMAP, "login") as login:
+        page.open(read_until(login, r"https://\S+user_code\S+"))
+        page.click("button[autofocus]")
+        enter_account(page, "ada.network-admins")
+        read_until(login, "person ada@example.net has the role admin in the whole cluster")
+        assert login.wait() == 0
+    assert sign_in.path().stat().st_mode & 0o777 == 0o600
+    wgmap("invite router --valid 30d")
+    elsewhere = f"https://localhost:{site.server.port}"
+    assert "not signed in to these servers" in wgmap(f"audit --server {elsewhere}", 2)
+
+    first = sign_in.load()
+    assert first is not None
+    sign_in.save(replace(first, id_token="expired", renew_at=0, expires_at=0))
+    assert "person ada@example.net" in wgmap("audit")
+
+    stolen = sign_in.load()
+    assert stolen is not None
+    assert wgmap("logout") == "signed out\n"
+    assert not sign_in.path().exists()
+    sign_in.save(replace(stolen, renew_at=0, expires_at=0))
+    assert "the provider refuses" in wgmap("audit", 1)
+
+    site.provider.kill()
+    site.provider.wait()
+    token = site.server.tokens["operate"]
+    table = wgmap("invitation withdraw --person ada@example.net", WGMAP_TOKEN=token)
+    assert re.search("router .* withdrawn .* ada@example.net", table)

@@ -1,0 +1,294 @@
+"""ID tokens at the API, from a provider that signs whatever a test asks for."""
+
+import asyncio
+import base64
+import json
+import tomllib
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import jinja2
+import jwt
+import pytest
+import yaml
+from aiohttp import ClientPayloadError, web
+from aiohttp.test_utils import RawTestServer
+from cryptography.hazmat.primitives.asymmetric import ec
+from jwt.algorithms import ECAlgorithm
+from msgspec.structs import replace
+
+from support.builders import state_machine, tls
+from support.builders.admin_cluster import wgmap
+from support.builders.oidc import guide_block, guide_section
+from support.builders.state_machine import ORIGIN
+from support.builders.tls_api import Opened, opening, section
+from support.waiting import eventually
+from wgmap_cluster.admin.http import auth, connections
+from wgmap_cluster.admin.oidc import discovery, id_tokens, provider
+from wgmap_cluster.state.commands import DeleteTenant, PersonId, RefusedError, SuspendTenant
+from wgmap_cluster.state.machine import decide
+
+ACME = 7
+KEYS = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("first", "second")}
+NEVER = 1e-6  # a rate at which no bucket refills during a test
+
+
+class Issuer:
+    """Serves both of a provider's documents as one."""
+
+    def __init__(self) -> None:
+        self.url = ""
+        self.key = "first"
+        self.fetches = 0
+        self.is_down = False
+
+    async def answer(self, request: web.BaseRequest) -> web.Response:
+        self.fetches += request.path == "/jwks_uri"
+        urls = {name: f"{self.url}/{name}" for name in discovery.Endpoints._fields}
+        key = ECAlgorithm.to_jwk(KEYS[self.key].public_key(), as_dict=True) | {"kid": self.key}
+        document = {"issuer": self.url, **urls, "keys": [key]}
+        return web.json_response(document, status=502 if self.is_down else 200)
+
+    def token(self, key: str = "first", header: Any = None, **changes: Any) -> str:
+        claims = {
+            "iss": self.url,
+            "aud": "wgmap",
+            "sub": "1",
+            "iat": from_now(0),
+            "exp": from_now(600),
+            "email": "ada@example.net",
+            "email_verified": True,
+            "groups": ["network-admins"],
+        } | changes
+        given = {name: value for name, value in claims.items() if value is not None}
+        return jwt.encode(given, KEYS[key], "ES256", {"kid": key} | (header or {}))
+
+
+def from_now(seconds: int) -> int:
+    return int(datetime.now(UTC).timestamp()) + seconds
+
+
+def unsigned(token: str, header: str) -> str:
+    encoded = base64.urlsafe_b64encode(header.encode()).decode().rstrip("=")
+    return f"{encoded}.{token.split('.')[1]}."
+
+
+@pytest.fixture
+def issuer() -> Issuer:
+    return Issuer()
+
+
+@pytest.fixture
+async def opened(
+    issuer: Issuer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Opened]:
+    """A server that has the first key, and may fetch keys once more."""
+    monkeypatch.setattr(auth, "FAILURES", (NEVER, 40))
+    monkeypatch.setattr(provider, "FETCHES", (NEVER, 2))
+    monkeypatch.setattr(provider, "FETCH_TIMEOUT_S", 60)
+    monkeypatch.setattr(connections, "SWEEP_S", 0.05)
+    (tmp_path / "provider").mkdir()
+    files = tls.make(tmp_path / "provider")
+    server = RawTestServer(issuer.answer)
+    await server.start_server(ssl=section(files, 1).tls())
+    issuer.url = f"https://127.0.0.1:{server.port}"
+    async with server, opening(tmp_path, guide_section(issuer.url, files.certificate)) as made:
+        await made.cluster.set_tenant(ACME, name="acme")
+
+        async def allows_provider() -> bool:
+            async with made.session("") as session, session.get("/") as page:
+                return page.headers["Content-Security-Policy"].endswith(f"'self' {issuer.url}")
+
+        await eventually(allows_provider, "the first fetch")
+        yield made
+
+
+async def status_of(opened: Opened, token: str) -> int:
+    return (await opened.ask("GET", "/v1/whoami", token))[0]
+
+
+async def test_the_first_matching_entry_gives_the_rights(opened: Opened, issuer: Issuer) -> None:
+    for token, role, tenant in (
+        (issuer.token(groups=["acme-support", "network-admins"]), "admin", None),
+        (issuer.token(groups="acme-support"), "operate", "acme"),
+        (issuer.token(groups=None, email="auditor@example.net"), "read", None),
+    ):
+        _, rights = await opened.ask("GET", "/v1/whoami", token)
+        assert (rights["role"], rights["tenant"]) == (role, tenant)
+        status, _ = await opened.ask("GET", "/v1/tokens", token)
+        assert status == (200 if role == "admin" else 403)
+
+
+async def test_each_wrong_token_is_refused_with_its_reason(opened: Opened, issuer: Issuer) -> None:
+    good = issuer.token()
+    for token, reason in (
+        (issuer.token(iss=issuer.url[:-1]), "another issuer"),
+        (issuer.token(aud="wiki"), "another audience"),
+        (issuer.token(aud=["wiki", "wgmap"]), "another client"),
+        (issuer.token(azp="wiki"), "another client"),
+        (unsigned(good, '{"alg":"none","kid":"first"}'), "algorithm"),
+        (unsigned(good, '{"alg":"HS256","kid":"first"}'), "algorithm"),
+        (unsigned(good, '{"alg":[]}'), "algorithm"),
+        (unsigned(good, '{"alg":"RS256","kid":"first"}'), "wrong signature"),
+        (unsigned(good, '{"alg":"ES256"}'), "wrong signature"),
+        (unsigned(good, '{"alg":"ES256","kid":[]}'), "malformed"),
+        (unsigned(good, "[" * 5000), "malformed"),
+        ("ä.ö.ü", "malformed"),
+        (issuer.token("second"), "unknown key"),
+        (issuer.token("second", {"kid": "first"}), "wrong signature"),
+        (issuer.token(header={"typ": "at+jwt"}), "another type"),
+        (issuer.token(exp=from_now(-1)), "expired; sign in again"),
+        (issuer.token(iat=from_now(-90_000)), "expired"),
+        (issuer.token(exp=None), "lacks the claim exp"),
+        (issuer.token(exp=float("inf")), "malformed"),
+        (issuer.token(nbf=from_now(3600)), "not valid yet"),
+        (issuer.token(email_verified="false"), "no verified email"),
+        (issuer.token(email_verified=None), "no verified email"),
+        (issuer.token(email="ada\x1b[2J"), "printable"),
+        (issuer.token(email="ä" * 65), "128 bytes"),
+        (issuer.token(groups="former-network-admins"), "no role"),
+        (issuer.token(groups={"network-admins": False}), "no role"),
+        (issuer.token(groups=None), "no role"),
+    ):
+        status, problem = await opened.ask("GET", "/v1/whoami", token)
+        assert status == 401, reason
+        assert reason in problem["detail"]
+
+
+async def test_a_flood_causes_one_fetch_and_shuts_nobody_out(
+    opened: Opened, issuer: Issuer
+) -> None:
+    flood = (issuer.token(header={"kid": str(number)}) for number in range(50))
+    statuses = await asyncio.gather(*(status_of(opened, token) for token in flood))
+    assert sorted(statuses) == [401] * 40 + [429] * 10
+    assert issuer.fetches == 2
+    assert await status_of(opened, issuer.token()) == 200
+
+
+async def test_a_connection_gets_one_forgery_checked(
+    opened: Opened, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    verify = Mock(wraps=id_tokens.verify)
+    monkeypatch.setattr(id_tokens, "verify", verify)
+    forged = issuer.token("second", {"kid": "first"})
+    reader, writer = await asyncio.open_connection("127.0.0.1", opened.port, ssl=opened.trusting)
+    writer.write(
+        20
+        * f"GET /v1/whoami HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {forged}\r\n\r\n".encode()
+    )
+    await reader.read()
+    writer.close()
+    with suppress(OSError):
+        await writer.wait_closed()
+    assert verify.call_count == 1
+
+
+async def test_a_new_key_counts_at_once_and_ends_the_old(opened: Opened, issuer: Issuer) -> None:
+    issuer.key = "second"
+    assert await status_of(opened, issuer.token("second")) == 200
+    assert await status_of(opened, issuer.token("first")) == 401
+
+
+async def test_tokens_and_the_socket_work_while_the_provider_is_down(
+    opened: Opened, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    issuer.is_down = True
+    assert await status_of(opened, issuer.token("second")) == 503
+    assert await status_of(opened, issuer.token()) == 200
+    monkeypatch.setattr(provider, "MAX_KEY_AGE_S", 0)
+    assert await status_of(opened, issuer.token()) == 503
+    assert await status_of(opened, opened.tokens["read"]) == 200
+    await wgmap(opened.cluster, "invite")
+    assert len(opened.cluster.machine.state.invitations) == 1
+
+
+async def test_a_stream_ends_with_its_token(
+    opened: Opened, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with (
+        opened.session(issuer.token()) as session,
+        session.get("/v1/events?follow=1") as stream,
+    ):
+        assert stream.status == 200
+        monkeypatch.setattr(opened.cluster.api.time, "unix_time", lambda: from_now(601))
+        with pytest.raises(ClientPayloadError):
+            await asyncio.wait_for(stream.read(), 60)
+
+
+async def test_a_person_shares_the_fate_of_the_tenant(opened: Opened, issuer: Issuer) -> None:
+    cluster = opened.cluster
+    token = issuer.token(groups=["acme-support"], email="auditor@example.net")
+    person = PersonId("ada", ACME, cluster.machine.state.tenants[ACME].first_audit)
+    enrolment = state_machine.enrol("a1", 1, "10.66.1.1/32", tenant=ACME)
+    under_way = replace(enrolment, origin=replace(ORIGIN, person=person))
+    assert decide(cluster.machine.state, under_way).rows
+
+    await cluster.apply(SuspendTenant(ACME, suspended=True, origin=ORIGIN))
+    status, problem = await opened.ask("POST", "/v1/invitations", token, json={})
+    assert status == 403
+    assert "suspended" in problem["detail"]
+
+    await cluster.apply(DeleteTenant(ACME, ORIGIN))
+    await cluster.set_tenant(ACME, name="successor")
+    assert await status_of(opened, token) == 401  # The later entry for this email does not count.
+    with pytest.raises(RefusedError, match="revoked"):
+        decide(cluster.machine.state, under_way)
+
+
+async def test_invitations_outlive_a_sign_in_and_end_by_person(
+    opened: Opened, issuer: Issuer
+) -> None:
+    ada = issuer.token()
+    bob = issuer.token(email="bob@example.net", groups=["acme-support"])
+    for name, token, tenant in (
+        ("a", ada, "acme"),
+        ("b", ada, "default"),
+        ("c", ada, "default"),
+        ("d", bob, "acme"),
+    ):
+        body = {"name": name, "tenant": tenant, "valid_s": 86_400}
+        await opened.ask("POST", "/v1/invitations", token, json=body)
+    state = opened.cluster.machine.state
+    assert min(row.deadline for row in state.invitations.values()) > from_now(80_000)
+    assert state.audit[state.cluster.last_audit].operator == "person bob@example.net"
+
+    for token, names in ((bob, ["a"]), (ada, ["b", "c"]), (ada, [])):
+        _, views = await opened.ask("DELETE", "/v1/invitations?person=Ada@example.net", token)
+        assert [view["name"] for view in views] == names
+    _, views = await opened.ask("GET", "/v1/invitations", ada)
+    assert [view["person"] for view in views if view["state"] == "open"] == ["bob@example.net"]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"issuer": "https://b"},
+        {"jwks_uri": "http://a"},
+        {"token_endpoint": "https://a;script-src"},
+        {"authorization_endpoint": "javascript:1"},
+    ],
+)
+def test_an_unsafe_discovery_document_is_refused(change: dict[str, object]) -> None:
+    good: dict[str, object] = dict.fromkeys(("issuer", *discovery.Endpoints._fields), "https://a")
+    discovery.parse(good, "https://a")
+    with pytest.raises(ValueError, match=next(iter(change))):
+        discovery.parse(good | change, "https://a")
+
+
+def test_only_public_signing_keys_are_taken() -> None:
+    good = ECAlgorithm.to_jwk(KEYS["first"].public_key(), as_dict=True)
+    unfit = [{"kty": "oct", "k": "AAAA"}, good | {"use": "enc"}, good | {"alg": "none"}, {}]
+    assert id_tokens.parse_keys({"keys": unfit}) == {}
+
+
+def test_ansible_writes_the_section_of_the_guide() -> None:
+    path = Path(__file__).parents[4] / "deploy/ansible/roles/map_server/templates/server.toml.j2"
+    part = path.read_text().partition("{% if map_server_oidc %}")[2].partition("{% endif %}")[0]
+    environment = jinja2.Environment(trim_blocks=True)
+    environment.filters["to_json"] = json.dumps
+    written = environment.from_string(part).render(yaml.safe_load(guide_block("yaml")))
+    assert tomllib.loads(written) == tomllib.loads(guide_block("toml"))
