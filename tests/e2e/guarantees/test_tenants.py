@@ -1,6 +1,6 @@
 """Two tenants with the same addresses are isolated from each other, over real WireGuard.
 
-a1 and a2 are in tenant 0. The hosts of a3 and a4 are enrolled again, as b1 and b2 of tenant 7
+a1 and a2 are in "default". The hosts of a3 and a4 are enrolled again, as b1 and b2 of "other"
 with the very prefixes of a1 and a2.
 """
 
