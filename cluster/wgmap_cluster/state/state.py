@@ -3,6 +3,7 @@
 All changes go through ``put``, row by row, so that indexes and tables cannot disagree.
 """
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import islice
@@ -82,6 +83,12 @@ class Trail(NamedTuple):
     def last(self, limit: int) -> list[Audit]:
         """Return the newest rows, the oldest of them first."""
         return self._replace(start=max(self.start, len(self.numbers) - limit)).first(limit)
+
+    def before(self, number: int | None, limit: int) -> list[Audit]:
+        """Return the newest rows below a number, or of all, the oldest of them first."""
+        end = len(self.numbers) if number is None else bisect_left(self.numbers, number, self.start)
+        start = max(self.start, end - limit)
+        return self._replace(start=start).first(end - start)
 
 
 class State:

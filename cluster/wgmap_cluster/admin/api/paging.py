@@ -36,7 +36,7 @@ class Page(NamedTuple, Generic[RowT]):
     """One page of a list."""
 
     rows: Iterable[RowT]  # They may be made only while they are sent.
-    total: int  # the number of rows in all pages together
+    total: int | None  # the number of rows in all pages together; None if too costly to count
     after: str | None = None  # the cursor for the next page; None on the last page
 
 

@@ -243,7 +243,7 @@ async def _stream_response(
 
 def _page_headers(request: web.Request, page: Page[Any]) -> dict[str, str]:
     """Return the total number of rows, and the link to the next page (RFC 8288)."""
-    headers = {"Total-Count": str(page.total)}
+    headers = {} if page.total is None else {"Total-Count": str(page.total)}
     if page.after is not None:
         query = [(name, value) for name, value in request.query.items() if name != "after"]
         query.append(("after", page.after))

@@ -36,6 +36,7 @@ ADMINS = ("admin",)
 # body, so routes that need one answer 400; a1 is a peer, but nothing else.
 ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     **{("GET", path): (ANYBODY, 200, 200) for path in ui_files.FILES},
+    ("GET", "/v1/audit/search"): (READERS, 200, 200),
     ("GET", "/v1/audit"): (READERS, 200, 200),
     ("GET", "/v1/backup"): (ADMINS, 200, 403),
     ("GET", "/v1/contacts"): (READERS, 200, 403),
@@ -281,6 +282,7 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     **{("GET", f"/v1/{name}"): [("~", None)] for name in ("openapi.json", "revocations", "whoami")},
     ("DELETE", "/v1/invitations"): [("~?person=ada", None)],
     ("GET", "/v1/tenants"): [("~", None), ("~?search=other", None)],
+    ("GET", "/v1/audit/search"): [(f"~{query}", None) for query in (*IN_OTHER, "?search=e")],
     ("GET", "/v1/audit"): [(f"~{query}", None) for query in (*IN_OTHER, "?since_time=0")],
     ("GET", "/v1/tenants/{tenant}"): [(f"/v1/tenants/{each}", None) for each in ELSEWHERE],
     ("GET", "/v1/mappings"): [(f"~{query}", None) for query in (*FILTERS, "?limit=0")],

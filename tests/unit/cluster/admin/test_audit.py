@@ -25,6 +25,8 @@ async def test_a_tenant_sees_the_addresses_of_its_own_clients_only(tmp_path: Pat
         for token, last in ((isp, "127.0.0.1"), (tenant, None)):
             _, rows = await opened.ask("GET", "/v1/audit?limit=3", token)
             assert [row["address"] for row in rows] == [None, "127.0.0.1", last]
+            _, found = await opened.ask("GET", "/v1/audit/search?search=revoke+127.0.0.1", token)
+            assert len(found) == (1 if last else 0)
 
 
 async def test_each_entry_is_one_line_of_the_journal_across_restarts(

@@ -1,4 +1,4 @@
-"""Listing, paging and searching peers and mappings."""
+"""Listing, paging and searching peers, mappings, tenants and the audit trail."""
 
 import asyncio
 import json
@@ -13,6 +13,7 @@ import pytest
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin.api import audit
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.fleet import ENTRIES_PER_TURN
 from wgmap_cluster.state.commands import Revoke
@@ -198,3 +199,27 @@ async def test_contacts_list_the_notifications(cluster: Cluster) -> None:
 @pytest.mark.parametrize("query", ["?other=cpe-1", "?limit=501", "?limit=x", f"?peer={'n' * 64}"])
 async def test_requests_about_contacts_that_are_refused(cluster: Cluster, query: str) -> None:
     assert (await contacts(cluster, query))[1] == 400
+
+
+async def pages(cluster: Cluster, path: str, key: str) -> list[list[str]]:
+    """Follow the links, and return one value of each row of each page."""
+    found = []
+    while path:
+        rows, response = await get(cluster, path)
+        found.append([row[key] for row in rows])
+        path = next_of(response)
+    return found
+
+
+async def test_the_whole_audit_trail_is_searched_in_bounded_steps(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = "/v1/audit/search?search="
+    found = await pages(cluster, f"{path}CPE+enrol&limit=3", "subject")
+    assert found == [["cpe-7", "cpe-6", "cpe-5"], ["cpe-4", "cpe-3", "cpe-2"], ["cpe-1"]]
+    assert await pages(cluster, f"{path}cpe&without=enrol", "action") == [["revoke"]]
+    monkeypatch.setattr(audit, "ROWS_PER_TURN", 2)
+    monkeypatch.setattr(audit, "MAX_SEARCH_TURNS", 2)
+    found = await pages(cluster, f"{path}cpe-1", "subject")
+    assert found[0] == []
+    assert [page for page in found if page] == [["cpe-1"]]
