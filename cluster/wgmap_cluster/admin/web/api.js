@@ -83,16 +83,16 @@ export async function change(method, path, body = {}, revision = null) {
 
 // Return the URL of a peer, or of an action on it. Names are unique only within a tenant.
 export function peerPath({ name, tenant }, action = "") {
-  return `/v1/peers/${encodeURIComponent(name)}${action}?tenant=${tenant}`;
+  return `/v1/peers/${encodeURIComponent(name)}${action}?tenant=${encodeURIComponent(tenant)}`;
 }
 
-// Fetch one page of a list: its rows, the total count, and the URL of the next page (or null).
+// Fetch one page of a list: its rows, the total count (or null), and the URL of the next page (or null).
 export async function page(path, options) {
   const response = await ask(path, options);
   const link = /<([^>]+)>; rel="next"/.exec(response.headers.get("Link") ?? "");
   return {
     rows: await response.json(),
-    total: Number(response.headers.get("Total-Count")),
+    total: response.headers.has("Total-Count") ? Number(response.headers.get("Total-Count")) : null,
     next: link ? path.split("?")[0] + new URL(link[1], response.url).search : null,
   };
 }

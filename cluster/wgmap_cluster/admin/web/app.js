@@ -1,12 +1,13 @@
 // The entry point of the web UI: navigation between views, polling, and the keyboard.
 
+import * as address from "./address.js";
 import * as api from "./api.js";
 import { Audit } from "./audit.js";
 import * as charts from "./charts.js";
 import * as cluster from "./cluster.js";
 import { Contacts } from "./contacts.js";
 import * as dialogs from "./dialogs.js";
-import { make, options, update } from "./dom.js";
+import { make, update } from "./dom.js";
 import { Fleet } from "./fleet.js";
 import { Invitations } from "./invitations.js";
 import { Mappings } from "./mappings.js";
@@ -15,11 +16,14 @@ import { Peers } from "./peers.js";
 import { AccessRules } from "./policy.js";
 import * as session from "./session.js";
 import * as signIn from "./sign_in.js";
+import { tenantInput } from "./tenant_input.js";
+import { Tenants } from "./tenants.js";
 import * as timeline from "./timeline.js";
+import { Tokens } from "./tokens.js";
 
 const STATUS_MS = 1000;
 const HISTORY_MS = 5000;
-const REFRESH_MS = 5000; // without events: none says that a host has gone offline
+const REFRESH_MS = 5000; // without events
 const MIN_REST_MS = 400; // between two refreshes, because events come in bursts
 const REST_FACTOR = 4; // A page rests this many times as long as its refresh took, to spare a busy server.
 const MAX_EVENTS = 1000; // events that are kept
@@ -27,32 +31,31 @@ const HOUR_MS = 3_600_000; // of samples
 
 const main = document.getElementById("view");
 const chip = document.getElementById("health");
-const chooser = document.getElementById("tenant");
+const chooser = document.getElementById("chooser");
+const [chosenInput, suggestions] = tenantInput("tenant", { placeholder: "All tenants", "aria-label": "Tenant", onchange: choose });
 const known = { status: undefined, samples: [], events: [] }; // The status is null while the server does not answer.
 
 // By name, in the order of the navigation. `show` returns a view's elements, `refresh` asks the server again, and
 // `draw` shows what is `known`. A view needs only the first. Its `label` replaces its name in the navigation.
 let views = null;
 let wake = () => {}; // ends the wait for the next refresh
-let areTenantsStale = false;
 
 function makeViews() {
-  const peers = new Peers(panel.open);
-  const fleet = new Fleet({ showPeers: (filters) => peers.filter(filters), choose });
-  const common = {
-    fleet: { show: () => fleet.show(), refresh: () => fleet.refresh(), draw: () => fleet.draw(trouble(), chosenEvents()) },
-    peers,
+  const fleet = new Fleet();
+  const isStaff = !session.isTenant();
+  const all = {
+    fleet: { show: () => fleet.show(), refresh: () => fleet.refresh(), draw: () => fleet.draw(trouble(), known.events) },
+    tenants: isStaff && new Tenants(),
+    peers: new Peers(panel.open),
     invitations: new Invitations(),
     rules: new AccessRules(),
     audit: new Audit(),
-    activity: drawnView(() => [make("div", { class: "heading spaced" }, make("h1", {}, "Activity")), timeline.show(chosenEvents(), 200)]),
-    mappings: new Mappings(panel.open),
+    tokens: session.isAdmin() && new Tokens(),
+    mappings: isStaff && new Mappings(panel.open),
+    contacts: isStaff && new Contacts(panel.open),
+    cluster: isStaff && { show: () => [], draw: () => update(main, clusterParts()) },
   };
-  return session.isTenant() ? common : { ...common, contacts: new Contacts(panel.open), cluster: drawnView(clusterParts) };
-}
-
-function drawnView(parts) {
-  return { show: () => [], draw: () => update(main, parts()) };
+  return Object.fromEntries(Object.entries(all).filter(([, view]) => view));
 }
 
 function clusterParts() {
@@ -66,10 +69,6 @@ function clusterParts() {
   ];
 }
 
-function chosenEvents() {
-  return known.events.filter((event) => session.chosen === null || event.tenant === session.chosen);
-}
-
 function trouble() {
   if (known.status === undefined) return null;
   const [kind, , sentence] = cluster.health(known.status);
@@ -77,16 +76,22 @@ function trouble() {
 }
 
 function viewName() {
-  const name = location.hash.slice(1);
+  const name = address.view();
   return Object.hasOwn(views, name) ? name : "fleet";
 }
 
 function render() {
   for (const link of document.querySelectorAll("nav a")) {
+    link.href = address.link(link.dataset.view);
     if (link.dataset.view === viewName()) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
+  const current = document.querySelector("nav [aria-current]");
+  current.scrollIntoView({ block: "nearest", inline: "center" });
+  document.title = [current.textContent, session.chosen(), "wgmap"].filter(Boolean).join(" · ");
+  chosenInput.value = session.chosen() ?? "";
   main.replaceChildren(...views[viewName()].show());
+  panel.refresh();
   draw();
 }
 
@@ -96,18 +101,14 @@ function draw() {
     chip.className = `chip ${kind}`;
     if (chip.textContent !== word) chip.textContent = word; // A screen reader announces each assignment.
   }
-  if (!session.isTenant()) {
-    update(chooser, options([["", "All tenants"], ...session.choices()]));
-    if (chooser.value !== String(session.chosen ?? "")) chooser.value = session.chosen ?? "";
-    chooser.hidden = session.tenants.size < 2;
-  }
+  chooser.hidden = session.isTenant() || !(session.seesSeveral || session.chosen());
   views[viewName()].draw?.();
 }
 
-function choose(tenant) {
-  session.choose(tenant);
-  panel.close();
-  render();
+function choose() {
+  const tenant = chosenInput.value.trim();
+  if (viewName() === "tenants" && tenant) address.go("fleet", { tenant }); // That list always has all tenants.
+  else location.hash = address.changed({ tenant, peer: "" });
 }
 
 // ----------------------------------------------------------------------------------- polling
@@ -131,15 +132,10 @@ async function keepRefreshing() {
 }
 
 async function refresh() {
-  if (areTenantsStale) await loadTenants();
+  await session.refresh();
   // A dialog may be renaming or deleting the panel's peer.
   await Promise.all([views[viewName()].refresh?.(), dialogs.isOpen() || panel.refresh()]);
   draw();
-}
-
-async function loadTenants() {
-  areTenantsStale = false;
-  await session.loadTenants().catch(() => (areTenantsStale = true));
 }
 
 async function keepAsking(ask, everyMs) {
@@ -167,13 +163,11 @@ async function askHistory() {
 function onEvent(event) {
   known.events.push(event);
   if (known.events.length > MAX_EVENTS) known.events.shift();
-  areTenantsStale ||= event.event.startsWith("tenant ");
   changed();
 }
 
 function onConnection(events) {
   known.events = events;
-  areTenantsStale = true;
   changed();
 }
 
@@ -181,7 +175,7 @@ function onConnection(events) {
 
 function help() {
   const keys = [
-    [`1 to ${Object.keys(views).length}`, "the views, from left to right"],
+    [`1 to ${Math.min(9, Object.keys(views).length)}`, "the views, from left to right"],
     ["/", "search"],
     ["j k, arrows", "next and previous row"],
     ["Enter", "open a row"],
@@ -197,7 +191,7 @@ function pressed(event) {
   if (event.key === "Escape" && !dialogs.isOpen() && panel.close()) return;
   if (event.ctrlKey || event.metaKey || event.altKey || dialogs.isOpen() || event.target.closest("input, select, textarea")) return;
   const numbered = Object.keys(views)[event.key - 1];
-  if (numbered) location.hash = numbered;
+  if (numbered) address.go(numbered);
   else if (event.key === "t") theme();
   else if (event.key === "?") help();
   else if (event.key === "/") search();
@@ -208,7 +202,7 @@ function pressed(event) {
 function search() {
   if (views[viewName()].input) return views[viewName()].input.focus();
   window.addEventListener("hashchange", () => views.peers.input.focus(), { once: true });
-  location.hash = "peers";
+  address.go("peers");
 }
 
 function theme() {
@@ -234,22 +228,16 @@ async function startSession() {
 }
 
 function showHeader() {
-  const links = Object.keys(views).map((name) => make("a", { href: `#${name}`, "data-view": name }, views[name].label ?? name[0].toUpperCase() + name.slice(1)));
+  const links = Object.keys(views).map((name) => make("a", { "data-view": name }, views[name].label ?? name[0].toUpperCase() + name.slice(1)));
   document.querySelector("nav").replaceChildren(...links);
-  chooser.addEventListener("change", () => choose(chooser.value ? Number(chooser.value) : null));
-  if (session.isTenant()) chip.replaceWith(make("span", { class: "chip plain", id: "own-tenant" }, session.title(session.chosen)));
+  chooser.append(chosenInput, suggestions);
+  if (session.isTenant()) chip.replaceWith(make("span", { class: "chip plain", id: "own-tenant" }, session.chosen()));
 }
 
 function onNavigation() {
-  panel.close();
   render();
   main.focus({ preventScroll: true });
   window.scrollTo(0, 0);
-}
-
-function showContacts(peer) {
-  location.hash = "contacts";
-  views.contacts.around(peer);
 }
 
 const kept = localStorage.getItem("wgmap-theme");
@@ -260,10 +248,9 @@ if (api.hasCode()) await api.exchangeCode();
 window.addEventListener("hashchange", () => api.hasCode() && location.reload());
 await signIn.start(() => views !== null);
 await startSession();
-await loadTenants();
+await session.refresh();
 views = makeViews();
 showHeader();
-panel.onContacts(showContacts);
 dialogs.onClose(changed); // The stream of events may be down.
 document.addEventListener("keydown", pressed);
 document.addEventListener("visibilitychange", changed);

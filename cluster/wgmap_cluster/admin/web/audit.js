@@ -1,11 +1,10 @@
-// The audit trail, newest first. The API cannot search it, so a search covers the rows that were loaded.
+// The audit trail, newest first. The server searches all of it, and returns one page at a time.
 
-import { get } from "./api.js";
-import { counted, dateAndTime, make, number } from "./dom.js";
+import { counted, dateAndTime, make, select } from "./dom.js";
 import * as session from "./session.js";
 import { List, tenantColumn } from "./tables.js";
 
-const DEPTHS = [100, 1000, 10_000]; // The last is the most that the API returns.
+const ACTIONS = [["", "all actions"], ["enrol", "no enrolments"]]; // An import enrols thousands of peers.
 
 export class Audit extends List {
   constructor() {
@@ -17,40 +16,24 @@ export class Audit extends List {
       ["Subject", (row) => row.subject, "name"],
       ["Detail", (row) => row.detail || null, "bare line soft wide"],
     ];
-    super({ title: "Audit trail", noun: "change", hint: "Search by operator, action or subject", columns });
-    this.depth = DEPTHS[0];
-  }
-
-  show() {
-    this.depth = DEPTHS[0];
-    return super.show();
+    const filters = { without: select({ id: "without", "aria-label": "Actions" }, ACTIONS) };
+    super({ title: "Audit trail", noun: "change", hint: "Search by operator, action, subject, detail or date", columns, filters });
   }
 
   key(row) {
     return row.number;
   }
 
-  async fetchRows(_limit, signal) {
-    const all = await get(`/v1/audit?${session.query({ limit: this.depth })}`, { signal });
-    const rows = all.filter((row) => this.matches(row.operator, row.action, row.subject, row.detail)).reverse();
-    return { rows, total: rows.length, next: null, isComplete: all.length < this.depth };
+  path(limit) {
+    return `/v1/audit/search?${session.query({ limit, ...this.wanted() })}`;
   }
 
-  // Somebody who has gone back in the trail is not waiting for news.
+  // A search may read the whole trail, so it is not repeated every few seconds.
   async refresh() {
-    if (this.depth === DEPTHS[0]) await super.refresh();
+    if (!Object.keys(this.wanted()).length) await super.refresh();
   }
 
-  summarize(loaded) {
-    super.summarize(loaded);
-    if (loaded.isComplete) return;
-    this.count.textContent = `${counted(loaded.total, this.noun)} of the newest ${number(this.depth)}`;
-    const deeper = DEPTHS.find((depth) => depth > this.depth);
-    const onclick = () => {
-      this.depth = deeper;
-      this.load();
-    };
-    const end = make("div", { class: "empty" }, "For older changes, use wgmap audit --since.");
-    this.foot.append(deeper ? make("button", { class: "more", type: "button", onclick }, "older") : end);
+  countText({ next }) {
+    return `${next ? "the newest " : ""}${counted(this.body.children.length, this.noun)}`;
   }
 }

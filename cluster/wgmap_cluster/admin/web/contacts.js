@@ -2,6 +2,7 @@
 //
 // The servers know which notifications they sent. A line is a pair of peers; recent lines are highlighted.
 
+import * as address from "./address.js";
 import { get } from "./api.js";
 import { ago, chip, draw, make } from "./dom.js";
 import { redraw, walked } from "./rows.js";
@@ -24,7 +25,6 @@ export class Contacts {
     this.drawn = "";
     this.timer = null;
     this.asked = 0;
-    this.tenant = null; // of the peer in the field, if its panel has put it there
     this.input = make("input", {
       type: "search",
       placeholder: "Around one peer: its name",
@@ -32,7 +32,7 @@ export class Contacts {
       autocomplete: "off",
       spellcheck: "false",
       oninput: () => {
-        this.tenant = null;
+        address.record({ search: this.input.value.trim() });
         this.soon();
       },
     });
@@ -53,6 +53,7 @@ export class Contacts {
   }
 
   show() {
+    this.input.value = address.get("search");
     this.drawn = "";
     this.load();
     return [
@@ -63,12 +64,6 @@ export class Contacts {
       make("h2", {}, "Peer notifications"),
       make("div", { class: "sheet" }, this.table),
     ];
-  }
-
-  around({ name, tenant }) {
-    this.tenant = tenant;
-    this.input.value = name;
-    this.load();
   }
 
   soon() {
@@ -82,7 +77,7 @@ export class Contacts {
     const asked = ++this.asked;
     const query = new URLSearchParams({ limit: LIMIT });
     const peer = this.input.value.trim();
-    const tenant = session.chosen ?? this.tenant;
+    const tenant = session.chosen();
     if (peer) query.set("peer", peer);
     if (tenant !== null) query.set("tenant", tenant);
     try {
@@ -135,7 +130,7 @@ export class Contacts {
       { x: turn === null ? 0 : left ? -10 : 10, y: turn === null ? -14 : 4, "text-anchor": turn === null ? "middle" : left ? "end" : "start", transform: turn === null ? "" : `rotate(${left ? turn - 180 : turn})` },
       name.length > 18 ? `${name.slice(0, 17)}…` : name,
     );
-    const node = draw("g", { class: "node", transform: `translate(${x.toFixed(1)} ${y.toFixed(1)})`, "data-peer": name }, draw("circle", { r: turn === null ? 8 : 5 }), text, draw("title", {}, `${name} of ${session.title(tenant)}`));
+    const node = draw("g", { class: "node", transform: `translate(${x.toFixed(1)} ${y.toFixed(1)})`, "data-peer": name }, draw("circle", { r: turn === null ? 8 : 5 }), text, draw("title", {}, `${name} of ${tenant}`));
     node.addEventListener("click", () => this.open({ name, tenant }));
     return node;
   }

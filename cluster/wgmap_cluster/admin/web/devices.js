@@ -27,11 +27,11 @@ async function add() {
   if (groups instanceof Error) return tell("Add a device", outcome("bad", groups.message));
   const gateways = groups.filter((group) => group.gateway_key && group.state !== "revoked");
   if (!gateways.length) {
-    return tell("Add a device", make("p", {}, "Devices connect through a gateway, and there is none. Set one up with ", make("code", {}, "wgmap group add"), "."));
+    return tell("Add a device", make("p", {}, "Devices connect through a gateway, and there is none. Choose “Add group”, and give that a gateway's key."));
   }
   // With several tenants there is no default: a device in the wrong one would reach that tenant's hosts.
-  const hasTenants = session.chosen === null && session.tenants.size > 1;
-  const choices = gateways.map((group, index) => [index, hasTenants ? `${group.name} in ${session.title(group.tenant)}` : group.name]);
+  const hasTenants = session.chosen() === null && session.seesSeveral;
+  const choices = gateways.map((group, index) => [index, hasTenants ? `${group.name} in ${group.tenant}` : group.name]);
   const gateway = select({ id: "gateway", required: true }, hasTenants || gateways.length > 1 ? [["", "Choose…"], ...choices] : choices);
   const name = textInput("name", { required: true });
   const tags = textInput("tags", { placeholder: "owner=ada" });

@@ -62,6 +62,24 @@ export function textInput(id, attributes = {}) {
   return make("input", { id, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...attributes });
 }
 
+// Return the elements that show a secret, with a button that copies it.
+export function secretText(label, text, rows) {
+  const area = make("textarea", { id: "secret", class: "mono", rows, readonly: true, "aria-label": label, onfocus: () => area.select() }, text);
+  const result = make("span", { class: "soft", role: "status", id: "copied" });
+
+  async function copy() {
+    try {
+      await navigator.clipboard.writeText(text);
+      result.textContent = "Copied.";
+    } catch {
+      area.select();
+      result.textContent = "The browser refused. Copy the selected text yourself.";
+    }
+  }
+
+  return [area, make("div", { class: "status" }, make("button", { type: "button", id: "copy", class: "primary", onclick: copy }, "Copy"), result)];
+}
+
 // Show a form. `submit` makes the request, and then closes or replaces the dialog. If it throws, the form stays and
 // shows why. With `confirmation`, the button works only once that text has been typed. `subject` is what the
 // request changes.

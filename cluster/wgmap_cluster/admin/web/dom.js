@@ -33,6 +33,11 @@ export function chip(text, kind = "") {
   return make("span", { class: `chip ${kind}` }, text);
 }
 
+// Show a name above its description. <bdi> keeps a right-to-left text from reordering its neighbours.
+export function described(name, description) {
+  return [name, description ? make("small", { class: "description" }, make("bdi", {}, description)) : null];
+}
+
 export function mono(text) {
   return text ? make("span", { class: "mono" }, text) : null;
 }

@@ -1,10 +1,11 @@
 // The list of invitations, and the dialogs that make and withdraw one.
 
 import { change, get } from "./api.js";
-import { ask, close, field, outcome, tell, textInput } from "./dialogs.js";
+import { ask, close, field, outcome, secretText, tell, textInput } from "./dialogs.js";
 import { chip, counted, duration, make, mono, select, splitWords, words } from "./dom.js";
 import * as session from "./session.js";
 import { List, tenantColumn } from "./tables.js";
+import { tenantField } from "./tenant_input.js";
 
 const VALIDITIES = [[3600, "1 hour"], [86400, "1 day"], [7 * 86400, "7 days"], [30 * 86400, "30 days"]];
 
@@ -47,10 +48,7 @@ export function inviteButton() {
 }
 
 function invite() {
-  const hasChoice = session.tenants.size > 1;
-  // With several tenants there is no default: a host in the wrong one would reach that tenant's hosts.
-  const tenant = select({ id: "into", required: true }, [["", "Choose…"], ...session.choices()]);
-  tenant.value = session.chosen ?? "";
+  const tenant = tenantField();
   const name = textInput("name", { placeholder: "{host}" });
   const tags = textInput("tags", { placeholder: "site=berlin" });
   const prefixes = textInput("prefixes", { placeholder: "from the pool" });
@@ -60,7 +58,7 @@ function invite() {
   ask({
     title: "Invite a host",
     parts: [
-      hasChoice ? field("Tenant", tenant) : null,
+      tenant.element,
       field("Name", name, "{host} stands for its host name, and {n} for the number in its addresses."),
       make("div", { class: "pair" }, field("Tags", tags), field("Prefixes", prefixes)),
       make("div", { class: "pair" }, field("Number of hosts", uses), field("Valid for", validity)),
@@ -69,7 +67,7 @@ function invite() {
     verb: "Invite",
     submit: async () => {
       const body = {
-        tenant: hasChoice ? tenant.value : session.chosen,
+        tenant: tenant.value(),
         name: name.value.trim() || "{host}",
         tags: splitWords(tags.value),
         prefixes: splitWords(prefixes.value),
@@ -84,24 +82,10 @@ function invite() {
 }
 
 function reveal({ id, invitation }, terms) {
-  const secret = make("textarea", { id: "secret", class: "mono", rows: 6, readonly: true, "aria-label": "The invitation", onfocus: () => secret.select() }, invitation);
-  const result = make("span", { class: "soft", role: "status", id: "copied" });
-
-  async function copy() {
-    try {
-      await navigator.clipboard.writeText(invitation);
-      result.textContent = "Copied.";
-    } catch {
-      secret.select();
-      result.textContent = "The browser refused. Copy the selected text yourself.";
-    }
-  }
-
   tell(
     `Invitation ${id}`,
     make("p", {}, `${terms} On the host, run `, make("code", {}, "sudo wgmap-agent join"), " and paste this:"),
-    secret,
-    make("div", { class: "status" }, make("button", { type: "button", id: "copy", class: "primary", onclick: copy }, "Copy"), result),
+    ...secretText("The invitation", invitation, 6),
     outcome("warn", "It is shown only this once. Whoever has it can join, so send it as you would a password."),
   );
 }

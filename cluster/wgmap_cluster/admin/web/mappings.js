@@ -28,6 +28,6 @@ export class Mappings extends List {
   }
 
   path(limit) {
-    return `/v1/mappings?${session.query({ limit, search: this.input.value.trim() })}`;
+    return `/v1/mappings?${session.query({ limit, ...this.wanted() })}`;
   }
 }

@@ -1,5 +1,6 @@
 // The side panel with a peer's details. A peer is given as an object with `name` and `tenant`.
 
+import * as address from "./address.js";
 import { get, peerPath } from "./api.js";
 import { rekey, showFile } from "./devices.js";
 import { outcome } from "./dialogs.js";
@@ -11,39 +12,44 @@ import { rowOf } from "./rows.js";
 import * as session from "./session.js";
 
 const panel = document.getElementById("panel");
-let shown = null; // the peer that was asked for
-let details = null; // the last answer about it
+let details = null; // the last answer about the peer
 let asked = 0; // the number of requests; only the last one's answer is shown
 let opener = null; // the element that gets the focus back
-let showContacts = () => {};
 
-// Set the callback that shows the contacts of a peer.
-export function onContacts(callback) {
-  showContacts = callback;
+// Return the peer that the page's address names, or null.
+function shown() {
+  const [tenant, name] = address.get("peer").split("/");
+  return name ? { name, tenant } : null;
+}
+
+function record({ name, tenant }) {
+  address.record({ peer: `${tenant}/${name}` });
 }
 
 export function close() {
-  if (shown === null) return false; // A panel that is still loading counts as shown, and is cancelled.
+  if (shown() === null) return false; // A panel that is still loading counts as shown, and is cancelled.
   panel.hidden = true;
-  shown = null;
+  address.record({ peer: "" });
   (opener?.isConnected ? opener : rowOf(opener?.dataset.key))?.focus();
   return true;
 }
 
 export async function open(peer) {
   opener = document.activeElement;
-  shown = peer;
+  record(peer);
   await refresh();
-  if (shown === peer) panel.querySelector("button")?.focus();
+  if (!panel.hidden) panel.querySelector("button").focus();
 }
 
 export async function refresh() {
-  if (shown === null) return;
+  const peer = shown();
   const request = ++asked;
-  const answer = await fetchDetails(shown).catch((error) => error);
-  if (shown === null || request !== asked) return;
+  panel.hidden ||= peer === null;
+  if (peer === null) return;
+  const answer = await fetchDetails(peer).catch((error) => error);
+  if (shown() === null || request !== asked) return;
   details = answer;
-  update(panel, answer instanceof Error ? [top(shown.name), outcome("bad", answer.message)] : content(answer));
+  update(panel, answer instanceof Error ? [top(peer.name), outcome("bad", answer.message)] : content(answer));
   panel.hidden = false;
 }
 
@@ -51,7 +57,7 @@ export async function refresh() {
 async function fetchDetails({ name, tenant }) {
   const peer = await get(peerPath({ name, tenant }));
   if (peer.kind !== "group") return peer;
-  return { ...peer, asGroup: await get(`/v1/groups/${encodeURIComponent(name)}?tenant=${tenant}`) };
+  return { ...peer, asGroup: await get(`/v1/groups/${encodeURIComponent(name)}?tenant=${peer.tenant}`) };
 }
 
 function top(name) {
@@ -78,24 +84,24 @@ function content(peer) {
     make("div", { class: "actions" }, buttons(peer)),
     make("div", { class: "notices" }, alarms.filter(Boolean).map((text) => outcome("bad", text))),
     facts([
-      ["tenant", session.label(peer.tenant)],
+      ["description", peer.description ? make("bdi", {}, peer.description) : null],
+      ["tenant", peer.tenant],
       ["prefixes", words(peer.prefixes, "mono")],
       ["tags", words(peer.tags, "tag")],
       ...unusual.filter(([, value]) => value !== null),
       ["settings", settings(peer)],
       ...{ host: hostFacts, group: groupFacts, device: deviceFacts }[peer.kind](peer),
     ]),
-    ...(isHost ? [make("h2", {}, "Mappings"), make("div", { class: "notices" }, mappings(peer))] : []),
+    ...(isHost && !session.isTenant() ? [make("h2", {}, "Mappings"), make("div", { class: "notices" }, mappings(peer))] : []),
   ];
 }
 
 function hostFacts(peer) {
-  return [
-    ["agent", peer.version],
-    ["connection", CONNECTIONS[peer.connection]],
+  const control = [
     ["control address", mono(peer.control_address)],
     ["control key", mono(peer.control_key)],
   ];
+  return [["agent", peer.version], ["connection", CONNECTIONS[peer.connection]], ...(session.isTenant() ? [] : control)];
 }
 
 function groupFacts({ asGroup: group }) {
@@ -132,12 +138,17 @@ function buttons(peer) {
     list.push(step("delete", "Delete", "danger"));
   }
   if (peer.kind === "device" && !peer.revoked) list.push(button("show-file", "File", () => showFile(details)));
-  if (peer.kind === "host" && !session.isTenant() && !peer.revoked) list.push(button("contacts", "Contacts", () => showContacts(details)));
+  if (peer.kind === "host" && !session.isTenant() && !peer.revoked) list.push(button("contacts", "Contacts", () => visit("contacts")));
+  list.push(button("history", "History", () => visit("audit")));
   return list;
 }
 
-function changed(peer = shown) {
-  shown &&= peer; // It may have a new name.
+function visit(view) {
+  address.go(view, { tenant: details.tenant, search: details.name });
+}
+
+function changed(peer = null) {
+  if (peer && shown()) record(peer); // It may have a new name.
   refresh();
 }
 

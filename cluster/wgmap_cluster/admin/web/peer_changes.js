@@ -61,7 +61,7 @@ const STEPS_OF_KIND = {
 };
 
 function fullName(peer) {
-  return session.tenants.size > 1 ? `${peer.name} in tenant ${session.label(peer.tenant)}` : peer.name;
+  return session.seesSeveral ? `${peer.name} in tenant ${peer.tenant}` : peer.name;
 }
 
 // Ask whether to suspend, resume, revoke or delete a peer, and call `done` after the change.

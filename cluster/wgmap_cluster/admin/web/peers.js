@@ -1,8 +1,10 @@
 // The list of peers. The server filters and sorts it, and returns one page at a time.
 
+import { page } from "./api.js";
 import { addDeviceButton } from "./devices.js";
 import { textInput } from "./dialogs.js";
-import { ago, chip, make, select, splitWords, words } from "./dom.js";
+import { ago, chip, counted, described, number, select, splitWords, words } from "./dom.js";
+import { addGroupButton } from "./groups.js";
 import { inviteButton } from "./invitations.js";
 import * as session from "./session.js";
 import { List, tenantColumn } from "./tables.js";
@@ -10,6 +12,7 @@ import { List, tenantColumn } from "./tables.js";
 const MAX_WORDS = 4; // prefixes or tags in a row; the panel has all
 const STATES = ["registered", "enrolled", "active", "suspended", "revoked"];
 const KINDS = [["", "any kind"], ["host", "hosts"], ["group", "groups"], ["device", "devices"]];
+const PRESENCES = [["", "online or not"], ["true", "online"], ["false", "offline"]];
 export const CONNECTIONS = { direct: "direct", nat: "behind NAT", relay: "relayed" };
 
 // Only hosts talk to the servers, so a group or a device shows its kind instead.
@@ -31,7 +34,7 @@ export class Peers extends List {
   // `open` is called with a chosen peer.
   constructor(open) {
     const columns = [
-      ["Name", (peer) => peer.name, "name"],
+      ["Name", (peer) => described(peer.name, peer.description), "name"],
       ...tenantColumn(),
       ["Host", presenceChip, "bare"],
       ["State", stateChip, "bare"],
@@ -40,29 +43,31 @@ export class Peers extends List {
       ["Agent", (peer) => words([peer.version, CONNECTIONS[peer.connection], membership(peer)].filter(Boolean), "soft")],
       ["Seen", (peer) => (peer.kind === "host" ? ago(peer.last_seen_s) : null), "short"],
     ];
-    super({ title: "Peers", noun: "peer", hint: "Search by name, tag, address or key", columns, open });
-    const onchange = () => this.load();
-    this.online = select({ id: "online", "aria-label": "Online or offline", onchange }, [["", "online or not"], ["true", "online"], ["false", "offline"]]);
-    this.state = select({ id: "state", "aria-label": "State", onchange }, [["", "any state"], ...STATES.map((state) => [state, state])]);
-    this.kind = select({ id: "kind", "aria-label": "Kind", onchange }, KINDS);
-    this.tags = textInput("tag", { placeholder: "With tags", "aria-label": "With all of these tags", oninput: () => this.soon() });
-  }
-
-  filters() {
-    return [this.kind, this.online, this.state, this.tags];
+    const filters = {
+      kind: select({ id: "kind", "aria-label": "Kind" }, KINDS),
+      online: select({ id: "online", "aria-label": "Online or offline" }, PRESENCES),
+      state: select({ id: "state", "aria-label": "State" }, [["", "any state"], ...STATES.map((state) => [state, state])]),
+      tags: textInput("tag", { placeholder: "With tags", "aria-label": "With all of these tags" }),
+    };
+    super({ title: "Peers", noun: "peer", hint: "Search by name, description, tag, address or key", columns, filters, open });
+    this.revoked = 0; // the number of listed peers that are counted apart
   }
 
   action() {
-    return [addDeviceButton(), inviteButton()];
+    return [addGroupButton(), addDeviceButton(), inviteButton()];
   }
 
-  // Replace all filters, for the next time that the list is shown.
-  filter({ kind = "", online = "", state = "" }) {
-    this.kind.value = kind;
-    this.online.value = online;
-    this.state.value = state;
-    this.input.value = "";
-    this.tags.value = "";
+  // No other page counts revoked peers among the peers, so a list that one may compare with them counts them apart.
+  async fetchRows(limit, signal) {
+    const isWhole = Object.keys(this.wanted()).every((name) => name === "kind");
+    const [loaded, revoked] = await Promise.all([super.fetchRows(limit, signal), isWhole ? page(`${this.path(1)}&state=revoked`, { signal }) : null]);
+    this.revoked = revoked?.total ?? 0;
+    return loaded;
+  }
+
+  countText({ total }) {
+    const count = counted(total - this.revoked, this.wanted().kind ?? this.noun);
+    return this.revoked ? `${count}, and ${number(this.revoked)} revoked` : count;
   }
 
   key(peer) {
@@ -70,10 +75,10 @@ export class Peers extends List {
   }
 
   path(limit) {
-    const filters = { limit, search: this.input.value.trim(), kind: this.kind.value, online: this.online.value, state: this.state.value };
-    const query = session.query(Object.fromEntries(Object.entries(filters).filter(([, value]) => value)));
+    const { tags = "", ...filters } = this.wanted();
+    const query = session.query({ limit, ...filters });
     // "site=" is on the way to "site=berlin", and the API would refuse it.
-    for (const tag of splitWords(this.tags.value)) query.append("tag", tag.replace(/=$/, ""));
+    for (const tag of splitWords(tags)) query.append("tag", tag.replace(/=$/, ""));
     return `/v1/peers?${query}`;
   }
 }

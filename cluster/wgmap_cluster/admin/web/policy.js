@@ -18,10 +18,10 @@ export class AccessRules {
   }
 
   show() {
-    const tenant = session.chosen ?? (session.tenants.size > 1 ? null : "default");
+    const tenant = session.chosen() ?? (session.seesSeveral ? null : session.DEFAULT_TENANT);
     if (tenant === null) {
       this.page = null;
-      const advice = "Each tenant has rules of its own. Choose one in the menu at the top.";
+      const advice = "Each tenant has rules of its own. Choose one in the field at the top.";
       return [make("div", { class: "heading spaced" }, make("h1", {}, TITLE)), make("div", { class: "sheet empty" }, advice)];
     }
     if (!this.pages.has(tenant)) this.pages.set(tenant, new PolicyPage(tenant));
@@ -57,9 +57,10 @@ class PolicyPage {
 
   show() {
     this.refresh();
+    this.why.show();
     const policy = make("section", {}, make("h2", {}, "Policy"), this.viewer, this.editor);
     return [
-      make("div", { class: "heading" }, make("h1", {}, TITLE), make("span", { class: "soft" }, session.title(this.tenant))),
+      make("div", { class: "heading" }, make("h1", {}, TITLE), make("span", { class: "soft" }, this.tenant)),
       this.notices,
       make("div", { class: "beside" }, policy, this.why.element),
     ];
@@ -67,7 +68,7 @@ class PolicyPage {
 
   async refresh() {
     const request = ++this.asked;
-    const answer = await get(`/v1/policy?tenant=${this.tenant}`).catch((error) => error);
+    const answer = await get(`/v1/policy?tenant=${encodeURIComponent(this.tenant)}`).catch((error) => error);
     if (request !== this.asked) return;
     const hasFailed = answer instanceof Error;
     update(this.notices, hasFailed ? [outcome("bad", `The policy cannot be read, so this page may be out of date: ${answer.message}`)] : []);
@@ -117,7 +118,7 @@ class PolicyPage {
     const text = this.draft.value;
     this.failure.replaceChildren();
     this.compareButton.disabled = true;
-    const diff = await change("POST", `/v1/policy/diff?tenant=${this.tenant}`, { text }).catch((error) => error);
+    const diff = await change("POST", `/v1/policy/diff?tenant=${encodeURIComponent(this.tenant)}`, { text }).catch((error) => error);
     this.compareButton.disabled = false;
     if (!this.editor.isConnected || this.editor.hidden) return; // The operator has left meanwhile.
     if (diff instanceof Error) {

@@ -13,7 +13,7 @@ export function confirmApply(text, diff, isOvertaken, done) {
   const overtaken = "Somebody else has changed the policy since you began to edit. Your text replaces theirs.";
   const warnings = [isOvertaken && overtaken, missingServers(diff.unreachable_servers), ...diff.warnings];
   ask({
-    title: `Apply this policy to ${session.title(diff.tenant)}?`,
+    title: `Apply this policy to ${diff.tenant}?`,
     parts: [ruleChanges(diff.rules), ...losses(diff), ...warnings.filter(Boolean).map((warning) => outcome("warn", warning))],
     verb: "Apply",
     isDangerous: diff.loss_count > 0,
@@ -29,7 +29,7 @@ export function confirmApply(text, diff, isOvertaken, done) {
 // Ask whether to remove a policy, which is an answer of /v1/policy, and call `done` after the change.
 export function confirmRemove({ tenant, etag }, done) {
   ask({
-    title: `Remove the policy of ${session.title(tenant)}?`,
+    title: `Remove the policy of ${tenant}?`,
     parts: [make("p", { class: "soft" }, "Every peer then reaches every port of every other one. The servers keep no copy of the text.")],
     verb: "Remove",
     isDangerous: true,

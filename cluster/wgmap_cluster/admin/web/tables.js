@@ -1,5 +1,6 @@
 // A table that is loaded from the API, with its heading, its filters and a button for more rows.
 
+import * as address from "./address.js";
 import { page } from "./api.js";
 import { column, counted, make } from "./dom.js";
 import { redraw, walked } from "./rows.js";
@@ -11,8 +12,7 @@ const WAIT_MS = 200; // after the last key, before the server is asked
 
 // A column is [heading, function from a row to its cell, optional class]. A tenant needs no column of tenants.
 export function tenantColumn(tenantOf = (row) => row.tenant) {
-  const cell = (row) => (tenantOf(row) === null ? null : session.label(tenantOf(row)));
-  return session.isTenant() ? [] : [["Tenant", cell, "tenant"]];
+  return session.isTenant() ? [] : [["Tenant", tenantOf, "tenant"]];
 }
 
 export function tableOf(columns, body) {
@@ -29,7 +29,8 @@ export function tableRow(columns, row, key, open = null) {
 // The base of the lists. A subclass has `key(row)`, and `path(limit)` or its own `fetchRows`.
 export class List {
   // `noun` names one row. `open` is called with a chosen row, as it was when it first appeared.
-  constructor({ title, noun, hint, columns, open = null }) {
+  // `filters` has the controls beside the search field, by the names of their parameters in the address.
+  constructor({ title, noun, hint, columns, filters = {}, open = null }) {
     this.title = title;
     this.noun = noun;
     this.columns = columns;
@@ -44,8 +45,15 @@ export class List {
       maxlength: 100,
       autocomplete: "off",
       spellcheck: "false",
-      oninput: () => this.soon(),
     });
+    this.filters = Object.values(filters);
+    this.controls = Object.entries({ search: this.input, ...filters });
+    for (const [name, control] of this.controls) {
+      control.addEventListener(control.matches("select") ? "change" : "input", () => {
+        address.record({ [name]: control.value.trim() });
+        this.soon();
+      });
+    }
     this.count = make("span", { class: "soft", role: "status", id: "count" });
     this.body = make("tbody");
     this.table = tableOf(columns, this.body);
@@ -54,9 +62,10 @@ export class List {
     this.watcher = new IntersectionObserver((seen) => seen.some((entry) => entry.isIntersecting) && this.more());
   }
 
-  // Return the controls beside the search field.
-  filters() {
-    return [];
+  // Return the search and the filters that are set, by name.
+  wanted() {
+    const pairs = this.controls.map(([name, control]) => [name, control.value.trim()]);
+    return Object.fromEntries(pairs.filter(([, value]) => value));
   }
 
   // Return the button or buttons beside the heading, or null.
@@ -65,12 +74,13 @@ export class List {
   }
 
   show() {
+    for (const [name, control] of this.controls) control.value = address.get(name);
     // The old rows may be those of another tenant.
     for (const part of [this.body, this.count, this.foot]) part.replaceChildren();
     this.load();
     return [
-      make("div", { class: "heading" }, make("h1", {}, this.title), this.count, this.action()),
-      make("div", { class: "tools" }, make("label", {}, this.input), this.filters()),
+      make("div", { class: "heading" }, make("h1", {}, this.title), this.count, make("div", { class: "status" }, this.action())),
+      make("div", { class: "tools" }, make("label", {}, this.input), this.filters),
       make("div", { class: "sheet" }, this.table, this.foot),
     ];
   }
@@ -122,13 +132,19 @@ export class List {
     return null;
   }
 
+  // Return the text beside the heading.
+  countText({ total }) {
+    return counted(total, this.noun);
+  }
+
   // Show the total, and offer the next page.
-  summarize({ total, next }) {
+  summarize(loaded) {
+    const { next } = loaded;
     this.next = next;
-    this.count.textContent = counted(total, this.noun);
+    this.count.textContent = this.countText(loaded);
     this.watcher.disconnect();
     this.foot.replaceChildren();
-    if (!this.body.children.length) this.foot.append(make("div", { class: "empty" }, `No ${this.noun}s to show.`));
+    if (!this.body.children.length && !next) this.foot.append(make("div", { class: "empty" }, `No ${this.noun}s to show.`));
     if (next) {
       this.foot.append(make("button", { class: "more", type: "button", onclick: () => this.more() }, "more"));
       this.watcher.observe(this.foot);

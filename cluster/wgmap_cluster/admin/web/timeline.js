@@ -1,12 +1,15 @@
 // The timeline of events, newest first.
 
 import { clock } from "./charts.js";
-import { make } from "./dom.js";
+import { make, number } from "./dom.js";
 import * as session from "./session.js";
 
+const MAX_RUN = 4; // events of one kind in a row that get a line each
 const KINDS = {
   "leader elected": "good",
   reachable: "good",
+  online: "good",
+  offline: "bad",
   enrolled: "good",
   "leader lost": "bad",
   unreachable: "bad",
@@ -26,18 +29,28 @@ export const ROUTINE = new Set(["registered", "withdrawn", "expired"]);
 
 export function show(events, most) {
   if (!events.length) return make("div", { class: "sheet empty" }, "Nothing has happened yet.");
-  const items = events.slice(-most).reverse().map(item);
+  const items = runs(events).slice(-most).reverse().map(item);
   return make("div", { class: "sheet" }, make("ol", { class: "timeline" }, items));
 }
 
+// Return the lines to show. A long run of one kind of event, as from an import or an outage, takes only one.
+function runs(events) {
+  const found = [];
+  for (const event of events) {
+    if (found.at(-1)?.[0].event === event.event) found.at(-1).push(event);
+    else found.push([event]);
+  }
+  return found.flatMap((run) => (run.length > MAX_RUN ? { ...run.at(-1), detail: `and at least ${number(run.length - 1)} more` } : run));
+}
+
 function item(event) {
-  const isAmbiguous = event.tenant !== null && session.chosen === null && session.tenants.size > 1;
+  const isAmbiguous = event.tenant !== null && session.chosen() === null && session.seesSeveral;
   return make(
     "li",
     { class: KINDS[event.event] ?? "", "data-event": event.event },
     make("time", { datetime: event.time }, clock(event.time)),
     make("span", { class: "what" }, event.event),
     make("span", { class: "detail" }, make("b", {}, event.subject), event.detail ? ` ${event.detail}` : ""),
-    isAmbiguous ? make("span", { class: "soft tenant" }, session.title(event.tenant)) : null,
+    isAmbiguous ? make("span", { class: "soft tenant" }, event.tenant) : null,
   );
 }

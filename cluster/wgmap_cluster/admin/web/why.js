@@ -1,11 +1,13 @@
 // The form that asks whether the policy in force allows a connection, and why.
 
+import * as address from "./address.js";
 import { get } from "./api.js";
 import { field, outcome, textInput } from "./dialogs.js";
 import { make } from "./dom.js";
 
 export class Why {
   constructor(tenant) {
+    this.tenant = tenant;
     this.question = null; // the query of the last request
     this.asked = 0; // the number of requests; only the last one's answer is shown
     this.answer = make("div", { id: "verdict", class: "stack", role: "status" });
@@ -13,10 +15,11 @@ export class Why {
     const source = textInput("source", end);
     const destination = textInput("destination", end);
     const service = textInput("service", { maxlength: 32, placeholder: "any" });
+    this.inputs = { source, destination, service };
     const onsubmit = (event) => {
       event.preventDefault();
-      this.question = new URLSearchParams({ tenant, source: source.value.trim(), destination: destination.value.trim(), service: serviceName(service.value.trim()) });
-      this.askAgain();
+      address.record({ source: source.value.trim(), destination: destination.value.trim(), service: service.value.trim() });
+      this.show();
     };
     const form = make(
       "form",
@@ -29,11 +32,19 @@ export class Why {
     this.element = make("section", {}, make("h2", {}, "Why is it allowed or denied?"), form);
   }
 
+  // Show and ask the question that the page's address has, if any.
+  show() {
+    for (const [name, input] of Object.entries(this.inputs)) input.value = address.get(name);
+    const question = { tenant: this.tenant, source: address.get("source"), destination: address.get("destination"), service: serviceName(address.get("service")) };
+    this.question = question.source ? new URLSearchParams(question) : null;
+    this.askAgain();
+  }
+
   // Replace the answer to the last question, if there was one.
   async askAgain() {
-    if (this.question === null) return;
     const request = ++this.asked;
     this.answer.replaceChildren();
+    if (this.question === null) return;
     const parts = await get(`/v1/policy/why?${this.question}`).then(verdict, (error) => [outcome("warn", error.message)]);
     if (request === this.asked) this.answer.replaceChildren(...parts);
   }

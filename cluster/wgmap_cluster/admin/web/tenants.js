@@ -1,0 +1,146 @@
+// The list of tenants, the facts of one, and the dialogs that add and change one.
+
+import * as address from "./address.js";
+import { change, get } from "./api.js";
+import { ask, close, confirmations, field, outcome, tell, textInput } from "./dialogs.js";
+import { chip, described, facts, make, number, select, splitWords, words } from "./dom.js";
+import * as session from "./session.js";
+import { List } from "./tables.js";
+
+const STATES = [["", "any state"], ["active", "active"], ["suspended", "suspended"], ["deleting", "deleting"]];
+const ORDERS = [["", "by name"], ["offline", "most offline"], ["peers", "most peers"], ["pool_free", "fewest addresses"]];
+
+export class Tenants extends List {
+  constructor() {
+    const columns = [
+      ["Tenant", (row) => described(row.name, row.description), "name"],
+      ["State", state, "bare"],
+      ["Peers", peers, "short"],
+      ["Hosts online", (row) => number(row.online), "short"],
+      ["Hosts offline", (row) => (row.offline ? chip(number(row.offline), "bad") : "0"), "short"],
+      ["Free addresses", freeAddresses, "line"],
+    ];
+    const filters = {
+      state: select({ id: "state", "aria-label": "State" }, STATES),
+      order: select({ id: "order", "aria-label": "Order" }, ORDERS),
+    };
+    super({ title: "Tenants", noun: "tenant", hint: "Search by name or description", columns, filters, open: visit });
+  }
+
+  action() {
+    return session.isAdmin() ? make("button", { type: "button", id: "add-tenant", class: "primary", onclick: add }, "Add tenant") : null;
+  }
+
+  key(row) {
+    return row.name;
+  }
+
+  path(limit) {
+    return `/v1/tenants?${new URLSearchParams({ limit, ...this.wanted() })}`;
+  }
+}
+
+function visit({ name }) {
+  address.go("fleet", { tenant: name });
+}
+
+function tenantPath(name) {
+  return `/v1/tenants/${encodeURIComponent(name)}`;
+}
+
+export function fetchTenant(name) {
+  return get(tenantPath(name));
+}
+
+// Return the elements that describe a tenant on its first page.
+export function tenantFacts(row) {
+  const pairs = [
+    ["description", row.description ? make("bdi", {}, row.description) : null],
+    ["state", state(row)],
+    ["peers", peers(row)],
+    ["overlay", words(row.overlay, "mono")],
+    ["pool", words(row.pool.length ? row.pool : row.overlay, "mono")],
+    ["free addresses", freeAddresses(row)],
+    ["domain", row.domain ?? "wgmap"],
+  ];
+  const notice = outcome("warn", "The cluster's operator has suspended this tenant. Its peers reach nobody, and its tokens can only read.");
+  // With the ETag in it, the card is replaced after each change, and so are the buttons that remember `row`.
+  const card = make("div", { class: "card stack", "data-etag": row.etag }, facts(pairs), buttons(row));
+  return [make("h2", {}, "Tenant"), make("div", { class: "notices" }, row.suspended ? notice : null), card];
+}
+
+function buttons(row) {
+  if (session.isTenant() || !session.mayOperate()) return null;
+  const editing = make("button", { type: "button", id: "edit-tenant", onclick: () => edit(row) }, "Edit");
+  const suspension = make("button", { type: "button", id: "suspend-tenant", onclick: () => suspendOrResume(row) }, row.suspended ? "Resume" : "Suspend");
+  return make("div", { class: "status" }, session.isAdmin() ? editing : null, row.name === session.DEFAULT_TENANT ? null : suspension);
+}
+
+function state(row) {
+  return chip(row.state, row.suspended ? "warn" : "plain");
+}
+
+function peers(row) {
+  return row.max_peers ? `${number(row.peers)} of at most ${number(row.max_peers)}` : number(row.peers);
+}
+
+function freeAddresses(row) {
+  return row.pool_free > 1e9 ? "over a billion" : `${number(row.pool_free)} of ${number(row.pool_size)}`;
+}
+
+// Return the fields for a tenant's settings, and a function that reads them.
+function settingsFields(row = {}) {
+  const description = textInput("description", { value: row.description, dir: "auto" });
+  const pool = textInput("pool", { value: row.pool?.join(" "), placeholder: "the whole overlay" });
+  const limit = make("input", { id: "max-peers", type: "number", min: 1, value: row.max_peers, placeholder: "the default" });
+  return {
+    parts: [field("Description", description, "The tenant can read it too."), make("div", { class: "pair" }, field("Pool of addresses", pool), field("Limit of peers", limit))],
+    values: () => ({ description: description.value.trim(), pool: splitWords(pool.value), max_peers: Number(limit.value) }),
+  };
+}
+
+function add() {
+  const name = textInput("name", { required: true });
+  const settings = settingsFields();
+  ask({
+    title: "Add a tenant",
+    parts: [field("Name", name, "Small letters, digits and hyphens."), ...settings.parts],
+    verb: "Add",
+    submit: async () => {
+      const added = await change("POST", "/v1/tenants", { name: name.value.trim(), ...settings.values() });
+      await session.refresh();
+      close();
+      visit(added);
+    },
+  });
+}
+
+function edit(row) {
+  const settings = settingsFields(row);
+  ask({
+    title: `Edit ${row.name}`,
+    parts: settings.parts,
+    verb: "Save",
+    subject: "this tenant",
+    submit: async () => {
+      await change("PATCH", tenantPath(row.name), settings.values(), row.etag);
+      close();
+    },
+  });
+}
+
+function suspendOrResume(row) {
+  const verb = row.suspended ? "Resume" : "Suspend";
+  const effect = row.suspended ? "Its peers take part again, except those that are suspended themselves." : "All of its peers are cut off, and its tokens can only read, until you resume it.";
+  ask({
+    title: `${verb} ${row.name}?`,
+    parts: [make("p", { class: "soft" }, effect)],
+    verb,
+    isDangerous: !row.suspended,
+    subject: "this tenant",
+    submit: async () => {
+      const answer = await change("POST", `${tenantPath(row.name)}/${verb.toLowerCase()}`, {}, row.etag);
+      tell(`${row.name} is ${row.suspended ? "resumed" : "suspended"}`, confirmations(answer));
+    },
+  });
+}
