@@ -25,6 +25,7 @@ from wgmap_chaos.lab.inventory import Inventory
 PICTURES = Path(__file__).resolve().parents[1] / "docs/pictures"
 PROGRAMS = Path(sys.executable).parent
 POOLS = {"acme": "10.66.8.0/24", "globex": "10.66.8.0/30"}  # Two hosts exhaust the second.
+COMPANIES = {"acme": "Acme Bäckerei GmbH", "globex": "Globex Logistik AG"}
 CUSTOMERS = (
     ("acme", "cpe-berlin-01", ["plan=gold", "site=berlin"]),
     ("acme", "cpe-hamburg-02", ["plan=basic", "site=hamburg"]),
@@ -56,7 +57,7 @@ def join_customers(lab: Inventory) -> None:
     """Add the tenants, invite each customer's host, and let it join."""
     wgmap: list[str | Path] = [PROGRAMS / "wgmap", "--socket", lab.servers[0].admin_socket]
     for tenant, pool in POOLS.items():
-        run(*wgmap, "tenant", "add", tenant, "--pool", pool)
+        run(*wgmap, "tenant", "add", tenant, "--pool", pool, "--description", COMPANIES[tenant])
     for host, (tenant, name, tags) in zip(lab.hosts, CUSTOMERS, strict=True):
         options = [f"--tenant={tenant}", *(f"--tag={tag}" for tag in tags)]
         invitation = run(*wgmap, "invite", name, *options)
@@ -73,17 +74,23 @@ def exchange_packets(lab: Inventory) -> None:
 
 
 def photograph_fleet(window: Browser) -> None:
-    """Take the first page, the contacts, and the dialog that invites a host."""
+    """Take the first page, the tenants, the contacts, and the dialog that invites a host."""
     window.says("#health", "healthy")
-    window.says("h1", "8 of 8 peers online")
+    window.says("h1", "8 of 8 hosts online")
     window.wait_for(".timeline [data-event]")
     window.shot(PICTURES / "fleet.png")
+    window.go("tenants")
+    window.wait_for('tr[data-key="acme"]')
+    window.shot(PICTURES / "tenants.png")
+    window.click('tr[data-key="acme"]')
+    window.says("#tenant-facts", COMPANIES["acme"])
+    window.shot(PICTURES / "tenant.png")
     window.go("contacts")
     window.wait_for('.map [data-peer="cpe-berlin-01"]')
     window.shot(PICTURES / "contacts.png")
     window.go("invitations")
     window.click("#invite")
-    window.choose("#into", "acme")
+    window.type("#into", "acme")
     window.type("#name", "cpe-bremen-03")
     window.type("#tags", "plan=gold")
     window.shot(PICTURES / "invite.png")
@@ -105,10 +112,9 @@ def photograph_suspension(window: Browser, name: str) -> None:
     window.run("document.activeElement.blur()")
     window.shot(PICTURES / "peers.png")
     window.devtools("Emulation.setDeviceMetricsOverride", PHONE)
-    window.choose("#tenant", "acme")
+    window.go("peers", tenant="acme")
     window.says("#count", "2 peers")
     window.shot(PICTURES / "phone-peers.png")
-    window.choose("#tenant", "All tenants")
     window.devtools("Emulation.clearDeviceMetricsOverride", {})
     window.go("audit")
     window.says("tbody tr", "suspend")
@@ -134,7 +140,7 @@ def main() -> None:
     with running_lab() as lab:
         join_customers(lab)
         exchange_packets(lab)
-        with proxied(lab.servers[0].admin_socket) as ui, browser() as window:
+        with proxied(lab.servers[0].admin_socket, "--admin") as ui, browser() as window:
             window.open(ui.address)
             photograph_fleet(window)
             photograph_suspension(window, "cpe-hamburg-02")

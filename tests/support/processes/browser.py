@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import urlencode
 
 import pytest
 from selenium import webdriver
@@ -22,6 +23,12 @@ from support.waiting import wait_until
 
 T = TypeVar("T")
 NEEDED = ("chromium", "chromedriver")
+# The page's own listener is older, so it has run when the promise is resolved.
+NAVIGATE = """
+if (location.hash === arguments[0]) return;
+location.hash = arguments[0];
+return new Promise((resolve) => addEventListener("hashchange", () => resolve(), { once: true }));
+"""
 needs_browser = pytest.mark.skipif(
     not all(map(shutil.which, NEEDED)),
     reason="needs chromium and its driver (scripts/setup.sh browser)",
@@ -40,9 +47,10 @@ class Browser:
     def reload(self) -> None:
         self._driver.refresh()
 
-    def go(self, view: str) -> None:
+    def go(self, view: str, **parameters: str) -> None:
         """Switch to a view of the web UI, and wait until the page has done so."""
-        self.run("location.hash = arguments[0]", view)
+        self.wait_for("nav a[aria-current]")
+        self.run(NAVIGATE, f"#{view}?{urlencode(parameters)}".removesuffix("?"))
         self.wait_for(f'nav a[data-view="{view}"][aria-current]')
 
     @contextmanager

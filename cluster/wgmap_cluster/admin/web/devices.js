@@ -34,6 +34,7 @@ async function add() {
   const choices = gateways.map((group, index) => [index, hasTenants ? `${group.name} in ${group.tenant}` : group.name]);
   const gateway = select({ id: "gateway", required: true }, hasTenants || gateways.length > 1 ? [["", "Choose…"], ...choices] : choices);
   const name = textInput("name", { required: true });
+  const description = textInput("description", { placeholder: "Ada's phone", dir: "auto" });
   const tags = textInput("tags", { placeholder: "owner=ada" });
   const prefixes = textInput("prefixes", { placeholder: "none" });
   const exit = make("input", { id: "exit", type: "checkbox" });
@@ -42,6 +43,7 @@ async function add() {
     title: "Add a device",
     parts: [
       make("div", { class: "pair" }, field("Name", name), field("Gateway", gateway)),
+      field("Description", description),
       make("div", { class: "pair" }, field("Tags", tags), field("Networks behind it", prefixes)),
       key.element,
       make("label", { class: "check" }, exit, "Exit: send all of its traffic through the gateway"),
@@ -52,6 +54,7 @@ async function add() {
       const { publicKey, privateKey } = await key.pair();
       const body = {
         name: name.value.trim(),
+        description: description.value.trim(),
         key: publicKey,
         group: group.name,
         tenant: group.tenant,

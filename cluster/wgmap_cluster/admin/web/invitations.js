@@ -2,7 +2,7 @@
 
 import { change, get } from "./api.js";
 import { ask, close, field, outcome, secretText, tell, textInput } from "./dialogs.js";
-import { chip, counted, duration, make, mono, select, splitWords, words } from "./dom.js";
+import { chip, counted, described, duration, make, mono, select, splitWords, words } from "./dom.js";
 import * as session from "./session.js";
 import { List, tenantColumn } from "./tables.js";
 import { tenantField } from "./tenant_input.js";
@@ -13,7 +13,7 @@ export class Invitations extends List {
   constructor() {
     const withdrawal = (row) => (row.state === "open" ? make("button", { type: "button", class: "small withdraw", onclick: () => withdraw(row) }, "Withdraw") : null);
     const columns = [
-      ["For", (row) => (row.for_server ? `server ${row.name}` : row.name), "name"],
+      ["For", (row) => (row.for_server ? `server ${row.name}` : described(row.name, row.description)), "name"],
       ...tenantColumn((row) => (row.for_server ? null : row.tenant)),
       ["State", (row) => chip(row.state, row.state === "open" ? "good" : ""), "bare"],
       ["ID", (row) => mono(row.id), "short"],
@@ -23,7 +23,7 @@ export class Invitations extends List {
       ["Expires", (row) => (row.expires_s === null ? null : `in ${duration(row.expires_s)}`), "short"],
       ...(session.mayOperate() ? [["", withdrawal, "bare line"]] : []),
     ];
-    super({ title: "Invitations", noun: "invitation", hint: "Search by name, tag or ID", columns });
+    super({ title: "Invitations", noun: "invitation", hint: "Search by name, description, tag or ID", columns });
   }
 
   action() {
@@ -36,7 +36,7 @@ export class Invitations extends List {
 
   async fetchRows(_limit, signal) {
     const all = await get(`/v1/invitations?${session.query()}`, { signal });
-    const rows = all.filter((row) => this.matches(row.id, row.name, row.last, ...row.tags)).reverse();
+    const rows = all.filter((row) => this.matches(row.id, row.name, row.description, row.last, ...row.tags)).reverse();
     rows.sort((a, b) => (b.state === "open") - (a.state === "open"));
     return { rows, total: rows.length, next: null };
   }
@@ -50,6 +50,7 @@ export function inviteButton() {
 function invite() {
   const tenant = tenantField();
   const name = textInput("name", { placeholder: "{host}" });
+  const description = textInput("description", { dir: "auto" });
   const tags = textInput("tags", { placeholder: "site=berlin" });
   const prefixes = textInput("prefixes", { placeholder: "from the pool" });
   const uses = make("input", { id: "uses", type: "number", min: 1, value: 1, required: true });
@@ -60,6 +61,7 @@ function invite() {
     parts: [
       tenant.element,
       field("Name", name, "{host} stands for its host name, and {n} for the number in its addresses."),
+      field("Description", description),
       make("div", { class: "pair" }, field("Tags", tags), field("Prefixes", prefixes)),
       make("div", { class: "pair" }, field("Number of hosts", uses), field("Valid for", validity)),
       make("label", { class: "check" }, ephemeral, "Ephemeral: delete the peer when its host has gone"),
@@ -69,6 +71,7 @@ function invite() {
       const body = {
         tenant: tenant.value(),
         name: name.value.trim() || "{host}",
+        description: description.value.trim(),
         tags: splitWords(tags.value),
         prefixes: splitWords(prefixes.value),
         uses: Number(uses.value),

@@ -4,7 +4,8 @@
 
 import { change, peerPath } from "./api.js";
 import { ask, close, confirmations, field, outcome, tell, textInput } from "./dialogs.js";
-import { make, splitWords } from "./dom.js";
+import { facts, make, splitWords, words } from "./dom.js";
+import { effects as cutPairs } from "./policy_changes.js";
 import * as session from "./session.js";
 
 const CUT_OFF = "Connected agents drop its tunnels at once, and the others when they reconnect.";
@@ -82,11 +83,13 @@ export function confirm(action, peer, done) {
   });
 }
 
-// Offer a peer's name, prefixes and tags for editing, and call `done` with the changed peer.
+// Offer a peer's settings for editing, and call `done` with the changed peer.
 export function edit(peer, done) {
   const name = textInput("name", { value: peer.name, required: true });
   const prefixes = make("textarea", { id: "prefixes", class: "mono", rows: 3, required: true, spellcheck: "false" }, peer.prefixes.join("\n"));
   const tags = textInput("tags", { value: peer.tags.join(" ") });
+  const description = textInput("description", { value: peer.description, dir: "auto" });
+  const group = textInput("group", { value: peer.group, placeholder: "none" });
   const offered = peer.offered_routes?.length ? ` It offers ${peer.offered_routes.join(", ")}.` : "";
   const hints = {
     host: `Its addresses, and the networks that it routes. A host routes only networks that it has offered, unless it joined with --managed-routes.${offered}`,
@@ -96,16 +99,36 @@ export function edit(peer, done) {
   ask({
     title: `Edit ${fullName(peer)}`,
     parts: [
-      field("Name", name),
+      make("div", { class: "pair" }, field("Name", name), peer.kind === "host" ? field("Member of the group", group) : null),
+      field("Description", description),
       field("Prefixes", prefixes, hints[peer.kind]),
       field("Tags", tags, "WORD or KEY=VALUE, with spaces between them."),
     ],
     verb: "Save",
     submit: async () => {
-      const body = { name: name.value.trim(), prefixes: splitWords(prefixes.value), tags: splitWords(tags.value) };
-      const answer = await change("PATCH", peerPath(peer), body, peer.revision);
-      close();
-      done(answer.peer);
+      const body = { name: name.value.trim(), description: description.value.trim(), prefixes: splitWords(prefixes.value), tags: splitWords(tags.value) };
+      if (peer.kind === "host") body.group = group.value.trim();
+      const diff = await change("POST", peerPath(peer, "/diff"), { tags: body.tags });
+      const mayCut = diff.loss_count || diff.warnings.length || diff.unreachable_servers.length;
+      if (mayCut) confirmTags(peer, diff, () => save(peer, body, done));
+      else await save(peer, body, done);
     },
   });
+}
+
+function confirmTags(peer, diff, submit) {
+  ask({
+    title: `Change the tags of ${fullName(peer)}?`,
+    parts: [facts([["added", words(diff.added, "tag")], ["removed", words(diff.removed, "tag")]]), ...cutPairs(diff)],
+    verb: "Save",
+    isDangerous: true,
+    submit,
+  });
+}
+
+async function save(peer, body, done) {
+  const answer = await change("PATCH", peerPath(peer), body, peer.revision);
+  if (answer.warnings.length) tell(`${answer.peer.name} is saved`, ...answer.warnings.map((text) => outcome("warn", text)));
+  else close();
+  done(answer.peer);
 }

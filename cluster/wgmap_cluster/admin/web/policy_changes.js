@@ -11,10 +11,9 @@ const MAX_SHOWN = 50; // pairs, and rules of each kind
 // `isOvertaken` says that the policy has changed since the text was copied from it.
 export function confirmApply(text, diff, isOvertaken, done) {
   const overtaken = "Somebody else has changed the policy since you began to edit. Your text replaces theirs.";
-  const warnings = [isOvertaken && overtaken, missingServers(diff.unreachable_servers), ...diff.warnings];
   ask({
     title: `Apply this policy to ${diff.tenant}?`,
-    parts: [ruleChanges(diff.rules), ...losses(diff), ...warnings.filter(Boolean).map((warning) => outcome("warn", warning))],
+    parts: [ruleChanges(diff.rules), isOvertaken ? outcome("warn", overtaken) : null, ...effects(diff)],
     verb: "Apply",
     isDangerous: diff.loss_count > 0,
     subject: "the policy",
@@ -48,8 +47,14 @@ function ruleChanges(rules) {
   return facts(kinds.map(([kind, names]) => [`rules ${kind}`, words(names, "tag", MAX_SHOWN)]));
 }
 
+// Return the elements that show the cut pairs and the warnings of a comparison, of policies or of tags.
+export function effects(diff) {
+  const warnings = [missingServers(diff.unreachable_servers), ...diff.warnings].filter(Boolean);
+  return [...losses(diff), ...warnings.map((warning) => outcome("warn", warning))];
+}
+
 function losses({ losses: listed, loss_count: count }) {
-  if (!count) return [make("p", { class: "soft" }, "No pair in contact loses anything.")];
+  if (!count) return [make("p", { class: "soft" }, "No pair in contact is known to lose anything.")];
   const items = listed.slice(0, MAX_SHOWN).map(({ source, destination, loses, keeps }) => {
     const rest = keeps.length ? [" and keeps ", words(keeps, "tag mono")] : [];
     return make("li", {}, make("b", {}, `${source} → ${destination}`), " loses ", words(loses, "tag mono"), rest);
