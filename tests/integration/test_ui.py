@@ -38,12 +38,12 @@ INSECURE = "--ignore-certificate-errors"  # The certificate is self-signed.
 SHUT_MEANWHILE = """
     const [how, name] = arguments;
     return import("./panel.js").then((panel) => {
-        const read = panel[how]({ name, tenant: 0 });
+        const read = panel[how]({ name, tenant: "default" });
         panel.close();
         return read;
     });
 """
-TENANT_VIEWS = ["fleet", "peers", "invitations", "rules", "audit", "activity", "mappings"]
+TENANT_VIEWS = ["fleet", "peers", "invitations", "rules", "audit"]
 # The digits and the "t" in it are also keys that switch the view and the theme.
 POLICY = f"""# </pre></textarea>{HOSTILE_TAG}
 [rules.office]
@@ -140,7 +140,7 @@ def wait_for_value(window: Browser, selector: str, value: str) -> None:
     window.until(lambda: window.run(script, selector) == value, f"{selector}: {value}")
 
 
-def row(name: str, tenant: int = 0) -> str:
+def row(name: str, tenant: str = "default") -> str:
     """Return the selector of a peer's row, or of a contact's if ``name`` has two names."""
     return f'tr[data-key="{name},{tenant}"]'
 
@@ -169,9 +169,9 @@ def open_berlin(window: Browser) -> None:
 @pytest.mark.drill
 def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, MANY) as server:
-        window.says("h1", "90,004 of 100,004 peers online")
+        window.says("h1", "90,004 of 100,004 hosts online")
         window.go("peers")
-        wait_for_count(window, "100,005 peers")
+        wait_for_count(window, "100,004 peers, and 1 revoked")
         assert window.count("tbody tr") <= 200
         sizes = window.until(lambda: window.run(PEER_ANSWER_SIZES), "the sizes of the answers")
         assert 0 < max(sizes) < MANY * 2, "the page loads some rows, and never the whole list"
@@ -180,7 +180,7 @@ def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
             wait_for_count(window, "1 peer")
             window.wait_for(row("cpe-099999"))
             leave_search(window)
-            wait_for_count(window, "100,005 peers")
+            wait_for_count(window, "100,004 peers, and 1 revoked")
         search(window, "xyz")
         wait_for_count(window, "0 peers")
         window.says(".empty", "No peers to show")
@@ -207,12 +207,13 @@ def test_rows_come_as_one_scrolls(window: Browser, tmp_path: Path) -> None:
 
 def test_filters_and_the_choice_of_a_tenant(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 10) as server:
-        window.says("h1", "13 of 14 peers online")
+        window.says("h1", "13 of 14 hosts online")
         window.click("[data-figure=offline]")
-        wait_for_rows(window, "cpe-000009,0")
+        wait_for_rows(window, "cpe-000009,default")
         window.choose("#online", "online or not")
+        window.choose("#kind", "any kind")
         window.choose("#state", "revoked")
-        wait_for_rows(window, "build-farm-7,0")
+        wait_for_rows(window, "build-farm-7,default")
         window.choose("#state", "any state")
         server.do("tag router-office site=berlin")
         window.type(SEARCH, "site=ber")
@@ -223,23 +224,126 @@ def test_filters_and_the_choice_of_a_tenant(window: Browser, tmp_path: Path) -> 
         window.keys(ESCAPE)
         window.fill(SEARCH, "10.66.100.7")
         server.do("tenants")
-        wait_for_rows(window, "router-office,1", "router-office,2")
-        window.says(row("router-office", 2), "globex")
-        window.click(row("router-office", 2))
+        wait_for_rows(window, "router-office,acme", "router-office,globex")
+        window.says(row("router-office", "globex"), "globex")
+        window.click(row("router-office", "globex"))
         window.says("#panel .facts", "globex")
         window.go("fleet")
         window.says("#warnings", "The pool of tenant globex")
-        window.click('#tenants tr[data-key="1"]')
-        window.says("h1", "0 of 4 peers online")
+        window.type("#tenant", "acme\ue007")
+        window.says("h1", "0 of 4 hosts online")
         assert not window.count("#warnings *")
-        window.click("[data-figure=offline]")
-        wait_for_rows(window, "cpe-9,1", "cpe-10,1", "router-office,1", f"{LONG_NAME},1")
+        window.click("[data-figure=never_joined]")
+        wait_for_rows(
+            window, "cpe-9,acme", "cpe-10,acme", "router-office,acme", f"{LONG_NAME},acme"
+        )
         window.type("#tag", LONG_NAME)
-        wait_for_rows(window, f"{LONG_NAME},1")
-        window.click(row(LONG_NAME, 1))
+        wait_for_rows(window, f"{LONG_NAME},acme")
+        window.click(row(LONG_NAME, "acme"))
         window.says("#panel .facts", HOSTILE_TAG)
         assert HOSTILE_TAG in window.text("tbody")
         assert not window.count("img")
+
+
+def test_a_thousand_tenants_are_searched_and_pages_have_addresses(
+    window: Browser, tmp_path: Path
+) -> None:
+    with opened(window, tmp_path, 10) as server:
+        server.do("tenants")
+        server.do("customers 1000")
+        window.go("tenants")
+        wait_for_count(window, "1,003 tenants")
+        window.choose("#order", "most peers")
+        window.wait_for('tr:nth-child(3)[data-key="globex"]')
+        window.type(SEARCH, "mer-999")
+        window.reload()
+        wait_for_rows(window, "customer-999")
+        window.click("tbody tr")
+        window.says("#caller", "Tenant customer-999")
+        window.run("history.back()")
+        wait_for_rows(window, "customer-999")
+        wait_for_value(window, "#order", "peers")
+
+        window.go("peers", tenant="default")
+        window.choose("#online", "offline")
+        window.click(row("cpe-000009"))
+        assert window.address().endswith("?tenant=default&online=false&peer=default/cpe-000009")
+        window.reload()
+        wait_for_rows(window, "cpe-000009,default")
+        window.says("#panel .facts", "last seen2023-11-1")
+
+        window.go("audit", search="enrol berlin")  # A thousand rows are newer.
+        wait_for_count(window, "1 change")
+
+
+def test_tenants_groups_and_tokens_are_made_and_counts_agree(
+    window: Browser, tmp_path: Path
+) -> None:
+    client = Client(tmp_path / "admin.sock")
+    with opened(window, tmp_path, 10, "--admin"):
+        _add_and_change_a_tenant(window)
+        window.click("nav [data-view=peers]")
+        window.click("#add-group")
+        window.type("#name", "lan")
+        window.type("#prefixes", "10.66.200.0/24")
+        submit(window, "lan is added")
+        wait_for_rows(window, "lan,mueller")
+
+        window.click("nav [data-view=tokens]")
+        window.click("#add-token")
+        window.type("#name", "portal")
+        submit(window, "Token portal")
+        wait_for_rows(window, "portal")
+        (token,) = (token for token in client.get("/v1/tokens") if token["name"] == "portal")
+        assert (token["tenant"], token["role"]) == ("mueller", "read")
+        window.click("tbody .revoke")
+        submit(window, "portal is revoked")
+        wait_for_count(window, "0 tokens")
+
+        window.go("fleet")
+        window.says("#sum", "15 peers: 14 hosts, 0 devices and 1 group.")
+        window.go("peers")
+        wait_for_count(window, "15 peers, and 1 revoked")
+        window.go("cluster")
+        window.says(".figures", "15peers")
+
+
+def _add_and_change_a_tenant(window: Browser) -> None:
+    window.go("tenants")
+    window.click("#add-tenant")
+    window.type("#name", "mueller")
+    window.type("#description", f"Müller {HOSTILE_TAG}\ue007")
+    window.says("#tenant-facts", f"Müller {HOSTILE_TAG}")
+    window.click("#edit-tenant")
+    window.fill("#max-peers", "7\ue007")
+    window.says("#tenant-facts", "0 of at most 7")
+    window.click("#suspend-tenant")
+    submit(window, "mueller is suspended")
+    window.says("#suspend-tenant", "Resume")
+    window.click("#suspend-tenant")
+    submit(window, "mueller is resumed")
+
+
+def test_a_change_of_tags_first_shows_the_pairs_that_it_cuts(
+    window: Browser, tmp_path: Path
+) -> None:
+    client = Client(tmp_path / "admin.sock")
+    with opened(window, tmp_path, 5) as server:
+        server.do("tag cpe-berlin-01 cpe")
+        server.do("tag router-office office")
+        server.do("tell cpe-berlin-01 router-office acknowledged")
+        apply_policy(tmp_path, POLICY)
+        client.change("POST", "/v1/groups", {"name": "lan", "prefixes": ["10.66.200.0/24"]})
+        open_berlin(window)
+        window.click("#edit")
+        window.type("#description", "Bäckerei")
+        window.type("#group", "lan")
+        window.fill("#tags", "vip\ue007")
+        window.says("#losses", "cpe-berlin-01 → router-office loses tcp/22")
+        assert client.get("/v1/peers/cpe-berlin-01")["tags"] == ["cpe"]
+        window.click("#submit")
+        for text in ("vip", "Bäckerei", "member of lan"):
+            window.says(row("cpe-berlin-01"), text)
 
 
 def test_an_edit_does_not_overwrite_that_of_another(window: Browser, tmp_path: Path) -> None:
@@ -274,7 +378,7 @@ def test_a_tenant_does_its_daily_work_and_sees_nothing_else(
             window.troubles()
             window.open(server.url)
             window.type("dialog[open] #token", server.do("token operate 1") + "\ue007")
-            window.says("h1", "0 of 4 peers online")
+            window.says("h1", "0 of 4 hosts online")
             window.says("#own-tenant", "acme")
             _invite_and_withdraw(window)
             _suspend_resume_and_delete(window)
@@ -315,10 +419,12 @@ def _invite_and_withdraw(window: Browser) -> None:
 
 def _suspend_resume_and_delete(window: Browser) -> None:
     window.go("peers")
-    window.click(row("router-office", 1))
+    window.click(row("router-office", "acme"))
+    window.says("#panel h1", "router-office")
+    assert not re.search("Mappings|control", window.text("#panel"))
     window.click("#suspend")
     submit(window, "router-office is suspended")
-    window.says(row("router-office", 1), "suspended")
+    window.says(row("router-office", "acme"), "suspended")
     window.click("#resume")
     submit(window, "router-office is resumed")
     window.says("#panel .status", "enrolled")
@@ -332,25 +438,25 @@ def _suspend_resume_and_delete(window: Browser) -> None:
 def test_a_click_is_not_lost_while_the_list_changes(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5) as server:
         window.go("peers")
-        wait_for_count(window, "10 peers")
+        wait_for_count(window, "9 peers, and 1 revoked")
         with window.mouse_down(row("cpe-berlin-01")):
             server.do("enrol the-last-one 77")
-            wait_for_count(window, "11 peers")
+            wait_for_count(window, "10 peers, and 1 revoked")
         window.says("#panel h1", "cpe-berlin-01")
 
 
 def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5) as server:
         window.go("peers")
-        wait_for_count(window, "10 peers")
+        wait_for_count(window, "9 peers, and 1 revoked")
         window.run("document.querySelector(arguments[0]).focus()", row("router-office"))
         server.do("enrol another-one 77")
-        wait_for_count(window, "11 peers")
+        wait_for_count(window, "10 peers, and 1 revoked")
         window.wait_for_focus(row("router-office"))
         window.keys("\ue007")
         window.says("#panel h1", "router-office")
         server.do("enrol one-more 78")
-        wait_for_count(window, "12 peers")
+        wait_for_count(window, "11 peers, and 1 revoked")
         window.keys(ESCAPE)
         window.until(lambda: not window.is_displayed("#panel"), "the panel shuts")
         window.wait_for_focus(row("router-office"))
@@ -421,7 +527,7 @@ def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
         window.keys(ESCAPE)
         window.until(lambda: not window.is_displayed("#panel"), "the panel shuts")
         window.says("tbody tr .chip.bad", "revoked")
-        window.go("activity")
+        window.go("fleet")
         window.wait_for('.timeline [data-event="revoked"]')
         window.keys("t")
         window.wait_for('html[data-theme="dark"]')
@@ -452,7 +558,6 @@ def test_a_peers_contacts_from_its_panel_and_back(window: Browser, tmp_path: Pat
         window.go("peers")
         window.click(row("router-office"))
         window.click("#contacts")
-        window.go("contacts")
         window.wait_for('.map [data-peer="router-office"]')
         wait_for_value(window, SEARCH, "router-office")
         others = window.attributes(".map .node", "data-peer")
@@ -464,7 +569,7 @@ def test_a_peers_contacts_from_its_panel_and_back(window: Browser, tmp_path: Pat
         window.says("#panel h1", "router-office")
 
 
-def apply_policy(folder: Path, text: str, tenant: int = 0) -> None:
+def apply_policy(folder: Path, text: str, tenant: str = "default") -> None:
     """Apply a policy as another operator would."""
     Client(folder / "admin.sock").change("PUT", f"/v1/policy?tenant={tenant}", {"text": text})
 
@@ -562,8 +667,8 @@ def submit_with_a_forged_value(window: Browser) -> None:
 
 def rekey_with_a_long_file(window: Browser, client: Client) -> None:
     """Check that the new private key is shown although no QR code can hold the file."""
-    overlay = [*client.get("/v1/tenants/0")["overlay"], *LONG_NETWORKS]
-    client.change("PATCH", "/v1/tenants/0", {"overlay": overlay})
+    overlay = [*client.get("/v1/tenants/default")["overlay"], *LONG_NETWORKS]
+    client.change("PATCH", "/v1/tenants/default", {"overlay": overlay})
     client.change("PATCH", "/v1/peers/phone1", {"exit": False})
     window.click("#rekey")
     window.click("#submit")
@@ -602,8 +707,8 @@ def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
         window.says("#panel", "252 of 254")
         window.keys(ESCAPE)
         window.choose("#kind", "devices")
-        wait_for_rows(window, "phone1,0")
-        assert "offline" not in window.text(row("phone1"))
+        wait_for_rows(window, "phone1,default")
+        window.says(row("phone1"), "never connected")
         window.click(row("phone1"))
         window.click("#rekey")
         window.click("#submit")
@@ -624,8 +729,8 @@ def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
 def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
         open_berlin(window)
-        assert window.attributes("#panel .actions button", "id") == ["contacts"]
-        assert not window.count("#invite, #add-device")
+        assert window.attributes("#panel .actions button", "id") == ["contacts", "history"]
+        assert not window.count("#invite, #add-device, #add-group, [data-view=tokens]")
         window.go("rules")
         window.says("#policy", "There is no policy")
         assert not window.count("#policy button")
@@ -672,19 +777,18 @@ def test_on_a_phone(tmp_path: Path) -> None:
         window.devtools("Emulation.setDeviceMetricsOverride", size)
         with opened(window, tmp_path, 500) as server:
             server.do("tenants")
-            apply_policy(tmp_path, f"# {LONG_NAME * 3}\n{POLICY}", tenant=1)
-            window.choose("#tenant", "acme")
+            apply_policy(tmp_path, f"# {LONG_NAME * 3}\n{POLICY}", tenant="acme")
+            window.go("fleet", tenant="acme")
             for view, content in (
                 ("fleet", ".figures"),
-                ("peers", row(LONG_NAME, 1)),
+                ("peers", row(LONG_NAME, "acme")),
                 ("audit", "tbody tr"),
-                ("activity", ".timeline"),
                 ("rules", "#policy pre"),
             ):
                 _assert_fits_a_phone(window, view, content)
-            window.choose("#tenant", "All tenants")
+            window.go("fleet")
             for view, content in (
-                ("fleet", "tbody tr"),
+                ("tenants", "tbody tr"),
                 ("cluster", ".line"),
                 ("mappings", "tbody tr"),
                 ("contacts", "tbody tr"),
@@ -693,8 +797,10 @@ def test_on_a_phone(tmp_path: Path) -> None:
 
 
 def _assert_fits_a_phone(window: Browser, view: str, content: str) -> None:
-    window.go(view)
+    window.click(f"nav [data-view={view}]")
+    window.wait_for(f"nav [data-view={view}][aria-current]")
     window.wait_for(content)
+    assert window.run("return document.querySelector('nav').offsetHeight") < 40, "one line"
     assert window.run("return document.documentElement.scrollWidth") <= 390, view
     cut_off = "return [...document.querySelectorAll('.sheet')].some((e) => e.scrollWidth > 390)"
     assert not window.run(cut_off), view

@@ -42,6 +42,8 @@ LOW_POOL_PERCENT = 10  # of its addresses are free
 ALL = "all"
 ONLINE = "online"
 OFFLINE = "offline"  # A host or device that was never heard, or is revoked, is neither.
+NEVER_HEARD = "never heard"  # a host or device that is not revoked
+GROUPS = "groups"  # those that are not revoked
 HOSTS = "hosts"  # those that are not revoked
 HOSTS_ONLINE = "hosts online"
 HOSTS_OFFLINE = "hosts offline"
@@ -266,6 +268,8 @@ class Fleet:
         is_online = state.is_online(peer.number)
         if is_online is not None:
             yield ONLINE if is_online else OFFLINE
+        else:
+            yield GROUPS if peer.spec.as_group else NEVER_HEARD
         if peer.spec.is_host:
             yield HOSTS
             if is_online is not None:

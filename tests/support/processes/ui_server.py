@@ -3,7 +3,8 @@
 It prints its URL, and then answers each command of its standard input with one line. ``lose NAME``
 and ``hear NAME`` disconnect and reconnect a server, ``enrol NAME NUMBER`` enrols a peer,
 ``tag NAME TAG`` tags it, and ``tell AGENT SUBJECT STATE`` records a notification. ``tenants`` adds
-the tenants acme and globex, and ``token ROLE TENANT`` prints a new token.
+the tenants acme and globex, ``customers COUNT`` many empty ones, and
+``token ROLE TENANT`` prints a new token.
 """
 
 import asyncio
@@ -104,6 +105,9 @@ async def _obey(cluster: Cluster, line: str) -> str:
     match line.split():
         case ["tenants"]:
             await add_tenants(cluster)
+        case ["customers", count]:
+            for each in range(1, int(count) + 1):
+                await cluster.set_tenant(100 + each, name=f"customer-{each}")
         case ["token", role, tenant]:
             return await issue(cluster, f"{role}-{tenant}", Role[role.upper()], int(tenant))
         case ["lose", name]:

@@ -9,6 +9,7 @@ from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import (
     DEVICES,
+    GROUPS,
     HOSTS,
     HOSTS_OFFLINE,
     HOSTS_ONLINE,
@@ -42,6 +43,7 @@ class FleetView(TypedDict):
     offline: int
     never_joined: int
     devices: int  # that are not revoked
+    groups: int  # likewise
     suspended: int
     revoked: int
     warnings: list[WarningView]  # the most urgent first
@@ -98,6 +100,7 @@ class FleetSummary:
             "offline": offline,
             "never_joined": hosts - online - offline,
             "devices": fleet.count(DEVICES, tenant),
+            "groups": fleet.count(GROUPS, tenant),
             "suspended": fleet.count("suspended", tenant),
             "revoked": fleet.count("revoked", tenant),
             "warnings": warnings,

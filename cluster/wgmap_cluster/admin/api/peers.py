@@ -40,6 +40,7 @@ from wgmap_cluster.admin.api.paging import (
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.api.tags import TagChange, TagFilter, Tags
 from wgmap_cluster.admin.fleet import (
+    NEVER_HEARD,
     OFFLINE,
     ONLINE,
     Entry,
@@ -89,7 +90,10 @@ OwnPrefixes: TypeAlias = Annotated[
     tuple[NetworkField, ...], Field(min_length=1, max_length=MAX_PREFIXES)
 ]
 LispAuth: TypeAlias = Literal["sha256", "sha1"]
-Online: TypeAlias = Annotated[bool, Field(description="Only peers that are online, or offline.")]
+Online: TypeAlias = Annotated[
+    bool | Literal["never"],
+    Field(description="Only peers that are online, offline, or never joined."),
+]
 InGroup: TypeAlias = Annotated[NameField, Field(description="Only this group's hosts and devices.")]
 GroupFinder: TypeAlias = Callable[[str], int]  # from the name of a group to its number
 
@@ -461,7 +465,7 @@ class Peers:
         if state is not None:
             facets.append(state)
         if online is not None:
-            facets.append(ONLINE if online else OFFLINE)
+            facets.append({True: ONLINE, False: OFFLINE, "never": NEVER_HEARD}[online])
         if kind is not None:
             facets.append(kind)
         if group is not None:

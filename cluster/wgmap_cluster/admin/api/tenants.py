@@ -1,7 +1,9 @@
 """The tenants of a cluster: add, list, change, suspend and delete them."""
 
 import asyncio
-from collections.abc import Iterator
+import re
+from functools import cache
+from itertools import islice
 from operator import itemgetter
 from typing import Annotated, Literal, TypeAlias
 
@@ -11,7 +13,7 @@ from typing_extensions import TypedDict
 
 from wgmap.clock import now
 from wgmap.config import Section, explained
-from wgmap.errors import ChangedError
+from wgmap.errors import ChangedError, ConfigError
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up
@@ -24,8 +26,16 @@ from wgmap_cluster.admin.api.fields import (
     format_prefixes,
     pack_prefixes,
 )
+from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, scan
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.fleet import HOSTS_ONLINE, PEERS_PER_TURN, Fleet, search_text
+from wgmap_cluster.admin.fleet import (
+    HOSTS_OFFLINE,
+    HOSTS_ONLINE,
+    PEERS_PER_TURN,
+    Fleet,
+    natural_order,
+    search_text,
+)
 from wgmap_cluster.agent_config import is_outdated
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
@@ -50,6 +60,11 @@ _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
 Search: TypeAlias = Annotated[
     str, Field(max_length=100, description="A part of a name or a description.")
+]
+TenantState: TypeAlias = Literal["active", "suspended", "deleting"]
+Order: TypeAlias = Annotated[
+    Literal["name", "peers", "offline", "pool_free"],
+    Field(description="By name, most peers, most offline hosts, or fewest free addresses."),
 ]
 Count: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 32)]
 Bytes: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 53)]
@@ -108,12 +123,13 @@ class TenantView(TypedDict):
 
     name: str
     instance_id: int  # in LISP messages
-    state: Literal["active", "suspended", "deleting"]
+    state: TenantState
     suspended: bool  # also while it is being deleted
     overlay: list[str]
     own_overlay: bool  # false if it uses the cluster's overlay
     peers: int
-    online: int
+    online: int  # hosts
+    offline: int  # hosts, without those that never joined
     max_peers: int | None  # null if there is no limit
     bytes: int  # of each server's memory that its rows can take
     max_bytes: int | None  # null if there is no limit
@@ -138,6 +154,22 @@ class DeletedTenantView(TenantView):
     """The result of ``wgmap tenant delete``: the tenant as it was."""
 
     unconfirmed_hosts: int  # They have not reported that they have closed their tunnels.
+
+
+def _state_of(row: Tenant) -> TenantState:
+    return "deleting" if row.deleting else "suspended" if row.suspended else "active"
+
+
+def _position(rank: int, name: str) -> tuple[int, str]:
+    return rank, natural_order(name, 0)
+
+
+def _parse_cursor(cursor: str) -> tuple[int, str]:
+    """Convert ``RANK,NAME`` to a position, which stays valid if that tenant changes or goes."""
+    match = re.fullmatch("(-?[0-9]+),(.+)", cursor)
+    if match is None:
+        raise ConfigError("after: must be the value in the header Link of the previous page")
+    return _position(int(match[1]), match[2])
 
 
 class Tenants:
@@ -171,15 +203,47 @@ class Tenants:
         ]
 
     async def list_tenants(
-        self, caller: Caller = ROOT, search: Search = ""
-    ) -> Iterator[TenantView]:
-        """List the tenants."""
+        self,
+        *,
+        search: Search = "",
+        state: TenantState | None = None,
+        order: Order = "name",
+        after: Cursor | None = None,
+        limit: PageSize | None = None,
+        caller: Caller = ROOT,
+    ) -> Page[TenantView]:
+        """List the tenants: all, or a page if `limit` is given."""
         await self._fleet.settle(caller.tenant)
-        rows = self._machine.state.all_tenants()
-        visible = (row for row in rows if caller.sees(row.number))
         wanted = search_text(search.strip())
-        found = (row for row in visible if wanted in search_text(row.name, row.description))
-        return map(self._view, found)
+
+        def matches(row: Tenant) -> bool:
+            text = search_text(row.name, row.description)
+            return wanted in text and state in (None, _state_of(row))
+
+        @cache  # A rank that changed during the scan would break the order.
+        def rank(number: int) -> int:
+            return self._rank(number, order)
+
+        visible = (row for row in self._machine.state.all_tenants() if caller.sees(row.number))
+        start = _parse_cursor(after) if after else None
+        rows, total = await scan(
+            visible, matches, lambda row: _position(rank(row.number), row.name), start
+        )
+        page = list(islice(rows, limit))
+        cursor = f"{rank(page[-1].number)},{page[-1].name}" if next(rows, None) else None
+        return Page(map(self._view, page), total, cursor)
+
+    def _rank(self, number: int, order: Order) -> int:
+        """Return the value by which a tenant is sorted before its name counts."""
+        match order:
+            case "name":
+                return int(number != DEFAULT_TENANT.number)
+            case "peers":
+                return -self._machine.state.peer_counts[number]
+            case "offline":
+                return -self._fleet.count(HOSTS_OFFLINE, number)
+            case "pool_free":
+                return self._fleet.pool_usage(number).free
 
     async def show_tenant(self, tenant: TenantRef, caller: Caller = ROOT) -> TenantView:
         """Show a tenant. The ETag is a hash of its identity and its settings."""
@@ -297,12 +361,13 @@ class Tenants:
         return {
             "name": row.name,
             "instance_id": number,
-            "state": "deleting" if row.deleting else "suspended" if row.suspended else "active",
+            "state": _state_of(row),
             "suspended": row.suspended,
             "overlay": format_prefixes(state.overlay(number)),
             "own_overlay": bool(row.overlay),
             "peers": state.peer_counts[number],
             "online": self._fleet.count(HOSTS_ONLINE, number),
+            "offline": self._fleet.count(HOSTS_OFFLINE, number),
             "max_peers": peer_limit(row),
             "bytes": state.footprint(number).size,
             "max_bytes": byte_limit(row),

@@ -10,13 +10,15 @@ import { fetchTenant, tenantFacts } from "./tenants.js";
 import * as timeline from "./timeline.js";
 
 const MAX_EVENTS = 20;
+// The key in /v1/fleet, the label, and the filters of the list that has exactly those peers.
 const FIGURES = [
-  ["online", { online: "true" }],
-  ["offline", { online: "false" }],
-  ["suspended", { state: "suspended" }],
-  ["revoked", { state: "revoked" }],
+  ["online", "online", { kind: "host", online: "true" }],
+  ["offline", "offline", { kind: "host", online: "false" }],
+  ["never_joined", "never joined", { kind: "host", online: "never" }],
+  ["devices", "devices", { kind: "device" }],
+  ["suspended", "suspended", { state: "suspended" }],
+  ["revoked", "revoked", { state: "revoked" }],
 ];
-const DEVICES = ["devices", { kind: "device" }];
 
 export class Fleet {
   constructor() {
@@ -56,11 +58,11 @@ export class Fleet {
       return;
     }
     const [fleet, tenant] = answer;
-    this.headline.textContent = fleet.peers ? `${number(fleet.online)} of ${counted(fleet.peers, fleet.devices ? "host" : "peer")} online` : `No ${fleet.devices ? "hosts" : "peers"} yet`;
-    const figures = (fleet.devices ? [...FIGURES, DEVICES] : FIGURES).map(([name, filters]) =>
-      make("a", { href: address.link("peers", filters), "data-figure": name }, make("b", {}, number(fleet[name])), make("span", { class: "soft" }, name)),
+    this.headline.textContent = fleet.peers ? `${number(fleet.online)} of ${counted(fleet.peers, "host")} online` : "No hosts yet";
+    const figures = FIGURES.map(([name, label, filters]) =>
+      make("a", { href: address.link("peers", filters), "data-figure": name }, make("b", {}, number(fleet[name])), make("span", { class: "soft" }, label)),
     );
-    update(this.summary, [make("div", { class: "notices", id: "warnings" }, fleet.warnings.map(warning)), make("div", { class: "figures" }, figures)]);
+    update(this.summary, [make("div", { class: "notices", id: "warnings" }, fleet.warnings.map(warning)), make("div", { class: "figures" }, figures), sum(fleet)]);
     update(this.tenant, tenant ? tenantFacts(tenant) : []);
   }
 
@@ -70,6 +72,12 @@ export class Fleet {
     const changes = events.filter((event) => event.tenant !== null && session.includes(event.tenant) && !timeline.ROUTINE.has(event.event));
     update(this.changes, [make("h2", {}, "Recent events"), timeline.show(changes, MAX_EVENTS)]);
   }
+}
+
+// Explain the number of peers that the other pages show.
+function sum({ peers: hosts, devices, groups }) {
+  const parts = `${counted(hosts, "host")}, ${counted(devices, "device")} and ${counted(groups, "group")}`;
+  return make("p", { class: "soft", id: "sum" }, `${counted(hosts + devices + groups, "peer")}: ${parts}.`);
 }
 
 function warning({ what, fix }) {

@@ -4,10 +4,10 @@ import * as address from "./address.js";
 import { get, peerPath } from "./api.js";
 import { rekey, showFile } from "./devices.js";
 import { outcome } from "./dialogs.js";
-import { ago, facts, make, mono, number, update, words } from "./dom.js";
+import { facts, make, mono, number, update, words } from "./dom.js";
 import { endpoints } from "./mappings.js";
 import { confirm, edit } from "./peer_changes.js";
-import { CONNECTIONS, presenceChip, stateChip } from "./peers.js";
+import { CONNECTIONS, lastSeen, presenceChip, stateChip } from "./peers.js";
 import { rowOf } from "./rows.js";
 import * as session from "./session.js";
 
@@ -66,11 +66,11 @@ function top(name) {
 }
 
 function content(peer) {
-  const seen = make("span", { class: "soft" }, peer.last_seen_s === null ? "never seen" : `seen ${ago(peer.last_seen_s)}`);
   const alarms = [peer.refusal && `Its host refuses the settings: ${peer.refusal}`, peer.cloned && `Two hosts use its keys: ${peer.cloned}`];
   if (peer.state === "active" && peer.asGroup?.members.length && !peer.asGroup.holder) alarms.push("No member holds this group, so it gets no traffic.");
   const isHost = peer.kind === "host";
   const unusual = [
+    ["last seen", lastSeen(peer)],
     ["group", peer.group],
     ["exit", peer.exit ? (peer.kind === "device" ? "sends all traffic through its gateway" : "forwards to the Internet") : null],
     ["offered routes", words(peer.offered_routes ?? [], "mono")],
@@ -80,7 +80,7 @@ function content(peer) {
   ];
   return [
     top(peer.name),
-    make("div", { class: "status" }, presenceChip(peer), stateChip(peer), isHost ? seen : null),
+    make("div", { class: "status" }, presenceChip(peer), stateChip(peer)),
     make("div", { class: "actions" }, buttons(peer)),
     make("div", { class: "notices" }, alarms.filter(Boolean).map((text) => outcome("bad", text))),
     facts([

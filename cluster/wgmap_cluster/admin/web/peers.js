@@ -3,7 +3,7 @@
 import { page } from "./api.js";
 import { addDeviceButton } from "./devices.js";
 import { textInput } from "./dialogs.js";
-import { ago, chip, counted, described, number, select, splitWords, words } from "./dom.js";
+import { chip, counted, dateAndTime, described, make, number, select, splitWords, words } from "./dom.js";
 import { addGroupButton } from "./groups.js";
 import { inviteButton } from "./invitations.js";
 import * as session from "./session.js";
@@ -12,14 +12,20 @@ import { List, tenantColumn } from "./tables.js";
 const MAX_WORDS = 4; // prefixes or tags in a row; the panel has all
 const STATES = ["registered", "enrolled", "active", "suspended", "revoked"];
 const KINDS = [["", "any kind"], ["host", "hosts"], ["group", "groups"], ["device", "devices"]];
-const PRESENCES = [["", "online or not"], ["true", "online"], ["false", "offline"]];
+const PRESENCES = [["", "online or not"], ["true", "online"], ["false", "offline"], ["never", "never joined"]];
 export const CONNECTIONS = { direct: "direct", nat: "behind NAT", relay: "relayed" };
 
-// Only hosts talk to the servers, so a group or a device shows its kind instead.
+// A group is neither online nor offline, so it shows its kind instead.
 export function presenceChip(peer) {
-  if (peer.kind !== "host") return chip(peer.kind, "plain");
+  if (peer.kind === "group") return chip(peer.kind, "plain");
   if (peer.revoked) return null;
-  return peer.online ? chip("online", "good") : chip("offline");
+  if (peer.online === null) return chip(peer.kind === "host" ? "never joined" : "never connected");
+  return peer.online ? chip("online", "good") : chip("offline", "bad");
+}
+
+// Return the time at which an offline peer was last heard, and null for other peers.
+export function lastSeen(peer) {
+  return peer.online === false ? make("time", { datetime: peer.last_seen, title: peer.last_seen }, dateAndTime(peer.last_seen)) : null;
 }
 
 export function stateChip(peer) {
@@ -27,7 +33,7 @@ export function stateChip(peer) {
 }
 
 function membership(peer) {
-  return peer.group && `${peer.kind === "device" ? "through" : "member of"} ${peer.group}`;
+  return peer.group && `${peer.kind === "device" ? "device of" : "member of"} ${peer.group}`;
 }
 
 export class Peers extends List {
@@ -36,12 +42,12 @@ export class Peers extends List {
     const columns = [
       ["Name", (peer) => described(peer.name, peer.description), "name"],
       ...tenantColumn(),
-      ["Host", presenceChip, "bare"],
+      ["Presence", presenceChip, "bare"],
       ["State", stateChip, "bare"],
       ["Prefixes", (peer) => words(peer.prefixes, "mono", MAX_WORDS), "bare line"],
       ["Tags", (peer) => words(peer.tags, "tag", MAX_WORDS), "bare line"],
-      ["Agent", (peer) => words([peer.version, CONNECTIONS[peer.connection], membership(peer)].filter(Boolean), "soft")],
-      ["Seen", (peer) => (peer.kind === "host" ? ago(peer.last_seen_s) : null), "short"],
+      ["Connection", (peer) => words([peer.version, CONNECTIONS[peer.connection], membership(peer)].filter(Boolean), "soft")],
+      ["Last seen", lastSeen, "short"],
     ];
     const filters = {
       kind: select({ id: "kind", "aria-label": "Kind" }, KINDS),

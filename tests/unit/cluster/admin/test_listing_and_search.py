@@ -18,7 +18,7 @@ from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.fleet import ENTRIES_PER_TURN
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Mapping, Peer
+from wgmap_cluster.state.rows import Mapping, Peer, Presence
 
 MANY = 20_000
 
@@ -170,7 +170,7 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
 
 async def test_long_lists_are_made_while_they_are_sent(cluster: Cluster) -> None:
     """Other tasks must run meanwhile, because each customer may have its own virtual network."""
-    assert next(await cluster.api.tenants.list_tenants())["name"] == "default"
+    assert next(iter((await cluster.api.tenants.list_tenants()).rows))["name"] == "default"
     mappings = await cluster.api.mappings.list_mappings(limit=0)
     assert isinstance(mappings, Iterator)
     assert [mapping["peer"] for mapping in mappings] == ["cpe-2", "cpe-3", "cpe-2"]
@@ -223,3 +223,19 @@ async def test_the_whole_audit_trail_is_searched_in_bounded_steps(
     found = await pages(cluster, f"{path}cpe-1", "subject")
     assert found[0] == []
     assert [page for page in found if page] == [["cpe-1"]]
+
+
+async def test_tenants_are_ordered_and_paged(cluster: Cluster) -> None:
+    for number in (10, 9, 11):
+        await cluster.set_tenant(number, name=f"shop-{number}")
+    await cluster.apply(state_machine.enrol("till", 50, "10.66.50.1/32", tenant=11))
+    state = cluster.machine.state
+    state.put(Presence(state.names[11]["till"], online=False, seen_s=1))
+    path = "/v1/tenants?search=shop&limit=2"
+    assert await pages(cluster, path, "name") == [["shop-9", "shop-10"], ["shop-11"]]
+    for order in ("peers", "offline", "pool_free"):
+        found = await pages(cluster, f"{path}&order={order}", "name")
+        assert found == [["shop-11", "shop-9"], ["shop-10"]], order
+    assert await pages(cluster, f"{path}&state=suspended", "name") == [[]]
+    _, response = await get(cluster, f"{path}&after=shop-9")
+    assert response.status == 400
