@@ -74,7 +74,7 @@ class EventHub:
         self._time = ClusterTime(log)
         self.observations = deque[Observation](maxlen=MAX_OBSERVATIONS)  # oldest first
         self._observed = 0  # the number of observations by this process
-        self.followers = Counter[str]()  # open streams, by caller
+        self.followers = Counter[object]()  # open streams, by caller
         self._wakeups = defaultdict[int | None, asyncio.Event](asyncio.Event)  # by tenant
         self._closed = False
         self._leader: str | None = None
@@ -142,12 +142,13 @@ class EventHub:
 
     async def _follow(self, origin: Origin, tenant: int | None, given: str | None) -> Pieces:
         name = origin.operator
-        if self.followers[name] >= MAX_PER_CALLER:
+        follower = origin.person or name  # People of two tenants may have one name.
+        if self.followers[follower] >= MAX_PER_CALLER:
             raise UnavailableError(f"{name} has {MAX_PER_CALLER} event streams already; close one")
         position = given or self._feed(tenant).end()
         self._feed(tenant).check(position)
         observed = self._observed
-        self.followers[name] += 1
+        self.followers[follower] += 1
         try:
             # Even an empty piece sends the headers, so the client knows that it was admitted.
             yield b"" if given else _json_lines([self._own_line("started") | {"id": position}])
@@ -169,7 +170,7 @@ class EventHub:
         except GoneError as error:
             yield _json_lines([self._own_line("dropped", detail=str(error))])
         finally:
-            self.followers -= Counter([name])  # Subtraction also deletes entries that reach 0.
+            self.followers -= Counter([follower])  # This also deletes entries that reach 0.
 
     async def _is_cut_off(self) -> bool:
         with suppress(UnavailableError):

@@ -42,9 +42,9 @@ function ask(needsLink, refusal, hasData) {
     dialogs.show(dialogs.heading("This link is no longer valid"), make("p", { class: "soft" }, "A link works once, for one tab. Get a new one with: wgmap ui"));
     return dialogs.closed();
   }
-  const heading = dialogs.heading("Sign in");
   const form = tokenForm(hasData);
-  dialogs.show(heading, ...complaints(refusal), form);
+  form.prepend(dialogs.heading("Sign in"), ...complaints(refusal));
+  dialogs.show(form);
   offerProvider(form);
   return dialogs.closed();
 }
@@ -71,15 +71,16 @@ function tokenForm(hasData) {
   return make("form", { onsubmit }, hint, input, dialogs.actions(make("button", { class: "primary" }, "Use the token")));
 }
 
-// Put the provider's button above the form, which must work without waiting for the provider.
+// Put the provider's button above the token's field, which must work without waiting for the provider.
 async function offerProvider(form) {
   const response = await fetch("./sign-in").catch(() => null);
   const settings = await response?.json().catch(() => null);
   if (!settings) return;
-  if (!response.ok) return form.before(dialogs.outcome("warn", `No single sign-on: ${settings.detail}.`));
+  const hint = form.querySelector(".soft");
+  if (!response.ok) return hint.before(dialogs.outcome("warn", `No single sign-on: ${settings.detail}.`));
   const button = make("button", { id: "provider", class: "primary", type: "button", onclick: () => begin(settings) }, `Sign in with ${new URL(settings.issuer).hostname}`);
   form.querySelector("button").classList.remove("primary");
-  form.before(make("p", {}, button));
+  hint.before(button);
 }
 
 // --------------------------------------------------------------------------------- code flow

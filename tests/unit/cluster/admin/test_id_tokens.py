@@ -5,7 +5,7 @@ import base64
 import json
 import tomllib
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -25,12 +25,16 @@ from support.builders import state_machine, tls
 from support.builders.admin_cluster import wgmap
 from support.builders.oidc import guide_block, guide_section
 from support.builders.state_machine import ORIGIN
-from support.builders.tls_api import Opened, opening, section
+from support.builders.tls_api import Opened, free_port, opening, section
+from support.processes.supervisor import Server
 from support.waiting import eventually
+from wgmap.errors import WgmapError
 from wgmap_cluster.admin.http import auth, connections
 from wgmap_cluster.admin.oidc import discovery, id_tokens, provider
+from wgmap_cluster.cli.client import Client, url_targets
 from wgmap_cluster.state.commands import DeleteTenant, PersonId, RefusedError, SuspendTenant
 from wgmap_cluster.state.machine import decide
+from wgmap_cluster.supervisor.supervisor import reload
 
 ACME = 7
 KEYS = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("first", "second")}
@@ -261,6 +265,34 @@ async def test_invitations_outlive_a_sign_in_and_end_by_person(
         assert [view["name"] for view in views] == names
     _, views = await opened.ask("GET", "/v1/invitations", ada)
     assert [view["person"] for view in views if view["state"] == "open"] == ["bob@example.net"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("opened")
+async def test_a_real_server_takes_the_section_at_a_reload(issuer: Issuer, tmp_path: Path) -> None:
+    folder = tmp_path / "s"
+    folder.mkdir()
+    files = tls.make(folder)
+    port = free_port()
+    client = Client(
+        url_targets([f"https://127.0.0.1:{port}"], files.certificate), token=issuer.token()
+    )
+    local = f'"{issuer.url}"\nca = "{tmp_path}/provider/tls.crt"'
+    added = guide_block("toml").replace('"https://id.example.net"', local)
+    with closing(
+        Server(folder, replica="wgmap_cluster.replica", sections=files.admin_section(port))
+    ) as server:
+        server.ready()
+        with pytest.raises(WgmapError, match="needs a valid bearer token"):
+            client.get("/v1/whoami")
+        server.config.write_text(f"{server.config.read_text()}\n{added}")
+        await asyncio.to_thread(reload, server.config)
+
+        async def rights() -> Any:
+            with suppress(WgmapError):
+                return await asyncio.to_thread(client.get, "/v1/whoami")
+
+        assert (await eventually(rights, "the sign-in"))["name"] == "person ada@example.net"
 
 
 @pytest.mark.parametrize(
