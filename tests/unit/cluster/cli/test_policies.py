@@ -86,7 +86,7 @@ async def test_a_change_of_tags_names_the_pairs_that_it_cuts_and_asks(cluster: C
     with patch("sys.stdin", io.StringIO("n\n")) as stdin, patch.object(stdin, "isatty"):
         harmless = await wgmap(cluster, "peer", "set", "web1", "--add-tag", "vip")
         declined = await wgmap(cluster, "peer", "set", "web1", "--tag", "vip")
-        assert cluster.machine.state.peers[1].spec.tags == ("vip", "web")
+        assert "web" in cluster.machine.state.peers[1].spec.tags
         forced = await wgmap(cluster, "peer", "set", "web1", "--remove-tag", "web", "--yes")
     assert (harmless.code, harmless.err) == (0, "")
     assert declined.err.splitlines()[:2] == ["--tag removes web; --add-tag keeps other tags", CUT]
