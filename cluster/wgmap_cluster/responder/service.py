@@ -340,6 +340,8 @@ class Service:
         actions += self._reports.tick(now)
         actions += self._joining.tick(now)
         if self.follower.is_attached and now >= self._next_note_at:
+            if now - self._next_note_at > REACHABLE_PERIOD_S:
+                self._heard_since_note.clear()  # These peers may have gone offline since.
             self._next_note_at = now + NOTE_EVERY_S
             actions.append(self._build_note(now))
         return actions
