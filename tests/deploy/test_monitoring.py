@@ -82,6 +82,15 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
         S + 'groups_unheld{instance="ms1", tenant="default"}': ("1", "0"),
         S + 'groups_unheld{instance="ms2", tenant="default"}': ("1", "0"),
     },
+    "WgmapNoHostHeard": {S + "deaf": ("1", "0"), S + "peers_online": ("5", "5")},
+    "WgmapFleetOffline": {
+        S + "peers_online": ("100 80", "100 81"),
+        S + "peers_offline": ("0 20", "30 49"),
+    },
+    "WgmapTenantOffline": {
+        S + 'tenant_peers_online{tenant="acme"}': ("10 5", "10 6"),
+        S + 'tenant_peers_offline{tenant="acme"}': ("0 5", "10 14"),
+    },
     "WgmapAgentDown": {'up{job="wgmap-agent"}': ("0", "1")},
     "WgmapAgentNotRegistered": {A + "registered": ("0", "1")},
     "WgmapAgentProblem": {A + "problems": ("1", "0")},
