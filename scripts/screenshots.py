@@ -140,7 +140,7 @@ def main() -> None:
     with running_lab() as lab:
         join_customers(lab)
         exchange_packets(lab)
-        with proxied(lab.servers[0].admin_socket, "--admin") as ui, browser() as window:
+        with proxied(lab.servers[0].admin_socket, "--admin") as ui, browser(1360) as window:
             window.open(ui.address)
             photograph_fleet(window)
             photograph_suspension(window, "cpe-hamburg-02")

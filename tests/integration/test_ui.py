@@ -251,6 +251,7 @@ def test_a_thousand_tenants_are_searched_and_pages_have_addresses(
     with opened(window, tmp_path, 10) as server:
         server.do("tenants")
         server.do("customers 1000")
+        window.says(".timeline li", "customer-1000 and at least")
         window.go("tenants")
         wait_for_count(window, "1,003 tenants")
         window.choose("#order", "most peers")

@@ -111,6 +111,6 @@ function area(points) {
   return `M0 ${HEIGHT}${filled}L${points[points.length - 1][0].toFixed(1)} ${HEIGHT}Z`;
 }
 
-export function clock(time) {
+function clock(time) {
   return new Date(time).toLocaleTimeString([], { hour12: false });
 }

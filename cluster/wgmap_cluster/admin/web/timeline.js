@@ -1,7 +1,6 @@
 // The timeline of events, newest first.
 
-import { clock } from "./charts.js";
-import { make, number } from "./dom.js";
+import { dateAndTime, make, number } from "./dom.js";
 import * as session from "./session.js";
 
 const MAX_RUN = 4; // events of one kind in a row that get a line each
@@ -28,7 +27,7 @@ const KINDS = {
 export const ROUTINE = new Set(["registered", "withdrawn", "expired"]);
 
 export function show(events, most) {
-  if (!events.length) return make("div", { class: "sheet empty" }, "Nothing has happened yet.");
+  if (!events.length) return make("div", { class: "sheet empty" }, "No recent events. The audit trail has older changes.");
   const items = runs(events).slice(-most).reverse().map(item);
   return make("div", { class: "sheet" }, make("ol", { class: "timeline" }, items));
 }
@@ -48,7 +47,7 @@ function item(event) {
   return make(
     "li",
     { class: KINDS[event.event] ?? "", "data-event": event.event },
-    make("time", { datetime: event.time }, clock(event.time)),
+    make("time", { datetime: event.time }, dateAndTime(event.time)),
     make("span", { class: "what" }, event.event),
     make("span", { class: "detail" }, make("b", {}, event.subject), event.detail ? ` ${event.detail}` : ""),
     isAmbiguous ? make("span", { class: "soft tenant" }, event.tenant) : null,
