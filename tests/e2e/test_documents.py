@@ -28,6 +28,23 @@ REPEATED = re.compile(
     r"wgmap status|wgmap-agent resolve|wgmap peer list|wgmap tenant (list|show)|api GET 'peers"
     r"|readlink"
 )
+# The provisioning guide waits for a router to be offline. The test shortens those two minutes, and
+# so its hosts must be heard more often than by their keepalives.
+SHORTEN_SILENCE = r"""
+sed -i '/^\[server\]/a offline_after_s = 15' /etc/wgmap/server.toml && wgmap-server reload"""
+KEEP_TALKING = r"""
+while sleep 2; do
+  for server in $(wg show wgm-agent allowed-ips | grep -oP '[\da-f:]+(?=/128)'); do
+    echo > /dev/udp/$server/9
+  done
+done &> /dev/null &"""
+PREPARATIONS = {
+    "provisioning": (
+        *(Step(host, KEEP_TALKING, "") for host in HOSTS if not host.startswith("ms")),
+        *(Step(host, SHORTEN_SILENCE, "...") for host in ("ms1", "ms2", "ms4")),
+        Step("ms1", "wgmap status", "..."),
+    )
+}
 
 
 def follow(names: tuple[str, ...], shells: dict[str, Shell]) -> None:
@@ -35,7 +52,7 @@ def follow(names: tuple[str, ...], shells: dict[str, Shell]) -> None:
     values: dict[str, str] = {}
     differences = []
     for name in names:
-        for step in pages.steps(pages.read(name)):
+        for step in (*PREPARATIONS.get(name, ()), *pages.steps(pages.read(name))):
             # The hosts share the real /tmp, which has the test's folders.
             command = pages.fill(step.command.replace("/tmp/", "tmp/"), values)
             code, printed = _type(shells[step.host], step._replace(command=command))
@@ -80,7 +97,9 @@ def test_the_guides_from_empty_hosts_to_a_replaced_server(tmp_path: Path) -> Non
         shells = {WORKSTATION: stack.enter_context(shell(tmp_path / WORKSTATION))}
         for number, name in enumerate(HOSTS, 1):
             host = bed.namespace(name)
-            _, port = bed.veth(host, switch, [f"192.0.2.{number}/24"], label=f"v{number}")
+            uplink, port = bed.veth(host, switch, [f"192.0.2.{number}/24"], label=f"v{number}")
+            host.ip("link", "set", uplink, "down")
+            host.ip("link", "set", uplink, "name", "eth0", "up")
             switch.ip("link", "set", port, "master", "switch")
             shells[name] = stack.enter_context(shell(tmp_path / name, host.name))
         follow(GUIDES, shells)
