@@ -46,7 +46,7 @@ export class Peers extends List {
       ["State", stateChip, "bare"],
       ["Prefixes", (peer) => words(peer.prefixes, "mono", MAX_WORDS), "bare line"],
       ["Tags", (peer) => words(peer.tags, "tag", MAX_WORDS), "bare line"],
-      ["Connection", (peer) => words([peer.version, CONNECTIONS[peer.connection], membership(peer)].filter(Boolean), "soft")],
+      ["Agent", (peer) => words([peer.version, CONNECTIONS[peer.connection], membership(peer)].filter(Boolean), "soft")],
       ["Last seen", lastSeen, "short"],
     ];
     const filters = {
