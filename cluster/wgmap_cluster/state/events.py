@@ -8,8 +8,6 @@ The constants affect the state, so all servers need the same values.
 """
 
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
-from functools import lru_cache
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -33,7 +31,6 @@ TENANT_EVENTS = 100  # in a tenant's feed, besides one for each of its peers
 MAX_LISTED_PREFIXES = 8  # in one event
 TENANT_ADDED = "tenant added"
 _FEED_ID_BYTES = 7
-_LATEST_TIME_S = 1 << 36  # A command's time may be beyond the range of ``datetime``.
 _EVENT_OF_AUDIT_ACTION = {
     "enrol": "enrolled",
     "set": "changed",
@@ -67,11 +64,12 @@ class _Change(NamedTuple):
 
     tenant: int | None
     tenant_name: str
-    wall: str
+    wall: str | int
     kind: str
     subject: str
     detail: str = ""
     prefixes: tuple[bytes, ...] = ()
+    seen_s: int | None = None
 
 
 def store(state: State, command: commands.Command, rows: Sequence[Row]) -> list[Row]:
@@ -135,11 +133,11 @@ def _changes(state: State, command: commands.Command, rows: Sequence[Row]) -> It
         case commands.RestoreRows():
             return iter(())  # These rows come from a backup, so their events are long past.
         case commands.Register():
-            return _mapping_changes(state, rows, _isoformat(command.wall_s), "withdrawn")
+            return _mapping_changes(state, rows, command.wall_s, "withdrawn")
         case commands.Expire():
-            return _mapping_changes(state, rows, _isoformat(command.wall_s), "expired")
+            return _mapping_changes(state, rows, command.wall_s, "expired")
         case commands.SetPresence():
-            return _presence_changes(state, rows, _isoformat(command.wall_s))
+            return _presence_changes(state, rows, command.wall_s)
         case _:
             return _audited_changes(rows)
 
@@ -151,18 +149,18 @@ def _audited_changes(rows: Sequence[Row]) -> Iterator[_Change]:
             yield _Change(row.tenant, row.tenant_name, row.wall, kind, row.subject, row.detail)
 
 
-def _presence_changes(state: State, rows: Sequence[Row], wall: str) -> Iterator[_Change]:
+def _presence_changes(state: State, rows: Sequence[Row], wall: int) -> Iterator[_Change]:
     for row in rows:
         if isinstance(row, Presence):
             peer = state.peers[row.peer]
             label = state.tenant_label(peer.tenant)
             kind = "online" if row.online else "offline"
-            detail = "" if row.online else f"last seen {_isoformat(row.seen_s)}"
-            yield _Change(peer.tenant, label, wall, kind, peer.name, detail)
+            seen_s = None if row.online else row.seen_s
+            yield _Change(peer.tenant, label, wall, kind, peer.name, seen_s=seen_s)
 
 
 def _mapping_changes(
-    state: State, rows: Sequence[Row], wall: str, removal_kind: str
+    state: State, rows: Sequence[Row], wall: int, removal_kind: str
 ) -> Iterator[_Change]:
     by_kind: dict[str, list[bytes]] = {}
     for row in rows:
@@ -181,8 +179,3 @@ def _mapping_changes(
                 by_kind.setdefault(removal_kind, []).append(prefix)
             case _:
                 pass
-
-
-@lru_cache(maxsize=64)
-def _isoformat(unix_time: int) -> str:
-    return datetime.fromtimestamp(min(unix_time, _LATEST_TIME_S), UTC).isoformat()

@@ -390,11 +390,12 @@ class Event(Base, frozen=True, tag=16):
     number: Long  # in the cluster's feed
     tenant: Word | None  # None: it concerns the whole cluster
     tenant_name: str  # at that time
-    wall: str
+    wall: str | Long  # ``Origin.wall``, or the Unix time of a command that has no origin
     kind: str
     subject: str
     detail: str
     prefixes: Prefixes  # They precede the detail, and are formatted only for a client.
+    seen_s: Word | None  # ``Presence.seen_s`` of a peer that has gone offline
     feed: Long = 0  # the ID of its tenant's feed; a later tenant of that number has another
     serial: Long = 0  # its number in that feed
     first_serial: Long = 0  # of the oldest event that the feed had after this one was added

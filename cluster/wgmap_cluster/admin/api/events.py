@@ -11,6 +11,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from operator import itemgetter
 from typing import Annotated, NamedTuple, TypeAlias
 
@@ -242,12 +243,22 @@ class EventHub:
 def _view(feed: Feed, event: Event) -> EventView:
     return EventView(
         id=feed.position(event),
-        time=event.wall,
+        time=event.wall if isinstance(event.wall, str) else _isoformat(event.wall),
         event=event.kind,
         subject=event.subject,
-        detail=" ".join(filter(None, (*map(text, event.prefixes), event.detail))),
+        detail=_detail(event),
         tenant=event.tenant_name or None,
     )
+
+
+def _detail(event: Event) -> str:
+    if event.seen_s is not None:
+        return f"last seen {_isoformat(event.seen_s)}"
+    return " ".join(filter(None, (*map(text, event.prefixes), event.detail)))
+
+
+def _isoformat(unix_time: int) -> str:
+    return datetime.fromtimestamp(unix_time, UTC).isoformat()
 
 
 def _json_lines(events: Iterable[object]) -> bytes:

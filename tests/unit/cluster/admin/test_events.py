@@ -21,6 +21,7 @@ from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.api.route import Pieces
 from wgmap_cluster.state.commands import Expire, Origin, Renew
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.stream.proposer import Proposer
 
 READER = Origin("ms1", "token grafana", "")
 
@@ -54,6 +55,15 @@ async def test_a_peers_life(cluster: Cluster) -> None:
         ("registered", "a1", "10.66.1.1/32"),
         ("expired", "a1", "10.66.1.1/32"),
     ]
+
+
+async def test_a_registration_has_the_time_of_its_proposal(cluster: Cluster) -> None:
+    proposer = Proposer("ms1", cluster.log)
+    before = proposer.origin().wall
+    await proposer.propose(state_machine.register(1, 1, "10.66.1.1/32"))
+    event = cluster.api.events.recent(0)[-1]
+    assert event["event"] == "registered"
+    assert event["time"] >= before
 
 
 async def test_who_leads(cluster: Cluster) -> None:
