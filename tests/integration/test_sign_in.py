@@ -17,6 +17,9 @@ from support.builders import tls
 from support.builders.oidc import guide_section
 from support.builders.tls_api import Opened, free_port, opening
 from support.processes.browser import Browser, browser, needs_browser
+from support.waiting import eventually
+from wgmap.errors import WgmapError
+from wgmap_cluster.admin.http import auth
 from wgmap_cluster.admin.oidc import provider
 from wgmap_cluster.cli import sign_in
 
@@ -25,6 +28,7 @@ WGMAP = Path(sys.executable).with_name("wgmap")
 ONLY_LOOPBACK = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"  # Its pages want fonts.
 WHOAMI = "return import('./api.js').then((api) => api.get('/v1/whoami'))"
 RENEWAL = "JSON.parse(sessionStorage['wgmap-renewal'])"
+SIGNED_OUT = "body:not(:has(#sign-out)) #provider"  # only after the reload
 needs_provider = pytest.mark.skipif(
     not (ROOT / ".venv/provider").exists(), reason="needs a provider (scripts/setup.sh browser)"
 )
@@ -34,6 +38,7 @@ pytestmark = [needs_browser, needs_provider, pytest.mark.slow]
 class Site(NamedTuple):
     server: Opened
     provider: subprocess.Popen[str]
+    issuer: str
 
 
 @pytest.fixture
@@ -52,7 +57,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         script = ROOT / "tests/support/processes/oidc_provider.mjs"
         with running("node", script, issuer, f"{server.url}/", *files) as process:
             await asyncio.to_thread(read_until, process, "listening")
-            yield Site(server, process)
+            yield Site(server, process, issuer)
 
 
 @pytest.fixture
@@ -125,13 +130,62 @@ def use_the_web_ui(site: Site, page: Browser) -> None:
 
     site.provider.kill()
     page.click("#sign-out")
-    page.wait_for("#provider")
+    page.wait_for(SIGNED_OUT)
     assert (
         page.run("return sessionStorage['wgmap-token'] ?? sessionStorage['wgmap-renewal']") is None
     )
     page.type("#token", site.server.tokens["read"] + "\n")
     page.wait_for("nav a")
     assert page.run(WHOAMI)["name"] == "token read"
+
+
+@pytest.fixture
+def one_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(auth, "FAILURES", (1e-6, 1))
+
+
+@pytest.mark.usefixtures("one_failure")
+async def test_a_stranger_at_the_same_address_prevents_no_sign_in(
+    site: Site, page: Browser
+) -> None:
+    statuses = [(await site.server.ask("GET", "/v1/whoami", "wrong"))[0] for _ in range(2)]
+    assert statuses == [401, 429]
+    await asyncio.to_thread(sign_in_as_ada, site, page)
+
+
+def sign_in_as_ada(site: Site, page: Browser) -> None:
+    page.open(site.server.url)
+    page.click("#provider")
+    enter_account(page, "ada.acme-support")
+    page.says("#own-tenant", "acme")
+
+
+async def test_signing_out_ends_the_copies_of_a_tab(site: Site, page: Browser) -> None:
+    await asyncio.to_thread(renew_after_signing_out, site, page)
+
+
+def renew_after_signing_out(site: Site, page: Browser) -> None:
+    sign_in_as_ada(site, page)
+    copy = page.run(f"return {RENEWAL}")
+    page.click("#sign-out")
+    page.wait_for(SIGNED_OUT)
+    endpoint = copy["settings"]["token_endpoint"]
+    with sign_in.locked():
+        sign_in.save(sign_in.SignIn([], "wgmap", endpoint, "", refresh_token=copy["token"]))
+    with pytest.raises(WgmapError, match="the provider refuses"):
+        sign_in.current_token([])
+
+
+async def test_another_site_cannot_steer_a_tab_that_it_has_opened(
+    site: Site, page: Browser
+) -> None:
+    await asyncio.to_thread(page.open, f"{site.issuer}/unknown")
+    await asyncio.to_thread(page.run, f"window.opened = window.open('{site.server.url}')")
+
+    async def has_lost_the_tab() -> bool:
+        return bool(await asyncio.to_thread(page.run, "return window.opened.closed"))
+
+    await eventually(has_lost_the_tab, "the end of the opener's handle")
 
 
 async def test_the_command_line_signs_in_renews_and_signs_out(site: Site, page: Browser) -> None:

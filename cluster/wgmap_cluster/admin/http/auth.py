@@ -61,9 +61,7 @@ class Guard:
     async def authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Record the name and rights of the request's token and call the handler, or refuse."""
         if ui_files.is_requested(request):
-            return await ui_files.send(
-                request, self._provider.token_origin if self._provider else ""
-            )
+            return await ui_files.send(request, self._provider.origins if self._provider else ())
         if request.method == "GET" and request.path == SETTINGS_PATH:
             return web.json_response(
                 await self._provider.client_settings() if self._provider else None
@@ -148,9 +146,11 @@ class Guard:
     def _unauthorized(self, request: web.Request, detail: str) -> web.Response:
         self._report_wrong_token(request, detail)
         source = source_of(ip_address(request.remote)) if request.remote else None
-        if not self._failures.allows(source, now()):
-            return _too_many("too many requests without a valid token")
-        answer = problem(HTTPStatus.UNAUTHORIZED, detail)
+        if self._failures.allows(source, now()):
+            answer = problem(HTTPStatus.UNAUTHORIZED, detail)
+        else:
+            answer = _too_many(f"{detail} (too many requests without a valid token)")
+        # Strangers may share the source, so both answers give the reason and ask for a sign-in.
         answer.headers["WWW-Authenticate"] = 'Bearer realm="wgmap"'
         return answer
 

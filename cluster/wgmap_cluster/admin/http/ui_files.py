@@ -1,5 +1,6 @@
 """The files of the web UI. They hold no secret, and are served without a token."""
 
+from collections.abc import Iterable
 from pathlib import Path
 
 from aiohttp import web
@@ -10,9 +11,11 @@ TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 # This forbids foreign resources, inline scripts and styles, and framing.
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:;"
-    " base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src 'self' {provider}"
+    " base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src 'self'"
 )
 HEADERS = {
+    # Otherwise a site that has opened this tab could change its address at any later time.
+    "Cross-Origin-Opener-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-cache",  # after an upgrade browsers get the new files
@@ -24,13 +27,13 @@ def is_requested(request: web.Request) -> bool:
     return request.method == "GET" and request.path in FILES
 
 
-async def send(request: web.Request, provider: str = "") -> web.Response:
+async def send(request: web.Request, origins: Iterable[str] = ()) -> web.Response:
     """Send a file in one piece: a connection without a token may be closed at any moment.
 
-    ``provider`` is the only other origin to which the page may send requests, to sign in.
+    ``origins`` are the only others to which the page may send requests, to sign in and out.
     """
     path = FILES[request.path]
-    headers = HEADERS | {"Content-Security-Policy": POLICY.format(provider=provider).rstrip()}
+    headers = HEADERS | {"Content-Security-Policy": " ".join((POLICY, *origins))}
     return web.Response(
         body=path.read_bytes(), content_type=TYPES[path.suffix], charset="utf-8", headers=headers
     )

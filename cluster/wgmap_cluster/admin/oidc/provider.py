@@ -43,11 +43,12 @@ class Provider:
         return self._keys if now() - self._fetched_at < MAX_KEY_AGE_S else {}
 
     @property
-    def token_origin(self) -> str:
-        """The origin from which the web UI fetches its ID token, or "" while it is unknown."""
+    def origins(self) -> list[str]:
+        """The origins at which the web UI fetches and revokes its tokens, if they are known."""
         if self._endpoints is None:
-            return ""
-        return f"https://{urlsplit(self._endpoints.token_endpoint).netloc}"
+            return []
+        urls = (self._endpoints.token_endpoint, self._endpoints.revocation_endpoint)
+        return sorted({f"https://{urlsplit(url).netloc}" for url in urls if url})
 
     async def client_settings(self) -> dict[str, str]:
         """Return the public values with which a client signs in. Raises UnavailableError."""
@@ -60,6 +61,7 @@ class Provider:
             "scope": " ".join(dict.fromkeys(("openid", *self.config.scopes))),
             "authorization_endpoint": self._endpoints.authorization_endpoint,
             "token_endpoint": self._endpoints.token_endpoint,
+            "revocation_endpoint": self._endpoints.revocation_endpoint,
         }
 
     async def run(self) -> NoReturn:

@@ -8,6 +8,7 @@ export class Problem extends Error {
   constructor(status, detail) {
     super(detail);
     this.status = status;
+    this.askedForSignIn = false;
   }
 }
 
@@ -54,8 +55,11 @@ async function ask(path, options = {}) {
   }
   if (response.ok) return response;
   const refusal = await problem(response);
-  if (response.status === 401) {
-    const needsLink = response.headers.get("WWW-Authenticate") === 'Bearer realm="ui"';
+  // The status is 429 and not 401 if strangers at this address have sent many wrong tokens.
+  const challenge = response.headers.get("WWW-Authenticate");
+  if (challenge) {
+    refusal.askedForSignIn = true;
+    const needsLink = challenge === 'Bearer realm="ui"';
     await signIn(needsLink, token && refusal.message);
   }
   throw refusal;

@@ -220,7 +220,7 @@ async function startSession() {
     try {
       return await session.start();
     } catch (error) {
-      if (error.status === 401) continue; // The dialog has asked for another token.
+      if (error.askedForSignIn) continue; // The dialog has asked for another token.
       main.replaceChildren(dialogs.outcome("bad", `${error.message}; trying again`));
       await pause(STATUS_MS);
     }

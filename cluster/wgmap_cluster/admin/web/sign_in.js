@@ -28,10 +28,20 @@ export async function start(hasData) {
   if (stored(RENEWAL_KEY)) document.querySelector("header").append(make("button", { id: "sign-out", class: "quiet", type: "button", onclick: signOut }, "Sign out"));
 }
 
-function signOut() {
+async function signOut() {
+  const renewal = stored(RENEWAL_KEY);
   sessionStorage.clear();
   store(ASK_AGAIN_KEY, true);
+  document.body.style.display = "none"; // The provider may be slow to answer.
+  if (renewal) await revoke(renewal);
   location.reload();
+}
+
+// End the refresh token (RFC 7009), because duplicates of the tab and the browser's files have copies of it.
+async function revoke({ settings, token }) {
+  if (!token || !settings.revocation_endpoint) return;
+  const body = new URLSearchParams({ client_id: settings.client_id, token });
+  await fetch(settings.revocation_endpoint, { method: "POST", body, keepalive: true, signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
 }
 
 // ------------------------------------------------------------------------------------ dialog
