@@ -193,7 +193,9 @@ async def test_the_command_line_signs_in_renews_and_signs_out(site: Site, page: 
 
 
 def use_the_command_line(site: Site, page: Browser) -> None:
-    with running(WGMAP, "login") as login:
+    assert "--client-id" in wgmap("login", 2)
+    assert "asks for another client" in wgmap("login", 1, WGMAP_CLIENT_ID="lab")
+    with running(WGMAP, "login", "--client-id=wgmap") as login:
         page.open(read_until(login, r"https://\S+user_code\S+"))
         page.click("button[autofocus]")
         enter_account(page, "ada.network-admins")
