@@ -144,6 +144,7 @@ ATTACKS = (
     RequestAttack("POST /v1/peers/{name}/resume", "t-router2"),
     RequestAttack("POST /v1/invitations", body=estate.INVITATION.copy, copies=2),
     RequestAttack("GET /v1/invitations"),
+    RequestAttack("DELETE /v1/invitations", query="person=nobody"),
     RequestAttack("DELETE /v1/invitations/{invitation}", LAST_INVITATION),
     RequestAttack("GET /v1/mappings", query="limit=0"),
     # This mapping exists only if the servers have accepted the largest registration.

@@ -269,9 +269,9 @@ async def test_status_of_all_servers(cluster: Cluster) -> None:
     assert (status["leader"], status["term"], status["cluster_id"]) == ("ms1", 3, (b"c" * 16).hex())
     assert (status["peers"], status["mappings"]) == (1, 0)
     assert [tuple(server.values()) for server in status["servers"]] == [
-        ("ms1", "leader", 2, True, 4, __version__),
-        ("ms2", "follower", 1, False, 2, __version__),
-        ("ms3", "unreachable", None, None, None, None),
+        ("ms1", "leader", 2, True, 4, __version__, None),
+        ("ms2", "follower", 1, False, 2, __version__, None),
+        ("ms3", "unreachable", None, None, None, None, None),
     ]
 
 
@@ -284,7 +284,7 @@ async def test_status_without_a_leader(cluster: Cluster) -> None:
     status = cluster.api.status.show_status()
     assert status["leader"] is None
     own = status["servers"][0]
-    assert tuple(own.values()) == ("ms1", "candidate", 1, False, None, __version__)
+    assert tuple(own.values()) == ("ms1", "candidate", 1, False, None, __version__, None)
     assert status["servers"][1]["state"] == "follower"
 
     note = ServerNote(1, False, None, candidate=True)

@@ -44,7 +44,7 @@ async def test_who_joined_is_listed_and_nobody_joins_after_a_withdrawal(cluster:
     assert ended.out.splitlines()[1].split() == [
         invitation,
         "{host}",
-        "0",
+        "default",
         "1",
         "of",
         "-",

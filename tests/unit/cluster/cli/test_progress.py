@@ -75,7 +75,7 @@ COMMANDS = {
     "server remove": ("ms3", "waiting until ms3 does not vote any more"),
     "server transfer-leader": ("ms2", "waiting for ms2 to lead"),
 }
-ALONE = {"completion", "manual", "policy check"}  # These contact no server.
+ALONE = {"completion", "manual", "policy check", "login", "logout"}  # These use no admin socket.
 
 
 @pytest.fixture
