@@ -183,6 +183,9 @@ class GatewaySection(DocumentedSection):
     carrier_nats: tuple[Network4Field, ...] = Field(default=(), max_length=1024)
     """Public IPv4 prefixes of carrier-grade NATs. Each block of 256 ports there has a share of
     handshakes, so that the devices behind one address do not shut each other out."""
+    set_source: bool = True
+    """Give packets to devices the group's address as their source. Linux may forbid that in a user
+    namespace; with false, a NAT in front of this host has to do it."""
 
 
 class MetricsSection(DocumentedSection):

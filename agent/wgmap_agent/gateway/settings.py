@@ -19,7 +19,7 @@ class Settings(NamedTuple):
     interface: str
     port: int
     pools: tuple[IPNetwork, ...]
-    address: IPAddress | None  # the group's floating address
+    address: IPAddress | None  # the source of packets to devices: the group's floating address
     is_holder: bool
     regains: int  # see ``Role``
     is_exit: bool
@@ -67,7 +67,7 @@ def make_settings(role: Role) -> Settings | None:
         interface=config.gateway.interface,
         port=group.port,
         pools=group.pools,
-        address=group.address,
+        address=group.address if config.gateway.set_source else None,
         is_holder=role.is_holder,
         regains=role.regains,
         is_exit=role.is_exit,
