@@ -1,0 +1,131 @@
+"""The contract between the map servers and the two machines of a shared gateway.
+
+Each machine has a *seat*, and runs one agent for each tenant. A tenant has a *slot*, which decides
+its three UDP ports. A machine polls ``tenants_path`` for a ``TenantList``, and posts a
+``SeatReport`` to ``seat_path``. Both are JSON, and its token opens nothing else.
+
+No private key is stored or sent. The server that enrols a tenant makes a throwaway key, derives the
+tenant's keys from its exchange with the gateway's public key, and stores only the public halves.
+The machines derive the same keys from the other side, so they need no invitation and no backup.
+"""
+
+import hashlib
+from ipaddress import IPv4Network
+from typing import Annotated, NamedTuple
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from msgspec import Meta, Struct
+
+from wgmap.wg.keys import PrivateKey, PublicKey
+
+SEATS = (1, 2)
+SLOTS = 1000
+FIRST_PORT = 20_000
+PORTS_PER_SLOT = 3
+LAST_PORT = FIRST_PORT + PORTS_PER_SLOT * SLOTS - 1
+LINK_NETWORK = IPv4Network("198.18.0.0/15")  # of the links between a machine and its tenants
+REPORT_INTERVAL_S = 30.0  # A machine also reports soon after its problems have changed.
+SILENCE_S = 120.0  # without a report; then the machine counts as gone, and its seat as free
+MAX_PROBLEM = 120  # characters; the servers cut off the rest
+
+Slot = Annotated[int, Meta(ge=0, lt=SLOTS)]
+Identifier = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.-]{1,64}$(?!\n)")]
+ByteCount = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+
+
+class Ports(NamedTuple):
+    """The UDP ports of a slot, as they are seen from outside the machine."""
+
+    devices: int  # at the floating address
+    data: int  # this and the next at the machine's own address
+    control: int
+
+
+def ports_of(slot: int) -> Ports:
+    """Return the ports of a slot."""
+    first = FIRST_PORT + PORTS_PER_SLOT * slot
+    return Ports(first, first + 1, first + 2)
+
+
+class TenantKeys(NamedTuple):
+    """The private keys of a tenant's group and members."""
+
+    gateway: PrivateKey
+    control: dict[int, PrivateKey]  # by seat
+
+
+def derive_keys(own: PrivateKey, other: PublicKey) -> TenantKeys:
+    """Derive a tenant's keys. Raises ValueError if ``other`` is a point of low order.
+
+    A machine passes the gateway's private key and the tenant's salt. The enrolling server passes
+    the throwaway key, whose public half is the salt, and the gateway's public key.
+    """
+    private = X25519PrivateKey.from_private_bytes(own.reveal())
+    seed = private.exchange(X25519PublicKey.from_public_bytes(other))
+
+    def key_for(label: str) -> PrivateKey:
+        return PrivateKey(hashlib.blake2s(f"wgmap tenant {label}".encode(), key=seed).digest())
+
+    return TenantKeys(key_for("gateway"), {seat: key_for(f"seat {seat}") for seat in SEATS})
+
+
+class ListedMember(Struct, frozen=True):
+    """The peer as which the machine in one seat serves a tenant."""
+
+    seat: int
+    control_key: str  # public, to compare with the derived one
+    identity: str  # TOML, like the identity file of a host that has joined
+
+
+class ListedTenant(Struct, frozen=True):
+    """A tenant that the machines must serve."""
+
+    id: Identifier  # of this enrolment; it outlives a new name, and is never used again
+    name: str
+    slot: Slot
+    salt: str  # a public key, for ``derive_keys``
+    gateway_key: str  # public, to compare with the derived one
+    has_exit: bool
+    resolvers: tuple[str, ...]  # the group's addresses, which devices ask for names
+    domain: str  # of its peers' names
+    members: tuple[ListedMember, ...]  # in the order of ``SEATS``
+
+
+class TenantList(Struct, frozen=True):
+    """A gateway and all tenants that it must serve. Only a server with a quorum sends it."""
+
+    name: str
+    address: str  # the floating one, IPv4
+    key: str  # the public half of the machines' secret
+    tenants: tuple[ListedTenant, ...]  # in the order of their slots, without the suspended ones
+
+
+class TenantBytes(Struct, frozen=True):
+    """A tenant's bytes since the start of an epoch. "In" is towards the machine."""
+
+    epoch: Identifier  # changes whenever these counters start again from zero
+    gateway_in: ByteCount = 0
+    gateway_out: ByteCount = 0
+    exit_in: ByteCount = 0
+    exit_out: ByteCount = 0
+
+
+class SeatReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """A machine's periodic report to any one server. The keys are the IDs of listed tenants.
+
+    It claims the seat. The answer is 409 while another machine, which is not silent, has that.
+    """
+
+    machine: Identifier  # stays the same when the machine's state is wiped
+    problems: Annotated[dict[str, str], Meta(max_length=SLOTS)] = {}  # why one is not served
+    counters: Annotated[dict[str, TenantBytes], Meta(max_length=2 * SLOTS)] = {}
+
+
+def tenants_path(gateway: str) -> str:
+    """Return the path of the ``TenantList``. With its ETag in If-None-Match, 304 means the same."""
+    return f"/v1/gateways/{gateway}/tenants"
+
+
+def seat_path(gateway: str, seat: int) -> str:
+    """Return the path for a ``SeatReport``."""
+    return f"/v1/gateways/{gateway}/seats/{seat}"
