@@ -5,3 +5,5 @@ from pathlib import Path
 CONFIG = Path("/etc/wgmap/agent.toml")
 SYSCTL = Path("/etc/sysctl.d")
 SOCKET = Path("/run/wgmap-agent/agent.sock")  # unless another one is configured
+TENANTS_CONFIG = Path("/etc/wgmap/tenants.toml")  # on a machine of a shared gateway
+TENANTS = Path("/run/wgmap-tenants")  # the supervisor's status, and a directory for each slot

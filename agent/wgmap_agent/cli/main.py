@@ -29,6 +29,7 @@ from wgmap_agent import paths
 from wgmap_agent.cli import formatting
 from wgmap_agent.host import control_client
 from wgmap_agent.host.control_client import Json
+from wgmap_agent.tenants.launcher import PROGRAMS
 
 SOCKET_OPTION = global_option(
     "--socket", type=PATH, help=f"Control socket of the agent. Default: {paths.SOCKET}."
@@ -40,6 +41,15 @@ config_option = click.option(
     show_default=True,
     metavar="FILE",
     help="Configuration file (TOML).",
+)
+tenants_dir_option = click.option(
+    "--dir",
+    "directory",
+    type=PATH,
+    default=paths.TENANTS,
+    show_default=True,
+    metavar="DIR",
+    help="The supervisor's directory.",
 )
 address_argument = click.argument("address", help="An overlay address, or the name of a peer.")
 
@@ -227,6 +237,20 @@ def enable_gateway(config: Path) -> None:
         status = gateway.enable(config, key)
     description = formatting.describe_gateway(status)
     print_result(status, f"The gateway runs, also after a reboot: {description}.")
+
+
+@program.command("run-tenant")
+@click.argument("slot", type=int, help="The tenant's slot.")
+@click.argument("name", metavar="PROGRAM", type=click.Choice(PROGRAMS), help="agent or resolver.")
+@tenants_dir_option
+def run_tenant(slot: int, name: str, directory: Path) -> None:
+    """Run a program of one tenant of a shared gateway, in the tenant's namespaces.
+
+    The supervisor, `wgmap-agent supervise`, has this run for each tenant.
+    """
+    from wgmap_agent.tenants import sandbox  # noqa: PLC0415
+
+    sandbox.run(directory / str(slot), sandbox.command(name))
 
 
 @program.group("exit-node")

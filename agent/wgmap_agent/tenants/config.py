@@ -1,0 +1,36 @@
+"""The configuration file of a shared gateway's machine, which ``enable-tenants`` writes."""
+
+from pathlib import Path
+from typing import Literal
+
+from pydantic import Field
+
+from wgmap.config import AddressField, DocumentedSection, NameField
+from wgmap_agent import paths
+
+
+class TenantsConfig(DocumentedSection):
+    """The whole file."""
+
+    gateway: NameField
+    """Name of the shared gateway."""
+    seat: int = Field(ge=1, le=2)
+    """Number of this machine in the pair."""
+    servers: tuple[str, ...] = Field(min_length=1, max_length=32)
+    """URLs of the map servers' admin API."""
+    ca_file: Path | None = None
+    """Certificates that the API's must be signed by; absent: those of the system."""
+    token_file: Path
+    """File with a token of the role `gateway`."""
+    key_file: Path
+    """File with the private key of the gateway."""
+    resolvers: tuple[AddressField, ...] = Field(default=(), max_length=3)
+    """DNS servers for the Internet's names; empty: those of this machine."""
+    launcher: Literal["systemd", "processes"] = "systemd"
+    """Run the tenants' programs as units, or as plain processes without limits, as in a lab."""
+    directory: Path = paths.TENANTS
+    """Directory for the status and the tenants' files. The units expect the default."""
+    netns_prefix: NameField = "wgmap-tenant-"
+    """Start of the names in `ip netns`, which end with the slot."""
+    first_uid: int = Field(default=1_900_000_000, ge=65_536, le=2_000_000_000)
+    """User and group ID of slot 0. It and the next thousand must be unused on this machine."""
