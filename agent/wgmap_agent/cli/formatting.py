@@ -4,15 +4,13 @@ import ipaddress
 from collections import Counter
 
 from wgmap.addresses import Endpoint
-from wgmap.cli.output import align_columns, bold
+from wgmap.cli.output import align_columns, bold, format_size
 from wgmap.cli.status import format_health
 from wgmap_agent.host.control_client import Json, describe_authority
 
 MAX_PEER_ROWS = 6  # so that `status` fits on one screen
 MAX_LISTED = 3  # addresses of this host, or unreachable peers, in the summary
 STATE_ORDER = ("silent", "pending", "up", "idle")  # tunnels with problems first
-_SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
-_BITS_PER_SIZE_UNIT = 10
 
 
 def format_keys(public_keys: Json) -> str:
@@ -156,7 +154,7 @@ def _server_row(server: Json) -> list[str]:
 
 def _peer_row(peer: Json) -> list[str]:
     path = peer["endpoint"] if peer["path"] == "direct" else peer["path"]
-    transfer = _format_size(_total_bytes(peer))
+    transfer = format_size(_total_bytes(peer))
     return [peer["name"] or "-", _peer_address(peer), peer["state"], path or "-", transfer]
 
 
@@ -209,7 +207,7 @@ def format_full_status(status: Json) -> str:
         if peer["last_handshake_s"] is not None:
             lines.append(f"  latest handshake: {_format_age(peer['last_handshake_s'])}")
         if peer["rx"] is not None and peer["tx"] is not None:
-            transfer = f"{_format_size(peer['rx'])} received, {_format_size(peer['tx'])} sent"
+            transfer = f"{format_size(peer['rx'])} received, {format_size(peer['tx'])} sent"
             lines.append(f"  transfer: {transfer}")
         lines.append(f"  state: {peer['state']}")
     return f"{_format_health(status)}\n\n{_join_with_bold_labels(lines)}"
@@ -297,12 +295,6 @@ def format_duration(seconds: float) -> str:
 
 def _format_age(seconds: float | None) -> str:
     return "never" if seconds is None else f"{format_duration(seconds)} ago"
-
-
-def _format_size(size: int) -> str:
-    """Format bytes as wg(8) does: ``1.21 KiB``."""
-    power = max(0, size.bit_length() - 1) // _BITS_PER_SIZE_UNIT
-    return f"{size / 1024**power:.2f} {_SIZE_UNITS[power]}" if power else f"{size} B"
 
 
 def _join_with_bold_labels(lines: list[str]) -> str:

@@ -49,6 +49,7 @@ from wgmap_cluster.state.rows import (
     SigningKey,
     Tenant,
     Token,
+    Usage,
     VersionFloor,
     pack,
     table_of,
@@ -74,6 +75,7 @@ KEPT: Final = (
     Revocation,
     Registration,
     Presence,
+    Usage,
     Mapping,
 )
 AHEAD: Final = 1024  # RowConverter explains this step and the gap below.

@@ -24,6 +24,7 @@ from wgmap_cluster.cli import (
     tokens,
     trace,
     ui,
+    usage,
 )
 from wgmap_cluster.cli.command import CA_OPTION, SERVER_OPTION, SOCKET_OPTION
 
@@ -42,6 +43,7 @@ program = click.Group(
         status.status,
         mappings.resolve,
         mappings.mapping,
+        usage.usage,
         audit.audit,
         events.events,
         trace.trace,

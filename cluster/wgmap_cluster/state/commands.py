@@ -30,6 +30,7 @@ from wgmap_cluster.state.rows import (
     Address,
     Author,
     Digest,
+    EpochId,
     HostReport,
     Key,
     Locator,
@@ -46,6 +47,7 @@ from wgmap_cluster.state.rows import (
     SigningKeyBytes,
     Token,
     TokenId,
+    Traffic,
     Word,
     unpack,
 )
@@ -59,6 +61,7 @@ MAX_INVITATIONS = 256  # that one command lists
 MAX_DELETED = 500  # rows in one DeleteTenant
 MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it at the same time
 MAX_REPORTS = 32  # in one RecordReports; each has up to 700 bytes
+MAX_READINGS = 500  # in one RecordUsage; a gateway's have up to 55 bytes each, a relay's fewer
 MAX_BATCH = 2048  # peers in one Renew, Expire or SetPresence
 
 Time = Annotated[float, Meta(ge=0, le=2**52)]  # of the replicated clock
@@ -301,6 +304,21 @@ class SetPresence(Command, frozen=True, tag=60):
 
     rows: Annotated[tuple[Presence, ...], Meta(max_length=MAX_BATCH)]
     wall_s: WallTime = 0
+
+
+class Reading(Struct, frozen=True, gc=False, array_like=True):
+    """A machine's counters for a tenant. They get a new epoch whenever they start from zero."""
+
+    tenant: Word
+    epoch: EpochId
+    traffic: Traffic
+
+
+class RecordUsage(Command, frozen=True, tag=90):
+    """Add the growth of one machine's counters to the tenants' totals."""
+
+    source: Text  # the name of a server, or the seat of a shared gateway
+    readings: Annotated[tuple[Reading, ...], Meta(max_length=MAX_READINGS)]
 
 
 class JoinServer(Command, frozen=True, tag=8):

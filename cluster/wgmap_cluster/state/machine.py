@@ -27,6 +27,7 @@ from wgmap_cluster.state import (
     suspension,
     tenants,
     tokens,
+    usage,
 )
 from wgmap_cluster.state.commands import Applied, Done, Reason, Refused, RefusedError
 from wgmap_cluster.state.rows import Row, pack, unpack
@@ -73,6 +74,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.Renew: registration.renew,
     commands.Expire: registration.expire,
     commands.SetPresence: presence.set_presence,
+    commands.RecordUsage: usage.record_usage,
     commands.RestoreBegin: restore.begin,
     commands.RestoreRows: restore.rows,
     commands.RestoreEnd: restore.end,

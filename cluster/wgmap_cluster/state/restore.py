@@ -33,6 +33,7 @@ from wgmap_cluster.state.rows import (
     Tenant,
     Token,
     Tombstone,
+    Usage,
     VersionFloor,
     tombstone,
     unpack,
@@ -161,7 +162,7 @@ def _check(row: Row) -> None:
             check(prefixes=(row.prefix,))
         case Registration(data_key=key) | SigningKey(secret=key):
             check(keys=(key,))
-        case Audit() | Allocation() | Token() | Policy() | PolicyPiece() | Presence():
+        case Audit() | Allocation() | Token() | Policy() | PolicyPiece() | Presence() | Usage():
             pass
         case Server() | Invitation() | Event() | Tombstone():
             raise ValueError("it is not restored")

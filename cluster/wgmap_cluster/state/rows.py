@@ -28,6 +28,8 @@ SigningKeyBytes = Annotated[bytes, Meta(min_length=32, max_length=32)]  # of Ed2
 Signature = Annotated[bytes, Meta(max_length=64)]
 Address = Annotated[bytes, Meta(max_length=16)]  # b"": none
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]  # SHA-256
+EPOCH_ID_BYTES = 8
+EpochId = Annotated[bytes, Meta(max_length=EPOCH_ID_BYTES)]
 POLICY_PIECE_BYTES = 16 * 1024
 MAX_POLICY_PIECES = 128
 MAX_LOCATORS = 8  # of a mapping
@@ -401,6 +403,35 @@ class Event(Base, frozen=True, tag=16):
     first_serial: Long = 0  # of the oldest event that the feed had after this one was added
 
 
+class Traffic(Struct, frozen=True, gc=False, array_like=True):
+    """Bytes through the operator's machines. "In" is towards the machine."""
+
+    gateway_in: Long = 0
+    gateway_out: Long = 0
+    exit_in: Long = 0
+    exit_out: Long = 0
+    relay_in: Long = 0
+    relay_out: Long = 0
+
+
+class Epoch(Struct, frozen=True, gc=False, array_like=True):
+    """One life of a machine's counters for a tenant, and their part in its totals."""
+
+    id: EpochId
+    source: str  # ``RecordUsage.source``
+    counted: Traffic
+
+
+class Usage(Base, frozen=True, tag=17):
+    """A tenant's bytes since it was added (``state.usage``)."""
+
+    tenant: Word
+    totals: Traffic = Traffic()
+    epochs: tuple[Epoch, ...] = ()  # in the order of their last growth
+
+    key = property(attrgetter("tenant"))
+
+
 class Tombstone(Base, frozen=True, tag=255):
     """The removal of a row: the number of its table, and its key."""
 
@@ -428,6 +459,7 @@ Row: TypeAlias = (
     | PolicyPiece
     | Presence
     | Event
+    | Usage
     | Tombstone
 )
 

@@ -50,6 +50,7 @@ from wgmap_cluster.state.rows import (
     Token,
     TokenId,
     Tombstone,
+    Usage,
     VersionFloor,
     newest,
     table_of,
@@ -117,6 +118,7 @@ class State:
         self._policy_pieces = SortedDict()  # by tenant, then by digest and number
         self.presence: dict[int, Presence] = {}  # by peer number
         self.events: dict[int, Event] = {}
+        self.usage: dict[int, Usage] = {}  # by tenant
         self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
             {},  # the single Cluster row
             self.servers,
@@ -135,6 +137,7 @@ class State:
             self._policy_pieces,
             self.presence,
             self.events,
+            self.usage,
         )
         # Peer numbers by tenant, then by name in lower case. Revoked peers are included.
         self.names: dict[int, dict[str, int]] = {}

@@ -18,6 +18,7 @@ from wgmap_cluster.state.peer_spec import describe_description
 from wgmap_cluster.state.prefixes import is_covered, overlaps, problem, text
 from wgmap_cluster.state.rows import DEFAULT_TENANT, Row, Tenant, allocation_key, tombstone
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.usage import describe_totals
 
 MAX_TENANTS = 4096
 _SETTINGS = (
@@ -175,7 +176,10 @@ def delete_tenant(state: State, command: commands.DeleteTenant) -> Applied:
             marks = () if tenant.deleting else (replace(tenant, suspended=True, deleting=True),)
             return Applied((*marks, *rows))
         rows += map(tombstone, unit)
-    audit_rows = record(state, command.origin, ("delete tenant", tenant.name, "", number))
+    if number in state.usage:  # The totals move to the audit trail, for the last bill.
+        rows.append(tombstone(state.usage[number]))
+    entry = "delete tenant", tenant.name, describe_totals(state, number), number
+    audit_rows = record(state, command.origin, entry)
     return Applied((*rows, tombstone(tenant), *audit_rows))
 
 

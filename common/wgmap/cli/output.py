@@ -11,6 +11,8 @@ from collections.abc import Iterable
 import click
 
 _COLOUR_CODE = re.compile(r"\033\[[0-9;]*m")
+_SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
+_BITS_PER_SIZE_UNIT = 10
 HIDDEN = "(hidden)"
 
 
@@ -56,6 +58,12 @@ def faint(text: str) -> str:
 def format_key(key: str) -> str:
     """Return the key, or a placeholder if WG_HIDE_KEYS is ``always``."""
     return HIDDEN if key and os.environ.get("WG_HIDE_KEYS") == "always" else key
+
+
+def format_size(size: int) -> str:
+    """Format bytes as wg(8) does: ``1.21 KiB``."""
+    power = max(0, size.bit_length() - 1) // _BITS_PER_SIZE_UNIT
+    return f"{size / 1024**power:.2f} {_SIZE_UNITS[power]}" if power else f"{size} B"
 
 
 def list_in_words(parts: Iterable[object]) -> str:

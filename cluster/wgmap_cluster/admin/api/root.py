@@ -27,6 +27,7 @@ from wgmap_cluster.admin.api.servers import Servers
 from wgmap_cluster.admin.api.status import Status
 from wgmap_cluster.admin.api.tenants import Tenants
 from wgmap_cluster.admin.api.tokens import Tokens
+from wgmap_cluster.admin.api.usage import UsageReports
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.config import ServerConfig
@@ -83,6 +84,7 @@ class AdminApi:
         self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)
         self.backups = Backups(config.server, machine, log, execute)
+        self.usage = UsageReports(machine, log)
         self.audit_trail = AuditTrail(machine)
         self.contacts = Contacts(self.name, machine, log)
         self.events = EventHub(machine, log, self.is_current)
@@ -113,6 +115,7 @@ class AdminApi:
                 *self.tokens.routes(),
                 *self.servers.routes(),
                 *self.backups.routes(),
+                *self.usage.routes(),
                 *self.audit_trail.routes(),
                 *self.contacts.routes(),
                 *self.events.routes(),

@@ -26,6 +26,7 @@ COMMANDS = {
     "resolve": ("10.66.1.1", "waiting for the server"),
     "trace": ("10.66.1.1", "waiting for the server"),
     "test-alert": ("", "waiting for the server"),
+    "usage": ("", "waiting for the server"),
     "audit": ("", "waiting for the server"),
     "events": ("--follow", "waiting for events"),
     "doctor": ("--config /dev/null", "checking the cluster"),

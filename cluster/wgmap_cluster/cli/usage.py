@@ -1,0 +1,42 @@
+"""``wgmap usage``: the bytes of tenants and devices."""
+
+import click
+
+from wgmap.cli.output import format_size
+from wgmap_cluster.cli.client import Client
+from wgmap_cluster.cli.command import Report, given, tenant_filter, with_client
+from wgmap_cluster.cli.tables import Row, format_table
+
+TENANT_FIELDS = (
+    "tenant",
+    "gateway_in",
+    "gateway_out",
+    "exit_in",
+    "exit_out",
+    "relay_in",
+    "relay_out",
+)
+
+
+@click.command()
+@tenant_filter
+@with_client
+def usage(client: Client, tenant: str | None) -> Report:
+    """Show each tenant's bytes through shared gateways, their exits, and relays.
+
+    The totals only grow. "In" is towards the operator's machines. --json has the exact numbers.
+    """
+    rows = client.get("/v1/usage", given({"tenant": tenant}))
+    return Report(rows, _format(rows, TENANT_FIELDS))
+
+
+def _format(rows: list[Row], fields: tuple[str, ...]) -> str:
+    columns = {field.replace("_", " "): field for field in fields}
+    return format_table(map(_with_units, rows), columns)
+
+
+def _with_units(row: Row) -> Row:
+    return {
+        field: format_size(value) if isinstance(value, int) else value
+        for field, value in row.items()
+    }
