@@ -61,6 +61,7 @@ class _Type(IntEnum):
     DELETE_RULE = 8
     NEW_OBJECT = 18
     GET_OBJECT = 19
+    DELETE_OBJECT = 20
 
 
 class Hook(IntEnum):
@@ -380,6 +381,11 @@ def delete_table(*, is_owned: bool = False) -> list[Message]:
     return [new_table(is_owned=is_owned), Message(_Type.DELETE_TABLE, b"", flags=0)]
 
 
+def delete_counter(name: str) -> Message:
+    """Delete a named counter that no rule uses."""
+    return Message(_Type.DELETE_OBJECT, encode({2: name, 3: _OBJECT_COUNTER}), flags=0)
+
+
 def new_counter(name: str) -> Message:
     """Create a named counter."""
     return Message(_Type.NEW_OBJECT, encode({2: name, 3: _OBJECT_COUNTER, 4: {}}))
@@ -453,6 +459,14 @@ def read_counter(connection: Netlink, table: str) -> int:
     counters = map(netlink.parse_attributes, dump(connection, _Type.GET_OBJECT, table))
     values = (netlink.parse_attributes(counter.get(4, b"")) for counter in counters)
     return sum(int.from_bytes(value.get(2, b"")) for value in values)  # NFTA_COUNTER_PACKETS
+
+
+def read_bytes(connection: Netlink, table: str) -> dict[str, int]:
+    """Return the bytes in each named counter of a table. Raises NetworkError."""
+    return {
+        _text(netlink.nested(reply, 2)): int.from_bytes(netlink.nested(reply, 4, 1))
+        for reply in dump(connection, _Type.GET_OBJECT, table)
+    }
 
 
 def _text(value: bytes) -> str:

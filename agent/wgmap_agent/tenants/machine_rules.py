@@ -1,0 +1,368 @@
+"""The rules between a machine's tenants and everything else, as text for nft.
+
+They hold against root in a tenant's namespace. A tenant has its three UDP ports, which are
+translated without conntrack, and perhaps the exit. The key of all limits and counters is its
+address on its link, so the number of rules does not grow with the tenants.
+
+docs/packet-filter.md lists the ways. Start reading at ``render``.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from ipaddress import IPv4Address, ip_network
+from typing import NamedTuple
+
+from wgmap.addresses import Endpoint, IPNetwork
+from wgmap.internet import NON_PUBLIC
+from wgmap.net.nftables.nftsets import PrefixSet
+from wgmap.net.nftables.syntax import ICMP_ERRORS, address_rules, base_chain, chain, over_rate
+from wgmap.net.nftables.text_rules import twinned
+from wgmap.protocol.shared_gateways import LINK_NETWORK, SLOTS, ports_of
+from wgmap_agent.host.firewall import connections
+from wgmap_agent.host.firewall.chains import FIRST_PRIORITY
+from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
+from wgmap_agent.tenants.addresses import CONTROL_PORT, DATA_PORT, LINK_PREFIX, link_of
+
+COUNTERS = "gateway_in", "gateway_out", "exit_in", "exit_out"
+SESSION_S = 200  # WireGuard uses a session for 180 s at most.
+# New sessions, and new callers, of a tenant. The sets have room for those of all slots.
+ENTRIES_PER_S = 100
+ENTRY_BURST = 10_000
+_MAX_ENTRIES = 1 << 25
+# The machine has one buffer for all incomplete packets.
+FRAGMENTS_PER_S = 20
+FRAGMENT_BURST = 100
+_METER_S = ENTRY_BURST // ENTRIES_PER_S  # Any bucket is full again by then.
+_LINKS = f'"{LINK_PREFIX}*"'
+_ADMITTED = 0x0080_0000  # a bit of the packet's mark, which the kernel clears between namespaces
+_EXIT_SENDERS = PrefixSet("exits", 4, 32)
+_ICMP_ERROR = ICMP_ERRORS[0]
+# Fields of WireGuard's messages. A handshake announces an index, and the session's data carry it.
+_TYPE = "@th,64,8"
+_INDEX = "@th,96,32"
+_IS_HANDSHAKE = f"{_TYPE} 1-2"
+_IS_COOKIE = f"{_TYPE} 3 udp length 72"
+_IS_DATA = f"{_TYPE} 4"
+
+
+class Tenant(NamedTuple):
+    """The facts about a tenant that the rules need."""
+
+    id: str
+    slot: int
+    has_exit: bool
+
+    @property
+    def address(self) -> IPv4Address:
+        """The tenant's address on its link."""
+        return link_of(self.slot).tenant_address
+
+
+class Shares(NamedTuple):
+    """The limits of each tenant. The rates hold for each port and the exit, in each direction."""
+
+    megabits_per_s: int = 200
+    packets_per_s: int = 25_000
+    connections: int = 8_192  # through the exit
+
+
+class Machine(NamedTuple):
+    """The addresses and settings of a machine.
+
+    In private and connected networks, the tenants' ports reach only endpoints that have sent to
+    them first, the ``servers``, and the ``client_networks``.
+    """
+
+    floating_address: IPv4Address
+    own_address: IPv4Address  # the source of the tenants' control and data tunnels
+    servers: tuple[Endpoint, ...]  # of the control tunnels
+    client_networks: tuple[IPNetwork, ...] = ()
+    shares: Shares = Shares()
+
+
+def render(
+    machine: Machine,
+    epochs: Mapping[Tenant, str],
+    connected: Collection[IPNetwork],
+    limits: connections.Limits,
+) -> str:
+    """Return the table's text, without its counters. ``epochs`` has all tenants."""
+    floating = ip_network(machine.floating_address)
+    closed = [each for each in (*NON_PUBLIC, *connected, floating) if each.version == 4]
+    return (
+        _fence_chains()
+        + _translation_chains(machine, epochs)
+        + _port_chains(machine, closed)
+        + _device_chains(machine.shares)
+        + _exit_chains(machine.shares, epochs, closed)
+        + connections.chains(f"{LINK_PREFIX}*", [_EXIT_SENDERS], (), limits)
+        + "".join(_counting_chain(counter, epochs) for counter in COUNTERS)
+        + chain("admit", f"meta mark set meta mark | {_ADMITTED:#x} accept")
+        + base_chain(
+            "ways",
+            "forward",
+            FIRST_PRIORITY,
+            f"iifname {_LINKS} ct state untracked goto from_ports",
+            f"iifname {_LINKS} goto from_exit",
+            f"oifname {_LINKS} ct state untracked goto to_ports",
+            f"oifname {_LINKS} goto to_exit",
+        )
+    )
+
+
+def counter_name(counter: str, tenant_id: str, epoch: str) -> str:
+    """Return the kernel's name for one of a tenant's COUNTERS."""
+    return f"{counter}/{tenant_id}/{epoch}"
+
+
+def unknown_sessions(tenants: Iterable[Tenant]) -> str:
+    """Return the set of tenants whose sessions may be older than the table, and so pass unseen."""
+    addresses = ", ".join(str(tenant.address) for tenant in tenants)
+    elements = f"elements = {{ {addresses} }};" if addresses else ""
+    return f"set unknown_sessions {{ type ipv4_addr; timeout {SESSION_S}s; {elements} }}\n"
+
+
+def _fence_chains() -> str:
+    """Return the chains that drop all packets without admission. Their twin outlasts a flush."""
+    is_not_admitted = f"meta mark & {_ADMITTED:#x} == 0"
+    return (
+        base_chain(
+            "fence_sources",
+            "prerouting",
+            FIRST_PRIORITY,
+            f"iifname {_LINKS} meta nfproto ipv6 drop",
+            f"iifname {_LINKS} fib saddr . iif oif missing drop",
+            f"iifname {_LINKS} ip saddr != {LINK_NETWORK} drop",
+            f"iifname != {_LINKS} ip daddr {LINK_NETWORK} drop",
+        )
+        + base_chain("fence_input", "input", FIRST_PRIORITY, f"iifname {_LINKS} drop")
+        + base_chain(
+            "fence_output",
+            "output",
+            FIRST_PRIORITY,
+            f"{_ICMP_ERROR} accept",
+            f"oifname {_LINKS} drop",
+        )
+        + base_chain(
+            "fence_forward",
+            "forward",
+            FIRST_PRIORITY + 1,
+            f"iifname {_LINKS} oifname {_LINKS} drop",
+            f"iifname {_LINKS} {is_not_admitted} drop",
+            f"oifname {_LINKS} {is_not_admitted} drop",
+        )
+        + twinned("fence_sources", "fence_input", "fence_output", "fence_forward")
+    )
+
+
+def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
+    """Return the chains that translate the three ports, and keep them out of conntrack."""
+    devices = {tenant.address: ports_of(tenant.slot).devices for tenant in tenants}
+    data = {tenant.address: ports_of(tenant.slot).data for tenant in tenants}
+    control = {tenant.address: ports_of(tenant.slot).control for tenant in tenants}
+    own = machine.own_address
+    floating = machine.floating_address
+
+    def inwards(destination: IPv4Address, ports: Mapping[IPv4Address, int], end: str) -> str:
+        owners = (f"{port} : {address}" for address, port in ports.items())
+        return _lookup(f"ip daddr {destination} ip daddr set udp dport map", owners, end)
+
+    def outwards(inner_port: int, ports: Mapping[IPv4Address, int]) -> str:
+        outer = (f"{address} : {port}" for address, port in ports.items())
+        start = f"udp sport {inner_port} udp sport set ip saddr map"
+        return _lookup(start, outer, f"ip saddr set {own} accept")
+
+    sources = (
+        f"{address} . {port}"
+        for address, device_port in devices.items()
+        for port in (device_port, DATA_PORT, CONTROL_PORT)
+    )
+    too_many_fragments = over_rate(FRAGMENTS_PER_S, FRAGMENT_BURST)
+    return (
+        _meter("fragments")
+        + base_chain(
+            "before_reassembly",
+            "prerouting",
+            FIRST_PRIORITY + 2,
+            f"iifname != {_LINKS} accept",
+            f"ip frag-off & 0x3fff != 0 update @fragments {{ ip saddr {too_many_fragments} }} drop",
+        )
+        + chain(
+            "from_tenant",
+            "fib daddr type != unicast drop",
+            _lookup("ip saddr . udp sport", sources, "notrack accept"),
+            "goto exit_request",
+        )
+        + base_chain(
+            "arrivals",
+            "prerouting",
+            "raw",
+            f"iifname {_LINKS} goto from_tenant",
+            'iifname "lo" accept',
+            "meta l4proto != udp accept",
+            inwards(floating, devices, "notrack accept"),
+            inwards(own, data, f"udp dport set {DATA_PORT} notrack accept"),
+            inwards(own, control, f"udp dport set {CONTROL_PORT} notrack accept"),
+        )
+        + chain(
+            "outer_source",
+            outwards(DATA_PORT, data),
+            outwards(CONTROL_PORT, control),
+            f"ip saddr set {floating}",
+        )
+        + base_chain(
+            "departures",
+            "postrouting",
+            "filter",
+            f"iifname {_LINKS} ct state untracked goto outer_source",
+        )
+    )
+
+
+def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
+    """Return the chains for the three ports. A caller is an endpoint in a ``closed`` network."""
+    caller = "ip daddr . ip saddr . udp sport"
+    servers = {f"{address} . {port}" for address, port in machine.servers if address.version == 4}
+    too_many = over_rate(ENTRIES_PER_S, ENTRY_BURST)
+    return (
+        _entries("callers", caller)
+        + _meter("new_callers")
+        + chain(
+            "note_caller",
+            "fib saddr . iif oif missing return",
+            f"{caller} != @callers update @new_callers {{ ip daddr {too_many} }} return",
+            f"update @callers {{ {caller} }}",
+        )
+        + chain(
+            "to_closed_network",
+            "ip saddr . ip daddr . udp dport @callers return",
+            _lookup("ip daddr . udp dport", sorted(servers), "return"),
+            *address_rules("daddr", machine.client_networks, "return"),
+            "drop",
+        )
+        + _share_chain("data_in", machine.shares, "goto admit")
+        + _share_chain("data_out", machine.shares, "goto admit")
+        + _share_chain("control_in", machine.shares, "goto admit")
+        + _share_chain("control_out", machine.shares, "goto admit")
+        + chain(
+            "to_ports",
+            *address_rules("saddr", closed, "jump note_caller"),
+            f"udp dport {DATA_PORT} goto data_in",
+            f"udp dport {CONTROL_PORT} goto control_in",
+            "goto from_devices",
+        )
+        + chain(
+            "from_ports",
+            *address_rules("daddr", closed, "jump to_closed_network"),
+            f"udp sport {DATA_PORT} goto data_out",
+            f"udp sport {CONTROL_PORT} goto control_out",
+            "goto gateway_out",
+        )
+    )
+
+
+def _device_chains(shares: Shares) -> str:
+    """Return the chains for the devices' port.
+
+    Anybody can send to it, so data pass and count only with the index of a session, which a
+    stranger cannot guess. Arriving handshakes, and the cookies that a flood of them causes, are
+    not counted.
+    """
+    too_many = over_rate(ENTRIES_PER_S, ENTRY_BURST)
+    return (
+        _entries("sessions", f"ip saddr . {_INDEX}")
+        + _meter("new_sessions")
+        + _share_chain("gateway_in", shares, "goto count_gateway_in")
+        + _share_chain("strangers_in", shares, "goto admit")
+        + chain(
+            "from_devices",
+            f"{_IS_DATA} ip daddr . {_INDEX} @sessions goto gateway_in",
+            f"{_IS_DATA} ip daddr @unknown_sessions goto strangers_in",
+            f"{_TYPE} 1-3 udp length <= 156 goto strangers_in",
+            "drop",
+        )
+        + _share_chain(
+            "gateway_out",
+            shares,
+            f"{_IS_COOKIE} goto admit",
+            f"{_IS_HANDSHAKE} update @new_sessions {{ ip saddr {too_many} }} drop",
+            f"{_IS_HANDSHAKE} update @sessions {{ ip saddr . {_INDEX} }}",
+            "goto count_gateway_out",
+        )
+    )
+
+
+def _exit_chains(shares: Shares, tenants: Iterable[Tenant], closed: Collection[IPNetwork]) -> str:
+    """Return the chains that lead tenants to the Internet, and admit only its replies."""
+    exits = [str(tenant.address) for tenant in tenants if tenant.has_exit]
+    ports = f"{EXIT_PORTS[0]}-{EXIT_PORTS[-1]}"
+    return (
+        _meter(_EXIT_SENDERS.name)
+        + chain(
+            "exit_request",
+            *address_rules("daddr", closed, "drop"),
+            "meta l4proto != { tcp, udp, icmp } drop",
+            _lookup("ip saddr", exits, f"update @{_EXIT_SENDERS.name} {{ ip saddr }} accept"),
+            "drop",
+        )
+        + _share_chain("exit_in", shares, "goto count_exit_in")
+        + _share_chain("exit_out", shares, "goto count_exit_out")
+        # NAT skips an invalid packet, and another program's DNAT may lead into a closed network.
+        + chain("from_exit", "ct state invalid drop", "ct status dnat drop", "goto exit_out")
+        + chain("to_exit", _lookup("ct direction reply ip daddr", exits, "goto exit_in"), "drop")
+        + base_chain(
+            "exit_source",
+            "postrouting",
+            "srcnat",
+            f"iifname {_LINKS} meta l4proto {{ tcp, udp }} masquerade to :{ports} fully-random",
+            f"iifname {_LINKS} masquerade",
+            kind="nat",
+        )
+    )
+
+
+def _share_chain(way: str, shares: Shares, *rules: str) -> str:
+    """Return the chain that drops a tenant's packets beyond its share, and then has ``rules``."""
+    # An element keeps the limit with which it was made, so other limits need other sets.
+    by_packets = f"{way}_{shares.packets_per_s}_packets"
+    by_bytes = f"{way}_{shares.megabits_per_s}_megabits"
+    too_many = over_rate(shares.packets_per_s, shares.packets_per_s)
+    too_much = f"limit rate over {shares.megabits_per_s * 1_000_000 // 8} bytes/second"
+    return (
+        _meter(by_packets)
+        + _meter(by_bytes)
+        + chain(
+            way,
+            f"update @{by_packets} {{ {_tenant_field(way)} {too_many} }} drop",
+            f"update @{by_bytes} {{ {_tenant_field(way)} {too_much} }} drop",
+            *rules,
+        )
+    )
+
+
+def _counting_chain(counter: str, epochs: Mapping[Tenant, str]) -> str:
+    names = (
+        f'{tenant.address} : "{counter_name(counter, tenant.id, epoch)}"'
+        for tenant, epoch in epochs.items()
+    )
+    count = _lookup(f"counter name {_tenant_field(counter)} map", names, "goto admit")
+    return chain(f"count_{counter}", count)
+
+
+def _tenant_field(way: str) -> str:
+    return "ip daddr" if way.endswith("_in") else "ip saddr"
+
+
+def _lookup(start: str, elements: Iterable[str], end: str) -> str:
+    """Return a rule with a set or map in its middle; no rule if that is empty."""
+    listed = ", ".join(elements)
+    return f"{start} {{ {listed} }} {end}" if listed else ""
+
+
+def _meter(name: str) -> str:
+    options = f"size {2 * SLOTS}; flags dynamic, timeout; timeout {_METER_S}s"
+    return f"set {name} {{ type ipv4_addr; {options}; }}\n"
+
+
+def _entries(name: str, key: str) -> str:
+    options = f"size {_MAX_ENTRIES}; flags dynamic, timeout; timeout {SESSION_S}s"
+    return f"set {name} {{ typeof {key}; {options}; }}\n"
