@@ -38,6 +38,7 @@ from wgmap_cluster.state.rows import (
     Audit,
     Cause,
     Cluster,
+    Gateway,
     Mapping,
     Peer,
     Policy,
@@ -64,6 +65,7 @@ MAX_FRAME: Final = 256 * 1024
 KEPT: Final = (
     Cluster,
     SigningKey,
+    Gateway,
     Tenant,
     PolicyPiece,
     Policy,

@@ -46,11 +46,15 @@ Holder: TypeAlias = Token | Person
 
 
 def make(
-    name: str, role: Role, tenant: int | None = None, expires_at: int | None = None
+    name: str,
+    role: Role,
+    tenant: int | None = None,
+    expires_at: int | None = None,
+    gateway: str = "",
 ) -> tuple[str, Token]:
     """Return the text of a new token, which is shown once, and its row."""
     text = f"{name}.{secrets.token_urlsafe(32)}"
-    return text, Token(name, _digest(text), role, tenant, expires_at)
+    return text, Token(name, _digest(text), role, tenant, expires_at, gateway)
 
 
 def bearer_token(headers: Mapping[str, str]) -> str:

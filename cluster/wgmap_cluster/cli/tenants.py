@@ -36,7 +36,15 @@ COLUMNS = {
     "free": "pool_free",
     "description": "description",
 }
-FIELDS = {**COLUMNS, "domain": "domain", "instance ID": "instance_id", "etag": "etag"}
+FIELDS = {
+    **COLUMNS,
+    "domain": "domain",
+    "gateway": "gateway",
+    "gateway exit": "gateway_exit",
+    "device pool": "device_pool",
+    "instance ID": "instance_id",
+    "etag": "etag",
+}
 
 settings = combine(
     click.option(
@@ -77,6 +85,23 @@ settings = combine(
     ),
     click.option(
         "--domain", metavar="DOMAIN", help="Domain of the peers' names. Empty means wgmap."
+    ),
+    click.option(
+        "--gateway",
+        metavar="NAME|auto|none",
+        help="Shared gateway for its devices. With auto, the first device chooses the emptiest.",
+    ),
+    click.option(
+        "--gateway-exit/--no-gateway-exit",
+        default=None,
+        help="Whether the shared gateway forwards the tenant's traffic to the Internet.",
+    ),
+    click.option(
+        "--device-pool",
+        multiple=True,
+        metavar="PREFIX",
+        help="Network for its devices on the shared gateway, one of each IP version."
+        " Default: the overlay's last /24.",
     ),
     description_option,
 )
@@ -213,6 +238,7 @@ def _row(view: "TenantView") -> Row:
     sizes = (size for size in (view["bytes"], view["max_bytes"]) if size is not None)
     return {
         **view,
+        "gateway": view["placed_on"] or view["gateway"],
         "memory": "/".join(f"{size / 1e6:.0f}" for size in sizes) + " MB",
         "peers": f"{view['peers']}/{view['max_peers']}" if view["max_peers"] else view["peers"],
         "early_packets": "on" if view["early_packets"] else "off",

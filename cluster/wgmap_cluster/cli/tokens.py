@@ -23,9 +23,12 @@ def token() -> None:
 @click.argument("name", help="Owner of the token, as shown in the audit trail.")
 @click.option(
     "--role",
-    type=click.Choice(["read", "operate", "admin"]),
+    type=click.Choice(["read", "operate", "admin", "gateway"]),
     required=True,
-    help="Permissions of the token. Each role includes those before it.",
+    help="Permissions of the token. Up to admin, each role includes those before it.",
+)
+@click.option(
+    "--gateway", metavar="GATEWAY", help="With --role gateway: the shared gateway of the machine."
 )
 @click.option(
     "--tenant",
@@ -76,6 +79,7 @@ def revoke_token(client: Client, name: str, keep_invitations: bool) -> Report:
 def _row(view: "TokenView") -> Row:
     return {
         **view,
+        "role": f"gateway {view['gateway']}" if view["gateway"] else view["role"],
         "tenant": view["tenant"] or "all",
         "expires": "expired" if view["expired"] else view["expires"] or "never",
     }

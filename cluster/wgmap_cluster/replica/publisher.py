@@ -39,6 +39,7 @@ from wgmap_cluster.state.rows import (
     Author,
     Event,
     Presence,
+    Seat,
     VersionFloor,
     filter_rows,
 )
@@ -72,7 +73,7 @@ from wgmap_cluster.stream.proposer import Proposer, UpgradeRequiredError
 
 # The tables that a responder needs. The admin process gets all tables.
 RESPONDER_TABLES = tuple(
-    kind for kind in TABLES if kind not in {Audit, Event, Presence, VersionFloor}
+    kind for kind in TABLES if kind not in {Audit, Event, Presence, Seat, VersionFloor}
 )
 FRAME_ROWS = 256  # rows per frame of a full copy: under 2 ms of work on either side
 # Frames of changes are smaller: each row causes notifications, and lookups wait meanwhile.

@@ -22,6 +22,7 @@ from typing import Annotated, Any, ClassVar, NamedTuple, get_args
 import msgspec
 from msgspec import Meta, Struct
 
+from wgmap.protocol.shared_gateways import SEATS, SLOTS
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
 from wgmap_cluster.state.peer_spec import Description, PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefix, Prefixes, is_prefix
@@ -31,6 +32,7 @@ from wgmap_cluster.state.rows import (
     Author,
     Digest,
     EpochId,
+    Gateway,
     HostReport,
     Key,
     Locator,
@@ -40,7 +42,9 @@ from wgmap_cluster.state.rows import (
     Nonce,
     PolicyPiece,
     Presence,
+    RequiredKey,
     Row,
+    Seat,
     Server,
     ServerEndpoints,
     Signature,
@@ -392,10 +396,13 @@ class SetTenant(Command, frozen=True, tag=10):
     free_number: Word = 0  # for a new tenant, as the proposer has found it
     instance_id: Word = 0  # for a new tenant, if the operator chooses its number
     description: Description | None = None
+    gateway: Name | None = None
+    gateway_exit: bool | None = None
+    device_pool: Prefixes | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
-        check(prefixes=(*(self.overlay or ()), *(self.pool or ())))
+        check(prefixes=(*(self.overlay or ()), *(self.pool or ()), *(self.device_pool or ())))
 
 
 class SuspendTenant(Command, frozen=True, tag=50):
@@ -413,6 +420,62 @@ class DeleteTenant(Command, frozen=True, tag=20):
     origin: Origin
     with_peers: bool = False  # It may have peers, if it is suspended.
     max_rows: Annotated[int, Meta(ge=1, le=MAX_DELETED)] = MAX_DELETED
+
+
+class AddGateway(Command, frozen=True, tag=80):
+    """Add a shared gateway, unless it exists with these values."""
+
+    gateway: Gateway
+    origin: Origin
+
+
+class SetGateway(Command, frozen=True, tag=81):
+    """Change the number of tenants that a shared gateway takes."""
+
+    name: Name
+    max_tenants: Annotated[int, Meta(ge=0, le=SLOTS)]
+    origin: Origin
+
+
+class DeleteGateway(Command, frozen=True, tag=82):
+    """Delete a shared gateway that has no tenants."""
+
+    name: Name
+    origin: Origin
+
+
+class ReportSeat(Command, frozen=True, tag=83):
+    """Store the report of a shared gateway's machine, which thereby claims its seat."""
+
+    seat: Seat
+    origin: Origin
+
+
+class PlaceTenant(Command, frozen=True, tag=84):
+    """Put a tenant on a shared gateway, with the public keys that the proposer has derived."""
+
+    tenant: Word
+    gateway: Name
+    derived_from: RequiredKey  # the gateway's key; a later gateway of that name has another
+    salt: RequiredKey
+    group_key: RequiredKey
+    control_keys: Annotated[
+        tuple[RequiredKey, ...], Meta(min_length=len(SEATS), max_length=len(SEATS))
+    ]
+    origin: Origin
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for a malformed field."""
+        keys = self.group_key, *self.control_keys
+        if len(set(filter(any, keys))) < len(keys):
+            raise ValueError("not distinct public keys")
+
+
+class LeaveGateway(Command, frozen=True, tag=85):
+    """Take the next step in removing a tenant from a shared gateway that it no longer wants."""
+
+    tenant: Word
+    origin: Origin
 
 
 class CreateToken(Command, frozen=True, tag=23):
@@ -636,6 +699,7 @@ class Reason(StrEnum):
     UNKNOWN_PEER = "no such peer"
     UNKNOWN_SERVER = "no such server"
     UNKNOWN_TENANT = "no such tenant"
+    UNKNOWN_GATEWAY = "no such gateway"
     UNKNOWN_TOKEN = "no such token"  # noqa: S105  # a message
     TOKEN_REVOKED = "the token has just been revoked"  # noqa: S105  # a message
     RACED = "other requests keep taking the next free number; try again"
@@ -643,6 +707,7 @@ class Reason(StrEnum):
     REVOKED = "the peer is revoked"
     SUSPENDED = "the peer is suspended"
     LOCKED = "the cluster's operator has suspended the peer"
+    MANAGED = "the peer belongs to a shared gateway"
     TENANT_SUSPENDED = "the tenant is suspended"
     DELETING = "the tenant is partly deleted"
     NAME_TAKEN = "the name is taken"

@@ -240,6 +240,8 @@ class Admission:
         is_new = old is None or not old.spec.uses_exit or old.spec.group != group.number
         if device.spec.uses_exit and is_new and not group.spec.is_exit:
             advice = f"make it one with wgmap group set {group.name} --exit"
+            if self._state.is_managed(group):
+                advice = "the cluster's operator makes it one with wgmap tenant set --gateway-exit"
             raise RefusedError(Reason.INVALID, f"group {group.name} is no exit; {advice}")
 
     def _admit_device(self, device: Peer, host_number: int) -> Peer:

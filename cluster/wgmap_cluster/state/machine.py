@@ -13,10 +13,12 @@ from wgmap_cluster.state import (
     cluster,
     commands,
     events,
+    gateways,
     holding,
     invitations,
     life_cycle,
     peers,
+    placements,
     policies,
     presence,
     quota,
@@ -48,6 +50,8 @@ DURING_RESTORE = (
     commands.SetObserved,
     commands.RemoveServer,
 )
+# The commands that may change the peers of a shared gateway. No tenant can give them.
+MANAGING = (commands.SetTenant, commands.DeleteTenant, commands.LeaveGateway, commands.RestoreRows)
 RULES: Mapping[type, Callable[..., Applied]] = {
     commands.Bootstrap: cluster.bootstrap,
     commands.JoinServer: servers.join_server,
@@ -59,6 +63,12 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.SetTenant: tenants.set_tenant,
     commands.SuspendTenant: suspension.suspend_tenant,
     commands.DeleteTenant: tenants.delete_tenant,
+    commands.AddGateway: gateways.add_gateway,
+    commands.SetGateway: gateways.set_gateway,
+    commands.DeleteGateway: gateways.delete_gateway,
+    commands.ReportSeat: gateways.report_seat,
+    commands.PlaceTenant: gateways.place_tenant,
+    commands.LeaveGateway: gateways.leave_gateway,
     commands.CreateToken: tokens.create_token,
     commands.RevokeToken: tokens.revoke_token,
     commands.PutPolicyPiece: policies.put_piece,
@@ -288,6 +298,8 @@ def decide(state: State, command: commands.Command) -> Applied:
     applied = RULES[type(command)](state, command)
     if tenant is not None:
         suspension.check_rows(state, applied.rows)
+    if state.gateways and not isinstance(command, MANAGING):
+        placements.check_rows(state, applied.rows, by_tenant=tenant is not None)
     if not state.cluster.restoring:  # A backup may have a tenant whose limit was lowered.
         quota.check(state, applied.rows)
     return applied

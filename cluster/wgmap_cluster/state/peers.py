@@ -135,7 +135,7 @@ def check_room(state: State, tenant: int, new_peers: int = 1) -> None:
     """Raise RefusedError unless a tenant exists, and has room for so many more peers."""
     row = require_tenant(state, tenant)
     limit = peer_limit(row)
-    if limit is not None and state.peer_counts[tenant] + new_peers > limit:
+    if limit is not None and state.own_peer_count(tenant) + new_peers > limit:
         advice = "delete some, or have its --max-peers raised"
         detail = f"tenant {row.name} is limited to {limit} peers; {advice}"
         raise RefusedError(Reason.LIMIT, detail)

@@ -19,6 +19,7 @@ from wgmap_cluster.state.rows import (
     Audit,
     Cluster,
     Event,
+    Gateway,
     Invitation,
     Mapping,
     Peer,
@@ -28,6 +29,7 @@ from wgmap_cluster.state.rows import (
     Registration,
     Revocation,
     Row,
+    Seat,
     Server,
     SigningKey,
     Tenant,
@@ -67,6 +69,7 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         ("versions of earlier mappings", state.version_floors),
         ("revocations", state.revocations),
         ("tenants", state.tenants),
+        ("gateways", state.gateways),
         ("a policy", state.policies),
     ):
         if table:
@@ -155,14 +158,23 @@ def _check(row: Row) -> None:
         case Cluster(overlay=prefixes):
             check(prefixes=prefixes)
         case Tenant():
-            check(prefixes=(*row.overlay, *row.pool))
+            check(prefixes=(*row.overlay, *row.pool, *row.device_pool))
         case Revocation():
             check(prefixes=row.prefixes, keys=(row.data_key, row.barred_key))
         case VersionFloor():
             check(prefixes=(row.prefix,))
         case Registration(data_key=key) | SigningKey(secret=key):
             check(keys=(key,))
-        case Audit() | Allocation() | Token() | Policy() | PolicyPiece() | Presence() | Usage():
+        case (
+            Audit()
+            | Allocation()
+            | Token()
+            | Policy()
+            | PolicyPiece()
+            | Presence()
+            | Gateway()
+            | Usage()
+        ):
             pass
-        case Server() | Invitation() | Event() | Tombstone():
+        case Server() | Invitation() | Event() | Seat() | Tombstone():
             raise ValueError("it is not restored")

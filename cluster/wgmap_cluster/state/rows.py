@@ -13,6 +13,7 @@ from typing import Annotated, TypeAlias, get_args
 import msgspec
 from msgspec import Meta, Struct
 
+from wgmap.protocol.shared_gateways import MAX_PROBLEM, SEATS, SLOTS, Identifier, Slot
 from wgmap_cluster.state.peer_spec import NAME_PATTERN, Description, PeerSpec
 from wgmap_cluster.state.prefixes import Prefix, Prefixes
 
@@ -24,6 +25,7 @@ Long = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Nonce = Annotated[int, Meta(ge=0)]  # 64 bits
 Name = Annotated[str, Meta(pattern=rf"\A{NAME_PATTERN}\Z")]
 Key = Annotated[bytes, Meta(max_length=32)]  # of WireGuard; b"": none
+RequiredKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 SigningKeyBytes = Annotated[bytes, Meta(min_length=32, max_length=32)]  # of Ed25519
 Signature = Annotated[bytes, Meta(max_length=64)]
 Address = Annotated[bytes, Meta(max_length=16)]  # b"": none
@@ -32,6 +34,9 @@ EPOCH_ID_BYTES = 8
 EpochId = Annotated[bytes, Meta(max_length=EPOCH_ID_BYTES)]
 POLICY_PIECE_BYTES = 16 * 1024
 MAX_POLICY_PIECES = 128
+ANY_GATEWAY = "auto"  # in place of a shared gateway's name: the emptiest
+NO_GATEWAY = "none"
+MAX_SEAT_PROBLEMS = 64  # different texts; with more, a report might not fit an entry of the log
 MAX_LOCATORS = 8  # of a mapping
 MAX_MISSED_MOVES = 8  # between tenants; a host that was offline during more must join again
 # The format pins these two limits, whatever ``wgmap.addresses`` allows.
@@ -235,6 +240,22 @@ class Revocation(Base, frozen=True, tag=7):
     is_for_agents: bool = True  # No agent has ever seen the ID of a group or a device.
 
 
+class Placement(Struct, frozen=True, gc=False, array_like=True):
+    """The place of a tenant on a shared gateway, and the numbers of its *managed* peers."""
+
+    gateway: Name
+    slot: Slot
+    salt: RequiredKey  # from which the machines derive the private keys of these peers
+    group: Long
+    members: Annotated[tuple[Long, ...], Meta(min_length=len(SEATS), max_length=len(SEATS))]
+    leaving: bool = False  # The peers are being deleted.
+
+    @property
+    def id(self) -> str:
+        """The value by which the machines know the tenant."""
+        return self.salt[:8].hex()
+
+
 class Tenant(Base, frozen=True, tag=8):
     """A virtual network with its own addresses and names. The default tenant needs no row."""
 
@@ -252,6 +273,10 @@ class Tenant(Base, frozen=True, tag=8):
     resumed_at: float = 0.0  # replicated clock
     deleting: bool = False  # Some of its rows are gone, so it stays suspended.
     description: Description = ""
+    gateway: Name = ANY_GATEWAY  # the shared gateway on which its first device places it
+    gateway_exit: bool = False  # That gateway forwards to the Internet for it.
+    device_pool: Prefixes = ()  # with which its group there begins; empty: the overlay's last /24
+    placement: Placement | None = None
 
 
 DEFAULT_TENANT = Tenant(0, name="default")
@@ -322,8 +347,9 @@ class SigningKey(Base, frozen=True, tag=11):
 
 
 class Role(IntEnum):
-    """The permissions of a caller of the admin API. Each role includes the lower ones."""
+    """The permissions of a caller of the admin API. From READ on, each includes the lower ones."""
 
+    GATEWAY = 0  # of a shared gateway's machines; only ADMIN includes it
     READ = 1
     OPERATE = 2
     ADMIN = 3
@@ -337,6 +363,7 @@ class Token(Base, frozen=True, tag=12):
     role: Role
     tenant: Word | None = None  # the only tenant that it sees; None: the whole cluster
     expires_at: Long | None = None  # Unix time
+    gateway: str = ""  # the shared gateway of a token with the role GATEWAY
 
     key = property(attrgetter("name"))
 
@@ -432,6 +459,37 @@ class Usage(Base, frozen=True, tag=17):
     key = property(attrgetter("tenant"))
 
 
+class Gateway(Base, frozen=True, tag=18):
+    """A shared gateway: a pair of machines that serves the devices of many tenants."""
+
+    name: Annotated[Name, Meta(max_length=61)]  # The names of its members are longer by two.
+    address: Annotated[bytes, Meta(min_length=4, max_length=4)]  # the floating one
+    public_key: RequiredKey
+    max_tenants: Annotated[int, Meta(ge=0, le=SLOTS)]
+    last_slot: Slot = SLOTS - 1  # that was assigned
+
+    key = property(attrgetter("name"))
+
+
+# Each text, with the ``Placement.group`` of all tenants that have this problem.
+SeatProblems = Annotated[
+    tuple[tuple[Annotated[str, Meta(max_length=MAX_PROBLEM)], tuple[Long, ...]], ...],
+    Meta(max_length=MAX_SEAT_PROBLEMS),
+]
+
+
+class Seat(Base, frozen=True, tag=19):
+    """The last report of one machine of a shared gateway."""
+
+    gateway: Name
+    number: Annotated[int, Meta(ge=SEATS[0], le=SEATS[-1])]
+    machine: Identifier
+    seen_s: Long  # Unix time
+    problems: SeatProblems = ()
+
+    key = property(lambda row: (row.number, row.gateway.encode()))
+
+
 class Tombstone(Base, frozen=True, tag=255):
     """The removal of a row: the number of its table, and its key."""
 
@@ -460,6 +518,8 @@ Row: TypeAlias = (
     | Presence
     | Event
     | Usage
+    | Gateway
+    | Seat
     | Tombstone
 )
 

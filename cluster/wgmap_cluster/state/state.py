@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import force_setattr
 from sortedcontainers import SortedDict, SortedList
 
+from wgmap.protocol.shared_gateways import SEATS
 from wgmap_cluster.state.event_index import EventIndex
 from wgmap_cluster.state.footprint import Footprint, PricedRow
 from wgmap_cluster.state.group_index import GroupIndex
@@ -34,16 +35,19 @@ from wgmap_cluster.state.rows import (
     Author,
     Cluster,
     Event,
+    Gateway,
     Invitation,
     Mapping,
     Peer,
     Place,
+    Placement,
     Policy,
     PolicyPiece,
     Presence,
     Registration,
     Revocation,
     Row,
+    Seat,
     Server,
     SigningKey,
     Tenant,
@@ -119,6 +123,8 @@ class State:
         self.presence: dict[int, Presence] = {}  # by peer number
         self.events: dict[int, Event] = {}
         self.usage: dict[int, Usage] = {}  # by tenant
+        self.gateways: dict[str, Gateway] = {}
+        self.seats: dict[tuple[int, bytes], Seat] = {}
         self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
             {},  # the single Cluster row
             self.servers,
@@ -138,6 +144,8 @@ class State:
             self.presence,
             self.events,
             self.usage,
+            self.gateways,
+            self.seats,
         )
         # Peer numbers by tenant, then by name in lower case. Revoked peers are included.
         self.names: dict[int, dict[str, int]] = {}
@@ -160,6 +168,7 @@ class State:
         self._footprints = defaultdict[int, Footprint](Footprint)  # by tenant
         self.invitation_index = InvitationIndex()
         self._tenant_names = {DEFAULT_TENANT.name: DEFAULT_TENANT.number}
+        self._slots: dict[str, dict[int, int]] = {}  # tenants by gateway, then by slot
         self.tenant_index = TenantIndex()
         self._numbers = SortedList()  # of all peers
         self._owners: dict[int, dict[bytes, int]] = {}  # by tenant, then by prefix
@@ -271,6 +280,10 @@ class State:
             self._tenant_names.pop(old.name, None)
         if new is not None and new.name:
             self._tenant_names[new.name] = new.number
+        if old is not None and old.placement:
+            self._slots[old.placement.gateway].pop(old.placement.slot, None)
+        if new is not None and new.placement:
+            self._slots.setdefault(new.placement.gateway, {})[new.placement.slot] = new.number
 
     def _index_revocation(self, old: Revocation | None, new: Revocation | None) -> None:
         _index_number(self.revocation_numbers, old, new)
@@ -401,6 +414,34 @@ class State:
     def tenant(self, number: int) -> Tenant | None:
         """Return a tenant, or None if it does not exist. The default tenant always exists."""
         return self.tenants.get(number, None if number else DEFAULT_TENANT)
+
+    def slots_of(self, gateway: str) -> dict[int, int]:
+        """Return the numbers of a shared gateway's tenants, by their slots."""
+        return self._slots.get(gateway, {})
+
+    def seats_of(self, gateway: str) -> dict[int, Seat | None]:
+        """Return the seats of a shared gateway by number; None if no machine has reported."""
+        return {number: self.seats.get((number, gateway.encode())) for number in SEATS}
+
+    def placement(self, tenant: int) -> Placement | None:
+        """Return the place of a tenant on a shared gateway, if it has one."""
+        row = self.tenants.get(tenant)
+        return row.placement if row else None
+
+    def managed_peers(self, tenant: int) -> list[Peer]:
+        """Return a tenant's group on a shared gateway and then its members, unless revoked."""
+        placement = self.placement(tenant)
+        numbers = (placement.group, *placement.members) if placement else ()
+        return [peer for peer in map(self.peers.get, numbers) if peer and not peer.revoked]
+
+    def is_managed(self, peer: Peer) -> bool:
+        """Return whether a peer is the group or a member of a shared gateway."""
+        placement = self.placement(peer.tenant)
+        return placement is not None and peer.number in (placement.group, *placement.members)
+
+    def own_peer_count(self, tenant: int) -> int:
+        """Count the peers of a tenant that are neither revoked nor managed."""
+        return self.peer_counts[tenant] - len(self.managed_peers(tenant))
 
     def is_suspended(self, tenant: int) -> bool:
         """Return whether a whole tenant is suspended."""

@@ -11,7 +11,7 @@ from itertools import combinations
 import msgspec
 from msgspec.structs import replace
 
-from wgmap_cluster.state import commands
+from wgmap_cluster.state import commands, placements
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.peer_spec import describe_description
@@ -31,6 +31,9 @@ _SETTINGS = (
     "early_packets",
     "domain",
     "description",
+    "gateway",
+    "gateway_exit",
+    "device_pool",
 )
 ETAG_BYTES = 6  # so that a JavaScript number holds the value exactly
 
@@ -74,7 +77,8 @@ def set_tenant(state: State, command: commands.SetTenant) -> Applied:
     _check_name(state, base, new)
     _check_addresses(state, new)
     entry = "set tenant" if old else "add tenant", new.name, _describe(base, new), number
-    return Applied((new, *record(state, command.origin, entry, cluster=cluster)))
+    rows = placements.apply_settings(state, base, new)
+    return Applied((*rows, *record(state, command.origin, entry, cluster=cluster)))
 
 
 def _new_number(state: State, command: commands.SetTenant) -> int:
@@ -154,6 +158,12 @@ def _describe(old: Tenant, row: Tenant) -> str:
         phrases.append(f"most bytes {row.max_bytes}")
     if row.domain:
         phrases.append(f"domain {row.domain}")
+    if row.gateway != old.gateway:
+        phrases.append(f"gateway {row.gateway}")
+    if row.gateway_exit != old.gateway_exit:
+        phrases.append("gateway exit" if row.gateway_exit else "no gateway exit")
+    if row.device_pool:
+        phrases.append(f"device pool {' '.join(map(text, row.device_pool))}")
     phrases += describe_description(old.description, row.description)
     return ", ".join(phrases)
 
@@ -167,7 +177,7 @@ def delete_tenant(state: State, command: commands.DeleteTenant) -> Applied:
     tenant = require_tenant(state, number)
     if number == DEFAULT_TENANT.number:
         raise RefusedError(Reason.INVALID, "the default tenant cannot be deleted")
-    if state.peer_counts[number] and not (command.with_peers and tenant.suspended):
+    if state.own_peer_count(number) and not (command.with_peers and tenant.suspended):
         advice = f"delete them too with wgmap tenant delete {tenant.name} --with-peers"
         raise RefusedError(Reason.IN_USE, f"{tenant.name} has peers; {advice}")
     rows: list[Row] = []

@@ -3,6 +3,7 @@
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.placements import require_gateway
 from wgmap_cluster.state.rows import tombstone
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.tenants import require_tenant
@@ -30,7 +31,11 @@ def create_token(state: State, command: commands.CreateToken) -> Applied:
         raise RefusedError(Reason.LIMIT, f"more than {MAX_TOKENS} tokens; revoke the expired ones")
     if token.tenant is not None:
         require_tenant(state, token.tenant)
-    entry = "create token", token.name, f"role {token.role.name.lower()}", token.tenant
+    detail = f"role {token.role.name.lower()}"
+    if token.gateway:
+        require_gateway(state, token.gateway)
+        detail += f" of {token.gateway}"
+    entry = "create token", token.name, detail, token.tenant
     return Applied((token, *record(state, command.origin, entry)))
 
 

@@ -14,6 +14,7 @@ from wgmap_cluster.admin import device_config
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import catch_up
 from wgmap_cluster.admin.api.fields import Description, Prefixes, TenantRef, pack_prefixes
+from wgmap_cluster.admin.api.gateways import Gateways
 from wgmap_cluster.admin.api.peers import Peers, PeerView, find_group
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.api.tags import Tags
@@ -23,7 +24,8 @@ from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import NewPeer, Origin, Reason
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Peer, Role
+from wgmap_cluster.state.placements import next_gateway
+from wgmap_cluster.state.rows import ANY_GATEWAY, Peer, Role
 
 FileEndpoint: TypeAlias = Annotated[
     HostPortField, Field(description="The file's Endpoint, in place of the group's address.")
@@ -61,11 +63,14 @@ class AddedDeviceView(DeviceView):
 class Devices:
     """The handlers of /v1/devices."""
 
-    def __init__(self, machine: Machine, log: OperatorsLog, peers: Peers, fleet: Fleet) -> None:
+    def __init__(
+        self, machine: Machine, log: OperatorsLog, peers: Peers, fleet: Fleet, gateways: Gateways
+    ) -> None:
         self._machine = machine
         self._log = log
         self._peers = peers
         self._fleet = fleet
+        self._gateways = gateways
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
@@ -77,9 +82,13 @@ class Devices:
     async def add_device(
         self, body: NewDevice, origin: Origin, caller: Caller = ROOT
     ) -> AddedDeviceView:
-        """Enrol a device by its public key, and return its file: 201, or 200 if it exists."""
+        """Enrol a device by its public key, and return its file: 201, or 200 if it exists.
+
+        The first device of a tenant without a gateway of its own places it on a shared gateway.
+        """
         await catch_up(self._machine, self._log)  # Another server may just have set the group up.
         tenant = caller.find_tenant(self._machine.state, body.tenant)
+        await self._place_if_needed(body, tenant, origin)
         group = await self._choose_group(body.group, tenant)
         spec = PeerSpec(
             prefixes=pack_prefixes(body.prefixes),
@@ -112,6 +121,17 @@ class Devices:
             "file": device_config.values(device, state, endpoint),
             "warnings": group_warnings(state, device.spec.group),
         }
+
+    async def _place_if_needed(self, device: NewDevice, tenant: int, origin: Origin) -> None:
+        """Put a tenant on a shared gateway, if this device is meant for that."""
+        await self._fleet.settle(tenant)
+        state = self._machine.state
+        row = state.tenant(tenant)
+        if row is None or (row.gateway == ANY_GATEWAY and self._fleet.count(GATEWAY, tenant)):
+            return
+        gateway = next_gateway(state, row)
+        if gateway is not None and device.group in (None, gateway.name):
+            await self._gateways.place(tenant, gateway, origin)
 
     async def _choose_group(self, name: str | None, tenant: int) -> Peer:
         """Return the named group, or the only gateway. Raises NotFoundError or ConfigError."""

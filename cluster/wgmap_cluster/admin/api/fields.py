@@ -5,10 +5,10 @@ import re
 from collections.abc import Iterable
 from typing import Annotated, TypeAlias
 
-from pydantic import AfterValidator, Field, PlainValidator, WithJsonSchema
+from pydantic import AfterValidator, Field, PlainValidator, StringConstraints, WithJsonSchema
 
 from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
-from wgmap.config import NetworkField
+from wgmap.config import NetworkField, explained
 from wgmap.errors import UnavailableError
 from wgmap_cluster.state.commands import Reason
 from wgmap_cluster.state.peer_spec import DESCRIPTION_PATTERN, MAX_DESCRIPTION
@@ -17,6 +17,11 @@ from wgmap_cluster.state.state import State
 
 Number: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 63)]  # of a row or a sample
 Prefixes: TypeAlias = Annotated[tuple[NetworkField, ...], Field(max_length=MAX_PREFIXES)]
+GatewayName: TypeAlias = Annotated[
+    str,
+    StringConstraints(strict=True, pattern="^[a-z0-9][a-z0-9-]{0,60}$"),
+    explained("must be 1 to 61 small letters, digits or '-' that begin with a letter or digit"),
+]
 TENANT_NAME_PATTERN = "[a-z0-9][a-z0-9_.-]{0,62}"
 MAX_TENANT = (1 << 32) - 1
 

@@ -6,12 +6,13 @@ from functools import cache
 from http import HTTPStatus
 from typing import Any, Literal, NotRequired, TypeAlias
 
+import msgspec
 from pydantic import TypeAdapter
 from typing_extensions import TypedDict
 
 from wgmap import __version__
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.route import BYTES, JSON, LAST_EVENT_ID, Route
+from wgmap_cluster.admin.api.route import BYTES, JSON, LAST_EVENT_ID, Route, is_message
 from wgmap_cluster.state.rows import Role
 
 Json: TypeAlias = dict[str, Any]
@@ -159,6 +160,12 @@ def _responses(route: Route, schemas: Json) -> Json:
 
 def _schema(annotation: Any, schemas: Json, mode: Literal["validation", "serialization"]) -> Json:
     """Return the schema of a type, and add the named types that it uses to ``schemas``."""
+    if is_message(annotation):
+        references, named = msgspec.json.schema_components(
+            [annotation], ref_template="#/components/schemas/{name}"
+        )
+        schemas.update(named)
+        return references[0]
     template = "#/components/schemas/{model}"
     schema = TypeAdapter(annotation).json_schema(ref_template=template, mode=mode)
     schemas.update(schema.pop("$defs", {}))

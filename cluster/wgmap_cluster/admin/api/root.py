@@ -15,6 +15,7 @@ from wgmap_cluster.admin.api.devices import Devices
 from wgmap_cluster.admin.api.events import EventHub
 from wgmap_cluster.admin.api.executor import BARRIER_TIMEOUT_S, Executor
 from wgmap_cluster.admin.api.fleet import FleetSummary
+from wgmap_cluster.admin.api.gateways import Gateways
 from wgmap_cluster.admin.api.groups import Groups
 from wgmap_cluster.admin.api.history import History
 from wgmap_cluster.admin.api.invitations import Invitations
@@ -75,7 +76,8 @@ class AdminApi:
         confirmations = Confirmations(machine, execute, self.status.collect_notes, staleness_s)
         self.peers = Peers(machine, log, execute, self.fleet)
         self.groups = Groups(machine, self.peers, self.fleet)
-        self.devices = Devices(machine, log, self.peers, self.fleet)
+        self.gateways = Gateways(machine, log, execute)
+        self.devices = Devices(machine, log, self.peers, self.fleet, self.gateways)
         self.revocations = Revocations(machine, log, confirmations)
         self.mappings = Mappings(machine, log, staleness_s)
         self.tenants = Tenants(machine, log, execute, confirmations, self.fleet)
@@ -107,6 +109,7 @@ class AdminApi:
                 *self.events.with_positions(self.peers.routes()),
                 *self.events.with_positions(self.groups.routes()),
                 *self.devices.routes(),
+                *self.gateways.routes(),
                 *self.revocations.routes(),
                 *self.events.with_positions(self.mappings.routes()),
                 *self.events.with_positions(self.tenants.routes()),

@@ -11,8 +11,8 @@ the names of its parameters say where their values come from:
 - ``last_event_id``: the value of Last-Event-ID, or None;
 - any other name: the path or the query, in which a parameter of type ``tuple`` may be repeated.
 
-It returns a JSON value, an iterator of values (streamed as an array), a ``Page``, or ``Pieces``.
-A WgmapError that it raises becomes application/problem+json (RFC 9457).
+It returns a JSON value, an iterator of values (streamed as an array), a ``Page``, ``Pieces`` or
+``Polled``. A WgmapError that it raises becomes application/problem+json (RFC 9457).
 
 The command line imports request models, so this module must not import aiohttp, which loads slowly.
 """
@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, TypeAlias
 
+import msgspec
 from pydantic import ValidationError, create_model
 
 from wgmap.config import Section, SectionT, describe_validation_error
@@ -39,6 +40,13 @@ MAX_BODY_BYTES = 64 * 1024
 _SPECIAL_PARAMETERS = frozenset({"body", "caller", "pieces", "origin", "revision", "last_event_id"})
 
 Pieces: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
+
+
+@dataclass(frozen=True)
+class Polled:
+    """Encoded JSON that clients ask for again and again. With its ETag they get only a 304."""
+
+    data: bytes
 
 
 @dataclass(frozen=True)
@@ -81,6 +89,21 @@ class Route:
         """Return whether a query may give this parameter more than once."""
         field = self.parameters.model_fields.get(name)
         return field is not None and typing.get_origin(field.annotation) is tuple
+
+
+def is_message(annotation: Any) -> bool:
+    """Return whether a type is a message of ``wgmap.protocol``, which pydantic cannot handle."""
+    return inspect.isclass(annotation) and msgspec.Struct in annotation.__mro__
+
+
+def parse_body(data: bytes, model: Any) -> object:
+    """Validate a JSON body by a model or a message's type; raises ConfigError."""
+    if not is_message(model):
+        return parse(data, model)
+    try:
+        return msgspec.json.decode(data, type=model)
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"the body: {error}") from None
 
 
 def parse(data: bytes, model: type[SectionT]) -> SectionT:

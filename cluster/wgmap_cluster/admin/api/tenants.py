@@ -20,6 +20,7 @@ from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import (
     MAX_TENANT,
     Description,
+    GatewayName,
     Prefixes,
     TenantName,
     TenantRef,
@@ -40,12 +41,14 @@ from wgmap_cluster.agent_config import is_outdated
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
     DeleteTenant,
+    LeaveGateway,
     Origin,
     Reason,
     SetTenant,
     SuspendTenant,
 )
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.placements import can_be_placed, is_leaving
 from wgmap_cluster.state.quota import byte_limit, peer_limit
 from wgmap_cluster.state.registration import tenant_limit
 from wgmap_cluster.state.rows import DEFAULT_TENANT, Role, Tenant
@@ -92,6 +95,9 @@ class TenantChange(Section):
     early_packets: StrictBool | None = None
     domain: Domain | None = None  # of the names of its peers
     description: Description | None = None
+    gateway: GatewayName | None = None  # a shared gateway, "auto" for the emptiest, or "none"
+    gateway_exit: StrictBool | None = None  # whether that forwards to the Internet for the tenant
+    device_pool: Prefixes | None = None  # of its devices there; by default the overlay's last /24
 
     def command(self, number: int | None, origin: Origin, etag: int | None = None) -> SetTenant:
         """Return the command that makes these changes. A number of None adds a tenant."""
@@ -107,6 +113,9 @@ class TenantChange(Section):
             early_packets=self.early_packets,
             domain=self.domain,
             description=self.description,
+            gateway=self.gateway,
+            gateway_exit=self.gateway_exit,
+            device_pool=None if self.device_pool is None else pack_prefixes(self.device_pool),
             if_match=etag,
         )
 
@@ -127,7 +136,7 @@ class TenantView(TypedDict):
     suspended: bool  # also while it is being deleted
     overlay: list[str]
     own_overlay: bool  # false if it uses the cluster's overlay
-    peers: int
+    peers: int  # without the three of a shared gateway
     online: int  # hosts
     offline: int  # hosts, without those that never joined
     max_peers: int | None  # null if there is no limit
@@ -141,6 +150,11 @@ class TenantView(TypedDict):
     pool: list[str]  # the addresses for hosts that join; if empty, the overlay
     pool_size: int  # the number of hosts that fit
     pool_free: int
+    gateway: str  # the setting: a shared gateway, "auto" or "none"
+    placed_on: str | None  # the shared gateway that serves it, from its first device on
+    can_be_placed: bool  # whether a shared gateway awaits its first device
+    gateway_exit: bool
+    device_pool: list[str]  # the setting; its group has the pool that is in use
     etag: int  # a hash of its identity and its settings
 
 
@@ -239,7 +253,7 @@ class Tenants:
             case "name":
                 return int(number != DEFAULT_TENANT.number)
             case "peers":
-                return -self._machine.state.peer_counts[number]
+                return -self._machine.state.own_peer_count(number)
             case "offline":
                 return -self._fleet.count(HOSTS_OFFLINE, number)
             case "pool_free":
@@ -269,6 +283,8 @@ class Tenants:
         """Change the settings of a tenant."""
         number = await self._find(tenant, revision)
         await self._execute(body.command(number, origin, revision))
+        while is_leaving(self._machine.state, number):
+            await self._execute(LeaveGateway(number, origin))
         return await self.show_tenant(number)
 
     async def suspend_tenant(
@@ -327,9 +343,12 @@ class Tenants:
     async def _wait_for_hosts(self, tenant: int) -> int:
         """Wait for a suspended tenant's hosts to report that, and return how many have not.
 
-        A deleted host has no control tunnel, so this is the last chance to tell it.
+        A deleted host has no control tunnel, so this is the last chance to tell it. The agents on
+        a shared gateway report nothing, because its machines remove them.
         """
-        numbers = list(self._machine.state.tenant_index.keys(tenant, "host"))
+        state = self._machine.state
+        managed = {peer.number for peer in state.managed_peers(tenant)}
+        numbers = [host for host in state.tenant_index.keys(tenant, "host") if host not in managed]
         started_at = now()
         progress_at = started_at
         while True:
@@ -365,7 +384,7 @@ class Tenants:
             "suspended": row.suspended,
             "overlay": format_prefixes(state.overlay(number)),
             "own_overlay": bool(row.overlay),
-            "peers": state.peer_counts[number],
+            "peers": state.own_peer_count(number),
             "online": self._fleet.count(HOSTS_ONLINE, number),
             "offline": self._fleet.count(HOSTS_OFFLINE, number),
             "max_peers": peer_limit(row),
@@ -379,5 +398,10 @@ class Tenants:
             "pool": format_prefixes(row.pool),
             "pool_size": usage.capacity,
             "pool_free": usage.free,
+            "gateway": row.gateway,
+            "placed_on": row.placement.gateway if row.placement else None,
+            "can_be_placed": can_be_placed(state, row),
+            "gateway_exit": row.gateway_exit,
+            "device_pool": format_prefixes(row.device_pool),
             "etag": etag(row),
         }

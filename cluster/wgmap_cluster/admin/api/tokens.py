@@ -2,9 +2,9 @@
 
 import re
 from datetime import UTC, datetime
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal, Self, TypeAlias
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, model_validator
 from typing_extensions import TypedDict
 
 from wgmap.config import Section
@@ -12,7 +12,7 @@ from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up
-from wgmap_cluster.admin.api.fields import TenantRef, validity
+from wgmap_cluster.admin.api.fields import GatewayName, TenantRef, validity
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
@@ -48,16 +48,25 @@ class NewToken(Section):
     """A token to create. Without a tenant it is for the whole cluster."""
 
     name: TokenName
-    role: Literal["read", "operate", "admin"]
+    role: Literal["read", "operate", "admin", "gateway"]
     tenant: TenantRef | None = None
     valid_s: Annotated[int, Field(strict=True), validity(MAX_VALID_DAYS)] | None = None
+    gateway: GatewayName | None = None  # for the machines of this shared gateway
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if (self.role == "gateway") != (self.gateway is not None):
+            raise ValueError("give --role gateway and --gateway together")
+        if self.gateway is not None and self.tenant is not None:
+            raise ValueError("a gateway's token cannot be limited to a tenant")
+        return self
 
 
 class RightsView(TypedDict):
     """A caller, and what it may do."""
 
     name: str
-    role: str  # read | operate | admin
+    role: str  # read | operate | admin | gateway
     tenant: str | None  # the only one that it sees; null: the whole cluster
 
 
@@ -66,6 +75,7 @@ class TokenView(RightsView):
 
     expires: str | None  # RFC 3339; null: never
     expired: bool
+    gateway: str | None  # of a token with the role gateway
 
 
 class CreatedTokenView(TokenView):
@@ -108,7 +118,8 @@ class Tokens:
         """Create a token. The response is the only copy of its secret; a repetition gets 409."""
         tenant = ROOT.select_tenant(self._machine.state, body.tenant)
         expires_at = None if body.valid_s is None else self._time.deadline(body.valid_s)
-        secret, token = tokens.make(body.name, tokens.ROLES[body.role], tenant, expires_at)
+        role = tokens.ROLES[body.role]
+        secret, token = tokens.make(body.name, role, tenant, expires_at, body.gateway or "")
         command = CreateToken(token, origin)
         result = await self._confirmations.execute(command, token.name, for_agents=False)
         return {**self._view(token), "token": secret, "unconfirmed": result["unconfirmed"]}
@@ -145,4 +156,5 @@ class Tokens:
             **self._rights_view(token.name, token.role, token.tenant),
             "expires": datetime.fromtimestamp(expires_at, UTC).isoformat() if expires_at else None,
             "expired": tokens.has_expired(token, self._time.unix_time()),
+            "gateway": token.gateway or None,
         }

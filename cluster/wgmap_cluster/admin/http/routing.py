@@ -10,6 +10,7 @@ import pwd
 import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing
+from hashlib import sha256
 from http import HTTPStatus
 from itertools import islice
 from typing import Any
@@ -28,11 +29,11 @@ from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.openapi import PROBLEM_JSON, Problem
 from wgmap_cluster.admin.api.paging import Page
-from wgmap_cluster.admin.api.route import LAST_EVENT_ID, Pieces, Route, parse
+from wgmap_cluster.admin.api.route import LAST_EVENT_ID, Pieces, Polled, Route, parse_body
 from wgmap_cluster.admin.tokens import Holder, Person
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
-from wgmap_cluster.state.rows import Author, Token
+from wgmap_cluster.state.rows import Author, Role, Token
 from wgmap_cluster.stream.proposer import ClusterTime
 
 ROWS_PER_PIECE = 200  # of a long array; other requests are served between the pieces
@@ -77,15 +78,25 @@ def make_handler(route: Route) -> Handler:
 def _check_rights(route: Route, request: web.Request) -> None:
     """Raise ForbiddenError unless the caller may use a route."""
     caller = request[CALLER]
-    if caller.role >= route.role and (route.is_for_tenants or not caller.is_tenant):
+    if _has_role(route, request) and (route.is_for_tenants or not caller.is_tenant):
         return
     if request.app[REFUSALS].allows(caller.tenant, now()):
         _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
     if not route.is_for_tenants:
         caller.forbid_tenant(f"{route.method} {route.path}")
+    if caller.role is route.role is Role.GATEWAY:
+        raise ForbiddenError("this token is for another gateway")
     raise ForbiddenError(
         f"needs the role {route.role.name.lower()}, not {caller.role.name.lower()}"
     )
+
+
+def _has_role(route: Route, request: web.Request) -> bool:
+    role = request[CALLER].role
+    if route.role is not Role.GATEWAY or role is Role.ADMIN:
+        return role >= route.role
+    holder = request.get(HOLDER)
+    return isinstance(holder, Token) and holder.gateway == request.match_info["gateway"]
 
 
 def _url_arguments(route: Route, request: web.Request) -> dict[str, Any]:
@@ -119,7 +130,7 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
             data = await request.clone(client_max_size=route.max_body_bytes).read()
         except (ConnectionError, web.RequestPayloadError) as error:
             raise ConfigError("the body is malformed, or stopped before its end") from error
-        arguments["body"] = parse(data, route.hints["body"])
+        arguments["body"] = parse_body(data, route.hints["body"])
     if "origin" in route.hints:
         arguments["origin"] = _origin(request)
     return arguments
@@ -189,6 +200,11 @@ async def _respond(
         pieces = _encode_array(iter(result.rows))
         headers |= _page_headers(request, result)
         return await _stream_response(request, route.media, pieces, headers)
+    if isinstance(result, Polled):
+        headers["ETag"] = f'"{sha256(result.data).hexdigest()}"'
+        if headers["ETag"] in request.headers.get("If-None-Match", ""):
+            return web.Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
+        return web.Response(body=result.data, content_type=route.media, headers=headers)
     if route.etag:
         headers["ETag"] = f'"{route.etag(result)}"'
     status = HTTPStatus.CREATED if route.creates and result["changed"] else HTTPStatus.OK

@@ -1,0 +1,277 @@
+"""Shared gateways: add, list, change and delete them, and talk to their machines."""
+
+from datetime import UTC, datetime
+from ipaddress import ip_address
+from typing import Annotated, Literal, TypeAlias
+
+import msgspec
+from pydantic import Field
+from typing_extensions import TypedDict
+
+from wgmap.config import AddressField, KeyField, Section
+from wgmap.errors import ConfigError, NotFoundError
+from wgmap.protocol.shared_gateways import (
+    MAX_PROBLEM,
+    SEATS,
+    SLOTS,
+    SeatReport,
+    TenantList,
+    derive_keys,
+    ports_of,
+)
+from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster.admin.api.executor import Execute, catch_up
+from wgmap_cluster.admin.api.fields import GatewayName
+from wgmap_cluster.admin.api.route import Polled, Route
+from wgmap_cluster.admin.gateway_health import Fault, GatewayHealth, SeatState, seat_state
+from wgmap_cluster.admin.tenant_lists import TenantLists, placed_tenants
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.commands import (
+    AddGateway,
+    DeleteGateway,
+    Origin,
+    PlaceTenant,
+    ReportSeat,
+    SetGateway,
+)
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import (
+    MAX_SEAT_PROBLEMS,
+    Gateway,
+    Placement,
+    Role,
+    Seat,
+    SeatProblems,
+    Tenant,
+)
+from wgmap_cluster.stream.proposer import ClusterTime
+
+DEFAULT_MAX_TENANTS = 250
+MAX_REPORT_BYTES = 1 << 20
+OTHER_PROBLEM = "see the machine's journal"
+
+MaxTenants: TypeAlias = Annotated[int, Field(strict=True, ge=0, le=SLOTS)]
+SeatNumber: TypeAlias = Annotated[int, Field(ge=SEATS[0], le=SEATS[-1])]
+Service: TypeAlias = Literal["served", "not served", "suspended", "leaving"]
+
+
+class NewGateway(Section):
+    """A shared gateway to add."""
+
+    name: GatewayName
+    address: AddressField  # the floating one; IPv4
+    key: KeyField  # the public half of its machines' secret
+    max_tenants: MaxTenants = DEFAULT_MAX_TENANTS
+
+
+class GatewayChange(Section):
+    """A change to a shared gateway. Its address and key are in devices' files, and stay."""
+
+    max_tenants: MaxTenants
+
+
+class SeatView(TypedDict):
+    """The place of one machine in a shared gateway."""
+
+    seat: int
+    state: SeatState
+    machine: str | None
+    last_seen: str | None  # RFC 3339; up to a minute behind
+
+
+class GatewayView(TypedDict):
+    """A shared gateway in ``wgmap gateway list``."""
+
+    name: str
+    address: str
+    key: str
+    tenants: int
+    max_tenants: int
+    not_served: int
+    seats: list[SeatView]
+
+
+class AddedGatewayView(GatewayView):
+    """The result of ``wgmap gateway add``."""
+
+    changed: bool  # false if it existed already, with these values
+
+
+class SlotView(TypedDict):
+    """A tenant on a shared gateway."""
+
+    tenant: str
+    slot: int
+    port: int  # at which its devices connect
+    exit: bool
+    state: Service
+    problem: str | None  # A served tenant can have one on the standby.
+
+
+class GatewayDetailView(GatewayView):
+    """A shared gateway in ``wgmap gateway show``."""
+
+    slots: list[SlotView]
+
+
+class Gateways:
+    """The handlers of /v1/gateways."""
+
+    def __init__(self, machine: Machine, log: OperatorsLog, execute: Execute) -> None:
+        self._machine = machine
+        self._log = log
+        self._execute = execute
+        self._time = ClusterTime(log)
+        self._lists = TenantLists()
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        path = "/v1/gateways/{gateway}"
+        return [
+            Route("GET", "/v1/gateways", self.list_gateways, Role.READ),
+            Route("POST", "/v1/gateways", self.add_gateway, Role.ADMIN, creates=True),
+            Route("GET", path, self.show_gateway, Role.READ),
+            Route("PATCH", path, self.set_gateway, Role.ADMIN),
+            Route("DELETE", path, self.delete_gateway, Role.ADMIN),
+            Route("GET", f"{path}/tenants", self.list_served_tenants, Role.GATEWAY, TenantList),
+            Route(
+                "POST",
+                f"{path}/seats/{{seat}}",
+                self.report_seat,
+                Role.GATEWAY,
+                max_body_bytes=MAX_REPORT_BYTES,
+            ),
+        ]
+
+    def list_gateways(self) -> list[GatewayView]:
+        """List the shared gateways."""
+        return [self._view(name) for name in sorted(self._machine.state.gateways)]
+
+    def show_gateway(self, gateway: GatewayName) -> GatewayDetailView:
+        """Show a shared gateway with its tenants, and why any of them is not served."""
+        view = self._view(gateway)
+        faults = self._faults(gateway)
+        slots = [
+            _slot_view(tenant, placement, faults.get(tenant.name))
+            for tenant, placement in placed_tenants(self._machine.state, gateway)
+        ]
+        return {**view, "slots": slots}
+
+    async def add_gateway(self, body: NewGateway, origin: Origin) -> AddedGatewayView:
+        """Add a shared gateway: 201, or 200 if it already exists with these values."""
+        if body.address.version != 4:
+            raise ConfigError("address: a shared gateway needs an IPv4 address")
+        try:
+            derive_keys(PrivateKey.generate(), body.key)
+        except ValueError as error:
+            raise ConfigError("key: no private key has this public key; use wg pubkey") from error
+        row = Gateway(body.name, body.address.packed, bytes(body.key), body.max_tenants)
+        done = await self._execute(AddGateway(row, origin))
+        return {**self._view(body.name), "changed": done.count > 0}
+
+    async def set_gateway(
+        self, gateway: GatewayName, body: GatewayChange, origin: Origin
+    ) -> GatewayView:
+        """Change the number of tenants that a shared gateway takes."""
+        await self._execute(SetGateway(gateway, body.max_tenants, origin))
+        return self._view(gateway)
+
+    async def delete_gateway(self, gateway: GatewayName, origin: Origin) -> GatewayView:
+        """Delete a shared gateway with its tokens; 409 while it has tenants."""
+        await catch_up(self._machine, self._log)
+        view = self._view(gateway)
+        await self._execute(DeleteGateway(gateway, origin))
+        return view
+
+    async def list_served_tenants(self, gateway: GatewayName) -> Polled:
+        """List the tenants that a gateway's machines must serve; 304 if If-None-Match fits.
+
+        A machine removes every other tenant, so the answer is 503 unless a quorum confirms it.
+        """
+        await catch_up(self._machine, self._log)
+        tenants = self._lists.build(self._machine.state, self._find(gateway))
+        return Polled(msgspec.json.encode(tenants))
+
+    async def report_seat(
+        self, gateway: GatewayName, seat: SeatNumber, body: SeatReport, origin: Origin
+    ) -> SeatView:
+        """Take the periodic report of a gateway's machine; 409 if another is using the seat."""
+        await catch_up(self._machine, self._log)
+        problems = self._pack_problems(gateway, body)
+        row = Seat(gateway, seat, body.machine, int(self._time.unix_time()), problems)
+        await self._execute(ReportSeat(row, origin))
+        return self._seat_view(seat, row)
+
+    async def place(self, tenant: int, gateway: Gateway, origin: Origin) -> None:
+        """Put a tenant on a gateway. The private keys that are derived here are not kept."""
+        throwaway = PrivateKey.generate()
+        keys = derive_keys(throwaway, PublicKey(gateway.public_key))
+        command = PlaceTenant(
+            tenant=tenant,
+            gateway=gateway.name,
+            derived_from=gateway.public_key,
+            salt=bytes(throwaway.public),
+            group_key=bytes(keys.gateway.public),
+            control_keys=tuple(bytes(keys.control[seat].public) for seat in SEATS),
+            origin=origin,
+        )
+        await self._execute(command)
+
+    def _pack_problems(self, gateway: str, report: SeatReport) -> SeatProblems:
+        """Fit the problems into one entry of the log. A tenant's agent may have worded them."""
+        groups: dict[str, list[int]] = {}
+        for _, placement in placed_tenants(self._machine.state, gateway):
+            if placement.id not in report.problems:
+                continue
+            characters = report.problems[placement.id][:MAX_PROBLEM]
+            text = "".join(each if " " <= each <= "~" else "?" for each in characters)
+            if text not in groups and len(groups) >= MAX_SEAT_PROBLEMS - 1:
+                text = OTHER_PROBLEM
+            groups.setdefault(text, []).append(placement.group)
+        return tuple((text, tuple(numbers)) for text, numbers in groups.items())
+
+    def _find(self, name: str) -> Gateway:
+        gateway = self._machine.state.gateways.get(name)
+        if gateway is None:
+            raise NotFoundError(f"no gateway {name}; see wgmap gateway list")
+        return gateway
+
+    def _faults(self, name: str) -> dict[str, Fault]:
+        return GatewayHealth(self._machine.state, name, self._time.unix_time()).faults()
+
+    def _view(self, name: str) -> GatewayView:
+        state = self._machine.state
+        gateway = self._find(name)
+        return {
+            "name": name,
+            "address": str(ip_address(gateway.address)),
+            "key": str(PublicKey(gateway.public_key)),
+            "tenants": len(state.slots_of(name)),
+            "max_tenants": gateway.max_tenants,
+            "not_served": sum(not fault.is_served for fault in self._faults(name).values()),
+            "seats": [self._seat_view(*item) for item in state.seats_of(name).items()],
+        }
+
+    def _seat_view(self, number: int, seat: Seat | None) -> SeatView:
+        return {
+            "seat": number,
+            "state": seat_state(seat, self._time.unix_time()),
+            "machine": seat.machine if seat else None,
+            "last_seen": datetime.fromtimestamp(seat.seen_s, UTC).isoformat() if seat else None,
+        }
+
+
+def _slot_view(tenant: Tenant, placement: Placement, fault: Fault | None) -> SlotView:
+    service: Service = "served" if fault is None or fault.is_served else "not served"
+    if placement.leaving:
+        service = "leaving"
+    elif tenant.suspended:
+        service = "suspended"
+    return {
+        "tenant": tenant.name,
+        "slot": placement.slot,
+        "port": ports_of(placement.slot).devices,
+        "exit": tenant.gateway_exit,
+        "state": service,
+        "problem": fault.text if fault else None,
+    }

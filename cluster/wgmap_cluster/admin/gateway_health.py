@@ -1,0 +1,117 @@
+"""Finds the tenants that a shared gateway does not serve, and the reasons.
+
+A tenant is served if a member holds its group, and the machine of that member reports, without a
+problem for this tenant. A suspended tenant needs no service.
+"""
+
+from collections.abc import Iterator
+from ipaddress import ip_address
+from typing import Literal, NamedTuple, TypeAlias
+
+from wgmap.protocol.shared_gateways import SEATS
+from wgmap_cluster.admin.tenant_lists import is_complete, placed_tenants
+from wgmap_cluster.log.interface import Problem
+from wgmap_cluster.state.gateways import is_silent
+from wgmap_cluster.state.rows import Placement, Seat, Tenant
+from wgmap_cluster.state.state import State
+
+MAX_NAMED = 3  # tenants in one sentence
+MAX_PROBLEMS = 10  # about the tenants of one gateway
+SeatState: TypeAlias = Literal["empty", "silent", "reporting"]
+Cause: TypeAlias = Literal["no_machine", "failed", "unheld", "revoked"]
+
+
+class Fault(NamedTuple):
+    """The reason why a tenant is not served, or only by one machine."""
+
+    cause: Cause  # for the metrics, whose labels need a fixed set of values
+    text: str
+    is_served: bool = False
+
+
+def seat_state(seat: Seat | None, unix_time: float) -> SeatState:
+    """Return the word for a seat."""
+    if seat is None:
+        return "empty"
+    return "silent" if is_silent(seat, unix_time) else "reporting"
+
+
+class GatewayHealth:
+    """The health of one gateway at one moment."""
+
+    def __init__(self, state: State, name: str, unix_time: float) -> None:
+        self._state = state
+        self._name = name
+        self._absent: dict[int, str] = {}  # by seat: why it has no machine
+        self._failures: dict[int, dict[int, str]] = {}  # by a tenant's group, then by seat
+        for number, seat in state.seats_of(name).items():
+            if seat is None:
+                self._absent[number] = f"seat {number} has no machine"
+            elif is_silent(seat, unix_time):
+                self._absent[number] = f"the machine in seat {number} is silent"
+            else:
+                self._add_failures(seat)
+
+    def _add_failures(self, seat: Seat) -> None:
+        for text, groups in seat.problems:
+            for group in groups:
+                self._failures.setdefault(group, {})[seat.number] = f"seat {seat.number}: {text}"
+
+    def faults(self) -> dict[str, Fault]:
+        """Return the faults by the names of their tenants. An absent standby is no tenant's."""
+        return {
+            tenant.name: fault
+            for tenant, placement in placed_tenants(self._state, self._name)
+            if (fault := self._fault(tenant, placement))
+        }
+
+    def _fault(self, tenant: Tenant, placement: Placement) -> Fault | None:
+        state = self._state
+        if tenant.suspended or placement.leaving:
+            return None
+        if not is_complete(state, tenant) or state.peers[placement.group].suspended:
+            return Fault("revoked", "a peer of the gateway is suspended or revoked")
+        failures = self._failures.get(placement.group, {})
+        reasons = self._absent | failures
+        text = "; ".join(reasons[seat] for seat in sorted(reasons))
+        holder = state.holder(state.peers[placement.group])
+        seats = dict(zip(placement.members, SEATS, strict=True))
+        if holder is not None and seats.get(holder.number) not in reasons:
+            return Fault("failed", text, is_served=True) if failures else None
+        if failures:
+            return Fault("failed", text)
+        if holder is not None or len(self._absent) == len(SEATS):
+            return Fault("no_machine", text)
+        address = ip_address(state.gateways[self._name].address)
+        return Fault("unheld", f"no machine has the address {address} and a running agent")
+
+    def seat_problems(self) -> Iterator[Problem]:
+        """Describe the machines that have fallen silent. A gateway may run with an empty seat."""
+        for number, seat in self._state.seats_of(self._name).items():
+            if seat is not None and number in self._absent:
+                subject = f"the machine in seat {number} of gateway {self._name}"
+                fix = f"check that {subject} runs, reaches the API, and has a valid token"
+                yield Problem(f"{subject} is silent", fix)
+
+    def tenant_problems(self) -> Iterator[tuple[str, Problem]]:
+        """Describe each fault once, with the first tenant that has it. Outages come first."""
+        tenants: dict[Fault, list[str]] = {}
+        for name, fault in self.faults().items():
+            tenants.setdefault(fault, []).append(name)
+        fix = f"see wgmap gateway show {self._name}, and the journals of its machines"
+        for fault in sorted(tenants, key=lambda fault: fault.is_served)[:MAX_PROBLEMS]:
+            verb = "has no standby for" if fault.is_served else "does not serve"
+            what = f"gateway {self._name} {verb} {_describe(tenants[fault])}: {fault.text}"
+            yield tenants[fault][0], Problem(what, fix)
+
+
+def _describe(names: list[str]) -> str:
+    noun = "tenants" if len(names) > 1 else "tenant"
+    rest = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    return f"{noun} {', '.join(names[:MAX_NAMED])}{rest}"
+
+
+def of_all_gateways(state: State, unix_time: float) -> dict[str, GatewayHealth]:
+    """Return the health of each gateway by its name; during a restore, of none."""
+    names = [] if state.cluster.restoring else sorted(state.gateways)
+    return {name: GatewayHealth(state, name, unix_time) for name in names}

@@ -1,0 +1,111 @@
+"""``wgmap gateway``: pairs of machines that are the gateway of many tenants."""
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from wgmap_cluster.cli.client import Client, path_segment
+from wgmap_cluster.cli.command import (
+    Report,
+    confirm,
+    given,
+    require_change,
+    with_client,
+    yes_option,
+)
+from wgmap_cluster.cli.tables import Row, format_fields, format_table
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.api.gateways import GatewayDetailView, GatewayView
+
+COMMON = {"name": "name", "address": "address", "tenants": "tenants", "not served": "not_served"}
+COLUMNS = {**COMMON, "seats": "seats"}
+FIELDS = {**COMMON, "key": "key"}
+SEAT_COLUMNS = {"seat": "seat", "state": "state", "machine": "machine", "seen": "last_seen"}
+SLOT_COLUMNS = {name: name for name in ("tenant", "slot", "port", "exit", "state", "problem")}
+
+name_argument = click.argument("name", help="Name of the gateway.")
+limit_option = click.option(
+    "--max-tenants",
+    type=int,
+    metavar="N",
+    help="Number of tenants from which it takes no more: at first 250, at most 1,000.",
+)
+
+
+@click.group()
+def gateway() -> None:
+    """Add, list, show, change and delete shared gateways.
+
+    A shared gateway is a pair of machines. A tenant is placed on one by its first device.
+    """
+
+
+@gateway.command("add")
+@name_argument
+@click.option(
+    "--address", required=True, metavar="ADDRESS", help="Floating IPv4 address of the pair."
+)
+@click.option("--key", required=True, metavar="KEY", help="Public half of the machines' key.")
+@limit_option
+@with_client
+def add_gateway(client: Client, **options: Any) -> Report:
+    """Add a shared gateway. Its address and key cannot change later."""
+    return _report(client.change("POST", "/v1/gateways", given(options)))
+
+
+@gateway.command("list")
+@with_client
+def list_gateways(client: Client) -> Report:
+    """List the shared gateways."""
+    views: list[GatewayView] = client.get("/v1/gateways")
+    return Report(views, format_table(map(_row, views), COLUMNS))
+
+
+@gateway.command("show")
+@name_argument
+@with_client
+def show_gateway(client: Client, name: str) -> Report:
+    """Show the machines and tenants of a gateway, and why a tenant is not served."""
+    view: GatewayDetailView = client.get(_path(name))
+    paragraphs = [format_fields(_row(view), FIELDS), format_table(view["seats"], SEAT_COLUMNS)]
+    if view["slots"]:
+        paragraphs.append(format_table(view["slots"], SLOT_COLUMNS))
+    return Report(view, "\n\n".join(paragraphs))
+
+
+@gateway.command("set")
+@name_argument
+@limit_option
+@with_client
+def set_gateway(client: Client, name: str, **options: Any) -> Report:
+    """Change the number of tenants that a gateway takes."""
+    changes = given(options)
+    require_change(changes)
+    return _report(client.change("PATCH", _path(name), changes))
+
+
+@gateway.command("delete")
+@name_argument
+@yes_option
+@with_client
+def delete_gateway(client: Client, name: str, yes: bool) -> Report:
+    """Delete a gateway that has no tenants, with its tokens."""
+    confirm(client, f"Delete the gateway {name}, with its tokens?", yes=yes)
+    return Report(client.change("DELETE", _path(name), {}), f"gateway {name} is deleted")
+
+
+def _path(name: str) -> str:
+    return f"/v1/gateways/{path_segment(name)}"
+
+
+def _report(view: "GatewayView") -> Report:
+    return Report(view, format_table([_row(view)], COLUMNS))
+
+
+def _row(view: "GatewayView") -> Row:
+    return {
+        **view,
+        "tenants": f"{view['tenants']}/{view['max_tenants']}",
+        "seats": ", ".join(seat["state"] for seat in view["seats"]),
+    }

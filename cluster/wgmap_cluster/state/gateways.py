@@ -1,0 +1,185 @@
+"""Rules for shared gateways: pairs of machines, their seats, and the arrival and end of tenants.
+
+``wgmap.protocol.shared_gateways`` has the terms, and ``placements`` the rules for a placed tenant.
+"""
+
+from msgspec.structs import replace
+
+from wgmap.protocol.shared_gateways import (
+    LINK_NETWORK,
+    REPORT_INTERVAL_S,
+    SEATS,
+    SILENCE_S,
+    SLOTS,
+    ports_of,
+)
+from wgmap_cluster.state import commands, groups, life_cycle, peers, placements
+from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.commands import Applied, NewPeer, Reason, RefusedError
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
+from wgmap_cluster.state.prefixes import covers, host, nth_host, problem, size, text
+from wgmap_cluster.state.rows import (
+    ANY_GATEWAY,
+    NO_GATEWAY,
+    Gateway,
+    Peer,
+    Placement,
+    Row,
+    Seat,
+    Tenant,
+    tombstone,
+)
+from wgmap_cluster.state.state import State
+from wgmap_cluster.state.tenants import require_tenant
+
+MAX_GATEWAYS = 64
+RENEWAL_S = 1.5 * REPORT_INTERVAL_S  # Of a machine's equal reports, every second enters the log.
+
+
+def add_gateway(state: State, command: commands.AddGateway) -> Applied:
+    """Add a gateway. Its address and key never change, because all devices' files have them."""
+    new = command.gateway
+    if old := state.gateways.get(new.name):
+        if (old.address, old.public_key) != (new.address, new.public_key):
+            detail = f"gateway {old.name} exists, and its address and key cannot change"
+            raise RefusedError(Reason.NAME_TAKEN, f"{detail}; add one of another name")
+        if old.max_tenants != new.max_tenants:
+            advice = "change its limit with wgmap gateway set"
+            raise RefusedError(Reason.NAME_TAKEN, f"gateway {old.name} exists; {advice}")
+        return Applied(subjects=0)
+    if new.name in {ANY_GATEWAY, NO_GATEWAY}:
+        raise RefusedError(Reason.INVALID, f"--gateway {new.name} has a meaning; use another name")
+    if len(state.gateways) >= MAX_GATEWAYS:
+        raise RefusedError(Reason.LIMIT, f"more than {MAX_GATEWAYS} gateways")
+    _check_address(state, new.address)
+    detail = f"address {text(host(new.address))}, most tenants {new.max_tenants}"
+    return Applied((new, *record(state, command.origin, ("add gateway", new.name, detail))))
+
+
+def _check_address(state: State, address: bytes) -> None:
+    if reason := problem(host(address), ()):
+        raise RefusedError(Reason.INVALID, reason)
+    if covers(placements.LINKS, host(address)):
+        raise RefusedError(Reason.INVALID, f"the machines use {LINK_NETWORK} for their tenants")
+    for other in state.gateways.values():
+        if other.address == address:
+            raise RefusedError(Reason.IN_USE, f"gateway {other.name} has this address")
+
+
+def set_gateway(state: State, command: commands.SetGateway) -> Applied:
+    """Change a gateway's limit. Tenants beyond a lower one stay."""
+    old = placements.require_gateway(state, command.name)
+    new = replace(old, max_tenants=command.max_tenants)
+    if new == old:
+        return Applied(subjects=0)
+    entry = "set gateway", new.name, f"most tenants {new.max_tenants}"
+    return Applied((new, *record(state, command.origin, entry)))
+
+
+def delete_gateway(state: State, command: commands.DeleteGateway) -> Applied:
+    """Delete a gateway that no tenant uses or has chosen, with its seats and tokens."""
+    gateway = placements.require_gateway(state, command.name)
+    users = set(state.slots_of(gateway.name).values())
+    users |= {row.number for row in state.tenants.values() if row.gateway == gateway.name}
+    if users:
+        first = state.tenant_label(min(users))
+        advice = f"take each off it first, as with wgmap tenant set {first} --gateway none"
+        raise RefusedError(Reason.IN_USE, f"gateway {gateway.name} has tenants; {advice}")
+    tokens = sorted(name for name, token in state.tokens.items() if token.gateway == gateway.name)
+    rows: list[Row] = [state.tokens[name] for name in tokens]
+    rows += filter(None, state.seats_of(gateway.name).values())
+    rows.append(gateway)
+    audit_rows = record(state, command.origin, ("delete gateway", gateway.name, ""))
+    return Applied((*map(tombstone, rows), *audit_rows))
+
+
+def is_silent(seat: Seat, unix_time: float) -> bool:
+    """Return whether the machine in a seat has stopped reporting."""
+    return unix_time - seat.seen_s >= SILENCE_S
+
+
+def report_seat(state: State, command: commands.ReportSeat) -> Applied:
+    """Store a machine's report, unless another machine is using its seat."""
+    new = command.seat
+    placements.require_gateway(state, new.gateway)
+    old = state.seats.get(new.key)
+    if old is not None and old.machine == new.machine:
+        is_known = old.problems == new.problems and abs(new.seen_s - old.seen_s) < RENEWAL_S
+        return Applied(subjects=0) if is_known else Applied((new,))
+    if old is not None and not is_silent(old, new.seen_s):
+        detail = f"the machine {old.machine} has seat {new.number} of gateway {new.gateway}"
+        advice = f"take the other seat, or stop that machine and wait {SILENCE_S:.0f} s"
+        raise RefusedError(Reason.IN_USE, f"{detail}; {advice}")
+    entry = "take seat", new.gateway, f"seat {new.number}, machine {new.machine}"
+    return Applied((new, *record(state, command.origin, entry)))
+
+
+def place_tenant(state: State, command: commands.PlaceTenant) -> Applied:
+    """Give a tenant a slot, a group and two members, unless it has them."""
+    tenant = require_tenant(state, command.tenant)
+    if tenant.placement is not None:
+        return Applied(subjects=0)
+    if tenant.deleting:
+        raise RefusedError(Reason.DELETING)
+    gateway = placements.require_gateway(state, command.gateway)
+    is_allowed = tenant.gateway in {ANY_GATEWAY, gateway.name}
+    if not is_allowed or gateway.public_key != command.derived_from:
+        raise RefusedError(Reason.CHANGED, f"the gateway of tenant {tenant.name}; try again")
+    placements.check_room(state, gateway)
+    placements.check_overlay(state, tenant)
+    slot = _next_slot(state, gateway)
+    added = _managed_peers(state, command, tenant, slot)
+    group, *members = (peer.number for peer in added)
+    placement = Placement(gateway.name, slot, command.salt, group, tuple(members))
+    rows: list[Row] = [replace(gateway, last_slot=slot), replace(tenant, placement=placement)]
+    for peer in added:
+        groups.check_kind(peer)
+        peers.check_conflicts(state, peer)
+        rows += [*_claim_name(state, peer), peer]
+    entries = (("enrol", peer.name, peer.spec.description, peer.tenant) for peer in added)
+    cluster = replace(state.cluster, last_peer=added[-1].number)
+    return Applied((*rows, *record(state, command.origin, *entries, cluster=cluster)))
+
+
+def _next_slot(state: State, gateway: Gateway) -> int:
+    """Search from the last slot on, so that a former tenant's ports rest as long as possible."""
+    taken = state.slots_of(gateway.name)
+    slots = ((gateway.last_slot + step) % SLOTS for step in range(1, SLOTS + 1))
+    return next(slot for slot in slots if slot not in taken)
+
+
+def _managed_peers(
+    state: State, command: commands.PlaceTenant, tenant: Tenant, slot: int
+) -> list[Peer]:
+    """Return the group, and then its members, which get the last host addresses of its pools."""
+    gateway = state.gateways[command.gateway]
+    pools = placements.free_device_pool(state, tenant)
+    group = state.cluster.last_peer + 1
+    settings = GroupSpec(gateway.address, command.group_key, ports_of(slot).devices)
+    common = PeerSpec(description="shared gateway")
+    spec = replace(common, prefixes=pools, is_exit=tenant.gateway_exit, as_group=settings)
+    requested = [NewPeer(gateway.name, tenant.number, spec)]
+    for seat, key in zip(SEATS, command.control_keys, strict=True):
+        addresses = tuple(nth_host(pool, size(pool) - 2 - len(SEATS) + seat) for pool in pools)
+        spec = replace(common, prefixes=addresses, group=group)
+        requested.append(NewPeer(f"{gateway.name}-{seat}", tenant.number, spec, key))
+    return [peers.new_row(state, peer, number) for number, peer in enumerate(requested, group)]
+
+
+def _claim_name(state: State, peer: Peer) -> list[Row]:
+    holder = state.peer(peer.name, peer.tenant)
+    if holder is not None and not holder.revoked:
+        detail = f"the shared gateway needs the name of the peer {holder.name}; rename that"
+        raise RefusedError(Reason.IN_USE, detail)
+    return [tombstone(holder)] if holder else []
+
+
+def leave_gateway(state: State, command: commands.LeaveGateway) -> Applied:
+    """Delete the next managed peer of a leaving tenant, or free its slot if none is left."""
+    tenant = require_tenant(state, command.tenant)
+    if tenant.placement is None or not tenant.placement.leaving:
+        return Applied(subjects=0)
+    if remaining := state.managed_peers(tenant.number):
+        deletion = commands.DeletePeer(remaining[-1].name, tenant.number, command.origin)
+        return life_cycle.delete_peer(state, deletion)
+    return Applied((replace(tenant, placement=None),))
