@@ -2,7 +2,7 @@
 
 A cell is a way in, a source and a destination. The host of each role has an uplink to a neighbour,
 which also plays the Internet, and a container. One peer is hostile, and sends anything into its
-tunnels. tests/e2e/host has the tables of the control tunnel.
+tunnels. tests/e2e/host has the tables of the control tunnel, and of a shared gateway's machine.
 """
 
 import ctypes

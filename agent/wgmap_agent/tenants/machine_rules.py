@@ -106,6 +106,8 @@ def render(
             f"oifname {_LINKS} ct state untracked goto to_ports",
             f"oifname {_LINKS} goto to_exit",
         )
+        # Without any NAT, the machine would take the exit's replies for its own, and reset them.
+        + twinned("fence_sources", "fence_input", "fence_output", "fence_forward", "exit_source")
     )
 
 
@@ -150,7 +152,6 @@ def _fence_chains() -> str:
             f"iifname {_LINKS} {is_not_admitted} drop",
             f"oifname {_LINKS} {is_not_admitted} drop",
         )
-        + twinned("fence_sources", "fence_input", "fence_output", "fence_forward")
     )
 
 

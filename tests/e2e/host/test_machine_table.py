@@ -1,0 +1,351 @@
+"""The table of a shared gateway's machine in a real kernel, against root in a tenant's namespace.
+
+The first tests walk the table "Machine of a shared gateway" of docs/packet-filter.md, cell by cell.
+"""
+
+import itertools
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from ipaddress import IPv4Address, ip_network
+
+import pytest
+
+from support.connections import drain
+from support.netns import Namespace, Netbed, netbed, taken
+from wgmap.addresses import Endpoint
+from wgmap.net.rawport import build_packet
+from wgmap.protocol.shared_gateways import TenantBytes
+from wgmap_agent.tenants import neighbours
+from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
+from wgmap_agent.tenants.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
+from wgmap_agent.tenants.machine_table import NAME, MachineTable
+from wgmap_chaos.lab.namespace import socket_in
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
+ACME = Tenant("acme", 0, has_exit=True)
+BOLT = Tenant("bolt", 1, has_exit=True)
+CORE = Tenant("core", 2, has_exit=False)
+TENANTS = ACME, BOLT, CORE
+OWN = "192.0.2.1"
+FLOATING = "192.0.2.100"
+OUTSIDE = {
+    "Internet": "203.0.113.7:7000",
+    "neighbour": "192.0.2.2:7000",
+    "private": "10.1.0.1:7000",
+    "metadata": "169.254.169.254:7000",
+    "server": "10.1.0.2:7000",
+    "server's other port": "10.1.0.2:7001",
+    "client network": "100.64.0.1:7000",
+}
+INTERNET = OUTSIDE["Internet"]
+DESTINATIONS = OUTSIDE | {
+    "machine": f"{OWN}:7000",
+    "floating address": f"{FLOATING}:7000",
+    "machine's end": "198.18.0.0:7000",
+    "broadcast": "255.255.255.255:7000",
+    "other tenant": f"{BOLT.address}:51820",
+    "other tenant's port": f"{OWN}:20004",
+}
+MACHINE = Machine(
+    IPv4Address(FLOATING),
+    IPv4Address(OWN),
+    servers=(Endpoint.parse(OUTSIDE["server"]),),
+    client_networks=(ip_network("100.64.0.0/10"),),
+)
+FROM_PORTS = {"Internet", "server", "client network"}
+# By the sending tenant and the source: the destinations that a packet reaches.
+WAYS = {
+    (ACME, f"{ACME.address}:20000"): FROM_PORTS,
+    (ACME, f"{ACME.address}:51820"): FROM_PORTS,
+    (ACME, f"{ACME.address}:51823"): FROM_PORTS,
+    (ACME, f"{ACME.address}:40000"): {"Internet"},
+    (ACME, f"{BOLT.address}:51820"): set(),
+    (ACME, f"{FLOATING}:20003"): set(),
+    (ACME, "198.51.100.1:40000"): set(),
+    (CORE, f"{CORE.address}:51820"): FROM_PORTS,
+    (CORE, f"{CORE.address}:20000"): set(),
+    (CORE, f"{CORE.address}:40000"): set(),
+}
+HEADERS = 28  # bytes of IP and UDP
+INITIATION = b"\1".ljust(148, b"\0")
+RESPONSE = b"\2\0\0\0abcd".ljust(92, b"\0")
+COOKIE = b"\3".ljust(64, b"\0")
+DATA = b"\4\0\0\0abcd".ljust(1000 - HEADERS, b"\0")
+FORGED_DATA = DATA.replace(b"abcd", b"abce")
+
+
+class Site:
+    """A machine with three tenants, and one namespace for all that is beyond its uplink."""
+
+    def __init__(self, bed: Netbed, stack: ExitStack) -> None:
+        self.stack = stack
+        self.machine = bed.namespace("m")
+        self.outside = bed.namespace("o")
+        self.inside = {tenant: bed.namespace(tenant.id) for tenant in TENANTS}
+        hosts = {f"{Endpoint.parse(each).address}/24" for each in OUTSIDE.values()}
+        bed.veth(self.machine, self.outside, [f"{OWN}/24", f"{FLOATING}/32"], hosts)
+        self.machine.ip("route", "add", "default", "via", "192.0.2.2")
+        self.outside.ip("route", "add", "default", "via", OWN)
+        self.machine.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+        for address in (OWN, FLOATING):  # No later packet waits for ARP.
+            self.outside.run("ping", "-c1", "-W60", address)
+        self.start()
+        for tenant, namespace in self.inside.items():
+            link = link_of(tenant.slot)
+            self.machine.ip("-batch", "-", text="\n".join(link.machine_commands(namespace.name)))
+            namespace.ip("-batch", "-", text="\n".join(link.tenant_commands()))
+        self._marker = self.listen(self.outside, 9)
+
+    def start(self) -> None:
+        with self.machine.entered():
+            self.table = self.stack.enter_context(closing(MachineTable()))
+        self.fit()
+
+    def fit(
+        self, tenants: tuple[Tenant, ...] = TENANTS, shares: Shares = MACHINE.shares
+    ) -> dict[str, TenantBytes]:
+        with self.machine.entered():
+            return self.table.fit(MACHINE._replace(shares=shares), tenants)
+
+    def listen(self, namespace: Namespace, port: int) -> socket.socket:
+        """Open a UDP socket for both IP versions."""
+        sock = self.stack.enter_context(socket_in(namespace.name, socket.AF_INET6))
+        sock.bind(("", port))
+        return sock
+
+    def send(self, namespace: Namespace, source: str, destination: str, *messages: bytes) -> None:
+        """Send datagrams with any source, and return when they have arrived or were dropped."""
+        target = Endpoint.parse(destination)
+        with socket_in(namespace.name, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+            for message in messages:
+                packet = build_packet(Endpoint.parse(source), target, message)
+                with suppress(PermissionError):  # The sender's own table has dropped it.
+                    sock.sendto(packet, (str(target.address), 0))
+        self.settle()
+
+    def send_as(self, tenant: Tenant, port: int, destination: str, *messages: bytes) -> None:
+        self.send(self.inside[tenant], f"{tenant.address}:{port}", destination, *messages)
+
+    def settle(self) -> None:
+        """Follow earlier packets through this processor's queue, once for each hop of theirs."""
+        for _ in range(2):
+            self._marker.sendto(b"marker", ("::1", 9))
+            taken(lambda: self._marker.recv(100), "the marker")
+
+
+@pytest.fixture
+def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    # The buckets of packets do not refill, so the counts do not depend on the machine's speed.
+    frozen = "limit rate over 1/hour burst {1} packets".format
+    monkeypatch.setattr("wgmap_agent.tenants.machine_rules.over_rate", frozen)
+    processors = os.sched_getaffinity(0)
+    with netbed("mt") as bed, ExitStack() as stack:
+        made = Site(bed, stack)
+        stack.callback(os.sched_setaffinity, 0, processors)
+        os.sched_setaffinity(0, {min(processors)})
+        yield made
+
+
+def source_of(sock: socket.socket) -> str:
+    _, (address, port, *_) = sock.recvfrom(2000)
+    return f"{address.removeprefix('::ffff:')}:{port}"
+
+
+def test_a_tenant_has_only_the_listed_ways_and_a_flush_opens_no_other(site: Site) -> None:
+    receivers = [
+        site.listen(site.outside, 7000),
+        site.listen(site.outside, 7001),
+        site.listen(site.machine, 7000),
+        site.listen(site.machine, 20004),
+        site.listen(site.inside[BOLT], 51820),
+    ]
+
+    def reached(tenant: Tenant, source: str) -> set[str]:
+        for name, destination in DESTINATIONS.items():
+            site.send(site.inside[tenant], source, destination, name.encode())
+        return {message.decode() for sock in receivers for message in drain(sock)}
+
+    assert {way: reached(*way) for way in WAYS} == WAYS
+    site.table.keeper.is_repair_due()
+    site.fit()
+    assert not site.table.keeper.is_repair_due()  # Nothing was written.
+    site.machine.run("nft", "flush ruleset")
+    assert not any(reached(*way) for way in WAYS)
+    assert site.table.keeper.is_repair_due()
+    site.fit()
+    site.table.close()
+    assert {way: reached(*way) for way in WAYS} == WAYS
+    site.machine.run("nft", "flush ruleset")  # the control
+    assert reached(ACME, f"{ACME.address}:40001") == set(DESTINATIONS)
+
+
+def test_only_the_three_ports_lead_to_a_tenant(site: Site) -> None:
+    ways = {f"{FLOATING}:20003": 20003, f"{OWN}:20004": 51820, f"{OWN}:20005": 51823}
+    receivers = {port: site.listen(site.inside[BOLT], port) for port in (*ways.values(), 7000)}
+    caller = site.listen(site.outside, 7000)
+
+    def reached(namespace: Namespace, source: str) -> dict[str, int]:
+        found = {}
+        ports = (*range(20000, 20009), *receivers)
+        for address, port in itertools.product((OWN, FLOATING, BOLT.address), ports):
+            destination = f"{address}:{port}"
+            site.send(namespace, source, destination, INITIATION)
+            for inner, sock in receivers.items():
+                if drain(sock):
+                    found[destination] = inner
+        return found
+
+    assert reached(site.machine, f"{OWN}:7000") == {}
+    for source in (INTERNET, OUTSIDE["neighbour"]):
+        assert reached(site.outside, source) == ways
+        for outer, inner in ways.items():
+            site.send_as(BOLT, inner, source, RESPONSE)
+            assert source_of(caller) == outer
+
+    site.send(site.outside, OUTSIDE["private"], f"{OWN}:20004", INITIATION)
+    for tenant in TENANTS:
+        site.send_as(tenant, 51820, OUTSIDE["private"], tenant.id.encode())
+    assert drain(caller) == [b"bolt"]
+
+
+def test_a_link_carries_neither_ipv6_nor_arp(site: Site) -> None:
+    inside = site.inside[ACME]
+    link = link_of(ACME.slot).name
+    site.machine.ip("address", "add", "2001:db8::1/64", "dev", link, "nodad")
+    inside.ip("address", "add", "2001:db8::2/64", "dev", "eth0", "nodad")
+    receiver = site.listen(site.machine, 7000)
+    sender = site.listen(inside, 51820)
+    arp = site.stack.enter_context(socket_in(inside.name, socket.AF_PACKET))
+    arp.bind(("eth0", 0x0806))
+    request = bytes.fromhex("0001 0800 06 04 0001" + HARDWARE_ADDRESS.replace(":", ""))
+    request += ACME.address.packed + bytes(6) + MACHINE.own_address.packed
+
+    def count_arrivals() -> tuple[int, int]:
+        sender.sendto(b"hello", ("2001:db8::1", 7000))
+        arp.sendto(request, ("eth0", 0x0806, 0, 0, b"\xff" * 6))
+        site.settle()
+        return len(drain(receiver)), len(drain(arp))
+
+    assert count_arrivals() == (0, 0)
+    with site.machine.entered():  # the control
+        site.table.remove()
+    site.machine.ip("link", "set", link, "arp", "on")
+    assert count_arrivals() == (1, 1)
+
+
+def test_a_flood_gets_only_the_share_of_its_tenant_and_port(site: Site) -> None:
+    site.fit(shares=Shares(packets_per_s=20))
+    outside = site.listen(site.outside, 7000)
+    for tenant in (ACME, BOLT):
+        for port in (20000 + 3 * tenant.slot, 51820, 51823, 40000):
+            inside = site.listen(site.inside[tenant], port)
+            site.send_as(tenant, port, INTERNET, *[RESPONSE] * 50)
+            outer = source_of(outside)
+            assert 1 + len(drain(outside)) == 20
+            site.send(site.outside, INTERNET, outer, *[INITIATION] * 50)
+            assert len(drain(inside)) == 20
+            # Strangers have not used up the share of the devices' sessions.
+            site.send(site.outside, INTERNET, outer, *[DATA] * 50)
+            assert len(drain(inside)) == (20 if outer.startswith(FLOATING) else 0)
+
+    site.fit(shares=Shares(megabits_per_s=1))
+    before = site.table.read_counters()
+    site.send_as(ACME, 40000, INTERNET, *[DATA] * 10_000)
+    site.send_as(BOLT, 40000, INTERNET, *[DATA] * 100)
+    after = site.table.read_counters()
+    assert 100_000 < after["acme"].exit_out - before["acme"].exit_out < 10_000_000
+    assert after["bolt"].exit_out - before["bolt"].exit_out == 100_000
+
+
+def test_a_tenant_gets_only_its_share_of_connections_and_fragments(site: Site) -> None:
+    site.fit(shares=Shares(connections=40))
+    outside = site.listen(site.outside, 7000)
+    for tenant in (ACME, BOLT):
+        for port in range(40000, 40100):
+            site.send_as(tenant, port, INTERNET, b"new")
+        assert len(drain(outside)) == 10  # a quarter of the share for one destination
+        site.send_as(tenant, 40000, INTERNET, b"old")
+        site.send_as(tenant, 51820, INTERNET, b"tunnel")
+        assert drain(outside) == [b"old", b"tunnel"]
+
+        sender = site.listen(site.inside[tenant], 51820)
+        whole = 0
+        for _ in range(FRAGMENT_BURST):
+            sender.sendto(bytes(2000), ("::ffff:203.0.113.7", 7000))
+            site.settle()
+            whole += len(drain(outside))
+        assert whole == FRAGMENT_BURST // 2
+
+
+def test_the_counters_are_exact_and_a_stranger_adds_nothing(site: Site) -> None:
+    outside = site.listen(site.outside, 7000)
+    gateway = site.listen(site.inside[ACME], 20000)
+    site.listen(site.inside[ACME], 40000)
+    start = site.table.read_counters()
+    site.send_as(ACME, 40000, INTERNET, DATA)
+    exit_port = source_of(outside)
+    site.send(site.outside, INTERNET, exit_port, DATA, DATA)
+    site.send_as(ACME, 20000, INTERNET, RESPONSE, DATA)
+    for port in range(3):  # A device gains nothing by changing its endpoint.
+        site.send(site.outside, f"203.0.113.7:{8000 + port}", f"{FLOATING}:20000", DATA)
+
+    stranger = "198.51.100.1:7000"
+    site.send(site.outside, stranger, exit_port, DATA)
+    site.send(site.outside, stranger, f"{FLOATING}:20000", FORGED_DATA, INITIATION, INITIATION * 2)
+    site.send(site.outside, stranger, f"{FLOATING}:20003", DATA)
+    site.send_as(ACME, 20000, stranger, COOKIE)
+    assert drain(gateway) == [DATA, DATA, DATA, INITIATION]
+    counted = TenantBytes(start["acme"].epoch, 3000, 1120, exit_in=2000, exit_out=1000)
+    assert site.table.read_counters() == start | {"acme": counted}
+
+    site.inside[ACME].run("nft", "flush ruleset")
+    site.table.close()
+    site.start()
+    assert site.fit((BOLT, CORE)) == {"acme": counted}
+    assert "acme" not in site.machine.run("nft", "list", "table", "inet", NAME)
+    site.fit()
+    assert site.table.read_counters()["acme"].epoch != counted.epoch
+    assert site.table.read_counters()["bolt"] == start["bolt"]
+
+
+def test_sessions_outlast_a_flush_and_the_counters_get_a_new_epoch(site: Site) -> None:
+    gateway = site.listen(site.inside[ACME], 20000)
+    site.send_as(ACME, 20000, INTERNET, RESPONSE)
+    before = site.table.read_counters()["acme"]
+    site.machine.run("nft", "flush ruleset")
+    assert site.table.read_counters() == {}
+    site.fit()
+    site.send(site.outside, INTERNET, f"{FLOATING}:20000", DATA)
+    assert drain(gateway) == [DATA]
+    assert site.table.read_counters()["acme"].epoch != before.epoch
+
+
+def test_replies_to_the_exit_never_reach_the_machine_during_a_flush(site: Site) -> None:
+    outside = site.listen(site.outside, 7000)
+    client = site.listen(site.inside[ACME], 40000)
+    site.send_as(ACME, 40000, INTERNET, b"request")
+    exit_port = source_of(outside)
+    machine = site.listen(site.machine, Endpoint.parse(exit_port).port)
+    site.machine.run("nft", "flush ruleset")
+    site.send(site.outside, INTERNET, exit_port, b"during")
+    site.fit()
+    site.send(site.outside, INTERNET, exit_port, b"after")
+    assert drain(machine) == []
+    assert drain(client) == [b"after"]
+
+
+def test_a_namespace_with_too_many_neighbours_is_found(site: Site) -> None:
+    # Permanent entries take no room from the other namespaces of the machine that runs this test.
+    lines = (
+        f"neighbour add {network[number]} lladdr {HARDWARE_ADDRESS} dev eth0 nud permanent"
+        for network in map(ip_network, ("10.9.0.0/16", "2001:db8::/64"))
+        for number in range(neighbours.SHARE // 2)
+    )
+    site.inside[ACME].ip("-batch", "-", text="\n".join(lines))
+    for tenant, namespace in site.inside.items():
+        with namespace.entered():
+            assert neighbours.count_all() > neighbours.SHARE
+            assert neighbours.exceeds_share() == (tenant == ACME)
