@@ -19,7 +19,8 @@ from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config, paths
 from wgmap_agent.cli.join import POLL_INTERVAL_S, REGISTRATION_TIMEOUT_S, UNIT, set_option
-from wgmap_agent.config import PRIVATE_RANGES, AgentConfig
+from wgmap_agent.config import AgentConfig
+from wgmap_agent.gateway import dnsmasq
 from wgmap_agent.host import control_client, forwarding
 from wgmap_agent.host.control_client import Json
 
@@ -141,20 +142,6 @@ def _wait_for_gateway(settings: AgentConfig) -> Json:
 
 
 def resolver_settings(settings: AgentConfig, pools: Iterable[str]) -> str:
-    """Return the file for dnsmasq, which resolves the Internet's names for devices.
-
-    It forwards no name of a peer, or a device would learn all that its gateway may know.
-    """
-    lines = (
-        "# Written by wgmap-agent enable-gateway.",
-        "bind-dynamic",
-        *(f"listen-address={ip_network(pool)[1]}" for pool in pools),
-        f"local=/{settings.names.domain}/",
-        *(f"rev-server={prefix}" for prefix in settings.agent.overlay),
-        "no-hosts",
-        "domain-needed",
-        # The host's resolvers may know the operator's private zones.
-        *(f"rev-server={prefix}" for prefix in PRIVATE_RANGES),
-        "local=/internal/home.arpa/local/",
-    )
-    return "".join(f"{line}\n" for line in lines)
+    """Return the file for dnsmasq, which listens at the first address of each pool."""
+    addresses = (str(ip_network(pool)[1]) for pool in pools)
+    return f"# Written by wgmap-agent enable-gateway.\n{dnsmasq.make_config(settings, addresses)}"

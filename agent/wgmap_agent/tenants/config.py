@@ -34,3 +34,5 @@ class TenantsConfig(DocumentedSection):
     """Start of the names in `ip netns`, which end with the slot."""
     first_uid: int = Field(default=1_900_000_000, ge=65_536, le=2_000_000_000)
     """User and group ID of slot 0. It and the next thousand must be unused on this machine."""
+    machine: NameField | None = None
+    """Name by which the servers tell this machine from others; absent: from /etc/machine-id."""

@@ -1,8 +1,8 @@
 """``wgmap-agent run-tenant``: enters a tenant's namespaces, and becomes one of its programs.
 
 The program is root only in the tenant's user namespace, with the capabilities for its network. On
-the machine it is a user without a name. It can write only to the tenant's directory, and sees
-nothing else of /run, where the other tenants' directories and the machine's sockets are.
+the machine it is a user without a name. It can write only the tenant's state, and sees nothing
+of the machine's /run, where the other tenants' directories and the daemons' sockets are.
 """
 
 import fcntl
@@ -22,7 +22,7 @@ NETNS = "netns"  # a symbolic link to the network namespace
 AGENT_CONFIG = "agent.toml"
 RESOLVER_CONFIG = "dnsmasq.conf"
 RESOLV_CONF = "resolv.conf"
-WIREGUARD = "wireguard"  # the sockets of wireguard-go
+STATE = "state"  # the only writable place, also for the sockets of wireguard-go
 
 _CAPABILITIES = 10, 12, 13  # CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW
 _TUN = Path("/dev/net/tun")
@@ -60,7 +60,7 @@ def _mount_files(directory: Path) -> None:
     HOME.mkdir()
     syscalls.bind(Path(), HOME)
     os.chdir("/")
-    Path("/run/wireguard").symlink_to(HOME / WIREGUARD)
+    Path("/run/wireguard").symlink_to(HOME / STATE)
 
     resolv_conf = Path("/etc/resolv.conf").resolve()
     if resolv_conf.is_relative_to(HOME.parent):
@@ -75,7 +75,7 @@ def _mount_files(directory: Path) -> None:
 
     syscalls.set_read_only(Path("/"), True)
     syscalls.set_read_only(Path("/proc"), False)  # for the sysctls of the tenant's network
-    syscalls.set_read_only(HOME, False)
+    syscalls.set_read_only(HOME / STATE, False)
 
 
 def _become_tenant(user_namespace: int) -> None:

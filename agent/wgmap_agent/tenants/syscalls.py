@@ -50,8 +50,9 @@ def mount_tmpfs(target: Path, options: str) -> None:
 
 
 def bind(source: Path, target: Path) -> None:
-    """Show a file or a directory in a second place."""
-    _check(f"mount {target}", _libc.mount(bytes(source), bytes(target), None, _MS_BIND, None))
+    """Show a file or a directory, with the mounts below it, in a second place."""
+    result = _libc.mount(bytes(source), bytes(target), None, _MS_BIND | _MS_REC, None)
+    _check(f"mount {target}", result)
 
 
 def unmount(target: Path) -> None:

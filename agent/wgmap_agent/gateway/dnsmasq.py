@@ -1,0 +1,24 @@
+"""The configuration of dnsmasq on a gateway."""
+
+from collections.abc import Iterable
+
+from wgmap_agent.config import PRIVATE_RANGES, AgentConfig
+
+
+def make_config(settings: AgentConfig, addresses: Iterable[str]) -> str:
+    """Return the file for dnsmasq, which resolves the Internet's names for devices.
+
+    It forwards no name of a peer, or a device would learn all that its gateway may know.
+    """
+    lines = (
+        "bind-dynamic",
+        *(f"listen-address={address}" for address in addresses),
+        f"local=/{settings.names.domain}/",
+        *(f"rev-server={prefix}" for prefix in settings.agent.overlay),
+        "no-hosts",
+        "domain-needed",
+        # The host's resolvers may know the operator's private zones.
+        *(f"rev-server={prefix}" for prefix in PRIVATE_RANGES),
+        "local=/internal/home.arpa/local/",
+    )
+    return "".join(f"{line}\n" for line in lines)

@@ -1,0 +1,334 @@
+"""HTTP client for the admin API. It uses only the standard library, to start quickly."""
+
+import http.client
+import json
+import ssl
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, NamedTuple, TypeAlias
+from urllib.parse import quote, urlencode, urlsplit
+
+from wgmap.cli.progress import Progress
+from wgmap.errors import (
+    ChangedError,
+    ConfigError,
+    ConflictError,
+    NotFoundError,
+    UnavailableError,
+    WgmapError,
+)
+from wgmap.net import unix
+
+READ_TIMEOUT_S = 30.0
+CONNECT_TIMEOUT_S = 3.0  # over TCP, including TLS; then the next server is tried
+MAX_RATE_LIMIT_WAITS = 10  # in one request; each piece of a tenant's policy may need one
+MAX_RATE_LIMIT_WAIT_S = 300
+# A change waits for other servers. A revocation takes up to twice the largest staleness limit.
+CHANGE_TIMEOUT_S = 150.0
+CHUNK_BYTES = 64 * 1024
+MAX_RESPONSE_BYTES = 1 << 30  # A list of 100,000 peers or mappings has about 30 MB.
+_ERRORS_BY_STATUS: dict[int, type[WgmapError]] = {
+    ConfigError.http_status: ConfigError,
+    NotFoundError.http_status: NotFoundError,
+    ConflictError.http_status: ConflictError,
+    ChangedError.http_status: ChangedError,
+    UnavailableError.http_status: UnavailableError,
+    HTTPStatus.REQUEST_ENTITY_TOO_LARGE: ConfigError,
+    # A reverse proxy answers with these for a server that is down.
+    HTTPStatus.BAD_GATEWAY: UnavailableError,
+    HTTPStatus.GATEWAY_TIMEOUT: UnavailableError,
+}
+Values: TypeAlias = Mapping[str, Any]
+Headers: TypeAlias = dict[str, str]
+Body: TypeAlias = bytes | Iterable[bytes] | None
+
+
+class _UnixConnection(http.client.HTTPConnection):
+    def __init__(self, path: Path, timeout_s: float) -> None:
+        super().__init__("localhost", timeout=timeout_s)
+        self._path = path
+
+    def connect(self) -> None:
+        self.sock = unix.connect(self._path, self.timeout)
+
+
+class SocketTarget(NamedTuple):
+    """The admin socket of the server on this host."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return str(self.path)
+
+    def connect(self, timeout_s: float) -> http.client.HTTPConnection:
+        """Open a connection. Raises OSError."""
+        return _UnixConnection(self.path, timeout_s)
+
+
+class UrlTarget(NamedTuple):
+    """The API of a server over TLS."""
+
+    host: str
+    port: int
+    tls: ssl.SSLContext
+    base: str = ""  # the path below which a reverse proxy serves it
+
+    def __str__(self) -> str:
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"https://{host}:{self.port}{self.base}"
+
+    def connect(self, timeout_s: float) -> http.client.HTTPConnection:
+        """Open a connection. Raises OSError."""
+        connection = http.client.HTTPSConnection(
+            self.host, self.port, timeout=CONNECT_TIMEOUT_S, context=self.tls
+        )
+        connection.connect()
+        connection.sock.settimeout(timeout_s)
+        return connection
+
+
+Target: TypeAlias = SocketTarget | UrlTarget
+
+
+def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
+    """Parse ``https://HOST[:PORT][/PATH]``, or raise ConfigError. ``ca`` replaces other CAs."""
+    try:
+        tls = ssl.create_default_context(cafile=ca)
+    except OSError as error:
+        reason = "not a certificate in PEM" if isinstance(error, ssl.SSLError) else error.strerror
+        raise ConfigError(f"--ca {ca}: {reason}") from error
+    targets = []
+    for url in urls:
+        try:
+            parts = urlsplit(url)
+            port = parts.port or http.client.HTTPS_PORT
+        except ValueError as error:
+            raise ConfigError(f"--server {url}: must be https://HOST:PORT[/PATH]") from error
+        if parts.scheme != "https" or not parts.hostname or parts.query:
+            raise ConfigError(f"--server {url}: must be https://HOST:PORT[/PATH]")
+        base = quote(parts.path.rstrip("/"), safe="/%")
+        targets.append(UrlTarget(parts.hostname, port, tls, base))
+    return targets
+
+
+class Client:
+    """Sends each request on a new connection, to the first of several servers that can serve it.
+
+    Every change can be repeated without harm, so a request goes to the next server even if the
+    last one may have received it. All methods raise the WgmapError that matches the response's
+    status, or UnavailableError if no server can be reached.
+    """
+
+    def __init__(
+        self,
+        targets: Path | Sequence[Target],
+        progress: Progress | None = None,
+        token: str | Callable[[], str] = "",
+    ) -> None:
+        """``targets`` may be the path of an admin socket, which needs no ``token``.
+
+        The token of a sign-in is given as a function, because a long command outlives it.
+        """
+        self.targets: list[Target] = (
+            [SocketTarget(targets)] if isinstance(targets, Path) else list(targets)
+        )
+        self._token = token
+        self.progress = progress or Progress("wgmap")
+        self.progress.say(f"waiting for the server at {self.targets[0]}")
+
+    def socket_path(self) -> Path:
+        """Return the admin socket; raises ConfigError if the servers are reached over TCP."""
+        target = self.targets[0]
+        if not isinstance(target, SocketTarget):
+            raise ConfigError(f"this command runs only on a server; in a browser, open {target}")
+        return target.path
+
+    def get(self, path: str, query: Values | None = None, timeout_s: float = READ_TIMEOUT_S) -> Any:
+        """Send a GET request and return the JSON response."""
+        with self._request("GET", with_query(path, query), None, timeout_s) as response:
+            return _read_json(response)
+
+    def get_if_changed(self, path: str, etag: str, timeout_s: float) -> tuple[Any, str] | None:
+        """Return a JSON resource and its ETag, or None if that is still ``etag``."""
+        headers = {"If-None-Match": etag} if etag else {}
+        with self._request("GET", path, None, timeout_s, headers) as response:
+            if response.status == HTTPStatus.NOT_MODIFIED:
+                return None
+            return _read_json(response), response.getheader("ETag", "")
+
+    def post(self, path: str, body: bytes, timeout_s: float) -> None:
+        """Send JSON that is already encoded, and discard the response."""
+        with self._request("POST", path, body, timeout_s) as response:
+            if response.status >= HTTPStatus.BAD_REQUEST:
+                _read_json(response)  # raises the error
+
+    def change(
+        self, method: str, path: str, body: Values | Iterable[bytes] = (), revision: object = None
+    ) -> Any:
+        """Send a JSON object, or chunks of bytes, and return the JSON response.
+
+        ``revision`` is sent as If-Match: if the resource has another ETag, nothing is changed and
+        ChangedError is raised.
+        """
+        data = json.dumps(body).encode() if isinstance(body, Mapping) else body or None
+        headers = {} if revision in (None, "") else {"If-Match": f'"{revision}"'}
+        with self._request(method, path, data, CHANGE_TIMEOUT_S, headers) as response:
+            return _read_json(response)
+
+    def receive(
+        self,
+        path: str,
+        query: Values | None = None,
+        timeout_s: float = READ_TIMEOUT_S,
+        headers: Headers | None = None,
+    ) -> Iterator[bytes]:
+        """Send a GET request and yield the chunks of the response as they arrive."""
+        with self._request("GET", with_query(path, query), None, timeout_s, headers) as response:
+            if response.status >= HTTPStatus.BAD_REQUEST:
+                _read_json(response)  # raises the error
+            while chunk := response.read1(CHUNK_BYTES):
+                yield chunk
+
+    @contextmanager
+    def _request(
+        self, method: str, path: str, body: Body, timeout_s: float, headers: Headers | None = None
+    ) -> Iterator[http.client.HTTPResponse]:
+        headers = dict(headers or {})
+        if token := self._token() if callable(self._token) else self._token:
+            headers["Authorization"] = f"Bearer {token}"
+        is_repeatable = not isinstance(body, Iterator)
+        failures: list[str] = []
+        may_be_done = False
+        for remaining in reversed(range(len(self.targets))):
+            has_yielded = False
+            try:
+                with _exchange(self.targets[0], timeout_s, method, path, body, headers) as response:
+                    if _ERRORS_BY_STATUS.get(response.status) is UnavailableError:
+                        _read_json(response)  # raises the error
+                    has_yielded = True
+                    yield response
+                    return
+            except UnavailableError as error:
+                failures.append(str(error))
+                is_unsent = isinstance(error, _NotConnectedError)
+                if has_yielded or not remaining or not (is_repeatable or is_unsent):
+                    raise UnavailableError("; ".join(dict.fromkeys(failures))) from error
+                may_be_done |= method != "GET" and not is_unsent
+            except (NotFoundError, ConflictError) as error:
+                if may_be_done:  # A repeated deletion, for example, finds nothing to delete.
+                    error.args = (f"{error}; but this was a repetition, after: {failures[-1]}",)
+                raise
+            self.targets.append(self.targets.pop(0))
+
+
+class _NotConnectedError(UnavailableError):
+    """A server has received nothing of the request."""
+
+
+@contextmanager
+def _exchange(
+    target: Target, timeout_s: float, method: str, path: str, body: Body, headers: Headers
+) -> Iterator[http.client.HTTPResponse]:
+    """Send a request to one server, and wait if the token is over its rate limit there."""
+    if isinstance(target, UrlTarget):
+        path = target.base + path
+    try:
+        connection = target.connect(timeout_s)
+    except OSError as error:
+        raise _NotConnectedError(_describe(target, error)) from error
+    try:
+        response = _send(connection, method, path, body, headers)
+        for _ in range(0 if isinstance(body, Iterator) else MAX_RATE_LIMIT_WAITS):
+            if response.status != HTTPStatus.TOO_MANY_REQUESTS:
+                break
+            connection.close()
+            time.sleep(_retry_after_s(response))
+            connection = target.connect(timeout_s)
+            response = _send(connection, method, path, body, headers)
+        yield response
+    except TimeoutError as error:
+        raise UnavailableError(f"{target}: no answer in {timeout_s:.0f} s") from error
+    except OSError as error:
+        raise UnavailableError(_describe(target, error)) from error
+    except http.client.HTTPException as error:
+        raise UnavailableError(f"{target}: incomplete answer ({error!r})") from error
+    finally:
+        connection.close()
+
+
+def _retry_after_s(response: http.client.HTTPResponse) -> int:
+    seconds = response.getheader("Retry-After", "")
+    return min(int(seconds), MAX_RATE_LIMIT_WAIT_S) if seconds.isdecimal() else 1
+
+
+def path_segment(name: str) -> str:
+    """Quote a name for use in a URL's path. Raises ConfigError if it is empty."""
+    if not name:
+        raise ConfigError("the name must not be empty")
+    return quote(name, safe="")
+
+
+def with_query(path: str, query: Values | None) -> str:
+    """Append a query to a path. A list becomes a repeated parameter."""
+    return f"{path}?{urlencode(query, doseq=True)}" if query else path
+
+
+def _send(
+    connection: http.client.HTTPConnection, method: str, path: str, body: Body, headers: Headers
+) -> http.client.HTTPResponse:
+    try:
+        connection.request(method, path, body, headers)
+    except (BrokenPipeError, ConnectionResetError):
+        # The server may have rejected the request before reading all of it. Its response says why.
+        with suppress(OSError, http.client.HTTPException):
+            return connection.getresponse()
+        raise
+    return connection.getresponse()
+
+
+def _describe(target: Target, error: OSError) -> str:
+    """Return the message for an error of a connection, with the likely remedy."""
+    reason = error.strerror or str(error)
+    is_local = isinstance(target, SocketTarget)
+    match error:
+        case ssl.SSLCertVerificationError():
+            advice = "use a name from the certificate, and give it or its issuer with --ca FILE"
+            reason = f"its certificate is refused: {error.verify_message} ({advice})"
+        case ssl.SSLError():
+            reason = "TLS failed (is this the port of the server's admin.listen?)"
+        case TimeoutError() if not is_local:
+            reason = f"no connection in {CONNECT_TIMEOUT_S:.0f} s"
+        case ConnectionRefusedError() if not is_local:
+            reason += " (does the server run, and is this the port of its admin.listen?)"
+        case FileNotFoundError() | ConnectionRefusedError() if is_local:
+            reason += (
+                " (no map server runs here; use --socket PATH for another socket, or --server)"
+            )
+        case PermissionError() if is_local:
+            reason += " (run as root)"
+        case _:
+            pass
+    return f"{target}: {reason}"
+
+
+def _read_json(response: http.client.HTTPResponse) -> Any:
+    """Return the body of a successful response, or raise the error that the body describes."""
+    try:
+        body = json.loads(response.read(MAX_RESPONSE_BYTES))
+    except ValueError as error:
+        if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            advice = "raise its limit (client_max_body_size in nginx), or run this on a server"
+            raise ConfigError(f"the request is too large for a reverse proxy; {advice}") from error
+        raise UnavailableError(f"the server answered {response.status} without JSON") from error
+    if response.status < HTTPStatus.BAD_REQUEST:
+        return body
+    # The body has problem details (RFC 9457). For a batch, "position" is the rejected item's index.
+    detail = body.get("detail") or f"the server answered {response.status}"
+    if response.status == HTTPStatus.UNAUTHORIZED:
+        detail = f"the sign-in or $WGMAP_TOKEN is refused: {detail}"
+    problem = _ERRORS_BY_STATUS.get(response.status, WgmapError)(detail)
+    problem.position = body.get("position")
+    raise problem
