@@ -13,6 +13,19 @@ MAX_LISTED = 3  # addresses of this host, or unreachable peers, in the summary
 STATE_ORDER = ("silent", "pending", "up", "idle")  # tunnels with problems first
 
 
+def format_tenants(machine: Json) -> str:
+    """Format the status of a shared gateway's machine."""
+    role = "has the floating address" if machine["has_address"] else "stands by"
+    lines = [f"Seat {machine['seat']} of the gateway {machine['gateway']} {role}."]
+    lines += [f"problem: {problem}" for problem in machine["problems"]]
+    rows = [
+        [tenant["name"], str(tenant["slot"]), tenant["problem"] or "served"]
+        for tenant in machine["tenants"]
+    ]
+    lines.append(align_columns([["TENANT", "SLOT", "STATE"], *rows]) if rows else "No tenants.")
+    return "\n".join(lines)
+
+
 def format_keys(public_keys: Json) -> str:
     """Format public keys as ``NAME = "KEY"`` lines."""
     return "\n".join(f'{name} = "{key}"' for name, key in public_keys.items())

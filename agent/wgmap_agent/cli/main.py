@@ -42,6 +42,14 @@ config_option = click.option(
     metavar="FILE",
     help="Configuration file (TOML).",
 )
+tenants_config_option = click.option(
+    "--config",
+    type=PATH,
+    default=paths.TENANTS_CONFIG,
+    show_default=True,
+    metavar="FILE",
+    help="The supervisor's configuration file (TOML).",
+)
 tenants_dir_option = click.option(
     "--dir",
     "directory",
@@ -228,15 +236,91 @@ def enable_gateway(config: Path) -> None:
     """
     from wgmap_agent.cli import gateway  # noqa: PLC0415  # slow to import
 
-    if sys.stdin.isatty():
-        key = click.prompt("The private key of the group", hide_input=True, err=True)
-    else:
-        key = sys.stdin.buffer.readline().decode(errors="replace")
+    key = _read_secret("The private key of the group")
     with Progress("wgmap-agent") as progress:
         progress.say("waiting until the gateway runs")
         status = gateway.enable(config, key)
     description = formatting.describe_gateway(status)
     print_result(status, f"The gateway runs, also after a reboot: {description}.")
+
+
+@program.command("enable-tenants")
+@click.option("--gateway", required=True, metavar="NAME", help="The name of the shared gateway.")
+@click.option("--seat", type=int, required=True, metavar="N", help="1 or 2, one for each machine.")
+@click.option(
+    "--server",
+    "servers",
+    multiple=True,
+    required=True,
+    metavar="URL",
+    help="The admin API of a map server. Repeatable.",
+)
+@click.option("--ca", "ca_file", type=PATH, metavar="FILE", help="The API's certificates.")
+@click.option(
+    "--token-file", type=PATH, required=True, metavar="FILE", help="A token of the role gateway."
+)
+@click.option(
+    "--resolver",
+    "resolvers",
+    multiple=True,
+    metavar="ADDRESS",
+    help="A DNS server for the Internet's names. Repeatable. Default: those of this machine.",
+)
+@click.option(
+    "--client-network",
+    "client_networks",
+    multiple=True,
+    metavar="PREFIX",
+    help="A private or directly connected network with customers' hosts or devices. Repeatable.",
+)
+@tenants_config_option
+def enable_tenants(config: Path, **options: object) -> None:
+    """Serve all tenants of a shared gateway, with its private key from standard input.
+
+    This checks the key, takes the seat, saves the settings, and starts the supervisor.
+    """
+    from wgmap_agent.cli import tenants  # noqa: PLC0415  # slow to import
+
+    key = _read_secret("The private key of the gateway")
+    given = {name: value for name, value in options.items() if value not in (None, ())}
+    with Progress("wgmap-agent") as progress:
+        progress.say("asking the map servers, and waiting until the supervisor runs")
+        is_running = tenants.enable(config.absolute(), given, key)
+    if is_running:
+        text = "This machine serves the gateway's tenants, also after a reboot."
+    else:
+        text = f"Saved. Now run: wgmap-agent supervise --config {config}"
+    print_result({"running": is_running}, text)
+
+
+@program.command("supervise")
+@tenants_config_option
+def supervise_tenants(config: Path) -> None:
+    """Run the supervisor of a shared gateway's tenants in the foreground."""
+    import asyncio  # noqa: PLC0415
+
+    from wgmap.config import load  # noqa: PLC0415
+    from wgmap.daemon import log  # noqa: PLC0415
+    from wgmap_agent.tenants import supervisor  # noqa: PLC0415
+    from wgmap_agent.tenants.config import TenantsConfig  # noqa: PLC0415
+
+    log.setup("wgmap-agent", verbose=False)
+    asyncio.run(supervisor.run(load(config, TenantsConfig)))
+
+
+@program.command("tenants")
+@click.option("--check", is_flag=True, help="Exit with 1 if the machine or a tenant has a problem.")
+@tenants_dir_option
+def show_tenants(check: bool, directory: Path) -> ExitCode:
+    """Show the tenants of this shared gateway's machine, and why any is not served."""
+    import msgspec  # noqa: PLC0415
+
+    from wgmap_agent.tenants import status  # noqa: PLC0415
+
+    machine = status.read(directory)
+    result = msgspec.to_builtins(machine)
+    print_result(result, formatting.format_tenants(result))
+    return ExitCode.FAILED if check and not machine.is_healthy else ExitCode.OK
 
 
 @program.command("run-tenant")
@@ -395,6 +479,12 @@ def take_down(config: Path) -> None:
     with Progress("wgmap-agent") as progress:
         progress.say("stopping the agent and removing its interfaces")
         asyncio.run(process.down(config))
+
+
+def _read_secret(prompt: str) -> str:
+    if sys.stdin.isatty():
+        return str(click.prompt(prompt, hide_input=True, err=True))
+    return sys.stdin.buffer.readline().decode(errors="replace")
 
 
 def _query_agent(request: Json, format_response: Callable[[Json], str]) -> ExitCode:

@@ -1,12 +1,16 @@
 """The configuration file of a shared gateway's machine, which ``enable-tenants`` writes."""
 
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Literal
 
 from pydantic import Field
 
-from wgmap.config import AddressField, DocumentedSection, NameField
+from wgmap.config import DocumentedSection, NameField, Network4Field
 from wgmap_agent import paths
+from wgmap_agent.tenants.machine_rules import Shares
+
+_SHARES = Shares()
 
 
 class TenantsConfig(DocumentedSection):
@@ -24,8 +28,19 @@ class TenantsConfig(DocumentedSection):
     """File with a token of the role `gateway`."""
     key_file: Path
     """File with the private key of the gateway."""
-    resolvers: tuple[AddressField, ...] = Field(default=(), max_length=3)
+    resolvers: tuple[IPv4Address, ...] = Field(default=(), max_length=3)
     """DNS servers for the Internet's names; empty: those of this machine."""
+    address: IPv4Address | None = None
+    """This machine's own address for the tenants' tunnels; absent: the one towards the servers."""
+    client_networks: tuple[Network4Field, ...] = Field(default=(), max_length=1024)
+    """Private or directly connected networks with customers' hosts and devices. The tenants'
+    tunnels may send there first; elsewhere in such networks they only reply."""
+    megabits_per_s: int = Field(default=_SHARES.megabits_per_s, ge=1, le=100_000)
+    """Each tenant's share, for each of its ports and the exit, in each direction."""
+    packets_per_s: int = Field(default=_SHARES.packets_per_s, ge=100, le=10_000_000)
+    """The same share in packets."""
+    connections: int = Field(default=_SHARES.connections, ge=256, le=1 << 20)
+    """Connections that each tenant may have through the exit."""
     launcher: Literal["systemd", "processes"] = "systemd"
     """Run the tenants' programs as units, or as plain processes without limits, as in a lab."""
     directory: Path = paths.TENANTS

@@ -1,0 +1,92 @@
+"""``wgmap-agent enable-tenants``: makes this machine one of a shared gateway's pair.
+
+Nothing is saved before the servers have accepted the token, the key and the seat. Running the
+command again is safe, and keeps the settings for which it has no option.
+"""
+
+import shutil
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from wgmap.cli import unit
+from wgmap.clock import now
+from wgmap.config import check, read, to_toml
+from wgmap.errors import ConfigError, UnavailableError
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent.tenants import status
+from wgmap_agent.tenants.api import Api, read_text
+from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.tenants.slots import replace_file
+from wgmap_agent.tenants.surroundings import system_resolvers
+
+START_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.2
+_PACKAGES = {"dnsmasq": "dnsmasq-base", "ip": "iproute2", "unshare": "util-linux"}  # by program
+
+
+def enable(path: Path, options: dict[str, Any], key_text: str) -> bool:
+    """Write the configuration, and return whether systemd now runs it. Raises WgmapError.
+
+    ``options`` are keys of that file. The token and the certificates are copied next to it.
+    """
+    try:
+        key = PrivateKey.parse(key_text)
+    except ValueError as error:
+        raise ConfigError(f"standard input must be the gateway's private key: {error}") from None
+    values = read(path) if path.exists() else {}
+    values |= options
+    values["key_file"] = str(path.with_suffix(".key"))
+    config = check(values, TenantsConfig, str(path))
+    _check_machine(path, config)
+    api = Api(config, key.public)
+    listed = api.new_list()
+    assert listed is not None, "the first request has no ETag"
+    api.report({tenant.id: "its machine is being set up" for tenant in listed.tenants}, {})
+
+    _save(config.key_file, key.encode())
+    values["token_file"] = _save(path.with_suffix(".token"), read_text(config.token_file))
+    if config.ca_file is not None:
+        values["ca_file"] = _save(path.with_suffix(".crt"), read_text(config.ca_file))
+    _save(path, to_toml(values).strip())
+    if config.launcher != "systemd":
+        return False
+    unit.restart(status.UNIT)
+    _wait_for_supervisor(config.directory)
+    return True
+
+
+def _check_machine(path: Path, config: TenantsConfig) -> None:
+    for program, package in _PACKAGES.items():
+        if shutil.which(program) is None:
+            raise ConfigError(f"the tenants need the program {program}: apt install {package}")
+    if config.launcher == "systemd" and not unit.is_installed(status.UNIT, path):
+        raise ConfigError(f"systemd has no {status.UNIT} for {path}; install wgmap-agent's package")
+    if not config.resolvers and not system_resolvers():
+        raise ConfigError(
+            "devices need a DNS server with an IPv4 address outside this machine, and"
+            " /etc/resolv.conf names none; give --resolver ADDRESS"
+        )
+
+
+def _save(path: Path, text: str) -> str:
+    """Write a file for root alone, and return its path. Raises ConfigError."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(path, f"{text}\n".encode())
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from error
+    return str(path)
+
+
+def _wait_for_supervisor(directory: Path) -> None:
+    deadline = now() + START_TIMEOUT_S
+    problems = [f"run systemctl status {status.UNIT}"]
+    while now() < deadline:
+        with suppress(UnavailableError):  # It is starting.
+            problems = status.read(directory).problems
+            if not problems:
+                return
+        time.sleep(POLL_INTERVAL_S)
+    raise UnavailableError(f"the supervisor does not work: {'; '.join(problems)}")

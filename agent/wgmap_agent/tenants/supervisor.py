@@ -1,0 +1,331 @@
+"""``wgmap-agent supervise``: makes a machine serve the tenants that the map servers list.
+
+It runs as root and reads no packets. Its end changes nothing for the tenants. Each of its jobs
+repeats on its own, so that a silent server or a slow tenant delays no failover. ``core`` decides.
+"""
+
+import asyncio
+import fcntl
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from ipaddress import IPv4Address
+from math import inf
+from typing import NamedTuple, NoReturn
+
+import msgspec
+
+from wgmap.addresses import IPAddress
+from wgmap.clock import now
+from wgmap.daemon.log import Log
+from wgmap.daemon.signals import on_shutdown_signal
+from wgmap.daemon.systemd import notify
+from wgmap.errors import ConfigError, ConflictError, WgmapError
+from wgmap.net.errors import named_errors
+from wgmap.net.iproute import ChangeListener, Network
+from wgmap.protocol.shared_gateways import (
+    MAX_PROBLEM,
+    REPORT_INTERVAL_S,
+    ListedTenant,
+    TenantBytes,
+    TenantList,
+)
+from wgmap.wg import keyfile
+from wgmap_agent.host import forwarding
+from wgmap_agent.tenants import files, health, status
+from wgmap_agent.tenants.api import Api
+from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.tenants.core import MAX_STARTING, STARTING, Core, Start, Version
+from wgmap_agent.tenants.launcher import Launcher
+from wgmap_agent.tenants.machine_rules import Machine, Tenant
+from wgmap_agent.tenants.machine_table import MachineTable
+from wgmap_agent.tenants.processes import ProcessLauncher
+from wgmap_agent.tenants.slots import Slots, replace_file
+from wgmap_agent.tenants.surroundings import find_machine
+from wgmap_agent.tenants.units import UnitLauncher
+
+INTERVAL_S = 1.0
+SURVEY_S = 10.0  # between two looks at the machine's addresses, networks and units
+REPORT_GAP_S = 3.0  # at least, between two reports
+ADDRESS_GAP_S = 0.1  # at least, between two looks for the floating address
+LIST_FILE = "list.json"  # the last list, for a restart while no server answers
+
+log = Log("tenants")
+
+
+class Plan(NamedTuple):
+    """A list of tenants, and all that follows from it. The keys are slots."""
+
+    listed: TenantList
+    machine: Machine
+    tenants: dict[int, ListedTenant]
+    contents: dict[int, files.Files]
+    refusals: dict[int, str]
+
+    def version(self, slot: int) -> Version:
+        """Return the wanted content of a slot."""
+        return Version(self.tenants[slot].id, files.digest(self.contents.get(slot, {})))
+
+
+async def run(config: TenantsConfig) -> None:
+    """Supervise until SIGTERM or SIGINT. Raises WgmapError."""
+    with named_errors(str(config.directory)):
+        config.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        (config.directory / status.FILE).unlink(missing_ok=True)
+        if status.lock(config.directory, fcntl.LOCK_EX) is None:
+            await asyncio.sleep(INTERVAL_S)  # A reader of the status has the lock for a moment.
+            if status.lock(config.directory, fcntl.LOCK_EX) is None:
+                raise ConflictError(f"{config.directory}: in use by another supervisor")
+    async with Network() as network:
+        with closing(MachineTable()) as table:
+            await Supervisor(config, network, table).run()
+    log.info("stopped; the tenants keep running")
+
+
+class Supervisor:
+    """The jobs, and the state that they share. Blocking work runs in threads."""
+
+    def __init__(self, config: TenantsConfig, network: Network, table: MachineTable) -> None:
+        """Raise ConfigError if a file of the configuration cannot be used."""
+        self._config = config
+        self._network = network
+        self._table = table
+        self._key = keyfile.load(config.key_file)
+        self._lists = Api(config, self._key.public)
+        self._reports = Api(config, self._key.public)
+        self._slots = Slots(config)
+        self._launcher: Launcher = (
+            UnitLauncher() if config.launcher == "systemd" else ProcessLauncher(config.directory)
+        )
+        self._core = Core()
+        self._listed = self._saved_list()
+        self._has_seat = self._listed is not None
+        self._next_plan: Plan | None = None
+        self._plan: Plan | None = None  # the one that the core and the table follow
+        self._planned_at = -inf
+        self._surveyed_at = -inf
+        self._running: set[int] = set()
+        self._own_addresses: set[IPAddress] | None = None
+        self._has_address = False  # the floating one
+        self._given: dict[int, IPv4Address | None] = {}  # the floating address of each slot
+        self._floating_lock = asyncio.Lock()
+        self._final_counters: dict[str, TenantBytes] = {}  # of former tenants, until reported
+        self._reported: dict[str, str] | None = None
+        # After a restart, the first report waits until the running agents have been checked.
+        self._reported_at = now() if self._has_seat else -inf
+        self._problems: dict[str, str] = {}  # by job
+
+    async def run(self) -> None:
+        """Run all jobs until a signal arrives, and then report the counters once more."""
+        stopped = asyncio.Event()
+        jobs = (
+            self._repeat("report", self._report_if_due),
+            self._repeat("list of tenants", self._poll),
+            self._repeat("addresses", self._update_plan),
+            self._repeat("slots", self._reconcile),
+            self._repeat("floating address", self._watch_address, pause_s=0),
+            self._repeat("status", self._write_status),
+            self._table.keeper.run(self._fit_table, lambda error: log.warning(str(error))),
+        )
+        with on_shutdown_signal(stopped.set):
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(job) for job in jobs]
+                notify("READY=1")
+                await stopped.wait()
+                for task in tasks:
+                    task.cancel()
+            with suppress(WgmapError):
+                await self._report()
+
+    async def _repeat(
+        self, name: str, job: Callable[[], Awaitable[None]], pause_s: float = INTERVAL_S
+    ) -> NoReturn:
+        """Repeat a job. Its error is a problem of the machine until the job succeeds."""
+        while True:
+            try:
+                await job()
+            except (WgmapError, OSError) as error:
+                problem = f"{name}: {error}"
+                if problem != self._problems.get(name):
+                    log.warning(problem)
+                self._problems[name] = problem
+                await asyncio.sleep(INTERVAL_S)
+            else:
+                if solved := self._problems.pop(name, None):
+                    log.info("solved", problem=solved)
+                await asyncio.sleep(pause_s)
+
+    # The list
+
+    def _saved_list(self) -> TenantList | None:
+        with suppress(OSError, msgspec.DecodeError):
+            saved = (self._config.directory / LIST_FILE).read_bytes()
+            return msgspec.json.decode(saved, type=TenantList)
+        return None
+
+    async def _poll(self) -> None:
+        """Ask for a new list. Two machines in one seat would have the same keys, so that waits."""
+        if self._has_seat and (listed := await asyncio.to_thread(self._lists.new_list)):
+            self._listed = listed
+            replace_file(self._config.directory / LIST_FILE, msgspec.json.encode(listed))
+
+    async def _update_plan(self) -> None:
+        listed = self._listed
+        if listed is None:
+            return
+        if not self._has_seat:
+            listed = msgspec.structs.replace(listed, tenants=())
+        old = self._next_plan
+        if old and old.listed == listed and now() < self._planned_at + SURVEY_S:
+            return
+        machine = await asyncio.to_thread(find_machine, self._config, listed)
+        self._planned_at = now()
+        if old is None or old.listed != listed or old.machine != machine:
+            self._next_plan = await asyncio.to_thread(self._make_plan, listed, machine)
+
+    def _make_plan(self, listed: TenantList, machine: Machine) -> Plan:
+        plan = Plan(listed, machine, {tenant.slot: tenant for tenant in listed.tenants}, {}, {})
+        seat = self._config.seat
+        for slot, tenant in plan.tenants.items():
+            try:
+                plan.contents[slot] = files.make_files(tenant, seat, self._key, machine.resolvers)
+            except ConfigError as error:
+                plan.refusals[slot] = str(error)
+        return plan
+
+    # The slots
+
+    async def _reconcile(self) -> None:
+        """Make the slots fit the plan. A link exists only while the table has its tenant."""
+        plan = self._next_plan
+        if plan is None:
+            return
+        if plan is not self._plan:
+            self._core.on_list({slot: plan.version(slot) for slot in plan.tenants}, plan.refusals)
+            self._plan = plan
+            self._surveyed_at = -inf
+        removals = self._core.removals(self._slots.installed())
+        for slot in removals:
+            self._slots.disconnect(slot)  # Not in a thread: no repair of the table may come first.
+        if now() >= self._surveyed_at + SURVEY_S:
+            await self._fit_table()
+            forwarding.enable({4}, None)
+            self._running = await asyncio.to_thread(self._launcher.running)
+            self._surveyed_at = now()
+        await asyncio.gather(*map(self._remove, removals[:MAX_STARTING]))
+
+        installed = self._slots.installed()
+        await asyncio.gather(*map(self._check, self._core.checks(now(), installed)))
+        starts = self._core.starts(now(), installed, self._running)
+        await asyncio.gather(*(self._start(plan, slot, start) for slot, start in starts.items()))
+        await self._pass_address_on()
+
+    async def _fit_table(self) -> None:
+        if plan := self._plan:
+            tenants = [Tenant(each.id, each.slot, each.has_exit) for each in plan.listed.tenants]
+            self._final_counters |= self._table.fit(plan.machine, tenants)
+
+    async def _remove(self, slot: int) -> None:
+        with self._working_on(slot):
+            await asyncio.to_thread(self._launcher.stop, slot)
+            await asyncio.to_thread(self._slots.remove, slot)
+            log.info("removed", slot=slot)
+
+    async def _start(self, plan: Plan, slot: int, start: Start) -> None:
+        log.info(start.name.lower(), tenant=plan.tenants[slot].name, slot=slot)
+        with self._working_on(slot):
+            if start is Start.CREATE:
+                await asyncio.to_thread(self._slots.create, slot)
+                self._slots.mark(slot, plan.version(slot)._replace(digest=""))
+            self._given.pop(slot, None)
+            if start is Start.RESUME:
+                await asyncio.to_thread(self._launcher.start, slot)
+            else:
+                self._slots.write(slot, plan.contents[slot])
+                await asyncio.to_thread(self._launcher.restart, slot)
+                self._slots.mark(slot, plan.version(slot))
+            self._running.add(slot)
+
+    async def _check(self, slot: int) -> None:
+        path = self._slots.directory(slot) / files.SOCKET
+        complaint = await health.ask(path, self._slots.uid(slot))
+        if complaint is None:
+            self._core.on_silence(now(), slot)
+        else:
+            self._core.on_status(now(), slot, complaint)
+
+    @contextmanager
+    def _working_on(self, slot: int) -> Iterator[None]:
+        """Make an error the problem of one tenant, so that the work on the others goes on."""
+        try:
+            yield
+        except (WgmapError, OSError) as error:
+            log.warning("the work on a slot failed", slot=slot, reason=error)
+            self._core.on_failure(slot, str(error))
+
+    # The floating address
+
+    async def _watch_address(self) -> None:
+        with ChangeListener() as changes:
+            self._own_addresses = {each.interface.ip for each in await self._network.addresses()}
+            await self._pass_address_on()
+            await asyncio.sleep(ADDRESS_GAP_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SURVEY_S):
+                    await changes.wait()
+
+    async def _pass_address_on(self) -> None:
+        """Give all slots the floating address exactly while the machine has it."""
+        async with self._floating_lock:
+            if self._plan is None or self._own_addresses is None:
+                return
+            floating = self._plan.machine.floating_address
+            address = floating if floating in self._own_addresses else None
+            self._has_address = address is not None
+            for slot, version in self._slots.installed().items():
+                if version.tenant and (slot, address) not in self._given.items():
+                    self._given[slot] = address  # After a failure, the slot's next start retries.
+                    with self._working_on(slot):
+                        await asyncio.to_thread(self._slots.set_floating, slot, address)
+
+    # Reports
+
+    def _tenant_problems(self) -> Iterator[tuple[ListedTenant, str]]:
+        """Yield each listed tenant, with the reason why it is not served or an empty string."""
+        planned = {each.id for each in self._plan.listed.tenants} if self._plan else set()
+        obstacle = self._problems.get("addresses") or self._problems.get("slots")
+        for tenant in self._listed.tenants if self._listed else ():
+            problem = self._core.problem(tenant.slot) if tenant.id in planned else STARTING
+            yield tenant, obstacle if obstacle and problem == STARTING else problem
+
+    def _problems_by_id(self) -> dict[str, str]:
+        return {tenant.id: text[:MAX_PROBLEM] for tenant, text in self._tenant_problems() if text}
+
+    async def _report_if_due(self) -> None:
+        has_news = self._final_counters or self._problems_by_id() != self._reported
+        if now() >= self._reported_at + (REPORT_GAP_S if has_news else REPORT_INTERVAL_S):
+            await self._report()
+
+    async def _report(self) -> None:
+        problems = self._problems_by_id()
+        counters = self._table.read_counters() | self._final_counters
+        try:
+            await asyncio.to_thread(self._reports.report, problems, counters)
+        except ConflictError:
+            self._has_seat = False
+            raise
+        self._has_seat = True
+        self._reported = problems
+        self._reported_at = now()
+        self._final_counters = dict(self._final_counters.items() - counters.items())
+
+    async def _write_status(self) -> None:
+        problems = list(self._problems.values())
+        if self._listed is None and not problems:
+            problems.append("it has no list of tenants yet")
+        tenants = [
+            status.TenantStatus(tenant.name, tenant.slot, problem)
+            for tenant, problem in self._tenant_problems()
+        ]
+        config = self._config
+        new = status.MachineStatus(config.gateway, config.seat, self._has_address, problems, tenants)
+        replace_file(config.directory / status.FILE, msgspec.json.encode(new))

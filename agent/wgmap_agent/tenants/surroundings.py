@@ -1,0 +1,70 @@
+"""Finds the addresses around a machine: its own, and those of the map servers and DNS servers."""
+
+import socket
+from contextlib import suppress
+from ipaddress import IPv4Address
+from pathlib import Path
+
+from wgmap.addresses import Endpoint, HostPort
+from wgmap.config import parse
+from wgmap.errors import ConfigError, UnavailableError
+from wgmap.protocol.shared_gateways import FIRST_PORT, TenantList
+from wgmap_agent.config import Identity
+from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.tenants.machine_rules import Machine, Shares
+
+# The first file has the servers behind systemd-resolved, whose own address no tenant can reach.
+RESOLV_CONFS = Path("/run/systemd/resolve/resolv.conf"), Path("/etc/resolv.conf")
+
+
+def find_machine(config: TenantsConfig, listed: TenantList) -> Machine:
+    """Return the facts for the machine's table. It blocks, and raises UnavailableError."""
+    floating = IPv4Address(listed.address)
+    servers = tuple(sorted({each for host in _servers(listed) for each in _resolve(host)}))
+    # Without tenants there are no servers, and no rule has the machine's own address.
+    destinations = servers if listed.tenants else (Endpoint(floating, FIRST_PORT),)
+    return Machine(
+        floating_address=floating,
+        own_address=config.address or _source_towards(destinations),
+        servers=servers,
+        client_networks=config.client_networks,
+        shares=Shares(config.megabits_per_s, config.packets_per_s, config.connections),
+        resolvers=config.resolvers or system_resolvers(),
+    )
+
+
+def system_resolvers() -> tuple[IPv4Address, ...]:
+    """Return this machine's DNS servers, as far as a tenant can reach them."""
+    addresses = []
+    for path in filter(Path.exists, RESOLV_CONFS):
+        for line in path.read_text(errors="replace").splitlines():
+            with suppress(ValueError):
+                keyword, value = line.split()[:2]
+                if keyword == "nameserver":
+                    addresses.append(IPv4Address(value))
+    return tuple(address for address in dict.fromkeys(addresses) if not address.is_loopback)
+
+
+def _servers(listed: TenantList) -> list[HostPort]:
+    """Return the endpoints in the first valid identity. All identities have the same servers."""
+    for member in (member for tenant in listed.tenants for member in tenant.members):
+        with suppress(ConfigError):
+            identity = parse(member.identity.encode(), Identity, "identity")
+            return [endpoint for server in identity.server for endpoint in server.info().endpoints]
+    return []
+
+
+def _resolve(server: HostPort) -> list[Endpoint]:
+    try:
+        found = socket.getaddrinfo(server.host, server.port, socket.AF_INET, socket.SOCK_DGRAM)
+    except (OSError, UnicodeError):
+        return []
+    return [Endpoint(IPv4Address(address[0]), int(address[1])) for *_, address in found]
+
+
+def _source_towards(destinations: tuple[Endpoint, ...]) -> IPv4Address:
+    for address, port in destinations:
+        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((str(address), port))  # This sends nothing.
+            return IPv4Address(probe.getsockname()[0])
+    raise UnavailableError("no IPv4 route leads to a map server; the tenants' tunnels need one")
