@@ -65,6 +65,9 @@ class Shares(NamedTuple):
     connections: int = 8_192  # through the exit
 
 
+DNS_SHARES = Shares(megabits_per_s=5, packets_per_s=1_000)
+
+
 class Machine(NamedTuple):
     """The addresses and settings of a machine.
 
@@ -77,6 +80,7 @@ class Machine(NamedTuple):
     servers: tuple[Endpoint, ...]  # of the control tunnels
     client_networks: tuple[IPNetwork, ...] = ()
     shares: Shares = Shares()
+    resolvers: tuple[IPv4Address, ...] = ()  # DNS servers, which tenants ask even without the exit
 
 
 def render(
@@ -94,6 +98,7 @@ def render(
         + _port_chains(machine, closed)
         + _device_chains(machine.shares)
         + _exit_chains(machine.shares, epochs, closed)
+        + _resolver_chains(machine.resolvers)
         + connections.chains(f"{LINK_PREFIX}*", [_EXIT_SENDERS], (), limits)
         + "".join(_counting_chain(counter, epochs) for counter in COUNTERS)
         + chain("admit", f"meta mark set meta mark | {_ADMITTED:#x} accept")
@@ -102,8 +107,10 @@ def render(
             "forward",
             FIRST_PRIORITY,
             f"iifname {_LINKS} ct state untracked goto from_ports",
+            f"iifname {_LINKS} jump to_resolvers",
             f"iifname {_LINKS} goto from_exit",
             f"oifname {_LINKS} ct state untracked goto to_ports",
+            f"oifname {_LINKS} jump from_resolvers",
             f"oifname {_LINKS} goto to_exit",
         )
         # Without any NAT, the machine would take the exit's replies for its own, and reset them.
@@ -191,6 +198,7 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
             "from_tenant",
             "fib daddr type != unicast drop",
             _lookup("ip saddr . udp sport", sources, "notrack accept"),
+            "jump resolver_request",
             "goto exit_request",
         )
         + base_chain(
@@ -318,6 +326,21 @@ def _exit_chains(shares: Shares, tenants: Iterable[Tenant], closed: Collection[I
             f"iifname {_LINKS} masquerade",
             kind="nat",
         )
+    )
+
+
+def _resolver_chains(resolvers: Collection[IPv4Address]) -> str:
+    """Return the chains for DNS queries. They use the exit's NAT and connections, but are free."""
+    addresses = sorted(set(map(str, resolvers)))
+    query = "meta l4proto { tcp, udp } th dport 53 ip daddr"
+    reply = "meta l4proto { tcp, udp } th sport 53 ip saddr"
+    note_sender = f"update @{_EXIT_SENDERS.name} {{ ip saddr }}"
+    return (
+        _share_chain("dns_in", DNS_SHARES, "goto admit")
+        + _share_chain("dns_out", DNS_SHARES, "ct state invalid drop", "goto admit")
+        + chain("resolver_request", _lookup(query, addresses, f"{note_sender} accept"))
+        + chain("to_resolvers", _lookup(query, addresses, "goto dns_out"))
+        + chain("from_resolvers", _lookup(reply, addresses, "ct direction reply goto dns_in"))
     )
 
 

@@ -8,20 +8,18 @@ import asyncio
 import fcntl
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from ipaddress import IPv4Address
 from math import inf
 from typing import NamedTuple, NoReturn
 
 import msgspec
 
-from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.daemon.systemd import notify
 from wgmap.errors import ConfigError, ConflictError, WgmapError
 from wgmap.net.errors import named_errors
-from wgmap.net.iproute import ChangeListener, Network
+from wgmap.net.iproute import Network
 from wgmap.protocol.shared_gateways import (
     MAX_PROBLEM,
     REPORT_INTERVAL_S,
@@ -35,6 +33,7 @@ from wgmap_agent.tenants import files, health, status
 from wgmap_agent.tenants.api import Api
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.core import MAX_STARTING, STARTING, Core, Start, Version
+from wgmap_agent.tenants.floating import FloatingAddress
 from wgmap_agent.tenants.launcher import Launcher
 from wgmap_agent.tenants.machine_rules import Machine, Tenant
 from wgmap_agent.tenants.machine_table import MachineTable
@@ -46,7 +45,6 @@ from wgmap_agent.tenants.units import UnitLauncher
 INTERVAL_S = 1.0
 SURVEY_S = 10.0  # between two looks at the machine's addresses, networks and units
 REPORT_GAP_S = 3.0  # at least, between two reports
-ADDRESS_GAP_S = 0.1  # at least, between two looks for the floating address
 LIST_FILE = "list.json"  # the last list, for a restart while no server answers
 
 log = Log("tenants")
@@ -81,21 +79,22 @@ async def run(config: TenantsConfig) -> None:
     log.info("stopped; the tenants keep running")
 
 
+def _make_launcher(config: TenantsConfig) -> Launcher:
+    return UnitLauncher() if config.launcher == "systemd" else ProcessLauncher(config.directory)
+
+
 class Supervisor:
     """The jobs, and the state that they share. Blocking work runs in threads."""
 
     def __init__(self, config: TenantsConfig, network: Network, table: MachineTable) -> None:
         """Raise ConfigError if a file of the configuration cannot be used."""
         self._config = config
-        self._network = network
         self._table = table
         self._key = keyfile.load(config.key_file)
         self._lists = Api(config, self._key.public)
         self._reports = Api(config, self._key.public)
         self._slots = Slots(config)
-        self._launcher: Launcher = (
-            UnitLauncher() if config.launcher == "systemd" else ProcessLauncher(config.directory)
-        )
+        self._launcher = _make_launcher(config)
         self._core = Core()
         self._listed = self._saved_list()
         self._has_seat = self._listed is not None
@@ -104,10 +103,7 @@ class Supervisor:
         self._planned_at = -inf
         self._surveyed_at = -inf
         self._running: set[int] = set()
-        self._own_addresses: set[IPAddress] | None = None
-        self._has_address = False  # the floating one
-        self._given: dict[int, IPv4Address | None] = {}  # the floating address of each slot
-        self._floating_lock = asyncio.Lock()
+        self._floating = FloatingAddress(network, self._slots, self._core.on_failure)
         self._final_counters: dict[str, TenantBytes] = {}  # of former tenants, until reported
         self._reported: dict[str, str] | None = None
         # After a restart, the first report waits until the running agents have been checked.
@@ -122,7 +118,7 @@ class Supervisor:
             self._repeat("list of tenants", self._poll),
             self._repeat("addresses", self._update_plan),
             self._repeat("slots", self._reconcile),
-            self._repeat("floating address", self._watch_address, pause_s=0),
+            self._repeat("floating address", self._floating.follow_change, pause_s=0),
             self._repeat("status", self._write_status),
             self._table.keeper.run(self._fit_table, lambda error: log.warning(str(error))),
         )
@@ -209,6 +205,7 @@ class Supervisor:
         if now() >= self._surveyed_at + SURVEY_S:
             await self._fit_table()
             forwarding.enable({4}, None)
+            await self._floating.use(plan.machine.floating_address)
             self._running = await asyncio.to_thread(self._launcher.running)
             self._surveyed_at = now()
         await asyncio.gather(*map(self._remove, removals[:MAX_STARTING]))
@@ -217,7 +214,6 @@ class Supervisor:
         await asyncio.gather(*map(self._check, self._core.checks(now(), installed)))
         starts = self._core.starts(now(), installed, self._running)
         await asyncio.gather(*(self._start(plan, slot, start) for slot, start in starts.items()))
-        await self._pass_address_on()
 
     async def _fit_table(self) -> None:
         if plan := self._plan:
@@ -236,7 +232,7 @@ class Supervisor:
             if start is Start.CREATE:
                 await asyncio.to_thread(self._slots.create, slot)
                 self._slots.mark(slot, plan.version(slot)._replace(digest=""))
-            self._given.pop(slot, None)
+            await self._floating.renew(slot)
             if start is Start.RESUME:
                 await asyncio.to_thread(self._launcher.start, slot)
             else:
@@ -261,31 +257,6 @@ class Supervisor:
         except (WgmapError, OSError) as error:
             log.warning("the work on a slot failed", slot=slot, reason=error)
             self._core.on_failure(slot, str(error))
-
-    # The floating address
-
-    async def _watch_address(self) -> None:
-        with ChangeListener() as changes:
-            self._own_addresses = {each.interface.ip for each in await self._network.addresses()}
-            await self._pass_address_on()
-            await asyncio.sleep(ADDRESS_GAP_S)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(SURVEY_S):
-                    await changes.wait()
-
-    async def _pass_address_on(self) -> None:
-        """Give all slots the floating address exactly while the machine has it."""
-        async with self._floating_lock:
-            if self._plan is None or self._own_addresses is None:
-                return
-            floating = self._plan.machine.floating_address
-            address = floating if floating in self._own_addresses else None
-            self._has_address = address is not None
-            for slot, version in self._slots.installed().items():
-                if version.tenant and (slot, address) not in self._given.items():
-                    self._given[slot] = address  # After a failure, the slot's next start retries.
-                    with self._working_on(slot):
-                        await asyncio.to_thread(self._slots.set_floating, slot, address)
 
     # Reports
 
@@ -327,5 +298,7 @@ class Supervisor:
             for tenant, problem in self._tenant_problems()
         ]
         config = self._config
-        new = status.MachineStatus(config.gateway, config.seat, self._has_address, problems, tenants)
+        new = status.MachineStatus(
+            config.gateway, config.seat, self._floating.is_here, problems, tenants
+        )
         replace_file(config.directory / status.FILE, msgspec.json.encode(new))

@@ -149,7 +149,7 @@ class FloatingAddress:
         member = self._member(name)
         self._change(member, "replace")
         for address, link in self._addresses(member):
-            _announce(member.netns, link, address.ip)
+            announce(member.netns, link, address.ip)
 
     def remove(self, name: str) -> None:
         """Take the address from a member that has it."""
@@ -173,7 +173,7 @@ class FloatingAddress:
         Namespace(member.netns).ip("-batch", "-", text="".join(lines))
 
 
-def _announce(netns: str, link: str, address: IPv4Address) -> None:
+def announce(netns: str, link: str, address: IPv4Address) -> None:
     """Send gratuitous ARP requests (RFC 5227, section 2.3), which update the neighbours' caches."""
     with socket_in(netns, socket.AF_PACKET, socket.SOCK_RAW) as sock:
         sock.bind((link, 0))

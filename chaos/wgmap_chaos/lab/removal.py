@@ -49,6 +49,8 @@ def remove(lab: str, paths: Paths) -> None:
     for socket in sockets(lab):
         socket.unlink(missing_ok=True)
     paths.inventory.unlink(missing_ok=True)
+    for mount in filter(Path.is_mount, paths.run.glob("*/*/state")):  # of shared gateways' tenants
+        shell.run(["umount", "--lazy", str(mount)])
     for path in paths.perishable:
         if path.exists():
             shutil.rmtree(path)

@@ -317,6 +317,10 @@ class Topology:
         """Return the device ``dNUMBER``; raises ConfigError. A running lab can get more devices."""
         if self.group is None:
             raise ConfigError("devices need a group: `lab up --group access=a1,a2`")
+        return self.device_behind(self.group.home, number)
+
+    def device_behind(self, router: Router, number: int) -> Device:
+        """Return the device ``dNUMBER`` behind any router; raises ConfigError."""
         if not 1 <= number <= MAX_DEVICES:
             raise ConfigError(f"a lab has at most {MAX_DEVICES} devices")
         name = f"d{number}"
@@ -324,8 +328,8 @@ class Topology:
             name=name,
             netns=f"{netns_prefix(self.id)}{name}",
             port=_port(self.id, name),
-            underlay=_addresses(number, self.group.home),
-            router=self.group.home,
+            underlay=_addresses(number, router),
+            router=router,
             interface=f"{interface_prefix(self.id)}{name}-wg",
         )
 

@@ -1,0 +1,64 @@
+"""Gives all slots the floating address exactly while the machine has it.
+
+keepalived moves the address between the machines. An agent holds its group while it sees it.
+"""
+
+import asyncio
+from collections.abc import Callable
+from ipaddress import IPv4Address
+
+from wgmap.errors import WgmapError
+from wgmap.net.iproute import ChangeListener, Network
+from wgmap_agent.tenants.slots import Slots
+
+GAP_S = 0.1  # at least, between two readings: a tenant can change its link's state at will
+
+
+class FloatingAddress:
+    """Methods raise NetworkError or OSError. The error of one slot goes to ``on_failure``."""
+
+    def __init__(
+        self, network: Network, slots: Slots, on_failure: Callable[[int, str], None]
+    ) -> None:
+        self.is_here = False
+        self._network = network
+        self._slots = slots
+        self._on_failure = on_failure
+        self._address: IPv4Address | None = None
+        self._given: dict[int, IPv4Address | None] = {}  # by slot
+        self._lock = asyncio.Lock()
+
+    async def use(self, address: IPv4Address) -> None:
+        """Follow this address from now on."""
+        self._address = address
+        await self._pass_on()
+
+    async def renew(self, slot: int) -> None:
+        """Bring a slot up to date that is new, or has failed."""
+        self._given.pop(slot, None)
+        await self._pass_on()
+
+    async def follow_change(self) -> None:
+        """Bring all slots up to date, and return after the machine's next change."""
+        with ChangeListener() as changes:
+            await self._pass_on()
+            await asyncio.sleep(GAP_S)
+            await changes.wait()
+
+    async def _pass_on(self) -> None:
+        if self._address is None:
+            return
+        async with self._lock:
+            own = await self._network.addresses()
+            self.is_here = any(each.interface.ip == self._address for each in own)
+            wanted = self._address if self.is_here else None
+            for slot, version in self._slots.installed().items():
+                if version.tenant and (slot, wanted) not in self._given.items():
+                    await self._give(slot, wanted)
+
+    async def _give(self, slot: int, address: IPv4Address | None) -> None:
+        self._given[slot] = address
+        try:
+            await asyncio.to_thread(self._slots.set_floating, slot, address)
+        except (WgmapError, OSError) as error:
+            self._on_failure(slot, str(error))

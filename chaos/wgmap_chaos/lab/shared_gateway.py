@@ -1,0 +1,284 @@
+"""A shared gateway in a lab, set up with the operator's commands, and without systemd.
+
+::
+
+    with Lab(servers=1, agents=0, hosts=BARE_HOSTS + 1) as lab:
+        gateway = SharedGateway(lab)
+        gateway.set_up()
+        phone = gateway.add_tenant("acme", "--gateway-exit")
+        gateway.add_host("acme")
+        gateway.wait_until_serving("acme")
+        gateway.wait_for_ping(phone, HOST_ADDRESS)
+
+The lab's bare hosts are the two machines, "the Internet", the NAT of all phones, and then one for
+each ``add_host``. All tenants have the same addresses. Everything ends with the lab.
+"""
+
+import json
+import os
+import signal
+import sys
+import zlib
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+from wgmap.addresses import IPAddress
+from wgmap.config import load, to_toml
+from wgmap.errors import UnavailableError
+from wgmap.protocol.shared_gateways import SLOTS
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent.tenants import status
+from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.tenants.processes import ProcessLauncher, end_process
+from wgmap_agent.tenants.slots import Slots
+from wgmap_chaos.lab import devices, observation, shell
+from wgmap_chaos.lab.devices import StockDevice
+from wgmap_chaos.lab.gateways import PUBLIC_NAME, announce
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.namespace import Namespace
+from wgmap_chaos.lab.removal import NETNS_ROOT
+from wgmap_chaos.lab.topology import FLOATING, HOME, OVERLAY, PUBLIC, Agent, Nat, Paths, Router
+from wgmap_chaos.lab.underlay import plug_in
+from wgmap_chaos.lab.waiting import Deadline
+
+NAME = "edge"
+BARE_HOSTS = 4
+HOST_NAME = "shop"  # of each tenant's host
+HOST_ADDRESS = OVERLAY[0][1]
+TIMEOUT_S = 120.0
+_FIRST_UID = 1_000_000_000
+_UID_RANGES = 100_000
+_IN_SANDBOX = """\
+import pathlib, sys
+from wgmap_agent.tenants import sandbox
+sandbox.run(pathlib.Path(sys.argv[1]), sys.argv[2:])
+"""
+
+
+@dataclass
+class Machine:
+    """One machine of the pair. Tenants are given by name. Methods raise WgmapError."""
+
+    seat: int
+    host: Agent
+    paths: Paths
+    supervisor: shell.Daemon | None = None
+
+    @property
+    def namespace(self) -> Namespace:
+        """The machine's own network."""
+        return Namespace(self.host.netns)
+
+    @property
+    def config(self) -> Path:
+        """The supervisor's configuration file."""
+        return self.paths.config(self.host.name)
+
+    @property
+    def directory(self) -> Path:
+        """The supervisor's directory, with the tenants' logs in SLOT/agent.log."""
+        return self.paths.run / self.host.name
+
+    def start(self) -> None:
+        """Start the supervisor, and wait until it has a status."""
+        # With `ip netns exec`, the supervisor's mounts would end with it.
+        enter = "nsenter", f"--net={NETNS_ROOT / self.host.netns}"
+        argv = [*enter, shell.program("wgmap-agent"), "supervise", f"--config={self.config}"]
+        self.supervisor = shell.Daemon(argv, self.paths.log(self.host.name))
+        Deadline(TIMEOUT_S).wait(self.status, self.describe)
+
+    def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
+        """End the supervisor, and wait for its exit. With SIGTERM it reports the counters first."""
+        supervisor = self.supervisor
+        assert supervisor is not None, "the supervisor was started"
+        end_process(supervisor.pid, number)
+        Deadline(TIMEOUT_S).wait(lambda: supervisor.exit_code() is not None, self.describe)
+
+    def wipe(self) -> None:
+        """Kill the supervisor, and remove all but its configuration, as a reboot does."""
+        self.stop(signal.SIGKILL)
+        slots = Slots(load(self.config, TenantsConfig))
+        for slot in slots.installed():
+            with self.namespace.entered():
+                slots.disconnect(slot)
+            slots.remove(slot)
+        for path in self.directory.iterdir():
+            path.unlink()
+        self.namespace.run("nft", "flush ruleset")
+
+    def status(self) -> status.MachineStatus | None:
+        """Return the supervisor's status, or None unless it runs."""
+        with suppress(UnavailableError):
+            return status.read(self.directory)
+        return None
+
+    def problems(self) -> dict[str, str]:
+        """Return each listed tenant's problem, which is empty if the tenant is served."""
+        return {tenant.name: tenant.problem for tenant in status.read(self.directory).tenants}
+
+    def slot(self, tenant: str) -> int:
+        """Return the slot of a listed tenant."""
+        return {each.name: each.slot for each in status.read(self.directory).tenants}[tenant]
+
+    def namespace_of(self, tenant: str) -> Namespace:
+        """Return a tenant's network on this machine."""
+        return Namespace(f"{self.host.netns}-{self.slot(tenant)}")
+
+    def pid(self, tenant: str, program: str = "agent") -> int | None:
+        """Return the process ID of a tenant's agent or resolver, or None unless it runs."""
+        return ProcessLauncher(self.directory).pid(self.slot(tenant), program)
+
+    def socket(self, tenant: str) -> Path:
+        """Return the control socket of a tenant's agent."""
+        return self.directory / str(self.slot(tenant)) / "state" / "agent.sock"
+
+    def as_tenant(self, tenant: str, *argv: str) -> list[str]:
+        """Return the command line that runs a program with all rights of a tenant's agent."""
+        directory = self.directory / str(self.slot(tenant))
+        return [sys.executable, "-c", _IN_SANDBOX, str(directory), *argv]
+
+    def describe(self) -> str:
+        """Return the status and the ends of all logs, for an error message."""
+        logs = self.paths.log(self.host.name), *sorted(self.directory.glob("*/*.log"))
+        return "\n".join([f"seat {self.seat}: {self.status()}", *map(shell.tail, logs)])
+
+
+class SharedGateway:
+    """The pair, and the networks around it. Methods raise WgmapError."""
+
+    def __init__(self, lab: Lab) -> None:
+        first, second, self.internet, home, *self._free_hosts = lab.plan.bare
+        self.lab = lab
+        self.machines = Machine(1, first, lab.paths), Machine(2, second, lab.paths)
+        self.key = PrivateKey.generate()
+        self.phones: dict[str, StockDevice] = {}  # by tenant
+        self.hosts: dict[str, Namespace] = {}  # likewise
+        inside = IPv4Interface((HOME[1], HOME.prefixlen))
+        self._home = Router(
+            home.name, home.netns, home.port, home.underlay, None, Nat.KEEP, "lan", inside
+        )
+        self._urls: list[str] = []
+        self._certificates = lab.paths.config("api").with_suffix(".crt")
+
+    def set_up(self, **settings: object) -> None:
+        """Start both supervisors, with these further settings. The first gets the address."""
+        self._make_networks()
+        self._open_api()
+        self.lab.wgmap("gateway", "add", NAME, f"--address={FLOATING}", f"--key={self.key.public}")
+        self.move_address(self.machines[0])
+        for machine in self.machines:
+            uids = zlib.crc32(machine.host.netns.encode()) % _UID_RANGES
+            own = {
+                "launcher": "processes",
+                "directory": str(machine.directory),
+                "netns_prefix": f"{machine.host.netns}-",
+                "first_uid": _FIRST_UID + uids * SLOTS,
+                "machine": machine.host.name,
+            }
+            machine.config.write_text(to_toml(own | settings))
+            role = "--role=gateway", f"--gateway={NAME}"
+            token = self.lab.wgmap("token", "create", f"{NAME}-{machine.seat}", *role)
+            machine.config.with_suffix(".token").write_text(token)
+            self.enable(machine, machine.seat, self.key)
+            machine.start()
+
+    def enable(self, machine: Machine, seat: int, key: PrivateKey) -> None:
+        """Run ``wgmap-agent enable-tenants``."""
+        clients = self.lab.plan.bare[BARE_HOSTS - 1 :]
+        machine.namespace.run(
+            shell.program("wgmap-agent"),
+            "enable-tenants",
+            f"--gateway={NAME}",
+            f"--seat={seat}",
+            *(f"--server={url}" for url in self._urls),
+            f"--ca={self._certificates}",
+            f"--token-file={machine.config.with_suffix('.token')}",
+            f"--resolver={PUBLIC[0]}",
+            *(f"--client-network={client.underlay[0].ip}" for client in clients),
+            f"--config={machine.config}",
+            text=key.encode(),
+        )
+
+    def add_tenant(self, name: str, *options: str) -> StockDevice:
+        """Run ``wgmap tenant add`` with these options, and return the tenant's started phone."""
+        networks = f"--overlay={OVERLAY[0]}", f"--pool={OVERLAY[0][0]}/24"
+        self.lab.wgmap("tenant", "add", name, *networks, *options)
+        device = self.lab.plan.device_behind(self._home, len(self.phones) + 1)
+        plug_in(device)
+        use_exit = ["--exit"] if "--gateway-exit" in options else []
+        entry = devices.enrol(self.lab.plan, device, [f"--tenant={name}", *use_exit])
+        self.phones[name] = StockDevice(entry)
+        return self.phones[name]
+
+    def add_host(self, tenant: str) -> Namespace:
+        """Let the next bare host join a tenant at HOST_ADDRESS, and wait until it is registered."""
+        host = self._free_hosts.pop(0)
+        paths = self.lab.paths
+        agent = shell.program("wgmap-agent")
+        config = f"--config={paths.state(host.name) / 'agent.toml'}"
+        invitation = self.lab.wgmap("invite", HOST_NAME, f"--tenant={tenant}")
+        self.hosts[tenant] = Namespace(host.netns)
+        self.hosts[tenant].run(agent, "join", config, text=invitation)
+        shell.Daemon(shell.inside(host.netns, [agent, "run", config]), paths.log(host.name))
+        Deadline(TIMEOUT_S).wait(
+            lambda: (observation.agent_status(paths.socket(host.name)) or {}).get("registered"),
+            lambda: f"{host.name} is registered\n{shell.tail(paths.log(host.name))}",
+        )
+        return self.hosts[tenant]
+
+    def move_address(self, target: Machine) -> None:
+        """Give the floating address to one machine, as keepalived does."""
+        for machine in self.machines:
+            machine.namespace.ip("address", "flush", "to", str(FLOATING))
+        target.namespace.ip("address", "add", f"{FLOATING}/32", "dev", target.host.port.host)
+        announce(target.host.netns, target.host.port.host, FLOATING)
+
+    def wait_until_serving(self, *tenants: str) -> None:
+        """Wait until both machines say that they serve these tenants."""
+        served = dict.fromkeys(tenants, "").items()
+        Deadline(TIMEOUT_S).wait(
+            lambda: all(served <= machine.problems().items() for machine in self.machines),
+            self.describe,
+        )
+
+    def wait_for_ping(self, phone: StockDevice, destination: IPAddress | str) -> None:
+        """Wait until a phone gets a reply."""
+        Deadline(TIMEOUT_S).wait(
+            lambda: phone.ping(destination, wait_s=1) is not None,
+            lambda: f"{phone.name} reaches {destination}\n{self.describe()}",
+        )
+
+    def describe(self) -> str:
+        """Return the state of both machines, for an error message."""
+        return "\n".join(machine.describe() for machine in self.machines)
+
+    def _make_networks(self) -> None:
+        internet = Namespace(self.internet.netns)
+        internet.ip("address", "add", str(PUBLIC[0]), "dev", "lo")
+        options = f"--conf-file={os.devnull}", "--pid-file", "--no-hosts", "--no-resolv"
+        internet.run("dnsmasq", *options, "--local=/#/", f"--host-record={PUBLIC_NAME},{PUBLIC[0]}")
+        router = str(self.internet.underlay[0].ip)
+        for machine in self.machines:
+            machine.namespace.ip("route", "replace", "default", "via", router)
+
+        home = Namespace(self._home.netns)
+        home.ip("link", "add", self._home.lan, "up", "type", "bridge", "forward_delay", "0")
+        home.ip("address", "add", str(self._home.gateway), "dev", self._home.lan)
+        home.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+        # A packet for the router itself would take its port away from a phone.
+        rules = (
+            "chain out { type nat hook postrouting priority srcnat; masquerade; };"
+            " chain in { type filter hook input priority 0; meta l4proto udp drop; };"
+        )
+        home.run("nft", f"table ip home {{ {rules} }}")
+
+    def _open_api(self) -> None:
+        certificates = []
+        for server in self.lab.file.servers:
+            argv = shell.program("wgmap-server"), "open-api", f"--config={server.config}", "--json"
+            opened = json.loads(self.lab.run(server.netns, *argv))
+            self._urls.append(opened["urls"][0])
+            certificates.append(opened["certificate"])
+        self._certificates.write_text("\n".join(certificates))
