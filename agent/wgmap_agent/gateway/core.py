@@ -76,6 +76,7 @@ class Peer:
     is_connected: bool = False  # It has completed a handshake since this member took over.
     last_handshake: float | None = None  # as of the last dump
     rx_bytes: int = 0  # as of the last dump
+    tx_bytes: int = 0
     hinted_at: float = -inf
     is_heard: bool = False  # since the last hint
     former_endpoint: Endpoint | None = None
@@ -117,6 +118,8 @@ class Gateway:
         # The reason for each pending lookup of a new device. The client limits their number.
         self._waiting: dict[PublicKey, Arrival | Hint] = {}
         self._unknown_until = BoundedDict[PublicKey, float](MAX_UNKNOWN)
+        # The bytes from and to each device. WireGuard's counters vanish with a silent peer.
+        self._usage = BoundedDict[PublicKey, tuple[int, int]](MAX_DEVICES)
         self._calls: OrderedDict[PublicKey, None] = OrderedDict()  # queues without duplicates
         self._hints: OrderedDict[PublicKey, None] = OrderedDict()
 
@@ -137,6 +140,7 @@ class Gateway:
             peer.is_connected = is_holder and state.last_handshake is not None
             peer.last_handshake = state.last_handshake
             peer.rx_bytes = state.rx_bytes
+            peer.tx_bytes = state.tx_bytes
             self.peers[peer.key] = peer
             self._set_prefixes(peer, state.allowed_ips)
             self._filter.on_adopted(peer.key, peer.prefixes)
@@ -403,7 +407,7 @@ class Gateway:
         has_new_session = state.last_handshake not in {None, peer.last_handshake}
         has_received = state.rx_bytes != peer.rx_bytes
         peer.last_handshake = state.last_handshake
-        peer.rx_bytes = state.rx_bytes
+        self._count_bytes(peer, state)
         if self.is_holder and has_new_session:
             peer.is_connected = True
         if not peer.is_connected:
@@ -419,6 +423,15 @@ class Gateway:
             self._queue(now, self._hints, peer)
         if has_new_session and peer.key in self._hints:  # News goes before the repetitions.
             self._hints.move_to_end(peer.key, last=False)
+
+    def _count_bytes(self, peer: Peer, state: PeerState) -> None:
+        received = max(0, state.rx_bytes - peer.rx_bytes)
+        sent = max(0, state.tx_bytes - peer.tx_bytes)
+        peer.rx_bytes = state.rx_bytes
+        peer.tx_bytes = state.tx_bytes
+        if self.is_holder and (received or sent):  # A standby's counters grow by its own feeds.
+            bytes_in, bytes_out = self._usage.get(peer.key, (0, 0))
+            self._usage[peer.key] = bytes_in + received, bytes_out + sent
 
     # Calls and hints
 
@@ -460,7 +473,9 @@ class Gateway:
         peer.hinted_at = now
         address, port = peer.endpoint
         message = peer.initiation.message if peer.initiation else b""
-        self.client.send_hint(Hint(bytes(peer.key), address.packed, port, message, peer.is_heard))
+        usage = self._usage.get(peer.key, (0, 0))
+        hint = Hint(bytes(peer.key), address.packed, port, message, peer.is_heard, *usage)
+        self.client.send_hint(hint)
         peer.is_heard = False
 
 

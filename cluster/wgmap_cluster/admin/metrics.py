@@ -3,7 +3,8 @@
 import asyncio
 from collections.abc import Iterator, Mapping
 
-from prometheus_client.core import Metric
+from msgspec.structs import asdict
+from prometheus_client.core import CounterMetricFamily, Metric
 
 from wgmap import __version__
 from wgmap.clock import now
@@ -281,6 +282,7 @@ def families(
     )
     yield from _presence_families(fleet, state)
     yield from _fleet_families(state, fleet)
+    yield usage_family(state)
     yield gauge(
         f"{PREFIX}_control_tunnels",
         "Control tunnels to agents with a recent handshake.",
@@ -318,6 +320,21 @@ def _unheld_groups(state: State, fleet: Fleet) -> dict[str, float]:
     """Count by tenant, so that the alert for a tenant's group does not mask any other."""
     tenants = sorted({0, *fleet.tenants_with(UNHELD)})
     return {state.tenant_label(tenant): fleet.count(UNHELD, tenant) for tenant in tenants}
+
+
+def usage_family(state: State) -> Metric:
+    """Return the totals of all tenants. Most tenants use few paths, so zeros are left out."""
+    family = CounterMetricFamily(
+        f"{PREFIX}_tenant_usage_bytes",
+        "Bytes through shared gateways, exits and relays; equal on all servers, absent while 0.",
+        labels=["tenant", "path", "direction"],
+    )
+    for row in state.usage.values():
+        for field, count in asdict(row.totals).items():
+            if count:
+                path, direction = field.split("_")
+                family.add_metric([state.tenant_label(row.tenant), path, direction], count)
+    return family
 
 
 def _presence_families(fleet: Fleet, state: State) -> Iterator[Metric]:

@@ -16,18 +16,24 @@ TENANT_FIELDS = (
     "relay_in",
     "relay_out",
 )
+DEVICE_FIELDS = ("device", "tenant", "reported_in", "reported_out", "reported_by")
 
 
 @click.command()
+@click.option(
+    "--devices",
+    is_flag=True,
+    help="Show the devices of one tenant instead, as their gateways report them.",
+)
 @tenant_filter
 @with_client
-def usage(client: Client, tenant: str | None) -> Report:
+def usage(client: Client, tenant: str | None, *, devices: bool) -> Report:
     """Show each tenant's bytes through shared gateways, their exits, and relays.
 
     The totals only grow. "In" is towards the operator's machines. --json has the exact numbers.
     """
-    rows = client.get("/v1/usage", given({"tenant": tenant}))
-    return Report(rows, _format(rows, TENANT_FIELDS))
+    rows = client.get("/v1/usage/devices" if devices else "/v1/usage", given({"tenant": tenant}))
+    return Report(rows, _format(rows, DEVICE_FIELDS if devices else TENANT_FIELDS))
 
 
 def _format(rows: list[Row], fields: tuple[str, ...]) -> str:

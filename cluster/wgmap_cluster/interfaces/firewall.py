@@ -88,6 +88,7 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
     counter relay_dropped {{ }}
     set senders {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set tenants {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
+    set usage {{ type ipv6_addr; flags dynamic; size {MAX_SENDERS}; }}
     map throttled {{ type ipv6_addr : mark; timeout {THROTTLE_S}s; }}
     set throttled_hosts {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set throttled_tenants {{ type mark; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
@@ -100,12 +101,15 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
             add @throttled_tenants {{ meta mark {_over(THROTTLED_GATEWAYS_RATE)} }} drop
         meta mark set 0
     }}
+    chain relay_pass {{
+        add @usage {{ ip6 saddr & {main.netmask} counter }}
+        counter name relayed fwd to "{spec.interface}"
+    }}
     chain relay_share {{
         ip6 saddr != {main} \
             add @tenants {{ ip6 saddr & {main.netmask} limit rate over {tenant_rate} }} \
             counter name relay_dropped drop
-        limit rate {control.relay_total} mbytes/second \
-            counter name relayed fwd to "{spec.interface}"
+        limit rate {control.relay_total} mbytes/second goto relay_pass
         counter name relay_dropped drop
     }}
     chain relay {{
@@ -224,6 +228,19 @@ async def read_relay_counters() -> RelayCounters:
     counters = {item["counter"]["name"]: item["counter"] for item in listing["nftables"][1:]}
     relayed = counters["relayed"]
     return RelayCounters(relayed["packets"], relayed["bytes"], counters["relay_dropped"]["packets"])
+
+
+async def read_relay_usage(server_key: bytes) -> dict[int, int]:
+    """Read the relayed bytes of each tenant, by its number. Raises FirewallError."""
+    listing = json.loads(await _run_nft("-j", "list", "set", "netdev", CONTROL_TABLE, "usage"))
+    main = int.from_bytes(relay_prefix(server_key).network_address.packed[:8])
+    usage = {}
+    for item in listing["nftables"][1]["set"].get("elem", ()):
+        match item:
+            case {"elem": {"val": prefix, "counter": {"bytes": count}}}:
+                network = int.from_bytes(socket.inet_pton(socket.AF_INET6, prefix)[:8])
+                usage[network ^ main] = count  # the reverse of ``relay_prefix``
+    return usage
 
 
 async def _run_nft(*arguments: str, stdin: str = "") -> str:

@@ -55,6 +55,8 @@ from wgmap_cluster.stream.messages import (
     Cloned,
     ContactsQuery,
     ContactsReply,
+    DeviceUsageQuery,
+    DeviceUsageReply,
     Frame,
     Lease,
     Link,
@@ -62,8 +64,10 @@ from wgmap_cluster.stream.messages import (
     PairsReply,
     Propose,
     ProposeResult,
+    Query,
     Removed,
     ReplicaStatus,
+    Reply,
     ResponderNote,
     Returned,
     ToFollower,
@@ -85,14 +89,16 @@ QUERY_TIMEOUT_S = 0.5  # for a responder's reply to a ContactsQuery
 REPORT_TIMEOUT_S = 3.0  # A responder that has not reported for this long counts as hung.
 CLONE_REPORT_INTERVAL_S = 600.0  # the minimum time between two audit entries about one cloned peer
 _QUERY_DECODER = msgspec.msgpack.Decoder(tuple[int, int, Annotated[int, msgspec.Meta(ge=0)]])
-_PAIRS_DECODER = msgspec.msgpack.Decoder(PairsQuery)
+_PAGE_DECODER: msgspec.msgpack.Decoder[Query] = msgspec.msgpack.Decoder(
+    PairsQuery | DeviceUsageQuery
+)
 _LOG = Log("replica.feed")
 
 
-def _decode_query(request: bytes) -> ContactsQuery | PairsQuery | None:
+def _decode_query(request: bytes) -> Query | None:
     """Return the query in another server's request, or None if that runs another version."""
     with suppress(msgspec.DecodeError):
-        return _PAIRS_DECODER.decode(request)
+        return _PAGE_DECODER.decode(request)
     with suppress(msgspec.DecodeError):
         return ContactsQuery(0, *_QUERY_DECODER.decode(request))
     return None
@@ -116,7 +122,7 @@ class Session:
         self._reported_index = 0  # the index that the follower last reported
         self._waiting: deque[ToFollower] = deque()
         self._wake = asyncio.Event()
-        self._requests: dict[int, asyncio.Future[ContactsReply | PairsReply]] = {}
+        self._requests: dict[int, asyncio.Future[Reply]] = {}
 
     @property
     def is_streaming(self) -> bool:
@@ -228,7 +234,7 @@ class Session:
             self._has_full_copy = False
         self.send(lease)
 
-    async def query(self, query: ContactsQuery | PairsQuery) -> ContactsReply | PairsReply | None:
+    async def query(self, query: Query) -> Reply | None:
         """Send a query to the responder. Return its reply, or None on timeout."""
         number = next(self._publisher.request_numbers)
         self._requests[number] = asyncio.get_running_loop().create_future()
@@ -260,7 +266,7 @@ class Session:
                 tasks.create_task(self._on_cloned(message))
             case Barrier(number):
                 tasks.create_task(self._on_barrier(number))
-            case ContactsReply(number) | PairsReply(number):
+            case ContactsReply(number) | PairsReply(number) | DeviceUsageReply(number):
                 request = self._requests.get(number)
                 if request is not None and not request.done():
                     request.set_result(message)
@@ -407,9 +413,9 @@ class Publisher:
         )
 
     async def answer_query(self, request: bytes) -> bytes:
-        """Answer a server's request for contacts or pairs, or return b"" if no responder replies.
+        """Answer a server's request to its responder, or return b"" if no responder replies.
 
-        A ``PairsQuery`` gets its ``PairsReply``. For a ``ContactsQuery`` the request is msgpack
+        A ``Query`` gets its ``Reply``. For a ``ContactsQuery`` the request is msgpack
         [peer, other, limit], and the reply a list of contacts, each with its age: this host's clock
         means nothing to another server.
         """
@@ -422,7 +428,7 @@ class Publisher:
                 time = now()
                 aged = [msgspec.structs.replace(row, at=time - row.at) for row in contacts]
                 return msgspec.msgpack.encode(aged)
-            case PairsReply() as page:
+            case PairsReply() | DeviceUsageReply() as page:
                 return msgspec.msgpack.encode(page)
             case _:
                 return b""

@@ -18,8 +18,9 @@ from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.certificates import read_expiries
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
-from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
+from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters, read_relay_usage
 from wgmap_cluster.interfaces.mesh import MeshPlan
+from wgmap_cluster.interfaces.setup import relay_key
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import Voters
 from wgmap_cluster.replica import memory
@@ -35,9 +36,11 @@ from wgmap_cluster.replica.presence import (
     PresenceJudge,
 )
 from wgmap_cluster.replica.publisher import Publisher
+from wgmap_cluster.replica.relay_usage import RelayUsage
 from wgmap_cluster.state.commands import Command, DeletePeer, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Author
+from wgmap_cluster.state.usage import usage_commands
 from wgmap_cluster.state_dir import MESH_KEY, backup_time, free_bytes, load_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
@@ -54,6 +57,8 @@ ADDRESSES_INTERVAL_S = 1.0
 KEY_CHECK_S = 0.2
 CERTIFICATES_S = 0.5
 RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
+USAGE_S = 30.0  # between two entries with the tenants' relayed bytes
+LAST_USAGE_TIMEOUT_S = 1.0  # for the entry of a replica that stops
 MACHINE_ADDRESSES_S = 30.0
 RENEWALS = 8  # per lease duration
 # Counting the reachable agents dumps the interface, which takes longer with more peers. So the
@@ -161,6 +166,7 @@ class Replica:
             self._publish_status,
             self._count_reachable,
             self._count_relayed,
+            self._keep_relay_usage,
             self._read_certificates,
             self._keep_tunnels,
             self._read_machine_addresses,
@@ -234,6 +240,30 @@ class Replica:
             with suppress(FirewallError):  # The supervisor logs this, and repairs the rules.
                 self._relay = (await read_relay_counters())._asdict()
             await asyncio.sleep(RELAY_S)
+
+    async def _keep_relay_usage(self) -> None:
+        """Add the relayed bytes to the tenants' totals, for the last time when the replica stops."""
+        key = relay_key(self._config) if self._control else None
+        if key is None:
+            return
+        usage = RelayUsage()
+        try:
+            while True:
+                await self._record_relay_usage(usage, key)
+                await asyncio.sleep(USAGE_S)
+        finally:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LAST_USAGE_TIMEOUT_S):
+                    await self._record_relay_usage(usage, key)
+
+    async def _record_relay_usage(self, usage: RelayUsage, key: bytes) -> None:
+        """Propose the relay's sums. If that fails, the next sums include them."""
+        with suppress(FirewallError):  # The supervisor logs this, and repairs the rules.
+            sample = await read_relay_usage(key)
+            state = self.machine.state
+            usage.add_sample(state, sample)
+            for command in usage_commands(state, self._proposer.name, usage.readings()):
+                await self._propose(command)
 
     async def _read_certificates(self) -> None:
         """Keep the expiries in the note current, so that every server's status can warn."""

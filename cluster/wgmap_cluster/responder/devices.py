@@ -1,13 +1,15 @@
 """Answers the queries of gateways about their devices, and passes their hints on (ADR 26).
 
-``wgmap.protocol.devices`` defines the messages. Nothing here writes to the log, or keeps any state
-for a device.
+``wgmap.protocol.devices`` defines the messages. Nothing here writes to the log. The only state of a
+device is the bytes in its last hint.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import TypeAlias
+
+from msgspec.structs import replace
 
 from wgmap.protocol.devices import (
     GATEWAY_PORT,
@@ -35,7 +37,7 @@ from wgmap_cluster.responder.limits import Budget
 from wgmap_cluster.responder.tables import format_control_address
 from wgmap_cluster.state.prefixes import host, is_covered, is_host
 from wgmap_cluster.state.rows import Peer
-from wgmap_cluster.stream.messages import Source
+from wgmap_cluster.stream.messages import DeviceUsage, DeviceUsageQuery, DeviceUsageReply, Source
 
 ANY_EXIT_TRAFFIC = "*,to=0.0.0.0/0 *,to=::/0"
 _ADDRESS_SIZES = (4, 16)
@@ -58,6 +60,7 @@ class Devices:
         self._follower = follower
         self._counters = counters
         self._budget = budget
+        self._usage: dict[int, DeviceUsage] = {}  # by the device's number
 
     def serve(self, member: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
         """Serve a datagram of an active peer. Raises RefusedError."""
@@ -76,10 +79,30 @@ class Devices:
                 sends = list(answers)
         else:
             sends = list(answers)
+        if isinstance(message, Hint):  # It was not refused, so the holder has sent it.
+            self._store_usage(message, member, group, now)
         # ``Service.admit`` has charged for one packet.
         packets = sum(packet_count(len(send.datagram)) for send in sends)
         self._budget.requests.charge(member.number, now, max(packets - 1, 0))
         yield from sends
+
+    def _store_usage(self, hint: Hint, member: Peer, group: Peer, now: float) -> None:
+        if device := self._find_device(hint.key, group):
+            usage = DeviceUsage(member.number, hint.bytes_in, hint.bytes_out, now)
+            self._usage[device.number] = usage
+        peers = self._follower.tables.peers
+        if len(self._usage) > 2 * len(peers):
+            for deleted in self._usage.keys() - peers.keys():
+                del self._usage[deleted]
+
+    def list_usage(self, query: DeviceUsageQuery, now: float) -> DeviceUsageReply:
+        """Return the bytes that gateways have last reported to this server."""
+        aged = {
+            number: replace(usage, at=now - usage.at)
+            for number in query.devices
+            if (usage := self._usage.get(number))
+        }
+        return DeviceUsageReply(query.number, aged)
 
     def is_poll(self, member: Peer, data: bytes) -> bool:
         """Return whether a datagram is from a gateway, and its answer needs no policy."""

@@ -49,12 +49,15 @@ from wgmap_cluster.stream.messages import (
     Attach,
     BarrierDone,
     ContactsQuery,
+    DeviceUsageQuery,
     Frame,
     Lease,
     PairsQuery,
     ProposeResult,
+    Query,
     Removed,
     ReplicaStatus,
+    Reply,
     ResponderNote,
     Returned,
     Source,
@@ -300,13 +303,20 @@ class Service:
             case BarrierDone(number, ok):
                 is_visible = ok and self.follower.is_up_to_date
                 return self._refreshes.on_barrier_done(number, now, ok=is_visible)
-            case ContactsQuery():
-                return [self._notifier.list_contacts(message, now)]
-            case PairsQuery():
-                return [self._notifier.list_pairs(message)]
+            case ContactsQuery() | PairsQuery() | DeviceUsageQuery():
+                return [self._answer_query(message, now)]
             case Returned() | ReplicaStatus():
                 pass  # These are meant for the admin process.
         return []
+
+    def _answer_query(self, query: Query, now: float) -> Reply:
+        match query:
+            case ContactsQuery():
+                return self._notifier.list_contacts(query, now)
+            case PairsQuery():
+                return self._notifier.list_pairs(query)
+            case DeviceUsageQuery():
+                return self._devices.list_usage(query, now)
 
     def _on_frame(self, frame: Frame, now: float) -> list[Action]:
         previous_tables = self.follower.tables

@@ -154,6 +154,29 @@ class PairsReply(Message, frozen=True, tag=18):
     after: tuple[int, int] | None  # for the next page; None on the last one
 
 
+class DeviceUsage(Struct, frozen=True, gc=False, array_like=True):
+    """The bytes in the last hint about a device."""
+
+    member: int  # the sender of the hint
+    bytes_in: int
+    bytes_out: int
+    at: float  # CLOCK_BOOTTIME seconds; in a reply, the age in seconds
+
+
+class DeviceUsageQuery(Message, frozen=True, tag=30):
+    """Replica: a request for the reported bytes of some devices."""
+
+    number: int
+    devices: tuple[int, ...]
+
+
+class DeviceUsageReply(Message, frozen=True, tag=31):
+    """Responder: the reply to ``DeviceUsageQuery``, without the devices that have no report."""
+
+    number: int
+    by_device: dict[int, DeviceUsage]
+
+
 class ResponderNote(Message, frozen=True, tag=10):
     """Responder: counters for the replica's status and metrics, about once a second."""
 
@@ -221,20 +244,12 @@ CALLS: dict[str, tuple[Any, Any]] = {
     "hand_over": (tuple[str | None, float], str),
     "ask": (tuple[str, bytes, float], bytes | None),
 }
+Query: TypeAlias = ContactsQuery | PairsQuery | DeviceUsageQuery
+Reply: TypeAlias = ContactsReply | PairsReply | DeviceUsageReply
 ToFollower: TypeAlias = (
-    Frame
-    | Lease
-    | Removed
-    | ProposeResult
-    | BarrierDone
-    | ContactsQuery
-    | PairsQuery
-    | Returned
-    | ReplicaStatus
+    Frame | Lease | Removed | ProposeResult | BarrierDone | Query | Returned | ReplicaStatus
 )
-ToReplica: TypeAlias = (
-    Attach | Propose | Cloned | Barrier | ResponderNote | ContactsReply | PairsReply | Call
-)
+ToReplica: TypeAlias = Attach | Propose | Cloned | Barrier | ResponderNote | Reply | Call
 TO_REPLICA = msgspec.msgpack.Decoder(tuple[ToReplica, ...])
 TO_FOLLOWER = msgspec.msgpack.Decoder(tuple[ToFollower, ...])
 Sent = TypeVar("Sent", ToReplica, ToFollower)

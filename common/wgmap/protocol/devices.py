@@ -104,6 +104,8 @@ class Hint(Struct, frozen=True, array_like=True, tag=7):
     # Its last accepted initiation, if that is known. A member that has seen it refuses replays.
     initiation: Annotated[bytes, Meta(max_length=INITIATION_BYTES)] = b""
     is_heard: bool = False  # whether it has sent anything since the last hint
+    bytes_in: _Unsigned = 0  # from the device, while this run of the member's agent held the group
+    bytes_out: _Unsigned = 0
 
 
 class Hinted(Struct, frozen=True, array_like=True, tag=8):

@@ -5,7 +5,14 @@ from contextlib import suppress
 
 import msgspec
 
-from wgmap_cluster.stream.messages import Contact, PairsQuery, PairsReply
+from wgmap_cluster.stream.messages import (
+    Contact,
+    DeviceUsage,
+    DeviceUsageQuery,
+    DeviceUsageReply,
+    PairsQuery,
+    PairsReply,
+)
 
 
 class Responders:
@@ -13,6 +20,7 @@ class Responders:
 
     def __init__(self, *contacts: Contact) -> None:
         self.known: list[Contact] | None = list(contacts)  # None: no responder answers.
+        self.device_usage: dict[int, DeviceUsage] = {}
 
     def tell(
         self, agent: int, subject: int, age_s: float = 0.0, state: str = "acknowledged"
@@ -29,6 +37,9 @@ class Responders:
             msgspec.msgpack.decode(request, type=PairsQuery)
             pairs = tuple((contact.subject, contact.agent) for contact in self.known)
             return msgspec.msgpack.encode(PairsReply(0, pairs, None))
+        with suppress(msgspec.ValidationError):
+            msgspec.msgpack.decode(request, type=DeviceUsageQuery)
+            return msgspec.msgpack.encode(DeviceUsageReply(0, self.device_usage))
         peer, other, most = msgspec.msgpack.decode(request)
         matching = [
             contact

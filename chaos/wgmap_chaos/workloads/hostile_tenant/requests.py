@@ -154,6 +154,7 @@ ATTACKS = (
     RequestAttack("GET /v1/tenants/{tenant}"),
     RequestAttack("GET /v1/fleet"),
     RequestAttack("GET /v1/usage"),
+    RequestAttack("GET /v1/usage/devices"),
     RequestAttack("GET /v1/audit", query="since_time=1&limit=10000"),
     RequestAttack("GET /v1/audit/search", query="search=nowhere"),
     RequestAttack("GET /v1/events"),

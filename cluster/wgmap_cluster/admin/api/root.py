@@ -86,7 +86,7 @@ class AdminApi:
         self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)
         self.backups = Backups(config.server, machine, log, execute)
-        self.usage = UsageReports(machine, log)
+        self.usage = UsageReports(self.name, machine, log)
         self.audit_trail = AuditTrail(machine)
         self.contacts = Contacts(self.name, machine, log)
         self.events = EventHub(machine, log, self.is_current)

@@ -1,21 +1,32 @@
-"""Usage: the tenants' totals, which are in the log (``state.usage``)."""
+"""Usage: the tenants' totals, which are in the log (``state.usage``), and the devices' bytes.
 
+A gateway reports a device's bytes to any one server, so a request for them asks all servers.
+"""
+
+import asyncio
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from hashlib import sha256
 
+import msgspec
 from typing_extensions import TypedDict
 
 from wgmap.protocol.shared_gateways import SeatReport
 from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.contacts import REPORT_TIMEOUT_S, PeerName
 from wgmap_cluster.admin.api.executor import catch_up
 from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import Reading, RecordUsage
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import EPOCH_ID_BYTES, Role, Traffic
+from wgmap_cluster.state.rows import EPOCH_ID_BYTES, Peer, Role, Traffic
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.usage import totals_of, usage_commands
+from wgmap_cluster.stream.messages import DeviceUsage, DeviceUsageQuery, DeviceUsageReply
+from wgmap_cluster.stream.proposer import connected_notes
+
+DEVICES_PER_QUERY = 1000  # A reply has up to 46 bytes for each, and must fit into 64 KiB.
 
 
 class UsageView(TypedDict):
@@ -28,6 +39,16 @@ class UsageView(TypedDict):
     exit_out: int
     relay_in: int
     relay_out: int
+
+
+class DeviceUsageView(TypedDict):
+    """A device's bytes as its gateway has reported them; null without a report."""
+
+    device: str
+    tenant: str
+    reported_in: int | None  # from the device
+    reported_out: int | None
+    reported_by: str | None  # the member of its group
 
 
 def seat_usage_commands(
@@ -51,13 +72,19 @@ def seat_usage_commands(
 class UsageReports:
     """The handlers of /v1/usage."""
 
-    def __init__(self, machine: Machine, log: OperatorsLog) -> None:
+    def __init__(self, server_name: str, machine: Machine, log: OperatorsLog) -> None:
+        self._name = server_name
         self._machine = machine
         self._log = log
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
-        return [Route("GET", "/v1/usage", self.list_usage, Role.READ, list[UsageView])]
+        return [
+            Route("GET", "/v1/usage", self.list_usage, Role.READ, list[UsageView]),
+            Route(
+                "GET", "/v1/usage/devices", self.list_device_usage, Role.READ, list[DeviceUsageView]
+            ),
+        ]
 
     async def list_usage(
         self, tenant: TenantRef | None = None, caller: Caller = ROOT
@@ -71,6 +98,50 @@ class UsageReports:
         selected = caller.select_tenant(state, tenant)
         numbers = [row.number for row in state.all_tenants()] if selected is None else [selected]
         return (_view(state, number) for number in numbers if state.tenant(number))
+
+    async def list_device_usage(
+        self, tenant: TenantRef | None = None, name: PeerName = "", caller: Caller = ROOT
+    ) -> Iterator[DeviceUsageView]:
+        """List the bytes of a tenant's devices, or of one device, as reported by their gateways.
+
+        They are not for bills: a gateway may lie, and counts anew after a restart or a failover.
+        """
+        state = self._machine.state
+        if name:
+            numbers = [caller.find_peer(state, name, tenant, "device").number]
+        else:
+            numbers = list(state.tenant_index.keys(caller.find_tenant(state, tenant), "device"))
+        devices = [state.peers[number] for number in numbers]
+        reports: dict[int, DeviceUsage] = {}
+        for start in range(0, len(numbers), DEVICES_PER_QUERY):
+            reports |= await self._newest_reports(numbers[start : start + DEVICES_PER_QUERY])
+        return (_device_view(state, device, reports.get(device.number)) for device in devices)
+
+    async def _newest_reports(self, devices: list[int]) -> dict[int, DeviceUsage]:
+        request = msgspec.msgpack.encode(DeviceUsageQuery(0, tuple(devices)))
+        servers = [self._name, *connected_notes(self._log.status())]
+        requests = (self._log.ask(server, request, REPORT_TIMEOUT_S) for server in servers)
+        newest: dict[int, DeviceUsage] = {}
+        for answer in await asyncio.gather(*requests):
+            with suppress(msgspec.DecodeError):  # The server has not answered.
+                reply = msgspec.msgpack.decode(answer or b"", type=DeviceUsageReply)
+                for device, report in reply.by_device.items():
+                    if device not in newest or report.at < newest[device].at:
+                        newest[device] = report
+        return newest
+
+
+def _device_view(state: State, device: Peer, report: DeviceUsage | None) -> DeviceUsageView:
+    member = state.peers.get(report.member) if report else None
+    if member is None or member.tenant != device.tenant:  # One of the two has left the tenant.
+        report = None
+    return {
+        "device": device.name,
+        "tenant": state.tenant_label(device.tenant),
+        "reported_in": report.bytes_in if report else None,
+        "reported_out": report.bytes_out if report else None,
+        "reported_by": member.name if report and member else None,
+    }
 
 
 def _view(state: State, tenant: int) -> UsageView:

@@ -8,6 +8,7 @@ import { inviteButton } from "./invitations.js";
 import * as session from "./session.js";
 import { fetchTenant, tenantFacts } from "./tenants.js";
 import * as timeline from "./timeline.js";
+import { fetchUsage, usageFacts } from "./usage.js";
 
 const MAX_EVENTS = 20;
 // The key in /v1/fleet, the label, and the filters of the list that has exactly those peers.
@@ -27,6 +28,7 @@ export class Fleet {
     this.cluster = make("div", { class: "notices" });
     this.summary = make("div");
     this.tenant = make("section", { id: "tenant-facts" });
+    this.usage = make("section");
     this.changes = make("section");
   }
 
@@ -34,6 +36,7 @@ export class Fleet {
     this.headline.textContent = "Fleet";
     this.summary.replaceChildren();
     this.tenant.replaceChildren();
+    this.usage.replaceChildren();
     this.refresh();
     const { name, role } = session.rights;
     const scope = session.chosen() === null ? "All tenants" : `Tenant ${session.chosen()}`;
@@ -43,6 +46,7 @@ export class Fleet {
       this.cluster,
       this.summary,
       this.tenant,
+      this.usage,
       this.changes,
     ];
   }
@@ -55,6 +59,7 @@ export class Fleet {
       this.headline.textContent = "Fleet";
       this.summary.replaceChildren(make("div", { class: "notices" }, outcome("bad", answer.message)));
       this.tenant.replaceChildren();
+      this.usage.replaceChildren();
       return;
     }
     const [fleet, tenant] = answer;
@@ -64,6 +69,8 @@ export class Fleet {
     );
     update(this.summary, [make("div", { class: "notices", id: "warnings" }, fleet.warnings.map(warning)), make("div", { class: "figures" }, figures), sum(fleet)]);
     update(this.tenant, tenant ? tenantFacts(tenant) : []);
+    const totals = tenant && (await fetchUsage(tenant.name));
+    if (asked === this.asked) update(this.usage, totals ? usageFacts(totals) : []);
   }
 
   // Show what the page follows anyway. `trouble` is a sentence about an unhealthy cluster, or null.

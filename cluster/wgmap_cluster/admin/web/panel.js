@@ -10,6 +10,7 @@ import { confirm, edit } from "./peer_changes.js";
 import { CONNECTIONS, lastSeen, presenceChip, stateChip } from "./peers.js";
 import { rowOf } from "./rows.js";
 import * as session from "./session.js";
+import { fetchDeviceUsage } from "./usage.js";
 
 const panel = document.getElementById("panel");
 let details = null; // the last answer about the peer
@@ -53,9 +54,10 @@ export async function refresh() {
   panel.hidden = false;
 }
 
-// Return a peer. A group also has `asGroup`, with its members and its pool.
+// Return a peer. A group also has `asGroup`, with its members and its pool, and a device has `usage`.
 async function fetchDetails({ name, tenant }) {
   const peer = await get(peerPath({ name, tenant }));
+  if (peer.kind === "device") return { ...peer, usage: await fetchDeviceUsage(peer) };
   if (peer.kind !== "group") return peer;
   return { ...peer, asGroup: await get(`/v1/groups/${encodeURIComponent(name)}?tenant=${peer.tenant}`) };
 }
@@ -115,7 +117,7 @@ function groupFacts({ asGroup: group }) {
 }
 
 function deviceFacts(peer) {
-  return [["public key", mono(peer.device_key)]];
+  return [["public key", mono(peer.device_key)], ["usage", peer.usage]];
 }
 
 function settings(peer) {

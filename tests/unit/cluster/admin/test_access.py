@@ -94,6 +94,7 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("POST", "/v1/tokens"): (ADMINS, 400, 403),
     ("DELETE", "/v1/tokens/{name}"): (ADMINS, 404, 403),
     ("GET", "/v1/usage"): (READERS, 200, 200),
+    ("GET", "/v1/usage/devices"): (READERS, 200, 200),
     ("GET", "/v1/whoami"): (READERS, 200, 200),
 }
 OWN = 7  # the tenant of a1, and of the tenants' tokens
@@ -285,6 +286,7 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ("GET", "/v1/tenants"): [("~", None), ("~?search=other", None)],
     ("GET", "/v1/audit/search"): [(f"~{query}", None) for query in (*IN_OTHER, "?search=e")],
     ("GET", "/v1/usage"): [(f"~{query}", None) for query in IN_OTHER],
+    ("GET", "/v1/usage/devices"): [(f"~{query}", None) for query in IN_OTHER],
     ("GET", "/v1/audit"): [(f"~{query}", None) for query in (*IN_OTHER, "?since_time=0")],
     ("GET", "/v1/tenants/{tenant}"): [(f"/v1/tenants/{each}", None) for each in ELSEWHERE],
     ("GET", "/v1/mappings"): [(f"~{query}", None) for query in (*FILTERS, "?limit=0")],

@@ -1,0 +1,47 @@
+"""Sums the bytes that this server relays for each tenant, as readings for ``state.usage``.
+
+The kernel's counters are no readings themselves: a repair of the firewall resets them, and they
+outlive a tenant whose number is used again. Only their growth between two samples counts, so any
+doubt is resolved in the tenant's favour.
+"""
+
+import secrets
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from wgmap_cluster.state.commands import Reading
+from wgmap_cluster.state.rows import EPOCH_ID_BYTES, Traffic
+from wgmap_cluster.state.state import State
+
+
+class _TenantId(NamedTuple):
+    number: int
+    first_audit: int  # It tells the tenant from a later one of that number.
+
+
+class RelayUsage:
+    """The sums of one run of the replica, which is their epoch."""
+
+    def __init__(self) -> None:
+        self._epoch = secrets.token_bytes(EPOCH_ID_BYTES)
+        self._last_sample: Mapping[int, int] | None = None
+        self._sums: dict[_TenantId, int] = {}
+
+    def add_sample(self, state: State, sample: Mapping[int, int]) -> None:
+        """Take the kernel's bytes by tenant. A former run may have counted the first sample."""
+        last = sample if self._last_sample is None else self._last_sample
+        sums = {}
+        for number in {tenant.number for tenant in self._sums} | sample.keys():
+            if row := state.tenant(number):
+                tenant = _TenantId(number, row.first_audit)
+                growth = max(0, sample.get(number, 0) - last.get(number, 0))
+                sums[tenant] = self._sums.get(tenant, 0) + growth
+        self._sums = sums
+        self._last_sample = sample
+
+    def readings(self) -> list[Reading]:
+        """Return the sums as of the last sample. Each relayed packet has come in and gone out."""
+        return [
+            Reading(tenant.number, self._epoch, Traffic(relay_in=count, relay_out=count))
+            for tenant, count in self._sums.items()
+        ]
