@@ -39,6 +39,7 @@ nav:
       - enrolment.md
       - devices.md
       - tenants.md
+      - usage.md
       - access-rules.md
       - routers.md
       - provisioning.md

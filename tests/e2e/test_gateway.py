@@ -109,14 +109,14 @@ def forget(lab: Lab, device: StockDevice) -> None:
 
 
 def writes(lab: Lab) -> list[type[commands.Command]]:
-    """Return the types of the log's commands, without ticks, renewals and presence."""
+    """Return the types of the log's commands, without ticks, renewals, presence and usage."""
     path = lab.file.server("ms1").state_dir / WAL_NAME
     entries = (entry for entry, _, _ in LogImage(path, path.read_bytes()).entries)
     kinds = (type(commands.decode(each[1:])) for each in entries if each.startswith(COMMAND_ENTRY))
     return [
         kind
         for kind in kinds
-        if kind not in (commands.Expire, commands.Renew, commands.SetPresence)
+        if kind not in (commands.Expire, commands.Renew, commands.SetPresence, commands.RecordUsage)
     ]
 
 
@@ -211,6 +211,25 @@ def routing(lab: Lab, device: StockDevice, address: object) -> Iterator[None]:
 
 def test_a_connected_device_is_online(site: Lab, phone: StockDevice) -> None:
     wait_until(lambda: phone.name in site.wgmap("peer", "list", "--online"), "the servers know")
+
+
+def test_the_bytes_of_a_device_outlive_its_peer(site: Lab, phone: StockDevice) -> None:
+    def reported_in() -> int:
+        rows = json.loads(site.wgmap("usage", "--devices", "--json"))
+        return next(row["reported_in"] or 0 for row in rows if row["device"] == phone.name)
+
+    def upload(kilobytes: int) -> None:
+        expected = reported_in() + 1000 * kilobytes
+        for _ in range(kilobytes):
+            send(phone.netns, site.agent("a3").eids[0], data=bytes(1000))
+        wait_until(lambda: reported_in() >= expected, "the gateway reports the bytes")
+
+    upload(30)
+    forget(site, phone)
+    phone.up()
+    wait_for_reply(phone.netns, site.agent("a3").eids[0])
+    upload(10)
+    assert reported_in() >= 40_000
 
 
 def test_a_device_and_the_overlay_reach_each_other(site: Lab, phone: StockDevice) -> None:

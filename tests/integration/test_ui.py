@@ -727,6 +727,24 @@ def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
         window.says("dialog", "lacks the line PrivateKey")
 
 
+def test_the_bytes_of_a_tenant_and_of_a_device(window: Browser, tmp_path: Path) -> None:
+    client = Client(tmp_path / "admin.sock")
+    with opened(window, tmp_path, 0) as server:
+        group = {"name": "access", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
+        group["gateway_key"] = str(PrivateKey.generate().public)
+        client.change("POST", "/v1/groups", group)
+        client.change(
+            "POST", "/v1/devices", {"name": "d1", "key": str(PrivateKey.generate().public)}
+        )
+        server.do("usage d1")
+        window.go("tenants")
+        window.click('[data-key="default"]')
+        window.says("#usage", "1.5 KiB in, 3 GiB out")
+        window.go("peers")
+        window.click(row("d1"))
+        window.says("#panel", "7 B in, 2 KiB out, as reported by its gateway")
+
+
 def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
         open_berlin(window)

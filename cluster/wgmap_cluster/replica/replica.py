@@ -242,7 +242,7 @@ class Replica:
             await asyncio.sleep(RELAY_S)
 
     async def _keep_relay_usage(self) -> None:
-        """Add the relayed bytes to the tenants' totals, for the last time when the replica stops."""
+        """Add the relayed bytes to the tenants' totals, also when the replica stops."""
         key = relay_key(self._config) if self._control else None
         if key is None:
             return

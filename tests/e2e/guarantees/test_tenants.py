@@ -4,6 +4,7 @@ a1 and a2 are in "default". The hosts of a3 and a4 are enrolled again, as b1 and
 with the very prefixes of a1 and a2.
 """
 
+import asyncio
 import ipaddress
 import json
 import select
@@ -17,7 +18,7 @@ import tomli_w
 from support.lab import Lab, execute, program, running_lab
 from support.lisp_client import KEY, Voice, ports
 from support.netns import Namespace
-from support.signals import kill
+from support.signals import kill, terminate
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, IPNetwork, control_address, host_prefix
 from wgmap.lisp.messages import Locator
@@ -169,6 +170,31 @@ def test_the_relay_stays_within_a_tenant(twice: Lab) -> None:
             assert next_message(at_a2) == b"!neighbour"  # so the server has seen the first one
             rawport.send(from_b1, target, DATA_PORT, b"!member")
             assert next_message(at_b2) == b"!member"
+    check_relay_usage(lab)
+
+
+def check_relay_usage(lab: Lab) -> None:
+    """Each tenant pays for its own relayed bytes, once, however often the replica restarts."""
+
+    def in_kernel() -> int:
+        listing = lab.run(
+            lab.netns("ms1"), "nft", "-j", "list counter netdev wgmap_control relayed"
+        )
+        return int(json.loads(listing)["nftables"][1]["counter"]["bytes"])
+
+    def totals() -> dict[str, int]:
+        rows = json.loads(lab.wgmap("usage", "--json", check=False) or "[]")
+        return {row["tenant"]: row["relay_out"] for row in rows}
+
+    relayed = in_kernel()
+    for _ in range(2):
+        pid = lab.role_pid("ms1", "replica")
+        assert pid is not None
+        terminate(pid)
+        asyncio.run(lab.wait_for_restart("ms1", "replica", pid))
+        counted = wait_until(totals, "the new replica answers")
+        assert relayed <= sum(counted.values()) <= in_kernel()
+        assert all(counted.values())
 
 
 def data_port(agent: AgentEntry) -> socket.socket:

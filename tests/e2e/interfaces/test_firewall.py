@@ -32,7 +32,7 @@ from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT, RAFT_PORT, ControlSection
-from wgmap_cluster.interfaces.firewall import Firewall, throttle
+from wgmap_cluster.interfaces.firewall import Firewall, read_relay_usage, throttle
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.supervisor import sockets as supervisor_sockets
 
@@ -41,6 +41,7 @@ CONTROL = ControlSection()
 DATA_PORT = 51820
 LISP_PORT = 4342
 SILENCE_S = 0.3  # how long a test listens for a datagram that must not arrive
+HEADERS = 48  # bytes of IPv6 and UDP
 MEGABYTE = 1 << 20
 
 
@@ -185,6 +186,8 @@ async def test_the_relay_compares_every_byte_of_the_tenant(site: Site, tenant: i
         wait_until(lambda: site.counted("relay_dropped")[0] == 1, "the packet is dropped")
         with member.udp(member.relay, DATA_PORT) as sender:
             assert passes(sender, receiver, b"member")
+    with site.server.entered():
+        assert await read_relay_usage(site.spec.key.public) == {tenant: HEADERS + len(b"member")}
     firewall.close()
 
 

@@ -22,10 +22,11 @@ from support.builders.admin_cluster import Cluster
 from support.builders.tls_api import issue, opening
 from support.fakes.contacts import Responders
 from wgmap_cluster.admin.api.history import SAMPLE_S, Sample
-from wgmap_cluster.state.commands import Revoke
+from wgmap_cluster.state.commands import Reading, RecordUsage, Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Locator, Mapping, Peer, Presence, Registration, Role
+from wgmap_cluster.state.rows import Locator, Mapping, Peer, Presence, Registration, Role, Traffic
 from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.messages import DeviceUsage
 
 FIRST = int(ipaddress.ip_address("10.64.0.0"))
 BY_HAND = ("cpe-berlin-01", "cpe-hamburg-02", "router-office", "backup-vault", "build-farm-7")
@@ -80,6 +81,14 @@ def past(minutes: int = 60) -> list[Sample]:
     return samples
 
 
+async def add_usage(cluster: Cluster, name: str) -> None:
+    """Give bytes to the default tenant, and to one of its devices."""
+    await cluster.apply(RecordUsage("ms1", (Reading(0, b"", Traffic(1536, 3 << 30)),)))
+    device = cluster.machine.state.peer(name)
+    assert device is not None
+    cluster.responders.device_usage[device.number] = DeviceUsage(device.spec.group, 7, 2048, 0.0)
+
+
 async def add_tenants(cluster: Cluster) -> None:
     """Add two tenants whose peers share a name and an address. The pool of globex is empty."""
     whole_pool = "10.66.100.4/30"
@@ -110,6 +119,8 @@ async def _obey(cluster: Cluster, line: str) -> str:
                 await cluster.set_tenant(100 + each, name=f"customer-{each}")
         case ["token", role, tenant]:
             return await issue(cluster, f"{role}-{tenant}", Role[role.upper()], int(tenant))
+        case ["usage", device]:
+            await add_usage(cluster, device)
         case ["lose", name]:
             cluster.log.lose(name)
         case ["hear", name]:

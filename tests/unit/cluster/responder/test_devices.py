@@ -40,6 +40,7 @@ from wgmap.protocol.grants import Grant, Service, parse_grants
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import Peer, Row, tombstone
+from wgmap_cluster.stream.messages import DeviceUsage, DeviceUsageQuery, DeviceUsageReply
 
 POOL = "10.66.128.0/18"
 RESOLVER = "10.66.128.1/32"
@@ -161,6 +162,16 @@ def test_only_the_holders_hints_reach_the_other_members() -> None:
     assert not tell(network, "a2", HINT)
     assert not tell(network, "a3", HINT)
     assert not tell(network, "a1", replace(HINT, key=key("d99")))
+
+
+def test_only_the_holder_of_its_group_reports_the_bytes_of_a_device() -> None:
+    network = start(device("d11", of=51))
+    most = (1 << 64) - 1
+    tell(network, "a1", replace(HINT, address=bytes(16), bytes_in=most, bytes_out=most - 1))
+    tell(network, "a2", HINT)
+    tell(network, "a1", replace(HINT, key=key("d11")))
+    actions = network.service.on_replica_message(DeviceUsageQuery(5, (10, 11)), network.now + 2)
+    assert actions == [DeviceUsageReply(5, {10: DeviceUsage(1, most, most - 1, 2.0)})]
 
 
 def test_the_feed_names_each_change_once() -> None:

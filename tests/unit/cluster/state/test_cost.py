@@ -35,7 +35,15 @@ from support.builders.state_machine import (
 from wgmap_cluster.state import audit, commands, invitations, machine, peers, quota, signing_keys
 from wgmap_cluster.state.commands import Command, Invite, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import HostReport, Peer, Presence, Role, ServerEndpoint, Token
+from wgmap_cluster.state.rows import (
+    HostReport,
+    Peer,
+    Presence,
+    Role,
+    ServerEndpoint,
+    Token,
+    Traffic,
+)
 
 SMALL = 10
 LARGE = 400
@@ -103,6 +111,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.RecordReports(((address_of(key(1)), HostReport("1", (), b"", "")),))
     yield replace(invite(1), valid_s=1)
     yield commands.SetPresence((Presence(web, online=True, seen_s=1),))
+    yield commands.RecordUsage("ms1", (commands.Reading(TENANT, b"", Traffic(1)),))
     yield commands.Expire(2.0, (web,))
     yield commands.Renew((web,))
     yield invite(2)

@@ -1,0 +1,51 @@
+"""``wgmap usage`` and its metric, in front of an in-memory cluster."""
+
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from support.builders import groups
+from support.builders.admin_cluster import Cluster, serving, wgmap
+from support.fakes.contacts import Responders
+from wgmap_cluster.admin.metrics import usage_family
+from wgmap_cluster.state.commands import Reading, RecordUsage
+from wgmap_cluster.state.rows import Traffic
+from wgmap_cluster.stream.messages import DeviceUsage
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with serving(tmp_path / "admin.sock") as cluster:
+        await cluster.set_tenant(7, name="acme")
+        yield cluster
+
+
+async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None:
+    await cluster.apply(RecordUsage("ms1", (Reading(7, b"", Traffic(2048, 2, 3, 4, 5, 6)),)))
+    assert (await wgmap(cluster, "usage")).out.splitlines() == [
+        "TENANT   GATEWAY IN  GATEWAY OUT  EXIT IN  EXIT OUT  RELAY IN  RELAY OUT",
+        "default  0 B         0 B          0 B      0 B       0 B       0 B",
+        "acme     2.00 KiB    2 B          3 B      4 B       5 B       6 B",
+    ]
+    [row] = json.loads((await wgmap(cluster, "usage", "--tenant", "acme", "--json")).out)
+    samples = usage_family(cluster.machine.state).samples
+    assert {sample.labels["tenant"] for sample in samples} == {row.pop("tenant")}
+    assert {"{path}_{direction}".format(**sample.labels): sample.value for sample in samples} == row
+
+
+async def test_a_device_has_the_newest_report_that_any_server_knows(cluster: Cluster) -> None:
+    await cluster.apply(groups.add(groups.group("access", "10.66.128.0/24")))
+    await cluster.apply(groups.add(groups.member("gw1", 2, "10.66.0.1/32")))
+    await cluster.apply(groups.add(groups.device("phone", 3, "10.66.128.3/32")))
+    await cluster.apply(groups.add(groups.device("spare", 4, "10.66.128.4/32")))
+    for server, count, age_s in (("ms1", 900, 60.0), ("ms2", 10, 1.0), ("ms3", 800, 90.0)):
+        responders = Responders()
+        responders.device_usage[3] = DeviceUsage(2, count, 2 * count, age_s)
+        cluster.log.neighbours[server] = responders.contacts
+    assert (await wgmap(cluster, "usage", "--devices")).out.splitlines() == [
+        "DEVICE  TENANT   REPORTED IN  REPORTED OUT  REPORTED BY",
+        "phone   default  10 B         20 B          gw1",
+        "spare   default  -            -             -",
+    ]
