@@ -110,7 +110,7 @@ async def add_tenants(cluster: Cluster) -> None:
     state.put(replace(peer, spec=replace(peer.spec, tags=(HOSTILE_TAG, LONG_NAME))))
 
 
-async def _obey(cluster: Cluster, line: str) -> str:
+async def _obey(cluster: Cluster, line: str) -> str:  # noqa: C901  # a case for each command
     match line.split():
         case ["tenants"]:
             await add_tenants(cluster)

@@ -23,6 +23,7 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import GatewayName
 from wgmap_cluster.admin.api.route import Polled, Route
+from wgmap_cluster.admin.api.usage import seat_usage_commands
 from wgmap_cluster.admin.gateway_health import Fault, GatewayHealth, SeatState, seat_state
 from wgmap_cluster.admin.tenant_lists import TenantLists, placed_tenants
 from wgmap_cluster.log.interface import OperatorsLog
@@ -200,6 +201,8 @@ class Gateways:
         problems = self._pack_problems(gateway, body)
         row = Seat(gateway, seat, body.machine, int(self._time.unix_time()), problems)
         await self._execute(ReportSeat(row, origin))
+        for command in seat_usage_commands(self._machine.state, gateway, seat, body):
+            await self._execute(command)
         return self._seat_view(seat, row)
 
     async def place(self, tenant: int, gateway: Gateway, origin: Origin) -> None:

@@ -4,7 +4,7 @@ A gateway reports a device's bytes to any one server, so a request for them asks
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
 
@@ -17,6 +17,7 @@ from wgmap_cluster.admin.api.contacts import REPORT_TIMEOUT_S, PeerName
 from wgmap_cluster.admin.api.executor import catch_up
 from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.tenant_lists import placed_tenants
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import Reading, RecordUsage
 from wgmap_cluster.state.machine import Machine
@@ -52,20 +53,17 @@ class DeviceUsageView(TypedDict):
 
 
 def seat_usage_commands(
-    state: State, seat: int, report: SeatReport, tenants: Mapping[str, int]
+    state: State, gateway: str, seat: int, report: SeatReport
 ) -> Iterator[RecordUsage]:
-    """Return the commands for the counters in the report of a shared gateway's machine.
-
-    ``tenants`` has the numbers of that gateway's tenants by their listed IDs. No others count.
-    """
+    """Return the commands for a machine's counters. Only the tenants of its own gateway count."""
     readings = []
-    for listed_id, counts in report.counters.items():
-        if listed_id in tenants:
-            epoch = sha256(f"{report.machine} {listed_id} {counts.epoch}".encode()).digest()
+    for tenant, placement in placed_tenants(state, gateway):
+        if counts := report.counters.get(placement.id):
+            epoch = sha256(f"{report.machine} {placement.id} {counts.epoch}".encode()).digest()
             traffic = Traffic(
                 counts.gateway_in, counts.gateway_out, counts.exit_in, counts.exit_out
             )
-            readings.append(Reading(tenants[listed_id], epoch[:EPOCH_ID_BYTES], traffic))
+            readings.append(Reading(tenant.number, epoch[:EPOCH_ID_BYTES], traffic))
     return usage_commands(state, f"seat {seat}", readings)
 
 

@@ -1,5 +1,6 @@
 """``wgmap usage`` and its metric, in front of an in-memory cluster."""
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -9,7 +10,10 @@ import pytest
 from support.builders import groups
 from support.builders.admin_cluster import Cluster, serving, wgmap
 from support.fakes.contacts import Responders
+from wgmap.errors import ConflictError
+from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.metrics import usage_family
+from wgmap_cluster.cli.client import Client
 from wgmap_cluster.state.commands import Reading, RecordUsage
 from wgmap_cluster.state.rows import Traffic
 from wgmap_cluster.stream.messages import DeviceUsage
@@ -20,6 +24,10 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     async with serving(tmp_path / "admin.sock") as cluster:
         await cluster.set_tenant(7, name="acme")
         yield cluster
+
+
+def new_key() -> str:
+    return str(PrivateKey.generate().public)
 
 
 async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None:
@@ -33,6 +41,31 @@ async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None
     samples = usage_family(cluster.machine.state).samples
     assert {sample.labels["tenant"] for sample in samples} == {row.pop("tenant")}
     assert {"{path}_{direction}".format(**sample.labels): sample.value for sample in samples} == row
+
+
+async def test_only_the_seated_machines_of_its_gateway_add_to_a_tenant(cluster: Cluster) -> None:
+    async def post(path: str, **body: object) -> None:
+        await asyncio.to_thread(Client(cluster.socket).change, "POST", f"/v1/{path}", body)
+
+    await post("gateways", name="edge", address="192.0.2.100", key=new_key())
+    await post("devices", name="phone", tenant="acme", key=new_key())
+    await post("gateways", name="other", address="192.0.2.101", key=new_key())
+    placement = cluster.machine.state.tenants[7].placement
+    assert placement is not None
+    counts = {"gateway_in": 1, "gateway_out": 2, "exit_in": 3, "exit_out": 4}
+    counters = {placement.id: {"epoch": "e", **counts}}
+    await post("gateways/other/seats/1", machine="m3", counters=counters)
+    await post("gateways/edge/seats/1", machine="m1")
+    index = cluster.log.index
+    for _ in range(2):
+        await post("gateways/edge/seats/1", machine="m1", counters=counters)
+    assert cluster.log.index == index + 1
+    with pytest.raises(ConflictError):
+        await post("gateways/edge/seats/1", machine="m4", counters=counters)
+    await post("tenants/acme/suspend")  # A machine's final counters arrive after this.
+    await post("gateways/edge/seats/2", machine="m2", counters=counters)
+    [row] = json.loads((await wgmap(cluster, "usage", "--tenant", "acme", "--json")).out)
+    assert [row[field] for field in counts] == [2, 4, 6, 8]
 
 
 async def test_a_device_has_the_newest_report_that_any_server_knows(cluster: Cluster) -> None:
