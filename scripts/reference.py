@@ -170,7 +170,7 @@ def metrics() -> str:
         " `GET /health/live` and `GET /health/ready` (see [monitoring](../monitoring.md)). A"
         " counter starts at 0 when its process starts. The names in the last column are those of"
         " `GET /v1/counters` and of `wgmap-agent status`.\n\n## wgmap-server\n\n"
-        + _metrics(server, *servers)
+        + _metrics([*server, *server_metrics.gateway_families({})], *servers)
         + "\n## wgmap-server on etcd\n\nThese replace the metrics of Raft.\n\n"
         + _metrics(server_metrics.etcd_families({}, {}), server_metrics.ETCD)
         + "\n## wgmap-agent\n\n"
@@ -216,7 +216,8 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
   A connection without a token is closed after one answer, or after 10 s. A tenant also gets
   429 beyond [its share of the log](../tenants.md#shares). `Retry-After` has the seconds to wait.
 - **Roles.** Only the methods below exist; there is no `HEAD` or `OPTIONS`. A client of the socket
-  has the role `admin`, unless it names a lower one in the header `Wgmap-Role`.
+  has the role `admin`, unless it names a lower one in the header `Wgmap-Role`. The routes of the
+  role `gateway` are open to that gateway's tokens, which open no other, and to `admin`.
 
 """
 

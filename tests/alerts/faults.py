@@ -19,6 +19,7 @@ from support.lab import Lab
 from support.processes.ansible import REPOSITORY
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
+from wgmap.protocol.shared_gateways import SILENCE_S, seat_path
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.faults import disks, processes, releases, wallclock
 from wgmap_chaos.lab import environment, removal, shell, topology
@@ -251,6 +252,25 @@ def unheld_group(lab: Lab) -> Iterator[None]:
     lab.wgmap("peer", "add", "gw", "--group=office", "--prefix=10.66.51.1", f"--control-key={key}")
     yield
     lab.wgmap("peer", "suspend", "office")
+
+
+@contextmanager
+def silent_gateway(lab: Lab) -> Iterator[None]:
+    """Put a tenant on a shared gateway whose machine reports only once, and then delete both."""
+    key = PrivateKey.generate().public
+    lab.wgmap("gateway", "add", "edge", "--address=192.0.2.100", f"--key={key}")
+    lab.wgmap("tenant", "add", "globex", "--overlay=10.66.0.0/16")
+    lab.wgmap("device", "add", "phone", "--tenant=globex")
+    client = Client(lab.file.server("ms1").admin_socket)
+    client.change("POST", seat_path("edge", 1), {"machine": "gw1"})
+
+    def is_silent() -> bool:
+        return bool(client.get("/v1/gateways/edge")["seats"][0]["state"] == "silent")
+
+    wait_until(is_silent, "the machine counts as silent", 2 * SILENCE_S)
+    yield
+    lab.wgmap("tenant", "delete", "globex", "--with-peers", "--yes")
+    lab.wgmap("gateway", "delete", "edge", "--yes")
 
 
 @contextmanager

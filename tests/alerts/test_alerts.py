@@ -79,6 +79,11 @@ CASES = {
         {"WgmapGroupUnheld": "tenant default"},
         {"ms1": "no member holds the group office"},
     ),
+    "gateway silent": Case(
+        faults.silent_gateway,
+        {"WgmapTenantNotServed": "tenant globex", "WgmapGatewayMachineSilent": "seat 1"},
+        {"ms1": "^healthy"},
+    ),
     "agent stopped": Case(
         lambda lab: faults.stopped(lab, "a2"), {"WgmapAgentDown": "a2"}, {"a2": "no agent answers"}
     ),

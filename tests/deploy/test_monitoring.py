@@ -82,6 +82,12 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
         S + 'groups_unheld{instance="ms1", tenant="default"}': ("1", "0"),
         S + 'groups_unheld{instance="ms2", tenant="default"}': ("1", "0"),
     },
+    "WgmapTenantNotServed": {
+        S + 'gateway_tenant_not_served{gateway="edge", tenant="acme", reason="failed"}': ("1", "_")
+    },
+    "WgmapGatewayMachineSilent": {
+        S + 'gateway_machine_silent{gateway="edge", seat="1"}': ("1", "0")
+    },
     "WgmapNoHostHeard": {S + "deaf": ("1", "0"), S + "peers_online": ("5", "5")},
     "WgmapFleetOffline": {
         S + "peers_online": ("100 80", "100 81"),

@@ -745,6 +745,27 @@ def test_the_bytes_of_a_tenant_and_of_a_device(window: Browser, tmp_path: Path) 
         window.says("#panel", "7 B in, 2 KiB out, as reported by its gateway")
 
 
+def test_a_tenant_adds_its_first_devices_on_a_shared_gateway(
+    window: Browser, tmp_path: Path
+) -> None:
+    gateway = {"name": "edge", "address": "192.0.2.100", "key": str(PrivateKey.generate().public)}
+    with ui_server(tmp_path / "admin.sock", 0) as server:
+        try:
+            server.do("tenants")
+            Client(tmp_path / "admin.sock").change("POST", "/v1/gateways", gateway)
+            window.open(f"{server.url}/#peers")
+            window.type("dialog[open] #token", server.do("token operate 1") + "\ue007")
+            for number in (2, 3):  # The second device finds the group that the first has made.
+                window.click("#add-device")
+                window.type("#name", f"phone{number}")
+                window.click("#submit")
+                window.says("#file", f"Address = 10.66.255.{number}/32")
+                assert "Endpoint = 192.0.2.100:20000" in window.text("#file")
+                window.click("#done")
+        finally:
+            window.open("about:blank")
+
+
 def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
         open_berlin(window)

@@ -270,7 +270,9 @@ class Fleet:
             yield ONLINE if is_online else OFFLINE
         else:
             yield GROUPS if peer.spec.as_group else NEVER_HEARD
-        if peer.spec.is_host:
+        # A shared gateway has alerts of its own, and must not raise or hide those of its tenants.
+        is_own = not state.is_managed(peer)
+        if is_own and peer.spec.is_host:
             yield HOSTS
             if is_online is not None:
                 yield HOSTS_ONLINE if is_online else HOSTS_OFFLINE
@@ -278,7 +280,7 @@ class Fleet:
             yield DEVICES
         if peer.spec.pools:
             yield GATEWAY
-        if peer.spec.as_group and state.is_active(peer) and state.holder(peer) is None:
+        if is_own and peer.spec.as_group and state.is_active(peer) and state.holder(peer) is None:
             yield UNHELD
 
     def _count_used(self, peer: Peer) -> tuple[_PoolKey, int]:

@@ -85,10 +85,20 @@ class GatewayHealth:
         address = ip_address(state.gateways[self._name].address)
         return Fault("unheld", f"no machine has the address {address} and a running agent")
 
+    def serves(self, tenant: Tenant, placement: Placement) -> bool:
+        """Return whether one tenant has all the service that it needs."""
+        fault = self._fault(tenant, placement)
+        return fault is None or fault.is_served
+
+    def silence(self) -> dict[int, bool]:
+        """Return for each seat that has had a machine whether that is silent."""
+        seats = self._state.seats_of(self._name)
+        return {number: number in self._absent for number, seat in seats.items() if seat}
+
     def seat_problems(self) -> Iterator[Problem]:
         """Describe the machines that have fallen silent. A gateway may run with an empty seat."""
-        for number, seat in self._state.seats_of(self._name).items():
-            if seat is not None and number in self._absent:
+        for number, is_gone in self.silence().items():
+            if is_gone:
                 subject = f"the machine in seat {number} of gateway {self._name}"
                 fix = f"check that {subject} runs, reaches the API, and has a valid token"
                 yield Problem(f"{subject} is silent", fix)

@@ -2,9 +2,10 @@
 
 import asyncio
 from collections.abc import Iterator, Mapping
+from itertools import chain
 
 from msgspec.structs import asdict
-from prometheus_client.core import CounterMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from wgmap import __version__
 from wgmap.clock import now
@@ -15,6 +16,7 @@ from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import DEVICES, HOSTS, HOSTS_OFFLINE, HOSTS_ONLINE, UNHELD, Fleet
+from wgmap_cluster.admin.gateway_health import GatewayHealth
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ControlSection
@@ -211,8 +213,16 @@ async def serve(
     relay_limit = control.relay_total << 20 if relays else None  # bytes per second, as nft counts
     server = MetricsServer(
         listen,
-        lambda: families(
-            replica, replica.relay_counters, relay_limit, api.test_alert, api.fleet, api.counters
+        lambda: chain(
+            families(
+                replica,
+                replica.relay_counters,
+                relay_limit,
+                api.test_alert,
+                api.fleet,
+                api.counters,
+            ),
+            gateway_families(api.gateway_health()),
         ),
         lambda: ready(replica),
     )
@@ -367,6 +377,28 @@ def _fleet_families(state: State, fleet: Fleet) -> Iterator[Metric]:
         {state.tenant_label(usage.tenant): usage.free for usage in low},
         "tenant",
     )
+
+
+def gateway_families(gateways: Mapping[str, GatewayHealth]) -> Iterator[Metric]:
+    """Yield the metric families of the shared gateways."""
+    unserved = GaugeMetricFamily(
+        f"{PREFIX}_gateway_tenant_not_served",
+        "1 for each tenant that its shared gateway does not serve, with the reason; else absent.",
+        labels=("gateway", "tenant", "reason"),
+    )
+    silent = GaugeMetricFamily(
+        f"{PREFIX}_gateway_machine_silent",
+        "1 if the machine in a seat of a shared gateway has not reported for two minutes.",
+        labels=("gateway", "seat"),
+    )
+    for name, health in gateways.items():
+        for tenant, fault in health.faults().items():
+            if not fault.is_served:
+                unserved.add_metric((name, tenant, fault.cause), 1)
+        for seat, is_silent in health.silence().items():
+            silent.add_metric((name, str(seat)), float(is_silent))
+    yield unserved
+    yield silent
 
 
 def raft_families(log: Mapping[str, int], histograms: Mapping[str, Buckets]) -> Iterator[Metric]:

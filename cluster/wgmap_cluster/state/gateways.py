@@ -80,12 +80,12 @@ def delete_gateway(state: State, command: commands.DeleteGateway) -> Applied:
     """Delete a gateway that no tenant uses or has chosen, with its seats and tokens."""
     gateway = placements.require_gateway(state, command.name)
     users = set(state.slots_of(gateway.name).values())
-    users |= {row.number for row in state.tenants.values() if row.gateway == gateway.name}
+    users |= state.gateway_index.chosen_by[gateway.name]
     if users:
         first = state.tenant_label(min(users))
         advice = f"take each off it first, as with wgmap tenant set {first} --gateway none"
         raise RefusedError(Reason.IN_USE, f"gateway {gateway.name} has tenants; {advice}")
-    tokens = sorted(name for name, token in state.tokens.items() if token.gateway == gateway.name)
+    tokens = sorted(state.gateway_index.tokens[gateway.name])
     rows: list[Row] = [state.tokens[name] for name in tokens]
     rows += filter(None, state.seats_of(gateway.name).values())
     rows.append(gateway)

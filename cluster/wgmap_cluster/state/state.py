@@ -16,6 +16,7 @@ from sortedcontainers import SortedDict, SortedList
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap_cluster.state.event_index import EventIndex
 from wgmap_cluster.state.footprint import Footprint, PricedRow
+from wgmap_cluster.state.gateway_index import GatewayIndex
 from wgmap_cluster.state.group_index import GroupIndex
 from wgmap_cluster.state.invitation_index import InvitationIndex
 from wgmap_cluster.state.prefix_index import (
@@ -168,7 +169,7 @@ class State:
         self._footprints = defaultdict[int, Footprint](Footprint)  # by tenant
         self.invitation_index = InvitationIndex()
         self._tenant_names = {DEFAULT_TENANT.name: DEFAULT_TENANT.number}
-        self._slots: dict[str, dict[int, int]] = {}  # tenants by gateway, then by slot
+        self.gateway_index = GatewayIndex()
         self.tenant_index = TenantIndex()
         self._numbers = SortedList()  # of all peers
         self._owners: dict[int, dict[bytes, int]] = {}  # by tenant, then by prefix
@@ -207,6 +208,8 @@ class State:
             self._footprints[new.tenant].count(new, 1)
         if kind in (Peer, VersionFloor, Token):
             self.tenant_index.replace(old, new)
+        if kind in (Tenant, Token):
+            self.gateway_index.replace(old, new)
 
     def _index_row(self, kind: type[Row], key: Any, old: Any, new: Any) -> None:
         if kind is Registration:
@@ -280,10 +283,6 @@ class State:
             self._tenant_names.pop(old.name, None)
         if new is not None and new.name:
             self._tenant_names[new.name] = new.number
-        if old is not None and old.placement:
-            self._slots[old.placement.gateway].pop(old.placement.slot, None)
-        if new is not None and new.placement:
-            self._slots.setdefault(new.placement.gateway, {})[new.placement.slot] = new.number
 
     def _index_revocation(self, old: Revocation | None, new: Revocation | None) -> None:
         _index_number(self.revocation_numbers, old, new)
@@ -417,7 +416,7 @@ class State:
 
     def slots_of(self, gateway: str) -> dict[int, int]:
         """Return the numbers of a shared gateway's tenants, by their slots."""
-        return self._slots.get(gateway, {})
+        return self.gateway_index.slots.get(gateway, {})
 
     def seats_of(self, gateway: str) -> dict[int, Seat | None]:
         """Return the seats of a shared gateway by number; None if no machine has reported."""

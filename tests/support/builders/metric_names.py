@@ -23,7 +23,7 @@ def server_names() -> set[str]:
     replica = Replica(Path())
     fleet = Fleet(replica.machine)
     families = server.families(replica, {}, None, TestAlert(has_metrics=True), fleet, {})
-    return _names([*families, *server.etcd_families({}, {})])
+    return _names([*families, *server.gateway_families({}), *server.etcd_families({}, {})])
 
 
 def _names(families: Iterable[Metric]) -> set[str]:

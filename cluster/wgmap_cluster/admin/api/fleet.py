@@ -1,5 +1,6 @@
 """The fleet in figures, for the first page of the web UI and for ``wgmap status``."""
 
+from collections.abc import Callable, Iterator
 from operator import attrgetter, itemgetter
 
 from typing_extensions import TypedDict
@@ -17,12 +18,13 @@ from wgmap_cluster.admin.fleet import (
     Fleet,
     group_facet,
 )
+from wgmap_cluster.admin.gateway_health import GatewayHealth
 from wgmap_cluster.admin.health import unheld_problem
 from wgmap_cluster.log.interface import Problem
 from wgmap_cluster.rate_limit import in_turns
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Role
+from wgmap_cluster.state.rows import DEFAULT_TENANT, Role
 
 MAX_WARNINGS = 20
 
@@ -52,9 +54,15 @@ class FleetView(TypedDict):
 class FleetSummary:
     """The handler of /v1/fleet."""
 
-    def __init__(self, machine: Machine, fleet: Fleet) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        fleet: Fleet,
+        gateways: Callable[[], dict[str, GatewayHealth]] = dict,
+    ) -> None:
         self._machine = machine
         self._fleet = fleet
+        self._gateways = gateways
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
@@ -76,7 +84,7 @@ class FleetSummary:
         """Return the figures without waiting. Just after a start they may be incomplete."""
         fleet = self._fleet
         fleet.step(tenant)
-        warnings: list[WarningView] = []
+        warnings = list(self._gateway_warnings() if tenant is None else self._outage_of(tenant))
         tenants = fleet.tenants_with(UNHELD)[:MAX_WARNINGS] if tenant is None else [tenant]
         unheld = (group for each in tenants for group in fleet.first(UNHELD, each, MAX_WARNINGS))
         for group in in_turns(unheld, attrgetter("tenant"))[:MAX_WARNINGS]:
@@ -105,6 +113,25 @@ class FleetSummary:
             "revoked": fleet.count("revoked", tenant),
             "warnings": warnings,
         }
+
+    def _gateway_warnings(self) -> Iterator[WarningView]:
+        for health in self._gateways().values():
+            for what, fix in health.seat_problems():
+                yield {"tenant": DEFAULT_TENANT.name, "what": what, "fix": fix}
+            for tenant, (what, fix) in health.tenant_problems():
+                yield {"tenant": tenant, "what": what, "fix": fix}
+
+    def _outage_of(self, number: int) -> Iterator[WarningView]:
+        """Warn a tenant that is not served. The reason concerns the operator's machines."""
+        tenant = self._machine.state.tenant(number)
+        if tenant is None or tenant.placement is None:
+            return
+        gateway = tenant.placement.gateway
+        health = self._gateways().get(gateway)
+        if health is not None and not health.serves(tenant, tenant.placement):
+            what = f"gateway {gateway} does not serve tenant {tenant.name}"
+            fix = f"the cluster's operator finds the reason with wgmap gateway show {gateway}"
+            yield {"tenant": tenant.name, "what": what, "fix": fix}
 
     def _clone_warnings(self, tenant: int | None) -> list[WarningView]:
         """Describe cloned hosts. They are no problem of the cluster: any host can claim that."""

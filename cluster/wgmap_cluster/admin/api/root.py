@@ -3,8 +3,10 @@
 import math
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 
 from wgmap.clock import now
+from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.api import openapi
 from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.audit import AuditTrail
@@ -30,6 +32,7 @@ from wgmap_cluster.admin.api.tenants import Tenants
 from wgmap_cluster.admin.api.tokens import Tokens
 from wgmap_cluster.admin.api.usage import UsageReports
 from wgmap_cluster.admin.fleet import Fleet
+from wgmap_cluster.admin.gateway_health import GatewayHealth, of_all_gateways
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.interface import OperatorsLog
@@ -69,7 +72,7 @@ class AdminApi:
         self._lease_until = lease_until
         self.meter = Meter()
         self.fleet = Fleet(machine, self.meter.measure)
-        self.fleet_summary = FleetSummary(machine, self.fleet)
+        self.fleet_summary = FleetSummary(machine, self.fleet, self.gateway_health)
         self.status = Status(
             self.name, machine, log, voters, note, counters, fleet=self.fleet_summary
         )
@@ -99,6 +102,13 @@ class AdminApi:
         if self._note().authoritative and now() < self._lease_until():
             return True
         return await self._log.read_barrier(BARRIER_TIMEOUT_S) is not None
+
+    def gateway_health(self) -> dict[str, GatewayHealth]:
+        """Judge the shared gateways, unless this server lacks the quorum to get their reports."""
+        with suppress(UnavailableError):  # The replica is starting.
+            if now() < self._lease_until() and self._note().authoritative:
+                return of_all_gateways(self.machine.state, self.time.unix_time())
+        return {}
 
     def routes(self) -> list[Route]:
         """Return the routes of all resources, and that of the OpenAPI document."""

@@ -22,16 +22,27 @@ export function addDeviceButton() {
   return session.mayOperate() ? make("button", { type: "button", id: "add-device", onclick: add }, "Add device") : null;
 }
 
+// Return the groups that take devices, and the shared gateways that await a tenant's first device. If the servers choose
+// that gateway, its name is null.
+async function findGateways() {
+  const chosen = session.chosen();
+  const groups = await get(`/v1/groups?${session.query()}`);
+  const tenants = chosen === null ? await get("/v1/tenants") : [await get(`/v1/tenants/${encodeURIComponent(chosen)}`)];
+  const present = groups.filter((group) => group.gateway_key && group.state !== "revoked");
+  const served = new Set(present.map((group) => group.tenant));
+  const awaited = tenants.filter((tenant) => tenant.can_be_placed && (tenant.gateway !== "auto" || !served.has(tenant.name)));
+  return [...present, ...awaited.map(({ name, gateway }) => ({ name: gateway === "auto" ? null : gateway, tenant: name }))];
+}
+
 async function add() {
-  const groups = await get(`/v1/groups?${session.query()}`).catch((error) => error);
-  if (groups instanceof Error) return tell("Add a device", outcome("bad", groups.message));
-  const gateways = groups.filter((group) => group.gateway_key && group.state !== "revoked");
+  const gateways = await findGateways().catch((error) => error);
+  if (gateways instanceof Error) return tell("Add a device", outcome("bad", gateways.message));
   if (!gateways.length) {
     return tell("Add a device", make("p", {}, "Devices connect through a gateway, and there is none. Choose “Add group”, and give that a gateway's key."));
   }
   // With several tenants there is no default: a device in the wrong one would reach that tenant's hosts.
   const hasTenants = session.chosen() === null && session.seesSeveral;
-  const choices = gateways.map((group, index) => [index, hasTenants ? `${group.name} in ${group.tenant}` : group.name]);
+  const choices = gateways.map(({ name, tenant }, index) => [index, (name ?? "shared gateway") + (hasTenants ? ` in ${tenant}` : "")]);
   const gateway = select({ id: "gateway", required: true }, hasTenants || gateways.length > 1 ? [["", "Choose…"], ...choices] : choices);
   const name = textInput("name", { required: true });
   const description = textInput("description", { placeholder: "Ada's phone", dir: "auto" });

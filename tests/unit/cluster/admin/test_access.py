@@ -28,12 +28,13 @@ from wgmap_cluster.admin.http.server import make_app
 from wgmap_cluster.state.commands import DeletePeer, DeleteTenant, Join, Note, Revoke
 from wgmap_cluster.state.rows import Role, Row
 
-ANYBODY = (None, "read", "operate", "admin")  # None: no token
+ANYBODY = (None, "gateway", "read", "operate", "admin")  # None: no token
 READERS = ("read", "operate", "admin")
 OPERATORS = ("operate", "admin")
 ADMINS = ("admin",)
 # The permitted roles, their status, and that of a tenant's token with such a role. Requests have no
-# body, so routes that need one answer 400; a1 is a peer, but nothing else.
+# body, so routes that need one answer 400; a1 is a peer, but nothing else. The token with the role
+# gateway is not for the gateway in the path; cli/test_gateways.py has one that is.
 ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     **{("GET", path): (ANYBODY, 200, 200) for path in ui_files.FILES},
     ("GET", "/v1/audit/search"): (READERS, 200, 200),
@@ -46,6 +47,13 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("GET", "/v1/digest"): (READERS, 200, 403),
     ("GET", "/v1/events"): (READERS, 200, 200),
     ("GET", "/v1/fleet"): (READERS, 200, 200),
+    ("GET", "/v1/gateways"): (READERS, 200, 403),
+    ("POST", "/v1/gateways"): (ADMINS, 400, 403),
+    ("GET", "/v1/gateways/{gateway}"): (READERS, 404, 403),
+    ("PATCH", "/v1/gateways/{gateway}"): (ADMINS, 400, 403),
+    ("DELETE", "/v1/gateways/{gateway}"): (ADMINS, 404, 403),
+    ("GET", "/v1/gateways/{gateway}/tenants"): (ADMINS, 404, 403),
+    ("POST", "/v1/gateways/{gateway}/seats/{seat}"): (ADMINS, 400, 403),
     ("GET", "/v1/groups"): (READERS, 200, 200),
     ("POST", "/v1/groups"): (OPERATORS, 400, 400),
     ("GET", "/v1/groups/{name}"): (READERS, 404, 404),
@@ -108,6 +116,8 @@ PARAMETERS = {
     "tenant": "own",
     "address": "10.66.1.1",
     "length": 32,
+    "gateway": "a1",
+    "seat": 1,
 }
 
 
@@ -268,6 +278,7 @@ NEW_GROUP = {
     "address": "192.0.2.6",
     "gateway_key": str(PublicKey(state_machine.key(6))),
 }
+NEW_GATEWAY = {"name": "edge", "address": "192.0.2.100", "key": NEW_KEY}
 NEW_DEVICE = {"name": "d1", "key": str(PublicKey(state_machine.key(7)))}
 POLICY = 'rules.all = { from = ["secret"], to = ["*"], ports = ["*"] }'
 ELSEWHERE = ("other", "default")
@@ -494,6 +505,10 @@ REPEATED: list[tuple[str, str, str, object, int, int]] = [
     ("POST", "/v1/groups", "", NEW_GROUP, 201, 200),
     ("PATCH", "/v1/groups/{name}", "gw", {"exit": True}, 200, 200),
     ("POST", "/v1/devices", "", NEW_DEVICE, 201, 200),
+    ("POST", "/v1/gateways", "", NEW_GATEWAY, 201, 200),
+    ("PATCH", "/v1/gateways/{gateway}", "edge", {"max_tenants": 5}, 200, 200),
+    ("POST", "/v1/gateways/{gateway}/seats/{seat}", "edge", {"machine": "gw1"}, 200, 200),
+    ("DELETE", "/v1/gateways/{gateway}", "edge", None, 200, 404),
     ("PUT", "/v1/policy", "", {"text": POLICY}, 200, 200),
     ("DELETE", "/v1/policy", "", None, 200, 200),
     ("DELETE", "/v1/invitations/{invitation}", "ms4", None, 200, 200),
@@ -520,7 +535,8 @@ async def test_a_repeated_change_changes_nothing(opened: Opened) -> None:
     await opened.cluster.apply(state_machine.invite_server("ms4"))
     async with opened.session(opened.tokens["admin"]) as session:
         for method, path, name, body, first, second in REPEATED:
-            request = method, path.format(name=name, tenant=name, invitation=name), body
+            target = path.format(name=name, tenant=name, invitation=name, gateway=name, seat=1)
+            request = method, target, body
             before = machine.copies()
             assert (await answer(session, request))[0] == first, request
             after = machine.copies()

@@ -56,7 +56,7 @@ async def test_every_reference_leads_somewhere(routes: list[Route]) -> None:
     for path, item in document["paths"].items():
         for operation in item.values():
             assert operation["summary"].endswith((".", ";")) or operation["summary"], path
-            assert operation["x-role"] in {"read", "operate", "admin"}
+            assert operation["x-role"] in {"read", "operate", "admin", "gateway"}
 
 
 async def test_changes_want_more_than_reading(routes: list[Route]) -> None:

@@ -36,10 +36,12 @@ from wgmap_cluster.state import audit, commands, invitations, machine, peers, qu
 from wgmap_cluster.state.commands import Command, Invite, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
+    Gateway,
     HostReport,
     Peer,
     Presence,
     Role,
+    Seat,
     ServerEndpoint,
     Token,
     Traffic,
@@ -123,6 +125,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.Revoke("web", ORIGIN, tenant=TENANT)
     yield commands.DeletePeer("box", TENANT, ORIGIN)
     yield from policy_commands(rule("all", "*", "*", "*"), TENANT)
+    yield from gateway_script()
     yield commands.Note("note", "", "", ORIGIN, TENANT)
     yield commands.CreateToken(replace(TOKEN, name="new"), ORIGIN)
     yield commands.RevokeToken(TOKEN.name, ORIGIN)
@@ -139,6 +142,18 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.SetObserved("ms4", server(4).mesh_key, bytes(4))
     yield commands.RetireServer("ms4", ORIGIN)
     yield commands.RemoveServer("ms4", ORIGIN)
+
+
+def gateway_script() -> Iterator[Command]:
+    """Yield the commands in the life of a shared gateway."""
+    yield commands.AddGateway(Gateway("edge", bytes((192, 0, 2, 9)), key(30), 1), ORIGIN)
+    yield commands.SetGateway("edge", 2, ORIGIN)
+    yield commands.ReportSeat(Seat("edge", 1, "gw1", 1), ORIGIN)
+    members = key(33), key(34)
+    yield commands.PlaceTenant(TENANT, "edge", key(30), key(31), key(32), members, ORIGIN)
+    yield commands.SetTenant(TENANT, ORIGIN, gateway="none")
+    yield from [commands.LeaveGateway(TENANT, ORIGIN)] * 4
+    yield commands.DeleteGateway("edge", ORIGIN)
 
 
 def restore_script(driver: Driver, size: int) -> Iterator[Command]:

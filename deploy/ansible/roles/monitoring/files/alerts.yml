@@ -210,6 +210,27 @@ groups:
           description: The group's networks, service addresses and devices get no traffic from the overlay.
           runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmapgroupunheld
 
+      - alert: WgmapTenantNotServed
+        # Without the label "reason", whose changes would restart the delay.
+        expr: max by (gateway, tenant) (wgmap_server_gateway_tenant_not_served) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Gateway {{ $labels.gateway }} does not serve tenant {{ $labels.tenant }}."
+          description: >-
+            The tenant's devices may have no connection. Reason:
+            {{ with printf "wgmap_server_gateway_tenant_not_served{tenant='%s'}" $labels.tenant | query }}{{ . | first | label "reason" }}{{ end }}.
+          runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmaptenantnotserved
+
+      - alert: WgmapGatewayMachineSilent
+        expr: max by (gateway, seat) (wgmap_server_gateway_machine_silent) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The machine in seat {{ $labels.seat }} of gateway {{ $labels.gateway }} is silent."
+          description: If it is down, the gateway's tenants have no standby. If it runs, it follows no change of its tenants.
+          runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/runbooks.md#wgmapgatewaymachinesilent
+
       - alert: WgmapNoHostHeard
         expr: max(wgmap_server_deaf) == 1 and max(wgmap_server_peers_online) > 0
         for: 2m

@@ -1,0 +1,30 @@
+"""The index of ``State`` that leads from a shared gateway to its tenants and tokens."""
+
+from collections import defaultdict
+
+from wgmap_cluster.state.rows import Tenant, Token
+
+
+class GatewayIndex:
+    """The rows that refer to each gateway, by its name."""
+
+    def __init__(self) -> None:
+        """Start without any row."""
+        self.slots = defaultdict[str, dict[int, int]](dict)  # the numbers of tenants, by slot
+        self.chosen_by = defaultdict[str, set[int]](set)  # tenants, which need not be placed yet
+        self.tokens = defaultdict[str, set[str]](set)
+
+    def replace(self, old: Tenant | Token | None, new: Tenant | Token | None) -> None:
+        """Record that a row has replaced another. Either may be None."""
+        if isinstance(old, Tenant):
+            self.chosen_by[old.gateway].discard(old.number)
+            if old.placement:
+                self.slots[old.placement.gateway].pop(old.placement.slot, None)
+        elif old is not None and old.gateway:
+            self.tokens[old.gateway].discard(old.name)
+        if isinstance(new, Tenant):
+            self.chosen_by[new.gateway].add(new.number)
+            if new.placement:
+                self.slots[new.placement.gateway][new.placement.slot] = new.number
+        elif new is not None and new.gateway:
+            self.tokens[new.gateway].add(new.name)

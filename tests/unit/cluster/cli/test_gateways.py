@@ -1,0 +1,375 @@
+"""Shared gateways, as operators, tenants and the two machines see them through the API."""
+
+import json
+import tomllib
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from support.builders import state_machine
+from support.builders.admin_cluster import serving, wgmap
+from support.builders.tls_api import Opened, opening
+from wgmap.protocol.shared_gateways import (
+    SILENCE_S,
+    SLOTS,
+    ListedTenant,
+    TenantList,
+    derive_keys,
+    seat_path,
+    tenants_path,
+)
+from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster.admin import metrics
+from wgmap_cluster.admin.http import auth
+from wgmap_cluster.state.commands import Hold
+from wgmap_cluster.state.machine import Machine, digest
+from wgmap_cluster.state.prefixes import text
+from wgmap_cluster.state.rows import Audit, Event
+from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.proposer import ClusterTime
+
+SECRET = PrivateKey(bytes(range(32)))
+KEY = PublicKey(state_machine.key(77))
+ADD_WEST = f"gateway add west --address 192.0.2.101 --key {KEY}"
+
+
+@dataclass
+class Isp:
+    """A cluster with the gateway "edge", and the token of its machines."""
+
+    opened: Opened
+    token: str = ""
+
+    @property
+    def state(self) -> State:
+        return self.opened.cluster.machine.state
+
+    async def run(self, command: str) -> str:
+        ended = await wgmap(self.opened.cluster, *command.split())
+        assert ended.code == 0, ended.err
+        return ended.out.strip()
+
+    async def refusal(self, command: str) -> str:
+        ended = await wgmap(self.opened.cluster, *command.split())
+        assert ended.code != 0, command
+        return ended.err
+
+    async def add_customer(self, name: str, options: str = "") -> str:
+        """Add a tenant, and return the file of its phone."""
+        await self.run(f"tenant add {name} --overlay 10.66.0.0/16 {options}")
+        return await self.run(f"device add phone --tenant {name}")
+
+    async def listed(self) -> dict[str, ListedTenant]:
+        body = await self.opened.text(tenants_path("edge"), self.token)
+        return {each.name: each for each in msgspec.json.decode(body, type=TenantList).tenants}
+
+    async def report(self, seat: int, machine: str, **problems: str) -> tuple[int, Any]:
+        listed = await self.listed()
+        by_id = {listed[name].id: problem for name, problem in problems.items()}
+        body = {"machine": machine, "problems": by_id}
+        return await self.opened.ask("POST", seat_path("edge", seat), self.token, json=body)
+
+    async def hold(self, tenant: int) -> None:
+        """Let the agent in seat 1 register, and take its group."""
+        group, member, _ = self.state.managed_peers(tenant)
+        register = state_machine.register(1, 1, text(member.spec.prefixes[0]), tenant=tenant)
+        await self.opened.cluster.apply(replace(register, control_address=member.control_address))
+        await self.opened.cluster.apply(Hold(group.number, member.number, 0))
+        assert self.state.holder(group) == member
+
+    async def warnings(self) -> list[str]:
+        status = json.loads(await self.run("status --json"))
+        return [row["what"] for row in (*status["problems"], *status["warnings"])]
+
+    def series(self, name: str) -> list[dict[str, str]]:
+        """Return the labels of a metric's samples that are not 0."""
+        families = metrics.gateway_families(self.opened.cluster.api.gateway_health())
+        [family] = (each for each in families if each.name == f"wgmap_server_gateway_{name}")
+        return [sample.labels for sample in family.samples if sample.value]
+
+
+@pytest.fixture
+async def isp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Isp]:
+    monkeypatch.setattr(auth, "REQUESTS", (1.0, 10_000))
+    async with opening(tmp_path) as opened:
+        isp = Isp(opened)
+        await isp.run(f"gateway add edge --address 192.0.2.100 --key {SECRET.public}")
+        isp.token = await isp.run("token create edge-1 --role gateway --gateway edge")
+        yield isp
+
+
+def let_machines_fall_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    unix_time = ClusterTime.unix_time
+    monkeypatch.setattr(ClusterTime, "unix_time", lambda clock: unix_time(clock) + SILENCE_S)
+
+
+async def test_the_machines_derive_the_keys_that_the_first_device_has_enrolled(isp: Isp) -> None:
+    await isp.run("tenant add idle")
+    files = {name: await isp.add_customer(name, "--max-peers 1") for name in ("acme", "globex")}
+    listed = await isp.listed()
+    assert list(listed) == ["acme", "globex"]
+    assert listed["acme"].gateway_key != listed["globex"].gateway_key
+    log = b"".join(isp.opened.cluster.log.commands)
+    for tenant, port in zip(listed.values(), (20000, 20003), strict=True):
+        keys = derive_keys(SECRET, PublicKey.parse(tenant.salt))
+        assert f"{keys.gateway.public}\nEndpoint = 192.0.2.100:{port}\n" in files[tenant.name]
+        assert "Address = 10.66.255.2/32" in files[tenant.name]
+        assert not any(key.reveal() in log for key in (keys.gateway, *keys.control.values()))
+        for member in tenant.members:
+            peer = isp.state.peers[isp.state.keys[keys.control[member.seat].public]]
+            agent = tomllib.loads(member.identity)["agent"]
+            assert (agent["name"], agent["instance_id"]) == (peer.name, peer.tenant)
+    assert "limited to 1 peers" in await isp.refusal("device add second --tenant acme")
+
+
+async def test_one_option_gives_and_takes_the_exit(isp: Isp) -> None:
+    await isp.add_customer("acme")
+    assert "--gateway-exit" in await isp.refusal("device add laptop --tenant acme --exit")
+    for option, has_exit in (("--gateway-exit", True), ("--no-gateway-exit", False)):
+        await isp.run(f"tenant set acme {option}")
+        assert (await isp.listed())["acme"].has_exit is has_exit
+        assert list(map(isp.state.is_exit, isp.state.managed_peers(1))) == [has_exit] * 3
+
+
+async def test_pairs_share_the_tenants_out_until_they_are_full(isp: Isp) -> None:
+    await isp.run(f"{ADD_WEST} --max-tenants 2")
+    for name in "abc":
+        await isp.add_customer(name)
+    await isp.add_customer("chosen", "--gateway edge")
+    await isp.report(1, "gw1")
+    await isp.add_customer("early")  # The emptier pair has no machine yet.
+    await isp.run("gateway set edge --max-tenants 4")
+    await isp.add_customer("d")
+    assert list(await isp.listed()) == ["a", "c", "chosen", "early"]
+    assert "gateway west is full" in await isp.refusal("tenant add e --gateway west")
+    assert "is full" in await isp.refusal("device add phone")
+
+
+async def test_a_tenant_with_a_gateway_of_its_own_is_not_placed(isp: Isp) -> None:
+    await isp.run(f"group add own --address 192.0.2.9 --prefix 10.66.9.0/24 --gateway-key {KEY}")
+    assert "192.0.2.9:" in await isp.run("device add phone")
+    assert not await isp.listed()
+
+
+async def test_bad_input_is_refused_with_its_cause(isp: Isp) -> None:
+    await isp.add_customer("acme")
+    await isp.run("tenant add bench --overlay 198.19.0.0/16")
+    await isp.run("tenant add small --overlay 10.1.1.0/24")
+    await isp.run("tenant add without --gateway none")
+    await isp.run("tenant add namesake")
+    await isp.run("group add edge-2 --tenant namesake --prefix 10.66.3.0/24")
+    await isp.run(f"peer add last --prefix 10.66.255.9 --control-key {KEY}")
+    before = isp.opened.cluster.machine.copies()
+    for command, cause in {
+        "device add d": "10.66.255.0/24 overlaps a prefix of last",
+        "device add d --tenant bench": "overlaps 198.18.0.0/15",
+        "device add d --tenant small": "--device-pool",
+        "device add d --tenant without": "no group of tenant without",
+        "device add d --tenant namesake": "needs the name of the peer edge-2",
+        "tenant add new --gateway edge --overlay 198.18.0.0/16": "overlaps 198.18.0.0/15",
+        "tenant add new --gateway east": "no such gateway",
+        "tenant add new --device-pool 10.9.0.0/24": "outside the overlay",
+        "tenant add new --device-pool 10.66.0.0/30": "under 8 addresses",
+        "tenant add new --device-pool 10.66.0.0/24 --pool 10.66.0.0/24": "the hosts' pool",
+        "tenant set acme --overlay 10.66.0.0/16 --overlay 198.0.0.0/8": "overlaps 198.18.0.0/15",
+        "tenant set acme --device-pool 10.66.7.0/24": "wgmap group set edge",
+        "tenant set acme --gateway none": "has devices",
+        "gateway delete edge --yes": "has tenants",
+        f"gateway add edge --address 192.0.2.100 --key {KEY}": "cannot change",
+        f"gateway add east --address 192.0.2.100 --key {KEY}": "edge has this address",
+        f"gateway add east --address 2001:db8::1 --key {KEY}": "IPv4",
+        f"gateway add east --address 198.18.0.1 --key {KEY}": "198.18.0.0/15",
+        f"gateway add none --address 192.0.2.7 --key {KEY}": "another name",
+        f"gateway add east --address 192.0.2.7 --key AQ{'A' * 41}=": "wg pubkey",
+        "token create t --role gateway": "together",
+        "token create t --role admin --gateway edge": "together",
+        "token create t --role gateway --gateway east": "no such gateway",
+        "peer revoke edge-1 --yes": "belongs to a shared gateway",
+        "group set edge --port 20003": "belongs to a shared gateway",
+    }.items():
+        assert cause in await isp.refusal(command), command
+    assert isp.opened.cluster.machine.copies() == before
+
+
+async def test_a_tenant_adds_its_first_device_but_cannot_touch_the_gateway(isp: Isp) -> None:
+    await isp.run("tenant add acme")
+    token = await isp.run("token create portal --role admin --tenant acme")
+    phone = {"name": "phone", "key": str(PrivateKey.generate().public)}
+    assert (await isp.opened.ask("POST", "/v1/devices", token, json=phone))[0] == 201
+    member = {"name": "m", "prefixes": ["10.66.1.1/32"], "control_key": str(KEY), "group": "edge"}
+    attempts: list[tuple[str, str, object]] = [
+        ("PATCH", "groups/edge", {"exit": True}),
+        ("PATCH", "groups/edge", {"port": 20003}),
+        ("PATCH", "peers/edge-1", {"control_key": str(KEY)}),
+        ("PATCH", "peers/edge-1", {"routes": ["10.66.4.0/24"]}),
+        ("POST", "peers/edge/suspend", None),
+        ("POST", "peers/edge-2/revoke", None),
+        ("DELETE", "peers/edge-2", None),
+        ("POST", "peers", member),
+        ("POST", "invitations", {"group": "edge"}),
+        ("POST", "invitations", {"name": "edge-1", "replace": True}),
+    ]
+    for method, path, body in attempts:
+        status, answer = await isp.opened.ask(method, f"/v1/{path}", token, json=body)
+        assert status == 403, (path, answer)
+        assert "belongs to a shared gateway" in answer["detail"]
+
+
+async def test_an_operator_widens_the_pool(isp: Isp) -> None:
+    await isp.add_customer("acme", "--device-pool 10.66.128.0/24")
+    await isp.run("group set edge --tenant acme --prefix 10.66.128.0/20")
+    await isp.run("device add router --tenant acme --prefix 10.66.130.0/24")
+    assert (await isp.listed())["acme"].resolvers == ("10.66.128.1",)
+
+
+async def test_the_list_needs_its_own_token_and_a_quorum(isp: Isp) -> None:
+    await isp.run(ADD_WEST)
+    await isp.add_customer("acme")
+    async with isp.opened.session(isp.token) as session:
+        async with session.get(tenants_path("edge")) as first:
+            headers = {"If-None-Match": first.headers["ETag"]}
+
+        async def status_of(path: str) -> int:
+            async with session.get(path, headers=headers) as response:
+                return response.status
+
+        for path in (tenants_path("west"), "/v1/gateways/edge", "/v1/peers"):
+            assert await status_of(path) == 403
+        await isp.run("device add second --tenant acme")
+        assert await status_of(tenants_path("edge")) == 304
+        await isp.run("tenant set acme --name other")
+        assert await status_of(tenants_path("edge")) == 200
+        isp.opened.cluster.log.quorum = False  # The lease has not run out yet.
+        assert await status_of(tenants_path("edge")) == 503
+
+
+async def test_a_seat_is_free_once_its_machine_is_silent(
+    isp: Isp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert (await isp.report(1, "gw1"))[0] == 200
+    status, answer = await isp.report(1, "gw2")
+    assert status == 409
+    assert "gw1 has seat 1" in answer["detail"]
+    assert (await isp.report(1, "gw1"))[0] == 200
+    assert (await isp.report(3, "gw2"))[0] == 400
+    let_machines_fall_silent(monkeypatch)
+    assert (await isp.report(1, "gw2"))[0] == 200
+    assert (await isp.report(1, "gw1"))[0] == 409
+
+
+async def test_status_and_metrics_name_a_tenant_that_is_not_served(
+    isp: Isp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def expect(cause: str, reason: str) -> None:
+        assert f"gateway edge does not serve tenant acme: {reason}" in await isp.warnings()
+        labels = {"gateway": "edge", "tenant": "acme", "reason": cause}
+        assert isp.series("tenant_not_served") == [labels]
+        assert reason in await isp.run("gateway show edge")
+
+    await isp.add_customer("acme")
+    await expect("no_machine", "seat 1 has no machine; seat 2 has no machine")
+    await isp.report(1, "gw1")
+    await expect("unheld", "no machine has the address 192.0.2.100 and a running agent")
+    await isp.hold(1)
+    assert await isp.warnings() == []
+    await isp.report(2, "gw2", acme="no memory")
+    assert await isp.warnings() == [
+        "gateway edge has no standby for tenant acme: seat 2: no memory"
+    ]
+    assert isp.series("tenant_not_served") == []
+    await isp.report(1, "gw1", acme="its keys differ\x1b")
+    await expect("failed", "seat 1: its keys differ?; seat 2: no memory")
+    let_machines_fall_silent(monkeypatch)
+    await isp.report(2, "gw2")
+    await expect("no_machine", "the machine in seat 1 is silent")
+    assert "the machine in seat 1 of gateway edge is silent" in await isp.warnings()
+    assert isp.series("machine_silent") == [{"gateway": "edge", "seat": "1"}]
+    isp.opened.cluster.fresh = False  # No report can reach a server without a quorum.
+    assert isp.series("machine_silent") == []
+
+
+async def test_a_tenant_learns_of_its_outage_but_nothing_of_the_machines(isp: Isp) -> None:
+    await isp.add_customer("acme")
+    await isp.add_customer("globex")
+    token = await isp.run("token create portal --role read --tenant acme")
+    _, fleet = await isp.opened.ask("GET", "/v1/fleet", token)
+    assert [row["what"] for row in fleet["warnings"]] == ["gateway edge does not serve tenant acme"]
+    assert fleet["peers"] == 0  # The members would hide that all of the tenant's hosts are gone.
+
+
+@pytest.mark.slow
+async def test_the_longest_report_of_a_full_gateway_fits_the_log(isp: Isp) -> None:
+    cluster = isp.opened.cluster
+    await isp.run(f"gateway set edge --max-tenants {SLOTS}")
+    for number in range(1, SLOTS + 1):
+        await cluster.set_tenant(number)
+        await cluster.api.gateways.place(number, isp.state.gateways["edge"], state_machine.ORIGIN)
+    problems = {name: name * 100 for name in await isp.listed()}
+    assert (await isp.report(1, "gw1", **problems))[0] == 200
+    assert [labels["reason"] for labels in isp.series("tenant_not_served")] == ["failed"] * SLOTS
+    assert len(await isp.warnings()) <= 10
+
+
+async def test_suspension_and_deletion_leave_nothing_behind(isp: Isp) -> None:
+    def rows() -> list[object]:
+        tables = isp.opened.cluster.machine.copies()
+        kept = (row for table in tables for row in table if not isinstance(row, Audit | Event))
+        return [(type(row), row.key) for row in kept]
+
+    await isp.report(1, "gw1")
+    before = rows()
+    await isp.add_customer("acme")
+    await isp.hold(1)
+    await isp.report(1, "gw1", acme="no memory")
+    listed = await isp.listed()
+    await isp.run("tenant suspend acme")
+    assert not await isp.listed()
+    assert not await isp.warnings()
+    await isp.run("tenant resume acme")
+    assert await isp.listed() == listed
+    deleted = json.loads(await isp.run("tenant delete acme --with-peers --yes --json"))
+    assert deleted["unconfirmed_hosts"] == 0
+    assert not await isp.listed()
+    assert not await isp.warnings()
+    assert rows() == before
+    await isp.add_customer("acme")
+    successor = (await isp.listed())["acme"]
+    assert successor.slot == 1
+    assert successor.id != listed["acme"].id
+
+
+async def test_a_tenant_without_devices_moves_and_its_gateway_can_go(isp: Isp) -> None:
+    await isp.add_customer("acme")
+    await isp.report(1, "gw1")
+    await isp.hold(1)
+    await isp.run(ADD_WEST)
+    await isp.run("peer delete phone --yes")
+    await isp.run("tenant set acme --gateway west")
+    assert not isp.state.peers
+    assert not isp.state.mappings
+    assert "has tenants" in await isp.refusal("gateway delete west --yes")
+    await isp.run("gateway delete edge --yes")
+    assert not isp.state.seats
+    assert "edge-1" not in isp.state.tokens
+    assert "192.0.2.101:20000" in await isp.run("device add phone --tenant acme")
+
+
+async def test_a_snapshot_and_a_backup_keep_the_tenants_places(isp: Isp, tmp_path: Path) -> None:
+    await isp.add_customer("acme")
+    await isp.report(1, "gw1", acme="no memory")
+    machine = isp.opened.cluster.machine
+    copy = Machine()
+    state_machine.load_snapshot(copy, machine.snapshot())
+    assert digest(copy.copies()) == digest(machine.copies())
+    assert copy.state.slots_of("edge") == {0: 1}
+    await isp.run(f"backup {tmp_path}/backup")
+    async with serving(tmp_path / "new.sock") as new:
+        assert (await wgmap(new, "restore", f"{tmp_path}/backup")).code == 0
+        restored = await new.api.gateways.list_served_tenants("edge")
+        assert new.machine.state.tokens["edge-1"] == isp.state.tokens["edge-1"]
+    assert restored == await isp.opened.cluster.api.gateways.list_served_tenants("edge")
