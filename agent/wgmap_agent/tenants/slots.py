@@ -17,7 +17,7 @@ from wgmap.errors import WgmapError
 from wgmap.wg.process import exists
 from wgmap_agent.host import forwarding
 from wgmap_agent.host.store import CONTROL_KEY
-from wgmap_agent.tenants import syscalls
+from wgmap_agent.tenants import neighbours, syscalls
 from wgmap_agent.tenants.addresses import TENANT_INTERFACE, link_of
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.core import Version
@@ -87,6 +87,12 @@ class Slots:
                 _ip([f"address flush {_FLOATING}"])
             elif f" {address}/32 " not in _ip([f"address show {_FLOATING}"]):
                 _ip([f"address flush {_FLOATING}", f"address add {address}/32 {_FLOATING}"])
+
+    def has_too_many_neighbours(self, slot: int) -> bool:
+        """Return whether a slot's namespace exists, and exceeds its share of neighbours."""
+        with suppress(FileNotFoundError), _entered(self._netns(slot)):
+            return neighbours.exceeds_share()
+        return False
 
     def disconnect(self, slot: int) -> None:
         """Delete a slot's link, if it exists. That ends all traffic of its tenant."""

@@ -29,7 +29,7 @@ from wgmap.protocol.shared_gateways import (
 )
 from wgmap.wg import keyfile
 from wgmap_agent.host import forwarding
-from wgmap_agent.tenants import files, health, status
+from wgmap_agent.tenants import files, health, neighbours, status
 from wgmap_agent.tenants.api import Api
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.core import MAX_STARTING, STARTING, Core, Start, Version
@@ -103,6 +103,7 @@ class Supervisor:
         self._planned_at = -inf
         self._surveyed_at = -inf
         self._running: set[int] = set()
+        self._neighbours = 0  # the lowest number since the slots' were counted
         self._floating = FloatingAddress(network, self._slots, self._core.on_failure)
         self._final_counters: dict[str, TenantBytes] = {}  # of former tenants, until reported
         self._reported: dict[str, str] | None = None
@@ -119,6 +120,7 @@ class Supervisor:
             self._repeat("addresses", self._update_plan),
             self._repeat("slots", self._reconcile),
             self._repeat("floating address", self._floating.follow_change, pause_s=0),
+            self._repeat("neighbours", self._limit_neighbours),
             self._repeat("status", self._write_status),
             self._table.keeper.run(self._fit_table, lambda error: log.warning(str(error))),
         )
@@ -219,6 +221,19 @@ class Supervisor:
         if plan := self._plan:
             tenants = [Tenant(each.id, each.slot, each.has_exit) for each in plan.listed.tenants]
             self._final_counters |= self._table.fit(plan.machine, tenants)
+
+    async def _limit_neighbours(self) -> None:
+        """Disconnect the slots with too many neighbours. A slot without a link is replaced."""
+        total = neighbours.count_all()
+        self._neighbours = min(self._neighbours, total)
+        if total > self._neighbours + neighbours.SHARE:
+            for slot, version in self._slots.installed().items():
+                check = self._slots.has_too_many_neighbours
+                if version.tenant and await asyncio.to_thread(check, slot):
+                    log.warning("too many neighbours; the namespace will be replaced", slot=slot)
+                    self._slots.disconnect(slot)
+            self._neighbours = total
+        neighbours.make_room()
 
     async def _remove(self, slot: int) -> None:
         with self._working_on(slot):

@@ -37,6 +37,9 @@ OUTSIDE = {
     "metadata": "169.254.169.254:7000",
     "server": "10.1.0.2:7000",
     "server's other port": "10.1.0.2:7001",
+    "resolver": "10.1.0.3:53",
+    "resolver's other port": "10.1.0.3:7000",
+    "other DNS server": "10.1.0.1:53",
     "client network": "100.64.0.1:7000",
 }
 INTERNET = OUTSIDE["Internet"]
@@ -53,6 +56,7 @@ MACHINE = Machine(
     IPv4Address(OWN),
     servers=(Endpoint.parse(OUTSIDE["server"]),),
     client_networks=(ip_network("100.64.0.0/10"),),
+    resolvers=(IPv4Address("10.1.0.3"),),
 )
 FROM_PORTS = {"Internet", "server", "client network"}
 # By the sending tenant and the source: the destinations that a packet reaches.
@@ -60,13 +64,13 @@ WAYS = {
     (ACME, f"{ACME.address}:20000"): FROM_PORTS,
     (ACME, f"{ACME.address}:51820"): FROM_PORTS,
     (ACME, f"{ACME.address}:51823"): FROM_PORTS,
-    (ACME, f"{ACME.address}:40000"): {"Internet"},
+    (ACME, f"{ACME.address}:40000"): {"Internet", "resolver"},
     (ACME, f"{BOLT.address}:51820"): set(),
     (ACME, f"{FLOATING}:20003"): set(),
     (ACME, "198.51.100.1:40000"): set(),
     (CORE, f"{CORE.address}:51820"): FROM_PORTS,
-    (CORE, f"{CORE.address}:20000"): set(),
-    (CORE, f"{CORE.address}:40000"): set(),
+    (CORE, f"{CORE.address}:20000"): {"resolver"},
+    (CORE, f"{CORE.address}:40000"): {"resolver"},
 }
 HEADERS = 28  # bytes of IP and UDP
 INITIATION = b"\1".ljust(148, b"\0")
@@ -158,6 +162,7 @@ def test_a_tenant_has_only_the_listed_ways_and_a_flush_opens_no_other(site: Site
     receivers = [
         site.listen(site.outside, 7000),
         site.listen(site.outside, 7001),
+        site.listen(site.outside, 53),
         site.listen(site.machine, 7000),
         site.listen(site.machine, 20004),
         site.listen(site.inside[BOLT], 51820),
