@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 
+from bench import tenants
 from bench.first_reply import transit_s
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target, first_reply_sample
@@ -172,6 +173,7 @@ BENCHMARK = Benchmark(
         "first reply": measure_first_reply,
         "flood": measure_flood,
         "failover": measure_failover,
+        "tenants": tenants.measure,
     },
     targets=[
         *(
@@ -184,5 +186,6 @@ BENCHMARK = Benchmark(
             for size in FLEETS
         ),
         Target("flood/flooded", "flood/quiet", "lost", max_ratio=0),
+        *tenants.TARGETS,
     ],
 )
