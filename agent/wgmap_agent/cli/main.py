@@ -293,6 +293,21 @@ def enable_tenants(config: Path, **options: object) -> None:
     print_result({"running": is_running}, text)
 
 
+@program.command("disable-tenants")
+@tenants_config_option
+def disable_tenants(config: Path) -> None:
+    """Stop serving a shared gateway's tenants, and remove their namespaces from this machine.
+
+    This ends their sessions here, so move the floating address first. The settings and keys stay.
+    """
+    from wgmap_agent.cli import tenants  # noqa: PLC0415  # slow to import
+
+    with Progress("wgmap-agent") as progress:
+        progress.say("removing the tenants")
+        tenants.disable(config)
+    print_result({"running": False}, "This machine serves no tenants, also after a reboot.")
+
+
 @program.command("supervise")
 @tenants_config_option
 def supervise_tenants(config: Path) -> None:

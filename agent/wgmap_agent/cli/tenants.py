@@ -12,10 +12,10 @@ from typing import Any
 
 from wgmap.cli import unit
 from wgmap.clock import now
-from wgmap.config import check, read, to_toml
+from wgmap.config import check, load, read, to_toml
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.tenants import status
+from wgmap_agent.tenants import status, supervisor
 from wgmap_agent.tenants.api import Api, read_text
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.slots import replace_file
@@ -55,6 +55,14 @@ def enable(path: Path, options: dict[str, Any], key_text: str) -> bool:
     unit.restart(status.UNIT)
     _wait_for_supervisor(config.directory)
     return True
+
+
+def disable(path: Path) -> None:
+    """Stop the supervisor for good, and remove its tenants. Raises WgmapError."""
+    config = load(path, TenantsConfig)
+    if config.launcher == "systemd":
+        unit.systemctl("disable", "--now", status.UNIT)
+    supervisor.remove_all(config)
 
 
 def _check_machine(path: Path, config: TenantsConfig) -> None:

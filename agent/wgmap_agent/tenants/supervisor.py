@@ -6,6 +6,7 @@ repeats on its own, so that a silent server or a slow tenant delays no failover.
 
 import asyncio
 import fcntl
+import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from math import inf
@@ -77,6 +78,22 @@ async def run(config: TenantsConfig) -> None:
         with closing(MachineTable()) as table:
             await Supervisor(config, network, table).run()
     log.info("stopped; the tenants keep running")
+
+
+def remove_all(config: TenantsConfig) -> None:
+    """Remove all tenants and the table from a machine without a supervisor. Raises WgmapError."""
+    launcher = _make_launcher(config)
+    slots = Slots(config)
+    with named_errors(str(config.directory)), closing(MachineTable()) as table:
+        config.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if status.lock(config.directory, fcntl.LOCK_EX) is None:
+            raise ConflictError(f"{config.directory}: in use by a supervisor; stop that first")
+        for slot in slots.installed():
+            slots.disconnect(slot)
+            launcher.stop(slot)
+            slots.remove(slot)
+        table.remove()
+        shutil.rmtree(config.directory)
 
 
 def _make_launcher(config: TenantsConfig) -> Launcher:
