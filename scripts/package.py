@@ -26,6 +26,7 @@ from jinja2.nativetypes import NativeEnvironment
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 ROLES = REPOSITORY / "deploy/ansible/roles"
+SHARED_GATEWAY = ROLES / "shared_gateway"
 DEBIAN = REPOSITORY / "deploy/debian"
 UNITS = "usr/lib/systemd/system"
 PYTHON = f"python3.{sys.version_info.minor}"
@@ -61,7 +62,8 @@ class PackageTree:
         self._root = root
         self._library = f"usr/lib/{package.name}"
         self._python = root / self._library / "bin/python"
-        folders = DEBIAN, ROLES / "common/templates", ROLES / package.role / "templates"
+        roles = ROLES / "common", ROLES / package.role, SHARED_GATEWAY
+        folders = [DEBIAN, *(role / "templates" for role in roles)]
         self._templates = Environment(  # noqa: S701  # no HTML
             loader=FileSystemLoader(folders),
             undefined=StrictUndefined,
@@ -105,7 +107,7 @@ class PackageTree:
     def add_units(self) -> None:
         """Add the daemon's unit, and that of wireguard-go.
 
-        Every file is named after the package, so that a machine can have both packages.
+        No file has the same name in both packages, so that a machine can have both.
         """
         name = self._package.name
         self._render(f"{name}.service.j2", f"{UNITS}/{name}.service")
@@ -121,6 +123,7 @@ class PackageTree:
             gateway = f"{UNITS}/{name}-wg@wgm-gateway.service"
             self._render("gateway.conf.j2", f"{gateway}.d/30-package.conf")
             self._render("polkit.rules.j2", f"usr/share/polkit-1/rules.d/50-{name}.rules")
+            self._add_tenant_units()
         else:
             self._render("mesh.conf.j2", f"{UNITS}/{name}-wg@wgm-mesh.service.d/30-package.conf")
 
@@ -142,6 +145,13 @@ class PackageTree:
         path = directory / f"{name}_{version}_{architecture}.deb"
         output("dpkg-deb", "-Zzstd", "-z3", "--root-owner-group", "--build", self._root, path)
         return path
+
+    def _add_tenant_units(self) -> None:
+        """Add the units of a shared gateway, which are unused until `enable-tenants` has run."""
+        self._render("wgmap-tenants.service.j2", f"{UNITS}/wgmap-tenants.service")
+        for program in ("agent", "resolver"):
+            unit = f"{UNITS}/wgmap-tenant-{program}@.service"
+            self._render("tenant@.service.j2", unit, shared_gateway_program=program)
 
     def _render(self, template: str, path: str, **values: str) -> Path:
         return self._write(path, self._templates.get_template(template).render(values).encode())
@@ -175,6 +185,7 @@ def variables(package: Package) -> dict[str, Any]:
     evaluate = NativeEnvironment(undefined=StrictUndefined).from_string
     return {
         **yaml.safe_load((ROLES / "common/vars/main.yml").read_text()),
+        **yaml.safe_load((SHARED_GATEWAY / "defaults/main.yml").read_text()),
         **defaults,
         **{name: evaluate(str(value)).render(defaults) for name, value in common_arguments.items()},
         "ansible_managed": f"Part of the package {package.name}.",

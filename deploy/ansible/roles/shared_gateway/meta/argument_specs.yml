@@ -1,0 +1,54 @@
+---
+argument_specs:
+  main:
+    short_description: One machine of a shared gateway, with keepalived.
+    options:
+      shared_gateway_name:
+        type: str
+        default: edge
+        description: The name of the pair. A missing gateway is added.
+      shared_gateway_seat:
+        type: int
+        required: true
+        description: The number of this machine in the pair, 1 or 2.
+      shared_gateway_address:
+        type: str
+        required: true
+        description: The floating IPv4 address, to which devices connect.
+      shared_gateway_key_file:
+        type: path
+        required: true
+        description: The pair's private key, on the control host. A missing file is made.
+      shared_gateway_servers:
+        type: list
+        elements: str
+        required: true
+        description: The URLs of the map servers' admin API.
+      shared_gateway_ca_file:
+        type: str
+        default: ""
+        description: The certificates of that API, on the control host; empty, those of the system.
+      shared_gateway_interface:
+        type: str
+        default: ""
+        description: The interface on which keepalived moves the address; empty, no keepalived.
+      shared_gateway_vrrp_id:
+        type: int
+        default: 67
+        description: The ID of the virtual router. Pairs on one link need different ones.
+      shared_gateway_memory_max:
+        type: str
+        default: 512M
+        description: The most memory for a tenant's agent, with its wireguard-go.
+      shared_gateway_cpu_quota:
+        type: str
+        default: 100%
+        description: The most processor time for the same, where one core is 100%.
+      shared_gateway_map_server_group:
+        type: str
+        default: map_servers
+        description: The inventory group of the map servers.
+      shared_gateway_settings:
+        type: dict
+        default: {}
+        description: Further keys of C(tenants.toml), such as C(resolvers) or C(client_networks).
