@@ -1,6 +1,6 @@
 """These tests change their machine, so only ``make test-long SUITE=packaged`` runs them.
 
-They share one site in a guest (tests/guest). Only the last two files leave changes behind.
+They share one site in a guest (tests/guest). Only the last three files leave changes behind.
 """
 
 import os

@@ -1,0 +1,156 @@
+"""A shared gateway in the site, set up as docs/shared-gateways.md says, and its tenants.
+
+    web1       192.0.2.11    seat 1, under the package's units
+    gw2        192.0.2.21    seat 2, with plain processes, because the guest has only one systemd
+    upstream   192.0.2.253   their router, which stands for the Internet and its DNS
+
+All tenants have the same addresses.
+"""
+
+import json
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from packaged.site import Host, Machine, Site
+from support.waiting import wait_until
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent import paths
+from wgmap_agent.tenants.launcher import PROGRAMS
+
+FLOATING = "192.0.2.101"
+PUBLIC = "203.0.113.53"
+HOST = "10.77.0.1"
+RESOLVER = "10.77.128.1"
+LAN = "10.77.130.0/24"
+SHARES = {"packets_per_s": 200, "connections": 256}
+STANDBY_CONFIG = Path("/run/gw2.toml")
+STANDBY_DIRECTORY = Path("/run/gw2")
+CERTIFICATE = "/etc/wgmap/api.crt"
+
+
+@dataclass
+class Tenant:
+    name: str
+    slot: int
+    host: Host
+    device: Machine
+
+    @property
+    def units(self) -> list[str]:
+        return [f"wgmap-tenant-{program}@{self.slot}" for program in PROGRAMS]
+
+    @property
+    def inside(self) -> Machine:
+        """Its network namespace on web1."""
+        return Machine(f"wgmap-tenant-{self.slot}", "")
+
+    def wait_until_connected(self) -> None:
+        wait_until(lambda: self.device.reaches(HOST), f"the device of {self.name} reaches its host")
+
+
+class Pair:
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.first = site.web1
+        self.standby = Machine("gw2", "192.0.2.21")
+        self.upstream = Machine("upstream", "192.0.2.253")
+        self.tenants: list[Tenant] = []
+        self._key = PrivateKey.generate()
+
+    def install(self) -> None:
+        self.first.run("systemctl disable --now wgmap-agent")
+        self.first.run("wgmap-agent down")
+        self.standby.plug_in()
+        self.upstream.plug_in()
+        self.upstream.run(f"ip address add {PUBLIC} dev lo")
+        self.upstream.run(f"dnsmasq -C /dev/null --pid-file -R --host-record=example.net,{PUBLIC}")
+        for machine in (self.first, self.standby):
+            machine.run(f"ip route replace default via {self.upstream.address}")
+        self.site.ms1.run("wgmap-server open-api")
+        self.site.wgmap(f"gateway add edge --address {FLOATING} --key {self._key.public}")
+        for seat in (1, 2):
+            token = self.site.wgmap(f"token create edge-{seat} --role gateway --gateway edge")
+            Path(f"/run/edge-{seat}.token").write_text(token)
+        paths.TENANTS_CONFIG.write_text(tomli_w.dumps(SHARES))
+        self._enable(self.first, 1, paths.TENANTS_CONFIG)
+        self.move_to(self.first)
+
+    def start_standby(self) -> None:
+        settings = {
+            "launcher": "processes",
+            "directory": str(STANDBY_DIRECTORY),
+            "netns_prefix": "gw2-",
+            "first_uid": 1_800_000_000,
+            "machine": "gw2",
+        }
+        STANDBY_CONFIG.write_text(tomli_w.dumps(settings))
+        self._enable(self.standby, 2, STANDBY_CONFIG)
+        supervise = f"wgmap-agent supervise --config {STANDBY_CONFIG}"
+        self.first.run(f"systemd-run --unit gw2 nsenter --net=/run/netns/gw2 {supervise}")
+        self.wait_until_served(STANDBY_DIRECTORY)
+
+    def _enable(self, machine: Machine, seat: int, config: Path) -> None:
+        machine.run(
+            f"wgmap-agent enable-tenants --config {config} --gateway edge --seat {seat}"
+            f" --server https://{self.site.ms1.address}:8443 --ca {CERTIFICATE}"
+            f" --token-file /run/edge-{seat}.token --resolver {PUBLIC}"
+            " --client-network 192.0.2.32/27",
+            self._key.encode(),
+        )
+
+    def add_tenant(self, name: str, options: str = "") -> None:
+        """Add a tenant with a host, and a device that may have a LAN."""
+        slot = len(self.tenants)
+        host = Host(f"{name}-host", f"192.0.2.{40 + slot}")
+        device = Machine(f"{name}-box", f"192.0.2.{50 + slot}")
+        host.plug_in()
+        device.plug_in()
+        pools = "--pool 10.77.0.0/24 --device-pool 10.77.128.0/18"
+        self.site.wgmap(f"tenant add {name} --overlay 10.77.0.0/16 {pools} {options}")
+        text = self.site.wgmap(f"device add box --tenant {name} --prefix {LAN}")
+        host.join(self.site.wgmap(f"invite shop --tenant {name}"))
+        text = re.sub(r"DNS = .*", "", text)  # All machines share /etc/resolv.conf.
+        file = Path(f"/run/{name}.conf")
+        file.write_text(text.replace("AllowedIPs = ", f"AllowedIPs = {PUBLIC}/32, "))
+        device.run(f"wg-quick up {file}")
+        self.tenants.append(Tenant(name, slot, host, device))
+
+    def move_to(self, holder: Machine) -> None:
+        """Move the floating address, as keepalived would."""
+        for machine in (self.first, self.standby):
+            machine.run(f"ip address flush to {FLOATING}")
+        holder.run(f"ip address add {FLOATING} dev eth0")
+        for tenant in self.tenants:
+            tenant.device.run(f"ip neighbour flush to {FLOATING}")
+
+    def status(self, directory: Path = paths.TENANTS) -> Any:
+        """Return a supervisor's status, which is empty while that starts."""
+        text = self.first.run(f"wgmap-agent --json tenants --dir {directory}", check=False)
+        return json.loads(text or "{}")
+
+    def wait_until_served(self, directory: Path = paths.TENANTS) -> None:
+        def is_served() -> bool:
+            problems = [tenant["problem"] for tenant in self.status(directory).get("tenants", [])]
+            return problems == [""] * len(self.tenants)
+
+        wait_until(is_served, lambda: str(self.status(directory)))
+
+    def agent_pid(self, tenant: Tenant) -> int:
+        """Return the process ID of a tenant's agent on web1, or 0."""
+        return int(self.first.run(f"systemctl show --value --property=MainPID {tenant.units[0]}"))
+
+    def remains(self, tenant: Tenant) -> list[str]:
+        """Return the kinds of things that web1 has of a tenant."""
+        run = self.first.run
+        found = {
+            "units": run(f"systemctl list-units --all --no-legend wgmap-tenant-*@{tenant.slot}.*"),
+            "processes": run(f"pgrep --uid {1_900_000_000 + tenant.slot}", check=False),
+            "namespace": Path("/run/netns", tenant.inside.name).exists(),
+            "link": f"wgmap-t{tenant.slot}@" in run("ip link"),
+            "files": (paths.TENANTS / str(tenant.slot)).exists(),
+        }
+        return [kind for kind, thing in found.items() if thing]

@@ -1,0 +1,250 @@
+"""Three tenants with the same addresses share a gateway, from its setup to the package's removal.
+
+The tests build on each other. Only the counted bytes pass the exit of the first tenant.
+"""
+
+import asyncio
+import json
+import os
+import re
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import dns.message
+import dns.query
+import pytest
+
+from packaged.pair import HOST, PUBLIC, RESOLVER, SHARES, Pair, Tenant
+from packaged.site import BUILD, Machine, Site
+from packaged.traffic import PORT, TRAILING_PACKETS, connected
+from support.connections import drain, listening, open_socket
+from support.flows import flow
+from support.waiting import TIMEOUT_S, eventually, wait_until
+from wgmap_agent import paths
+from wgmap_agent.tenants.addresses import link_of
+from wgmap_agent.tenants.files import SOCKET
+from wgmap_chaos.lab import observation
+
+pytestmark = pytest.mark.netns
+INTERVAL_S = 0.1
+SO_RCVBUFFORCE = 33
+HEADER_BYTES = 28
+FLOOD_PACKETS = 10_000
+
+
+@pytest.fixture(scope="module")
+def pair(installed_site: Site) -> Pair:
+    pair = Pair(installed_site)
+    pair.install()
+    pair.add_tenant("acme", "--gateway-exit")
+    pair.add_tenant("bolt", "--gateway-exit")
+    pair.add_tenant("cove")
+    pair.wait_until_served()
+    for tenant in pair.tenants:
+        tenant.wait_until_connected()
+    return pair
+
+
+async def lost_during(tenants: Iterable[Tenant], action: Callable[[], object]) -> int:
+    """Return how many packets between devices and their hosts an action costs."""
+    async with AsyncExitStack() as stack:
+        flows = (
+            flow(each.device.namespace, each.host.namespace, HOST, INTERVAL_S) for each in tenants
+        )
+        records = [await stack.enter_async_context(each) for each in flows]
+        await eventually(lambda: all(record.returned for record in records), "the first echoes")
+        await asyncio.to_thread(action)
+        count = len(records[0].sent) + TRAILING_PACKETS
+        await eventually(lambda: len(records[0].sent) >= count)
+    return sum(len(record.lost) for record in records)
+
+
+def use_exit(pair: Pair) -> None:
+    """Let the first tenant send 100,000 bytes to the Internet, and get 50,000, with headers."""
+    with (
+        open_socket(pair.upstream.name, PUBLIC, "udp") as server,
+        open_socket(pair.tenants[0].device.name, PUBLIC, "udp") as client,
+    ):
+        server.bind((PUBLIC, PORT))
+        server.settimeout(TIMEOUT_S)
+        client.settimeout(TIMEOUT_S)
+        for _ in range(100):
+            client.sendto(bytes(1000 - HEADER_BYTES), (PUBLIC, PORT))
+            _, source = server.recvfrom(1000)
+            server.sendto(bytes(500 - HEADER_BYTES), source)
+            client.recv(500)
+
+
+def wait_for_exit_bytes(pair: Pair, sent: int, received: int) -> None:
+    def totals() -> tuple[int, int]:
+        [usage] = json.loads(pair.site.wgmap("usage --json --tenant acme"))
+        return usage["exit_out"], usage["exit_in"]
+
+    wait_until(lambda: totals() == (sent, received), lambda: str(totals()))
+
+
+def wait_for_new_agent(pair: Pair, tenant: Tenant, old_pid: int) -> None:
+    wait_until(lambda: pair.agent_pid(tenant) not in (0, old_pid), "a new agent")
+    path = paths.TENANTS / str(tenant.slot) / SOCKET
+
+    def serves() -> bool:
+        status = observation.agent_status(path)
+        return bool(status and status["registered"] and status["gateway"]["is_running"])
+
+    wait_until(serves, "the new agent serves")
+
+
+def resolve(tenant: Tenant, name: str) -> str:
+    with tenant.device.namespace.entered():
+        reply = dns.query.udp(dns.message.make_query(name, "A"), RESOLVER, TIMEOUT_S)
+    return str(reply.answer[0][0])
+
+
+def test_each_device_reaches_its_own_host_on_the_kernels_wireguard(pair: Pair) -> None:
+    for tenant in pair.tenants:
+        with connected(tenant.device, tenant.host, HOST):
+            assert resolve(tenant, "shop.wgmap") == HOST
+        assert "wgm-gateway" in tenant.inside.run("ip link show type wireguard")
+
+
+def test_the_internet_needs_the_exit_but_its_names_do_not(pair: Pair) -> None:
+    _, with_exit, without_exit = pair.tenants
+    assert with_exit.device.reaches(PUBLIC)
+    assert not without_exit.device.reaches(PUBLIC)
+    assert not without_exit.inside.reaches(PUBLIC)
+    for tenant in (with_exit, without_exit):
+        assert resolve(tenant, "example.net") == PUBLIC
+
+
+def test_a_routers_lan_and_a_host_reach_each_other(pair: Pair) -> None:
+    tenant = pair.tenants[0]
+    printer = Machine("printer", "10.77.130.9")
+    pair.first.run("ip netns add printer")
+    tenant.device.run("ip link add lan up type veth peer eth0 netns printer")
+    tenant.device.run("ip address add 10.77.130.1/24 dev lan")
+    tenant.device.run("sysctl net.ipv4.ip_forward=1")
+    printer.run("ip link set eth0 up")
+    printer.run(f"ip address add {printer.address}/24 dev eth0")
+    printer.run("ip route add default via 10.77.130.1")
+    with connected(printer, tenant.host, HOST) as connection:
+        assert connection.server.getpeername()[0] == printer.address
+    assert tenant.host.reaches(printer.address)
+    assert not pair.tenants[1].host.reaches(printer.address)
+
+
+def test_root_of_a_tenant_gets_at_nothing_else(pair: Pair) -> None:
+    other, tenant, _ = pair.tenants
+    enter = f"nsenter --target {pair.agent_pid(tenant)} --user --net --mount"
+
+    def can(command: str) -> bool:
+        return "done" in pair.first.run(f"{enter} sh -c '{command} && echo done'", check=False)
+
+    assert can("cat /run/tenant/gateway.key")
+    assert not can(f"cat {paths.TENANTS}/{other.slot}/gateway.key")
+    assert not can("ls /etc/wgmap")
+    assert not can(f"test -e /proc/{pair.agent_pid(other)}")
+    assert can(f"ping -c1 -W9 {PUBLIC}")
+    links = link_of(tenant.slot).machine_address, link_of(other.slot).tenant_address
+    for address in (*links, pair.first.address, pair.site.ms1.address):
+        assert not can(f"ping -c1 -W1 {address}")
+
+
+async def test_a_tenant_that_floods_and_crashes_costs_the_others_nothing(pair: Pair) -> None:
+    first, hostile, third = pair.tenants
+
+    def attack() -> None:
+        with (
+            listening(pair.upstream.name, PUBLIC, f"udp/{PORT}") as server,
+            open_socket(hostile.inside.name, PUBLIC, "udp") as client,
+        ):
+            server.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 26)
+            for _ in range(FLOOD_PACKETS):
+                client.sendto(b"flood", (PUBLIC, PORT))
+            assert 0 < len(drain(server)) < FLOOD_PACKETS / 2
+            for number in range(2 * SHARES["connections"]):
+                client.sendto(b"connection", (PUBLIC, PORT + 1 + number))
+                time.sleep(1 / SHARES["packets_per_s"])
+        use_exit(pair)
+        pid = pair.agent_pid(hostile)
+        os.kill(pid, signal.SIGKILL)
+        wait_for_new_agent(pair, hostile, pid)
+
+    assert await lost_during([first, third], attack) == 0
+    wait_for_exit_bytes(pair, 100_000, 50_000)
+
+
+async def test_an_upgrade_restarts_all_agents_and_loses_no_packet(pair: Pair) -> None:
+    def upgrade() -> None:
+        pids = [pair.agent_pid(tenant) for tenant in pair.tenants]
+        pair.first.run("systemctl stop wgmap-tenants")
+        for file in paths.TENANTS.glob("*/version"):
+            file.write_text(file.read_text() + "-of-an-older-release")
+        [package] = BUILD.glob("packages/wgmap-agent_*.deb")
+        pair.first.run(f"dpkg --install --no-triggers {package}")
+        for tenant, pid in zip(pair.tenants, pids, strict=True):
+            wait_for_new_agent(pair, tenant, pid)
+
+    assert await lost_during(pair.tenants, upgrade) == 0
+
+
+async def test_without_servers_a_new_supervisor_removes_nothing(pair: Pair) -> None:
+    def restart() -> None:
+        pair.first.run("systemctl restart wgmap-tenants")
+        wait_until(lambda: pair.status().get("problems"), "the supervisor misses the servers")
+
+    pids = [pair.agent_pid(tenant) for tenant in pair.tenants]
+    with pair.first.changed("systemctl stop wgmap-server", "systemctl start wgmap-server"):
+        assert await lost_during(pair.tenants, restart) == 0
+    assert [pair.agent_pid(tenant) for tenant in pair.tenants] == pids
+    pair.wait_until_served()
+
+
+def test_the_status_names_a_tenant_whose_unit_cannot_start(pair: Pair) -> None:
+    def status() -> str:
+        return pair.site.ms1.run("sh -c 'wgmap status 2>&1'", check=False)
+
+    unit = pair.tenants[2].units[0]
+    with pair.first.changed(f"systemctl mask --now {unit}", f"systemctl unmask {unit}"):
+        wait_until(lambda: re.search("does not serve tenant cove: .*systemctl", status()), status)
+    pair.wait_until_served()
+
+
+def test_a_wiped_machine_returns_and_failovers_keep_the_count(pair: Pair) -> None:
+    def fail_over(holder: Machine) -> None:
+        pair.move_to(holder)
+        for tenant in pair.tenants:
+            tenant.wait_until_connected()
+        use_exit(pair)
+
+    pair.start_standby()
+    fail_over(pair.standby)
+    pair.first.run("wgmap-agent disable-tenants")
+    assert [pair.remains(tenant) for tenant in pair.tenants] == [[], [], []]
+    pair.first.run("systemctl enable --now wgmap-tenants")
+    pair.wait_until_served()
+    fail_over(pair.first)
+    wait_for_exit_bytes(pair, 300_000, 150_000)
+
+
+async def test_suspension_and_deletion_leave_nothing_behind(pair: Pair) -> None:
+    staying, suspended, deleted = pair.tenants
+
+    def end(tenant: Tenant, command: str) -> None:
+        assert pair.remains(tenant) == ["units", "processes", "namespace", "link", "files"]
+        pair.site.wgmap(f"tenant {command} {tenant.name}")
+        wait_until(lambda: not pair.remains(tenant), lambda: str(pair.remains(tenant)))
+        assert not tenant.device.reaches(HOST)
+
+    assert await lost_during([staying], lambda: end(suspended, "suspend")) == 0
+    assert await lost_during([staying], lambda: end(deleted, "delete --with-peers --yes")) == 0
+
+
+def test_purging_the_package_removes_the_tenants_and_the_key(pair: Pair) -> None:
+    pair.first.run("dpkg --purge --no-triggers wgmap-agent")
+    assert pair.remains(pair.tenants[0]) == []
+    assert "wgmap_tenants" not in pair.first.run("nft list tables")
+    assert list(Path("/etc/wgmap").glob("tenants*")) == []
