@@ -38,6 +38,7 @@ nav:
       - peers.md
       - enrolment.md
       - devices.md
+      - shared-gateways.md
       - tenants.md
       - usage.md
       - access-rules.md

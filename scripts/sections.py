@@ -9,6 +9,7 @@ from pathlib import Path
 from statistics import median
 
 from wgmap.protocol.devices import DEVICE_PORT
+from wgmap.protocol.shared_gateways import FIRST_PORT, LAST_PORT, SLOTS
 from wgmap_agent.config import DataSection
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.gateway.core import MAX_DEVICES
@@ -432,6 +433,7 @@ def _ports() -> str:
         (f"UDP {MeshSection().port}", "map servers, except on etcd", "each other", "`mesh.port`"),
         (f"UDP {ControlSection().port}", "map servers", "all hosts", "`control.port`"),
         (f"UDP {DEVICE_PORT}", "members of a gateway", "devices", "`wgmap group set --port`"),
+        (f"UDP {FIRST_PORT} to {LAST_PORT}", "shared gateways", "devices and hosts", "fixed"),
         ("TCP 443", "map servers, if set", "hosts without UDP", "`control.tls_port`"),
         (f"TCP {ETCD_PORT}", "members of etcd, if used", "map servers", "`etcd.endpoints`"),
     )
@@ -449,6 +451,7 @@ def _limits() -> str:
         ("prefixes of a peer", f"{MAX_PREFIXES}", "fixed"),
         ("tunnels of a host at a time", f"{Settings().max_tunnels:,}", "fixed"),
         ("devices of a gateway at a time", f"{MAX_DEVICES:,}", "fixed"),
+        ("tenants of a shared gateway", f"{SLOTS:,}", "`--max-tenants`, which starts lower"),
         ("hosts without UDP", f"{MAX_ADMITTED:,}", "fixed; each host connects to every server"),
         ("of those, of one tenant", f"{MAX_ADMITTED // TENANT_SHARE:,}", "fixed"),
         ("relayed traffic of a host", f"{control.relay_rate} MB/s", "`control.relay_rate`"),

@@ -14,7 +14,7 @@ usage: make test-long SUITE=NAME [ARGS=...]
   simulation     the random scenario, seed after seed; ARGS='--minutes 10 --seed 1'
   handshakes     the handshake model, and first contacts; ARGS is their number (1000)
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
-  packaged       the packages under systemd, on the kernel's WireGuard (6 min); ARGS=-kNAME selects
+  packaged       the packages under systemd, on the kernel's WireGuard (12 min); ARGS=-kNAME selects
   kernel         the packet filters and WireGuard's interface on Linux 6.1, in QEMU (20 min); ARGS selects files
   alerts         the fault of each alert, with Prometheus and Alertmanager
   rollout        playbooks and packages on booted containers (50 min); ARGS selects files
