@@ -120,7 +120,7 @@ class Supervisor:
         self._planned_at = -inf
         self._surveyed_at = -inf
         self._running: set[int] = set()
-        self._neighbours = 0  # the lowest number since the slots' were counted
+        self._neighbours = 0  # the kernel's lowest total since the last check of all slots
         self._floating = FloatingAddress(network, self._slots, self._core.on_failure)
         self._final_counters: dict[str, TenantBytes] = {}  # of former tenants, until reported
         self._reported: dict[str, str] | None = None
@@ -244,9 +244,9 @@ class Supervisor:
         total = neighbours.count_all()
         self._neighbours = min(self._neighbours, total)
         if total > self._neighbours + neighbours.SHARE:
-            for slot, version in self._slots.installed().items():
-                check = self._slots.has_too_many_neighbours
-                if version.tenant and await asyncio.to_thread(check, slot):
+            complete = [slot for slot, version in self._slots.installed().items() if version.tenant]
+            for slot in complete:
+                if await asyncio.to_thread(self._slots.has_too_many_neighbours, slot):
                     log.warning("too many neighbours; the namespace will be replaced", slot=slot)
                     self._slots.disconnect(slot)
             self._neighbours = total
