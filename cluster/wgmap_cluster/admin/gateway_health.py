@@ -69,8 +69,8 @@ class GatewayHealth:
         state = self._state
         if tenant.suspended or placement.leaving:
             return None
-        if not is_complete(state, tenant) or state.peers[placement.group].suspended:
-            return Fault("revoked", "a peer of the gateway is suspended or revoked")
+        if _is_cut_off(state, tenant):
+            return Fault("revoked", "the gateway's peers in it are suspended or revoked")
         failures = self._failures.get(placement.group, {})
         reasons = self._absent | failures
         text = "; ".join(reasons[seat] for seat in sorted(reasons))
@@ -113,6 +113,13 @@ class GatewayHealth:
             verb = "has no standby for" if fault.is_served else "does not serve"
             what = f"gateway {self._name} {verb} {_describe(tenants[fault])}: {fault.text}"
             yield tenants[fault][0], Problem(what, fix)
+
+
+def _is_cut_off(state: State, tenant: Tenant) -> bool:
+    if not is_complete(state, tenant):
+        return True
+    group, *members = state.managed_peers(tenant.number)
+    return group.suspended or all(member.suspended for member in members)
 
 
 def _describe(names: list[str]) -> str:

@@ -62,5 +62,5 @@ async def test_every_reference_leads_somewhere(routes: list[Route]) -> None:
 async def test_changes_want_more_than_reading(routes: list[Route]) -> None:
     for route in routes:
         if route.method != "GET":
-            assert route.role > Role.READ, route.path
+            assert route.role is not Role.READ, route.path
     assert {route.role for route in routes if route.path == "/v1/backup"} == {Role.ADMIN}

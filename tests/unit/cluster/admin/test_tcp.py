@@ -152,8 +152,9 @@ async def test_without_a_quorum_a_token_gets_only_diagnoses(opened: Opened) -> N
         assert (await session.get("/v1/peers")).status == 200, "a quorum still answers"
         opened.cluster.log.quorum = False
         served = set()
+        names = dict.fromkeys(("name", "invitation", "gateway"), "a")
         for route in opened.cluster.api.routes():
-            path = route.path.format(name="a", invitation="a", tenant=0, address="::", length=0)
+            path = route.path.format(**names, tenant=0, address="::", length=0, seat=1)
             async with session.request(route.method, path) as response:
                 assert response.status in (200, 400, 503), path  # 400: a parameter is missing.
                 if response.status == 200:

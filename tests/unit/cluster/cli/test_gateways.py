@@ -289,6 +289,9 @@ async def test_status_and_metrics_name_a_tenant_that_is_not_served(
     await expect("no_machine", "the machine in seat 1 is silent")
     assert "the machine in seat 1 of gateway edge is silent" in await isp.warnings()
     assert isp.series("machine_silent") == [{"gateway": "edge", "seat": "1"}]
+    await isp.run("peer suspend edge-1")
+    await isp.run("peer suspend edge-2")
+    await expect("revoked", "the gateway's peers in it are suspended or revoked")
     isp.opened.cluster.fresh = False  # No report can reach a server without a quorum.
     assert isp.series("machine_silent") == []
 
