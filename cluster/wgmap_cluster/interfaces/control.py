@@ -259,6 +259,7 @@ class ControlPeers:
         self._endpoints_file = endpoints_file
         self._saved_endpoints = load_endpoints(endpoints_file)
         self._wireguard: WireGuardInterface | None = None  # the most recently opened one
+        self.relay_key = relay
         self._plan = ControlPlan(relay)
         self._plan_lock = asyncio.Lock()  # A thread may be at work on the plan.
         self._tables_changed = asyncio.Event()

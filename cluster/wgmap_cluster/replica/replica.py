@@ -20,7 +20,6 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters, read_relay_usage
 from wgmap_cluster.interfaces.mesh import MeshPlan
-from wgmap_cluster.interfaces.setup import relay_key
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import Voters
 from wgmap_cluster.replica import memory
@@ -243,7 +242,7 @@ class Replica:
 
     async def _keep_relay_usage(self) -> None:
         """Add the relayed bytes to the tenants' totals, also when the replica stops."""
-        key = relay_key(self._config) if self._control else None
+        key = self._control.relay_key if self._control else None
         if key is None:
             return
         usage = RelayUsage()
