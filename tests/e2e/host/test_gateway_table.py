@@ -3,6 +3,7 @@
 import re
 import select
 import socket
+import subprocess
 from contextlib import ExitStack, closing
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -297,3 +298,19 @@ def test_the_outer_flow_of_a_device_can_be_evicted() -> None:
                 server.sendto(*server.recvfrom(128))
                 assert device.recv(128) == HANDSHAKE
         assert "packets 0 " in gateway.run("nft", "list table inet answered")
+
+
+def render(settings: Settings) -> str:
+    with netbed("re") as bed, bed.namespace("gw").entered(), closing(Table("gateway")) as table:
+        return table.render(settings._replace(names_port=342, is_exit=True), ())
+
+
+def test_root_of_a_user_namespace_can_write_a_table_that_sets_no_source() -> None:
+    script = f"table inet gateway {{\n{render(SETTINGS._replace(address=None))}}}"
+    command = "unshare", "--map-root-user", "--net", "nft", "-f", "-"
+    subprocess.run(command, input=script, text=True, check=True, timeout=TIMEOUT_S)
+
+
+def test_no_set_makes_the_kernel_allocate_many_buckets_in_advance() -> None:
+    sizes = re.findall(r"size (\d+);", render(SETTINGS))
+    assert max(int(size) & 0xFFFF for size in sizes) < 64

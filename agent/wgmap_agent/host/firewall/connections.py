@@ -10,13 +10,21 @@ Only the first packet of a connection is judged. Start reading at ``chains``.
 
 from collections.abc import Collection
 from fractions import Fraction
+from math import ceil
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.nftables.nftsets import PrefixSet
-from wgmap.net.nftables.syntax import FAMILIES, address_rules, base_chain, chain, over_rate
+from wgmap.net.nftables.syntax import (
+    FAMILIES,
+    SET_SIZE_STEP,
+    address_rules,
+    base_chain,
+    chain,
+    over_rate,
+)
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
 
@@ -108,7 +116,8 @@ class _Sets:
         # An element keeps the limit with which it was made, so other limits need other sets.
         name = f"{name}_{share}_of_{total}"
         unmasked = " . ".join(field.partition(" & ")[0] for field in key)
-        self.declarations[name] = f"set {name} {{ typeof {unmasked}; size {total}; {options}; }}\n"
+        size = ceil(total / SET_SIZE_STEP) * SET_SIZE_STEP
+        self.declarations[name] = f"set {name} {{ typeof {unmasked}; size {size}; {options}; }}\n"
         return f"@{name}"
 
 

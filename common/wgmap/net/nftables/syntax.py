@@ -12,7 +12,10 @@ from wgmap.addresses import IPNetwork
 
 FAMILIES = {4: "ip", 6: "ip6"}  # by IP version
 SOURCE_NETWORK = "ip6 saddr & ffff:ffff:ffff:ffff::"  # A host may use all addresses of its /64.
-MAX_SENDERS = 65_535  # A meter tracks only this many at a time, and does not limit further ones.
+# Linux takes the low 16 bits of a set's size as the expected number of elements. It allocates their
+# buckets at once, up to 2 MB, and sweeps them each second. A multiple of this size starts small.
+SET_SIZE_STEP = 65_536
+MAX_SENDERS = SET_SIZE_STEP  # A meter tracks only this many at a time, and limits no further ones.
 ICMP_ERRORS = (
     "icmp type { destination-unreachable, time-exceeded, parameter-problem }",
     "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded, parameter-problem }",

@@ -10,6 +10,7 @@ from wgmap.config import check
 from wgmap.protocol.following import Membership
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.gateway.settings import make_settings
+from wgmap_agent.gateway.table import outer_chains
 from wgmap_agent.host.membership import Role, decide, still_accepted
 
 LAN = "10.66.50.0/24"
@@ -25,11 +26,11 @@ SERVER = {
 }
 
 
-def configured(*, routes: tuple[str, ...] = (LAN,), is_gateway: bool = True) -> AgentConfig:
+def configured(*, routes: tuple[str, ...] = (LAN,), is_gateway: bool = True, set_source: bool = True) -> AgentConfig:
     agent = {"name": "gw1", "prefixes": ["10.66.0.2/32"], "overlay": ["10.66.0.0/16"]}
     values: dict[str, Any] = {"agent": {**agent, "routes": list(routes)}, "server": [SERVER]}
     if is_gateway:
-        values["gateway"] = {"key_file": "/etc/wgmap/access.key"}
+        values["gateway"] = {"key_file": "/etc/wgmap/access.key", "set_source": set_source}
     return check(values, AgentConfig, "agent.toml")
 
 
@@ -78,3 +79,12 @@ def test_a_malformed_group_is_refused() -> None:
     group, (refusal,) = decide(configured(), Membership("access", (), b"abc"), LOCAL)
     assert group is None
     assert "invalid group" in refusal
+
+
+@pytest.mark.parametrize("set_source", [True, False])
+def test_a_gateway_can_leave_the_source_address_to_a_nat(set_source: bool) -> None:
+    config = configured(set_source=set_source)
+    group, _ = decide(config, membership(), LOCAL)
+    settings = make_settings(Role(config, group, is_holder=True))
+    assert settings is not None
+    assert ("saddr set 192.0.2.100" in outer_chains(settings)) == set_source
