@@ -550,6 +550,14 @@ def test_a_restart_of_the_agent_loses_no_packet(site: Lab, phone: StockDevice) -
     assert received == list(range(1, len(received) + 1))
 
 
+@pytest.mark.parametrize("damage", ["route flush dev {}", "link set {} down"])
+def test_the_route_to_the_devices_comes_back(site: Lab, damage: str) -> None:
+    member = Namespace(site.netns("a1"))
+    devices = interface(site, "a1")
+    member.ip(*damage.format(devices).split())
+    wait_until(lambda: "10.66." in member.ip("route", "show", "dev", devices), "the route")
+
+
 def test_a_deleted_interface_and_table_come_back(site: Lab, phone: StockDevice) -> None:
     member = site.agent("a1")
     site.run(member.netns, "nft", f"delete table inet {table_name(member.tun)}_gateway")

@@ -1,8 +1,10 @@
 """Stock devices behind NATs, with real gateways, agents and responders."""
 
+from collections.abc import Callable
 from ipaddress import IPv6Address
 from itertools import permutations
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -237,3 +239,55 @@ def test_a_right_ends_unless_answering_servers_confirm_it(
     site.regain_quorum()
     site.run(10)
     assert site.reaches(site.phone, site.server) == (ignored is type(None))
+
+
+# Idle members
+
+IDLE_TIMES_S = [10.0, 11.3, 13.6]  # They end at different phases of all timers.
+
+
+def idle_site(idle_s: float) -> Site:
+    site = Site()
+    site.run(idle_s)
+    return site
+
+
+def time_until(site: Site, condition: Callable[[], object]) -> float:
+    started_at = site.now
+    site.wait_until(condition, 10.0)
+    return site.now - started_at
+
+
+def test_an_idle_member_rarely_reads_its_own_interfaces() -> None:
+    site = idle_site(30.0)
+    member = site.first
+    with (
+        patch.object(member.control, "dump", wraps=member.control.dump) as control,
+        patch.object(member.data, "dump", wraps=member.data.dump) as data,
+    ):
+        site.run(50)
+    assert (control.call_count, data.call_count) == pytest.approx((10, 10), abs=1)
+
+
+@pytest.mark.parametrize("idle_s", IDLE_TIMES_S)
+def test_an_idle_member_repairs_its_control_interface_after_one_heartbeat(idle_s: float) -> None:
+    site = idle_site(idle_s)
+    site.first.control.remove_all_peers()
+    assert time_until(site, lambda: site.first.control.peers) < 1.2
+
+
+@pytest.mark.parametrize("idle_s", IDLE_TIMES_S)
+def test_an_idle_holder_removes_a_revoked_device_with_its_next_poll(idle_s: float) -> None:
+    site = idle_site(idle_s)
+    assert site.phone.key in site.first.devices.peers
+    site.apply(Revoke(site.phone.name, ORIGIN))
+    assert time_until(site, lambda: site.phone.key not in site.first.devices.peers) < 0.65
+
+
+@pytest.mark.parametrize("idle_s", IDLE_TIMES_S)
+def test_an_idle_standby_takes_over_without_waiting_for_a_timer(idle_s: float) -> None:
+    site = idle_site(idle_s)
+    site.drop_initiations_of_phone()
+    site.first.power_off()
+    site.second.set_group_address(has_address=True)
+    assert site.time_outage(site.phone, site.server, 1.0) < 0.3

@@ -54,6 +54,7 @@ class Settings:
     idle_timeout_s: float = 900.0  # (config) Until then an unused peer can return without a server.
     poll_min_s: float = 0.01  # the shortest interval between two interface dumps
     poll_s: float = 0.8  # Interfaces do not report changes, which must be repaired within a second.
+    idle_poll_s: float = 5.0  # instead, for an interface that has no peers or is known to work
     failback_s: float = 60.0  # (config) until a peer's best endpoint is retried; then with backoff
     keepalive_s: int = 25  # (config) short enough for the timeouts of NATs
     max_tunnels: int = 16_384

@@ -163,6 +163,7 @@ class Service:
             local_networks=loop.underlay_networks,
             mapping_at=loop.agent.mapping_at,
             has_policy=lambda: loop.agent.access.is_enforced,
+            host_revision=loop.host_revision,
         )
         self.gateway.follow(role, surroundings)
 

@@ -1,8 +1,8 @@
 """Runs a gateway's core on this host: its interface, routes, table and sockets.
 
 One task applies the core's effects, for which a device waits. Another one periodically compares
-the kernel's state with the settings, and WireGuard's peers with the core's. A third one repairs the
-table when the kernel reports a change.
+WireGuard's peers with the core's and, if the host may have changed, the kernel's state with the
+settings. A third one repairs the table when the kernel reports a change.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from ipaddress import IPv6Address
 from socket import socket
 from typing import NamedTuple, NoReturn
 
-from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.clock import now
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import buffers, rawport, sysctl, udp
@@ -60,6 +60,7 @@ class Surroundings(NamedTuple):
     local_networks: Callable[[], Collection[IPNetwork]]  # of the underlay
     mapping_at: Callable[[IPAddress], Mapping | None]  # of a peer that has a tunnel
     has_policy: Callable[[], bool]
+    host_revision: Callable[[], int]  # see ``Upkeep.revision``
 
 
 class Runner:
@@ -85,6 +86,8 @@ class Runner:
         self._rules_lock = asyncio.Lock()
         self._are_rules_outdated = False
         self._rules = ""  # as last rendered for the table
+        self._endpoints: list[Endpoint] = []  # as last written to the table
+        self._host_revision: int | None = None  # at the last comparison; None: One is due.
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Adopt or create the interface, and start the core. Raises WgmapError or OSError."""
@@ -140,6 +143,7 @@ class Runner:
         has_regained = settings.regains > self.settings.regains
         self.settings = settings
         self._are_rules_outdated = True
+        self._host_revision = None
         self.core.set_role(now(), is_holder=settings.is_holder, has_regained=has_regained)
         self._effects_due.set()
         self.flush()
@@ -194,7 +198,7 @@ class Runner:
         if self.core.has_effects():
             self._effects_due.set()
         deadline = self.core.timers.deadline()
-        if deadline < self._timer_at:
+        if deadline != self._timer_at:  # An answered query must not wake the process again.
             self._cancel_timer()
             self._timer_at = deadline
             self._timer = asyncio.get_running_loop().call_later(deadline - now(), self._on_timer)
@@ -272,12 +276,19 @@ class Runner:
             await self._repair_interface(state)
             self.core.on_dump(now(), started_at, state.peers)
             self.flush()
-            if self._render_rules() != self._rules:  # The host's networks have changed.
-                await self._repair_rules()
-            await self._update_endpoints()
-            await self._repair_link()
-            self._repair_buffers()
+            if self._device_endpoints() != self._endpoints:
+                await self._update_endpoints()
+            if self._surroundings.host_revision() != self._host_revision:
+                await self._follow_host()
             await self._repair_resolvers()
+
+    async def _follow_host(self) -> None:
+        """Repair the parts that depend on links and routes. This costs far more than a dump."""
+        self._host_revision = self._surroundings.host_revision()
+        if self._render_rules() != self._rules:  # The host's networks have changed.
+            await self._repair_rules()
+        await self._repair_link()
+        self._repair_buffers()
 
     async def _repair_resolvers(self) -> None:
         try:
@@ -307,6 +318,7 @@ class Runner:
         )
         if config != InterfaceConfig():
             await self._wireguard.configure(config)
+            self._host_revision = None  # A new socket has a small buffer.
 
     async def _repair_table(self) -> None:
         self._table.expect(self.core.owners)
@@ -317,10 +329,14 @@ class Runner:
         wanted = set(self.core.owners)
         self._table.set_present({prefix: prefix in wanted for prefix in present ^ wanted})
 
+    def _device_endpoints(self) -> list[Endpoint]:
+        return [peer.endpoint for peer in self.core.peers.values() if peer.endpoint]
+
     async def _update_endpoints(self) -> None:
-        endpoints = [peer.endpoint for peer in self.core.peers.values() if peer.endpoint]
         async with self._rules_lock:  # It also guards the socket for reading.
+            endpoints = self._device_endpoints()
             await asyncio.to_thread(self._table.set_endpoints, endpoints)
+            self._endpoints = endpoints
 
     async def _repair_rules(self) -> None:
         async with self._rules_lock:

@@ -308,6 +308,10 @@ class Loop:
         """Return this host's obstacles to serving its networks, its group or as an exit."""
         return self._upkeep.check_readiness()
 
+    def host_revision(self) -> int:
+        """Return ``Upkeep.revision``."""
+        return self._upkeep.revision
+
     def underlay_networks(self) -> list[IPNetwork]:
         """Return the directly connected networks, and the addresses of the map servers."""
         servers = self.agent.ordered_servers(now())

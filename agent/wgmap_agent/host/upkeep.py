@@ -65,6 +65,8 @@ class Upkeep:
     Attributes:
         base: The state that the host needs without any tunnel. The core reads the same object.
         underlay: The host's attachment, as of the last scan.
+        revision: A number that grows after each change of the host's links, addresses or routes,
+            and with each periodic scan.
     """
 
     def __init__(
@@ -85,6 +87,7 @@ class Upkeep:
         self._on_role = on_role
         self.base = State()
         self.underlay = desired.Underlay((), {}, 0)
+        self.revision = 0
         self._inputs = saved.servers, saved.resolved, saved.has_policy  # of the base state
         self._role: membership.Role | None = None  # as ``on_role`` last got it
         self._is_base_for_holder = False  # The base state has the prefixes of the host's group.
@@ -116,6 +119,7 @@ class Upkeep:
                 if is_scan_due:
                     await self._report_diversion()
                 await self._apply_tunnel_routes(ROUTE_BATCH)
+            self.revision += 1
             self._path.follow_deadline()
 
     def is_busy(self) -> bool:

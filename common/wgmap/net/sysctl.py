@@ -7,6 +7,7 @@ from pathlib import Path
 from wgmap.net.errors import NetworkError
 
 ROOT = Path("/proc/sys")
+MAX_BYTES = 4096  # of a value
 
 
 def read(*path: str) -> str:
@@ -15,7 +16,9 @@ def read(*path: str) -> str:
     The path is given in parts instead of with dots, because interface names may contain dots.
     """
     try:
-        return _file(path).read_text(encoding="ascii").strip()
+        # A router reads each second, and a buffered text file takes more system calls.
+        with _file(path).open("rb", buffering=0) as file:
+            return file.read(MAX_BYTES).decode("ascii").strip()
     except OSError as error:
         raise NetworkError(_describe(path), error.errno or errno.EIO) from error
 

@@ -26,6 +26,7 @@ from wgmap_agent.core.types import Attachment, Group, GroupStatus, Saved
 MINORITY_SILENCE_S = 5 * SILENCE_S
 CLAIM_INTERVAL_S = 0.9 * HEARTBEAT_S  # The answers to one round of heartbeats cause one claim.
 ALIVE_S = 1.5 * HEARTBEAT_S  # A server that has answered since then has answered the last round.
+JITTER_S = 0.1 * HEARTBEAT_S  # the usual lateness of an answer, at most
 SPLIT_FIX = "let VRRP or whatever moves the address pass between the members; check its log"
 NO_ADDRESS_FIX = "give a working member the address: run keepalived, tracking `wgmap-agent ready`"
 NO_HOLDER_FIX = "see `wgmap group show`: the group may be suspended, or no member be ready"
@@ -105,6 +106,8 @@ class Holding:
             self._is_displaced = True
         self._claim(now)
         self._report_problems(now, newest)
+        if len(self._recent(now, HEARTBEAT_S / 2)) == len(self._servers.all):
+            self._servers.postpone_poll(now + HEARTBEAT_S + JITTER_S)
 
     def status(self, now: float) -> GroupStatus:
         """Describe the membership for ``wgmap-agent status``."""

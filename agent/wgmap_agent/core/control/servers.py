@@ -182,6 +182,7 @@ class Servers:
         self.is_alone = False
         self._shut_out_until = -NEVER
         self.all: list[Server] = []
+        self._polled_at = -NEVER
         self._timers.call_at(0.0, self._poll_interface)
         # A fleet that starts at one moment must not repeat its handshakes at one moment.
         jitter_s = context.rng.randint(0, context.settings.keepalive_s // 5)
@@ -365,8 +366,7 @@ class Servers:
             elif server.heard_at is None:
                 is_due = has_new_session and server.unanswered_since == NEVER
             else:
-                idle_s = MIN_IDLE_S + server.tiebreak * (MAX_IDLE_S - MIN_IDLE_S)
-                is_due = now - server.heard_at > idle_s
+                is_due = now >= server.heard_at + _max_idle_s(server)
             if is_due:
                 self.ping(now, server)
 
@@ -381,8 +381,22 @@ class Servers:
         for server in self.all:
             self.ping(now, server)
 
+    def postpone_poll(self, until: float) -> None:
+        """Skip polls of the control interface, because all servers have just answered a message.
+
+        So the interface works, and the firewall is open. No ping is delayed by this.
+        """
+        limits = [until, self._polled_at + self._settings.idle_poll_s]
+        for server in self.all:
+            if server.unresponsive or server.heard_at is None:
+                return
+            limits.append(server.heard_at + _max_idle_s(server))
+        if min(limits) > self._timers.when(self._poll_interface):
+            self._timers.call_at(min(limits), self._poll_interface)
+
     def _poll_interface(self, now: float) -> None:
         """Ask for a dump of the control interface, and keep this host's firewall open."""
+        self._polled_at = now
         self._context.effects.poll[Interface.CONTROL] = None
         heard = (server for server in self.all if server.heard_at is not None)
         self._context.replies.openers += (server.info.control_address for server in heard)
@@ -712,3 +726,8 @@ def _hash_keys(identity: Identity) -> str:
     """Return a hash of the configured keys: those of the servers, and that of the cluster."""
     keys = sorted(str(server.control_key) for server in identity.servers)
     return sha256(" ".join((*keys, str(identity.cluster_key))).encode()).hexdigest()
+
+
+def _max_idle_s(server: Server) -> float:
+    """Return the silence after which a server gets a ping."""
+    return MIN_IDLE_S + server.tiebreak * (MAX_IDLE_S - MIN_IDLE_S)

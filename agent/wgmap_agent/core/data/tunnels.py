@@ -255,7 +255,8 @@ class Tunnels:
         # Dumps become rarer the longer no handshake or path has changed.
         settings = self._settings
         age_s = now - self._activity_at
-        wait_s = min(settings.poll_s, max(settings.poll_min_s, age_s / 4))
+        max_wait_s = settings.poll_s if self._by_key or state.peers else settings.idle_poll_s
+        wait_s = min(max_wait_s, max(settings.poll_min_s, age_s / 4))
         per_peer_s = BUSY_DUMP_INTERVAL_S if age_s < settings.poll_s else IDLE_DUMP_INTERVAL_S
         self._next_dump_at = now + BUSY_DUMP_INTERVAL_S * len(state.peers)
         self._timers.call_at(now + max(wait_s, per_peer_s * len(state.peers)), self._poll)

@@ -26,7 +26,9 @@ SERVER = {
 }
 
 
-def configured(*, routes: tuple[str, ...] = (LAN,), is_gateway: bool = True, set_source: bool = True) -> AgentConfig:
+def configured(
+    *, routes: tuple[str, ...] = (LAN,), is_gateway: bool = True, set_source: bool = True
+) -> AgentConfig:
     agent = {"name": "gw1", "prefixes": ["10.66.0.2/32"], "overlay": ["10.66.0.0/16"]}
     values: dict[str, Any] = {"agent": {**agent, "routes": list(routes)}, "server": [SERVER]}
     if is_gateway:
