@@ -1,0 +1,388 @@
+"""Three tenants with the same addresses on one pair of machines, from the set-up to a deletion.
+
+Each has a phone and a host. ``acme`` and ``evil`` have the exit. The tests share one lab.
+"""
+
+import itertools
+import json
+import signal
+import socket
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+
+import psutil
+import pytest
+
+from support.connections import drain, listening, open_socket
+from support.lab import execute, program, running_lab
+from support.signals import kill, kill_remaining
+from support.waiting import TIMEOUT_S, wait_until
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent.tenants.addresses import link_of
+from wgmap_agent.tenants.machine_rules import COUNTERS
+from wgmap_chaos.lab import observation
+from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.gateways import PUBLIC_NAME
+from wgmap_chaos.lab.namespace import Namespace
+from wgmap_chaos.lab.removal import NETNS_ROOT, alive
+from wgmap_chaos.lab.shared_gateway import (
+    BARE_HOSTS,
+    HOST_ADDRESS,
+    HOST_NAME,
+    Machine,
+    SharedGateway,
+)
+from wgmap_chaos.lab.topology import FLOATING, PUBLIC
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
+TENANTS = "acme", "basic", "evil"
+HOST = str(HOST_ADDRESS)
+WEB = str(PUBLIC[0])
+PORT = 7777
+SERVICE = f"udp/{PORT}"
+CONNECTIONS = 256  # of each tenant
+HEADER_BYTES = 28  # IPv4 and UDP
+PAUSE_S = 0.02  # between two exchanges
+# A phone's own count. Its handshakes, the types 1 to 3, are free.
+WITNESS = f"""table ip witness {{
+    counter gateway_in {{}}
+    counter gateway_out {{}}
+    chain sent {{
+        type filter hook postrouting priority 0
+        ip daddr {FLOATING} meta l4proto udp @th,64,8 4 counter name gateway_in
+    }}
+    chain received {{
+        type filter hook prerouting priority 0
+        ip saddr {FLOATING} meta l4proto udp counter name gateway_out
+    }}
+}}"""
+
+
+@pytest.fixture(scope="module")
+def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedGateway]:
+    options = "--servers=1", "--agents=0", f"--hosts={BARE_HOSTS + len(TENANTS)}", "--patient"
+    with running_lab(tmp_path_factory.mktemp("lab"), *options) as lab:
+        shared = SharedGateway(lab)
+        shared.set_up(connections=CONNECTIONS)
+        for tenant in TENANTS:
+            shared.add_tenant(tenant, "--no-gateway-exit" if tenant == "basic" else "--gateway-exit")
+            shared.add_host(tenant)
+        wait_until_working(shared, *TENANTS)
+        yield shared
+
+
+def wait_until_working(gateway: SharedGateway, *tenants: str) -> None:
+    gateway.wait_until_serving(*tenants)
+    for tenant in tenants:
+        gateway.wait_for_ping(gateway.phones[tenant], HOST)
+
+
+def holder(gateway: SharedGateway) -> Machine:
+    query = "address", "show", "to", str(FLOATING)
+    return next(machine for machine in gateway.machines if machine.namespace.ip(*query))
+
+
+@contextmanager
+def sockets(source: str, target: str, address: str) -> Iterator[tuple[socket.socket, ...]]:
+    """Yield a client in one namespace, and its server in another."""
+    with listening(target, address, SERVICE) as server, open_socket(source, address, "udp") as client:
+        client.connect((address, PORT))
+        client.settimeout(TIMEOUT_S)
+        server.settimeout(TIMEOUT_S)
+        yield client, server
+
+
+def exchange(client: socket.socket, server: socket.socket, request: bytes, reply: bytes) -> None:
+    """Send one datagram each way. Nothing is repeated, so a loss ends in a timeout."""
+    client.send(request)
+    received, sender = server.recvfrom(2048)
+    assert received == request
+    server.sendto(reply, sender)
+    assert client.recv(2048) == reply
+
+
+@contextmanager
+def no_loss(gateway: SharedGateway, *tenants: str) -> Iterator[None]:
+    """Assert that each phone talks with its own host, without a loss, until after the block."""
+    is_over = threading.Event()
+
+    def talk(tenant: str) -> None:
+        ends = gateway.phones[tenant].netns, gateway.hosts[tenant].name
+        with sockets(*ends, HOST) as (client, server):
+            for number in itertools.count():
+                is_last = is_over.wait(PAUSE_S)
+                exchange(client, server, f"{tenant} {number}".encode(), tenant.encode())
+                if is_last:
+                    return
+
+    with ThreadPoolExecutor(len(tenants)) as pool:
+        talks = [pool.submit(talk, tenant) for tenant in tenants]
+        try:
+            yield
+        finally:
+            is_over.set()
+        for finished in talks:
+            finished.result()
+
+
+def use_exit(gateway: SharedGateway, count: int) -> None:
+    """Let acme's phone send IP packets of 1,000 bytes to the Internet, with replies of 300."""
+    with sockets(gateway.phones["acme"].netns, gateway.internet.netns, WEB) as (client, server):
+        for _ in range(count):
+            exchange(client, server, bytes(1000 - HEADER_BYTES), bytes(300 - HEADER_BYTES))
+
+
+def arrives(source: Namespace, target: Namespace, address: object) -> bool:
+    with (
+        listening(target.name, WEB, SERVICE) as server,
+        open_socket(source.name, WEB, "udp") as client,
+    ):
+        server.settimeout(0.3)  # Only the kernel is on this path.
+        client.sendto(b"probe", (str(address), PORT))
+        with suppress(TimeoutError):
+            return bool(server.recv(2048))
+    return False
+
+
+def wait_for_new_agent(machine: Machine, tenant: str, old_pid: int | None) -> None:
+    def is_active() -> bool:
+        status = observation.agent_status(machine.socket(tenant)) or {}
+        return bool(status.get("settled") and (status["gateway"] or {}).get("is_active"))
+
+    wait_until(lambda: machine.pid(tenant) not in (None, old_pid), machine.describe)
+    wait_until(is_active, machine.describe)
+
+
+def show_tenants(machine: Machine) -> tuple[int, str]:
+    done = execute(program("wgmap-agent"), "tenants", "--check", f"--dir={machine.directory}")
+    return done.returncode, done.stdout
+
+
+def usage(gateway: SharedGateway) -> Counter[str]:
+    """Return acme's totals at the server."""
+    rows = observation.admin_get(gateway.lab.file.servers[0].admin_socket, "/v1/usage")
+    row = next(row for row in rows if row["tenant"] == "acme")
+    return Counter({name: row[name] for name in COUNTERS})
+
+
+def read_counters(namespace: Namespace) -> dict[str, int]:
+    listed = json.loads(namespace.run("nft", "--json", "list", "counters"))["nftables"]
+    return {each["counter"]["name"]: each["counter"]["bytes"] for each in listed[1:]}
+
+
+def test_each_phone_reaches_its_own_host_and_resolves_names(gateway: SharedGateway) -> None:
+    assert len({phone.addresses for phone in gateway.phones.values()}) == 1
+    with no_loss(gateway, *TENANTS):
+        for phone in gateway.phones.values():
+            assert phone.run("getent", "ahostsv4", HOST_NAME).split()[0] == HOST
+            assert phone.run("getent", "ahostsv4", PUBLIC_NAME).split()[0] == WEB
+
+
+def test_a_wrong_key_and_a_taken_seat_are_refused(gateway: SharedGateway) -> None:
+    second = gateway.machines[1]
+    files = second.config, second.config.with_suffix(".key")
+    before = [file.read_text() for file in files]
+    with pytest.raises(LabError, match="this is not the key of edge"):
+        gateway.enable(second, 2, PrivateKey.generate())
+    with pytest.raises(LabError, match=r"\n.*seat 1"):
+        gateway.enable(second, 1, gateway.key)
+    assert [file.read_text() for file in files] == before
+
+
+def test_bytes_are_counted_exactly_and_once(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    phone = Namespace(gateway.phones["acme"].netns)
+    phone.run("nft", "-f", "-", text=WITNESS)
+
+    def read_both() -> tuple[Counter[str], Counter[str]] | None:
+        """Return the totals and the phone's count, unless a keepalive came between the two."""
+        witnessed = read_counters(phone)
+        machine.stop()
+        totals = usage(gateway)
+        is_quiet = read_counters(phone) == witnessed
+        machine.start()
+        return (totals, Counter(witnessed)) if is_quiet else None
+
+    totals_before, witnessed_before = wait_until(read_both)
+    with no_loss(gateway, "basic", "evil"):
+        use_exit(gateway, 60)
+        machine.stop(signal.SIGKILL)
+        use_exit(gateway, 40)
+        machine.start()
+    totals, witnessed = wait_until(read_both)
+    at_phone = witnessed - witnessed_before
+    assert at_phone["gateway_in"] > 100_000
+    assert totals - totals_before == at_phone + Counter(exit_out=100_000, exit_in=30_000)
+
+
+def test_root_in_a_namespace_reaches_only_its_exit(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    evil = machine.namespace_of("evil")
+    internet = Namespace(gateway.internet.netns)
+    assert arrives(evil, internet, WEB)
+    assert not arrives(machine.namespace_of("basic"), internet, WEB)
+    assert not arrives(evil, internet, gateway.internet.underlay[0].ip)
+    assert not arrives(evil, machine.namespace, machine.host.underlay[0].ip)
+    assert not arrives(evil, machine.namespace, link_of(machine.slot("evil")).machine_address)
+    neighbour = link_of(machine.slot("acme")).tenant_address
+    assert not arrives(evil, machine.namespace_of("acme"), neighbour)
+
+
+def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    neighbour = machine.pid("acme")
+    allowed = [
+        "cat /run/tenant/gateway.key",
+        "touch /run/tenant/state/file",
+        f"kill -0 {machine.pid('evil')}",
+        "nft list tables",
+    ]
+    forbidden = [
+        f"cat {machine.config.with_suffix('.key')}",
+        f"cat {machine.directory}/{machine.slot('acme')}/gateway.key",
+        f"cat /proc/{neighbour}/root/run/tenant/gateway.key",
+        f"kill -0 {neighbour}",
+        f"nsenter --net --target {neighbour} true",
+        "unshare --user true",
+        "unshare --net true",
+        "umount --lazy /run",
+        "test -w /tmp",
+        "test -w /run/tenant/agent.toml",
+        "fallocate --length 20M /run/tenant/state/file",
+    ]
+    script = 'for command; do $command > /dev/null && echo "$command"; done'
+    done = execute(*machine.as_tenant("evil", "sh", "-c", script, "sh", *allowed, *forbidden))
+    assert done.stdout.splitlines() == allowed, done.stderr
+
+
+def test_a_tenant_that_uses_up_its_connections_costs_no_packet(gateway: SharedGateway) -> None:
+    evil = holder(gateway).namespace_of("evil")
+    with no_loss(gateway, "acme", "basic"):
+        with ExitStack() as stack:
+            server = stack.enter_context(listening(gateway.internet.netns, WEB, SERVICE))
+            arrived = 0
+            for _ in range(3 * CONNECTIONS):
+                stack.enter_context(open_socket(evil.name, WEB, "udp")).sendto(b"x", (WEB, PORT))
+                arrived += len(drain(server))
+        assert 0 < arrived < 2 * CONNECTIONS
+        use_exit(gateway, 1)
+
+
+def test_an_upgrade_and_a_crash_lose_no_packet(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    pids = {tenant: machine.pid(tenant) for tenant in TENANTS}
+    version = machine.directory / str(machine.slot("acme")) / "version"
+    resolver = machine.pid("basic", "resolver")
+    with no_loss(gateway, *TENANTS):
+        machine.stop()
+        version.write_text(f"{version.read_text()}-of-an-older-release")
+        kill(pids["evil"], resolver)
+        machine.start()
+        wait_for_new_agent(machine, "acme", pids["acme"])
+        wait_for_new_agent(machine, "evil", pids["evil"])
+        wait_until(lambda: machine.pid("basic", "resolver"), machine.describe)
+    assert machine.pid("basic") == pids["basic"]
+
+
+def test_a_tenant_that_is_not_served_is_named_and_repaired(gateway: SharedGateway) -> None:
+    reason = "its agent does not answer"
+    with no_loss(gateway, "acme", "basic"):
+        for machine in gateway.machines:
+            frozen = machine.pid("evil")
+            assert frozen is not None
+            psutil.Process(frozen).suspend()
+        wait_until(lambda: holder(gateway).problems()["evil"] == reason, gateway.describe)
+        code, text = show_tenants(holder(gateway))
+        assert code == 1
+        assert reason in text
+
+        def is_named_by_server() -> bool:
+            lines = gateway.lab.wgmap("status", check=False).splitlines()
+            return any("evil" in line and reason in line for line in lines)
+
+        wait_until(is_named_by_server, lambda: gateway.lab.wgmap("status", check=False))
+        for machine in gateway.machines:
+            agent = machine.pid("evil")
+            machine.namespace_of("evil").ip("link", "delete", "eth0")
+            kill_remaining([agent])
+        reconnect(gateway, "evil")
+
+
+def reconnect(gateway: SharedGateway, tenant: str) -> None:
+    """Restart a phone whose session is gone. By itself, it would notice that after 15 s."""
+    gateway.phones[tenant].down()
+    gateway.wait_until_serving(tenant)
+    gateway.phones[tenant].up()
+    gateway.wait_for_ping(gateway.phones[tenant], HOST)
+
+
+def test_a_wiped_standby_takes_over_and_the_count_goes_on(gateway: SharedGateway) -> None:
+    old = holder(gateway)
+    new = next(machine for machine in gateway.machines if machine is not old)
+    with no_loss(gateway, "acme", "basic"):
+        new.wipe()
+        new.start()
+        old.stop()
+        before = usage(gateway)
+        old.start()
+        gateway.wait_until_serving(*TENANTS)
+    use_exit(gateway, 3)
+    gateway.move_address(new)
+    wait_until_working(gateway, *TENANTS)
+    use_exit(gateway, 4)
+    for machine in gateway.machines:
+        machine.stop()
+        machine.start()
+    added = usage(gateway) - before
+    assert (added["exit_out"], added["exit_in"]) == (7000, 2100)
+    assert not old.namespace_of("acme").ip("address", "show", "to", str(FLOATING))
+
+
+def test_without_servers_nothing_is_removed(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    server = str(gateway.lab.file.servers[0].underlay)
+    pids = [machine.pid(tenant) for tenant in TENANTS]
+    resolver = machine.pid("basic", "resolver")
+    with no_loss(gateway, *TENANTS):
+        kill(*gateway.lab.pids("ms1"))
+        machine.stop()
+        kill(resolver)
+        machine.start()
+        # This repair shows that the new supervisor has compared all slots with its list.
+        wait_until(lambda: machine.pid("basic", "resolver"), machine.describe)
+        wait_until(lambda: server in show_tenants(machine)[1], machine.describe)
+    assert [machine.pid(tenant) for tenant in TENANTS] == pids
+    gateway.lab.start_servers()
+    wait_until(lambda: show_tenants(machine)[0] == 0, machine.describe)
+
+
+@contextmanager
+def leaves_nothing(gateway: SharedGateway, tenant: str) -> Iterator[None]:
+    """Assert that the block ends a tenant's session, and removes all of it from both machines."""
+    link = link_of(holder(gateway).slot(tenant))
+    namespaces = [machine.namespace_of(tenant) for machine in gateway.machines]
+    directories = [machine.directory / str(machine.slot(tenant)) for machine in gateway.machines]
+    tenant_id = (directories[0] / "version").read_text().split()[0]
+    pids = [pid for namespace in namespaces for pid in namespace.pids()]
+    assert f"/{tenant_id}/" in holder(gateway).namespace.run("nft", "list", "ruleset")
+    yield
+    wait_until(lambda: not any(path.exists() for path in directories), gateway.describe)
+    wait_until(lambda: not any(map(alive, pids)), f"the end of {pids}")
+    assert not any((NETNS_ROOT / namespace.name).exists() for namespace in namespaces)
+    for machine in gateway.machines:
+        assert link.name not in machine.namespace.ip("link", "show")
+        assert f"/{tenant_id}/" not in machine.namespace.run("nft", "list", "ruleset")
+    assert gateway.phones[tenant].ping(HOST, wait_s=0.5) is None
+
+
+def test_suspension_and_deletion_leave_nothing_behind(gateway: SharedGateway) -> None:
+    with no_loss(gateway, "acme"):
+        with leaves_nothing(gateway, "basic"):
+            gateway.lab.wgmap("tenant", "suspend", "basic")
+        gateway.lab.wgmap("tenant", "resume", "basic")
+        with leaves_nothing(gateway, "evil"):
+            gateway.lab.wgmap("tenant", "delete", "evil", "--with-peers")
+        reconnect(gateway, "basic")

@@ -1,0 +1,59 @@
+"""A tenant's files follow from the list, but the servers cannot put just anything into them."""
+
+import pytest
+
+from wgmap.errors import ConfigError
+from wgmap.protocol.shared_gateways import ListedMember, ListedTenant, derive_keys
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent.tenants import files
+
+KEY = PrivateKey.generate()
+THROWAWAY = PrivateKey.generate()
+KEYS = derive_keys(THROWAWAY, KEY.public)
+IDENTITY = f"""
+control.prefix = "fd77::/64"
+[[server]]
+name = "ms1"
+control_key = "{KEY.public}"
+endpoint = "192.0.2.1"
+control_address = "fd77::1"
+[agent]
+name = "edge-2"
+tenant = "acme"
+instance_id = 7
+prefixes = ["10.66.254.2/32"]
+overlay = ["10.66.0.0/16"]
+"""
+
+
+def make(key: PrivateKey = KEY, identity: str = IDENTITY, domain: str = "wgmap") -> files.Files:
+    tenant = ListedTenant(
+        id="a",
+        name="acme",
+        slot=0,
+        salt=str(THROWAWAY.public),
+        gateway_key=str(KEYS.gateway.public),
+        has_exit=False,
+        resolvers=("10.66.255.1",),
+        domain=domain,
+        members=(ListedMember(2, str(KEYS.control[2].public), identity),),
+    )
+    return files.make_files(tenant, 2, key, ())
+
+
+def test_other_keys_and_foreign_settings_are_refused() -> None:
+    assert make()["control.key"] == KEYS.control[2].encode()
+    with pytest.raises(ConfigError, match="do not follow from this machine's key"):
+        make(key=PrivateKey.generate())
+    with pytest.raises(ConfigError, match="managed_routes: unknown key"):
+        make(identity=f"{IDENTITY}managed_routes = true")
+    with pytest.raises(ConfigError, match="domain"):
+        make(domain="x/\nconf-script=/bin/sh")
+
+
+def test_new_settings_and_a_new_release_need_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = files.digest(make())
+    assert files.digest(make()) == before
+    assert files.digest(make(domain="corp")) != before
+    monkeypatch.setattr(files, "__version__", "99")
+    assert files.digest(make()) != before
