@@ -28,6 +28,7 @@ from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.cli import main as agent_main
 from wgmap_agent.config import AgentConfig
+from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.core.types import GatewayStatus, Status
 from wgmap_agent.host import metrics as agent_metrics
 from wgmap_cluster import main as server_main
@@ -73,6 +74,8 @@ def configuration() -> str:
         + "\n".join(sections(ServerConfig, ""))
         + "\n## wgmap-agent\n\n`wgmap peer add` prints such a file, with comments.\n\n"
         + "\n".join(sections(AgentConfig, ""))
+        + "\n## wgmap-agent supervise\n\n`wgmap-agent enable-tenants` writes this file.\n\n"
+        + "\n".join(sections(TenantsConfig, ""))
     )
 
 

@@ -52,9 +52,9 @@ class FloatingAddress:
             own = await self._network.addresses()
             self.is_here = any(each.interface.ip == self._address for each in own)
             wanted = self._address if self.is_here else None
-            for slot, version in self._slots.installed().items():
-                if version.tenant and (slot, wanted) not in self._given.items():
-                    await self._give(slot, wanted)
+            complete = [slot for slot, version in self._slots.installed().items() if version.tenant]
+            outdated = [slot for slot in complete if (slot, wanted) not in self._given.items()]
+            await asyncio.gather(*(self._give(slot, wanted) for slot in outdated))
 
     async def _give(self, slot: int, address: IPv4Address | None) -> None:
         self._given[slot] = address

@@ -73,9 +73,23 @@ def _mount_files(directory: Path) -> None:
     os.mknod(_TUN, stat.S_IFCHR, _TUN_DEVICE)
     _TUN.chmod(0o666)
 
+    _open_way_to_program()
     syscalls.set_read_only(Path("/"), True)
     syscalls.set_read_only(Path("/proc"), False)  # for the sysctls of the tenant's network
     syscalls.set_read_only(HOME / STATE, False)
+
+
+def _open_way_to_program() -> None:
+    """Replace each private directory above this program, such as /root, by one with only that."""
+    paths = {Path(name).resolve() for name in (sys.prefix, sys.base_prefix, *sys.path)}
+    descriptors = {path: os.open(path, os.O_PATH) for path in sorted(paths) if path.is_dir()}
+    for path, descriptor in descriptors.items():
+        for parent in reversed(path.parents):
+            if parent.exists() and not parent.stat().st_mode & stat.S_IXOTH:
+                syscalls.mount_tmpfs(parent, "mode=755")
+        if not path.exists():
+            path.mkdir(parents=True)
+            syscalls.bind(Path(f"/proc/self/fd/{descriptor}"), path)
 
 
 def _become_tenant(user_namespace: int) -> None:

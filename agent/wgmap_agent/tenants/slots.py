@@ -28,6 +28,7 @@ from wgmap_agent.tenants.sandbox import NETNS, STATE
 NETNS_ROOT = Path("/run/netns")
 STATE_LIMITS = "size=16m,nr_inodes=256"
 KILL_ROUNDS = 5  # A process may fork while the others are killed.
+IP_TIMEOUT_S = 30  # A tenant can fill its namespace with addresses, which ip then reads.
 _VERSION = "version"  # the file that marks a slot as complete
 _FLOATING = f"dev {TENANT_INTERFACE} label {TENANT_INTERFACE}:float"
 
@@ -122,8 +123,12 @@ class Slots:
 
     def _make_namespaces(self, slot: int) -> None:
         """Make a user namespace, and a named network namespace that belongs to it."""
-        # A process with threads cannot do that. This child ends when its input is closed.
-        argv = "unshare", "--user", "--net", "sh", "-c", "echo made; read line"
+        # The kernel charges a namespace's signals and inotify instances to the user who made it.
+        # If that were root, one tenant could use up those of all others, and of the machine.
+        user = f"--reuid={self.uid(slot)}", f"--regid={self.uid(slot)}", "--clear-groups"
+        as_user = "setpriv", *user, "--inh-caps=+sys_admin", "--ambient-caps=+sys_admin"
+        # This child ends when its input is closed.
+        argv = *as_user, "unshare", "--user", "--net", "sh", "-c", "echo made; read line"
         with subprocess.Popen(  # noqa: S603
             argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         ) as child:
@@ -167,7 +172,7 @@ def _entered(netns: Path) -> Iterator[None]:
 
 
 def _ip(commands: Iterable[str]) -> str:
-    argv = "ip", "-batch", "-"
+    argv = "timeout", "--verbose", str(IP_TIMEOUT_S), "ip", "-batch", "-"
     script = "".join(f"{command}\n" for command in commands)
     result = subprocess.run(  # noqa: S603
         argv, input=script, capture_output=True, text=True, errors="replace", check=False

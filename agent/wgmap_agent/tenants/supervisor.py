@@ -8,6 +8,7 @@ import asyncio
 import fcntl
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from math import inf
 from typing import NamedTuple, NoReturn
@@ -46,6 +47,7 @@ from wgmap_agent.tenants.units import UnitLauncher
 INTERVAL_S = 1.0
 SURVEY_S = 10.0  # between two looks at the machine's addresses, networks and units
 REPORT_GAP_S = 3.0  # at least, between two reports
+THREADS = 16  # Silent servers and slow tenants can block about half of them.
 LIST_FILE = "list.json"  # the last list, for a restart while no server answers
 
 log = Log("tenants")
@@ -74,6 +76,7 @@ async def run(config: TenantsConfig) -> None:
             await asyncio.sleep(INTERVAL_S)  # A reader of the status has the lock for a moment.
             if status.lock(config.directory, fcntl.LOCK_EX) is None:
                 raise ConflictError(f"{config.directory}: in use by another supervisor")
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
     async with Network() as network:
         with closing(MachineTable()) as table:
             await Supervisor(config, network, table).run()
@@ -126,6 +129,7 @@ class Supervisor:
         self._reported: dict[str, str] | None = None
         # After a restart, the first report waits until the running agents have been checked.
         self._reported_at = now() if self._has_seat else -inf
+        self._counted_at = self._reported_at + REPORT_GAP_S - REPORT_INTERVAL_S
         self._problems: dict[str, str] = {}  # by job
 
     async def run(self) -> None:
@@ -149,7 +153,7 @@ class Supervisor:
                 for task in tasks:
                     task.cancel()
             with suppress(WgmapError):
-                await self._report()
+                await self._report(self._table.read_counters())
 
     async def _repeat(
         self, name: str, job: Callable[[], Awaitable[None]], pause_s: float = INTERVAL_S
@@ -305,12 +309,15 @@ class Supervisor:
 
     async def _report_if_due(self) -> None:
         has_news = self._final_counters or self._problems_by_id() != self._reported
-        if now() >= self._reported_at + (REPORT_GAP_S if has_news else REPORT_INTERVAL_S):
-            await self._report()
+        if now() >= self._counted_at + REPORT_INTERVAL_S:
+            await self._report(self._table.read_counters())
+            self._counted_at = now()
+        elif has_news and now() >= self._reported_at + REPORT_GAP_S:
+            await self._report({})  # All counters would make a large entry in the servers' log.
 
-    async def _report(self) -> None:
+    async def _report(self, counted: dict[str, TenantBytes]) -> None:
         problems = self._problems_by_id()
-        counters = self._table.read_counters() | self._final_counters
+        counters = counted | self._final_counters
         try:
             await asyncio.to_thread(self._reports.report, problems, counters)
         except ConflictError:
