@@ -3,15 +3,19 @@
 Each has a phone and a host. ``acme`` and ``evil`` have the exit. The tests share one lab.
 """
 
+import fcntl
 import itertools
 import json
 import signal
 import socket
+import struct
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 import psutil
 import pytest
@@ -20,6 +24,7 @@ from support.connections import drain, listening, open_socket
 from support.lab import execute, program, running_lab
 from support.signals import kill, kill_remaining
 from support.waiting import TIMEOUT_S, wait_until
+from wgmap.clock import now
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.tenants.addresses import link_of
 from wgmap_agent.tenants.machine_rules import COUNTERS
@@ -44,7 +49,9 @@ WEB = str(PUBLIC[0])
 PORT = 7777
 SERVICE = f"udp/{PORT}"
 CONNECTIONS = 256  # of each tenant
+PACKETS_PER_S = 1000  # likewise
 HEADER_BYTES = 28  # IPv4 and UDP
+NS_GET_OWNER_UID = 0xB704  # ioctl_ns(2)
 PAUSE_S = 0.02  # between two exchanges
 # A phone's own count. Its handshakes, the types 1 to 3, are free.
 WITNESS = f"""table ip witness {{
@@ -66,9 +73,11 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedGateway]
     options = "--servers=1", "--agents=0", f"--hosts={BARE_HOSTS + len(TENANTS)}", "--patient"
     with running_lab(tmp_path_factory.mktemp("lab"), *options) as lab:
         shared = SharedGateway(lab)
-        shared.set_up(connections=CONNECTIONS)
+        shared.set_up(connections=CONNECTIONS, packets_per_s=PACKETS_PER_S)
         for tenant in TENANTS:
-            shared.add_tenant(tenant, "--no-gateway-exit" if tenant == "basic" else "--gateway-exit")
+            shared.add_tenant(
+                tenant, "--no-gateway-exit" if tenant == "basic" else "--gateway-exit"
+            )
             shared.add_host(tenant)
         wait_until_working(shared, *TENANTS)
         yield shared
@@ -88,7 +97,11 @@ def holder(gateway: SharedGateway) -> Machine:
 @contextmanager
 def sockets(source: str, target: str, address: str) -> Iterator[tuple[socket.socket, ...]]:
     """Yield a client in one namespace, and its server in another."""
-    with listening(target, address, SERVICE) as server, open_socket(source, address, "udp") as client:
+    with (
+        open_socket(target, address, "udp") as server,
+        open_socket(source, address, "udp") as client,
+    ):
+        server.bind((address, PORT))
         client.connect((address, PORT))
         client.settimeout(TIMEOUT_S)
         server.settimeout(TIMEOUT_S)
@@ -258,6 +271,30 @@ def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -
     assert done.stdout.splitlines() == allowed, done.stderr
 
 
+def test_the_kernel_charges_a_namespace_to_its_own_user(gateway: SharedGateway) -> None:
+    agent = psutil.Process(holder(gateway).pid("evil"))
+    with Path(f"/proc/{agent.pid}/ns/user").open("rb") as namespace:
+        (owner,) = struct.unpack("I", fcntl.ioctl(namespace, NS_GET_OWNER_UID, bytes(4)))
+    assert owner == agent.uids().real != 0
+
+
+def test_a_flood_gets_only_its_tenants_share(gateway: SharedGateway) -> None:
+    evil = holder(gateway).namespace_of("evil")
+    with (
+        no_loss(gateway, "acme", "basic"),
+        listening(gateway.internet.netns, WEB, "udp/9") as server,
+        open_socket(evil.name, WEB, "udp") as client,
+    ):
+        started_at = now()
+        arrived = 0
+        for _ in range(10):
+            for _ in range(2 * PACKETS_PER_S):
+                client.sendto(b"x", (WEB, 9))
+                arrived += len(drain(server))
+            use_exit(gateway, 1)
+        assert 0 < arrived <= PACKETS_PER_S * (now() - started_at + 2)
+
+
 def test_a_tenant_that_uses_up_its_connections_costs_no_packet(gateway: SharedGateway) -> None:
     evil = holder(gateway).namespace_of("evil")
     with no_loss(gateway, "acme", "basic"):
@@ -267,6 +304,7 @@ def test_a_tenant_that_uses_up_its_connections_costs_no_packet(gateway: SharedGa
             for _ in range(3 * CONNECTIONS):
                 stack.enter_context(open_socket(evil.name, WEB, "udp")).sendto(b"x", (WEB, PORT))
                 arrived += len(drain(server))
+                time.sleep(1 / PACKETS_PER_S)  # The limit on packets must not be the cause.
         assert 0 < arrived < 2 * CONNECTIONS
         use_exit(gateway, 1)
 
