@@ -23,6 +23,7 @@ from bench.support.clients import create_host
 from bench.support.crowd import Crowd, Return
 from bench.support.processes import Remote, remote, spawned
 from bench.support.usage import Meter
+from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap_chaos.faults.servers import power_off, process_killed
 from wgmap_chaos.lab import shell
@@ -33,7 +34,6 @@ from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY
 from wgmap_chaos.lab.waiting import Deadline
 from wgmap_chaos.workloads import client_host, nat_paths
 from wgmap_chaos.workloads.flow import Flow
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.replica.__main__ import ENDPOINTS_FILE
 
 SMALL = 1_000  # tunnels, for comparison

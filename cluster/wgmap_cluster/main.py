@@ -12,12 +12,12 @@ import click
 
 from wgmap.addresses import Endpoint, HostPort, IPNetwork, parse_network
 from wgmap.cli import unit
+from wgmap.cli.api_client import Client
 from wgmap.cli.program import JSON_OPTION, PATH, finalize, print_result, run
 from wgmap.cli.progress import Progress
 from wgmap.clock import now
 from wgmap.errors import ConflictError, ExitCode, NotFoundError, UnavailableError, WgmapError
 from wgmap_cluster.cli.backup import decrypt_option, revoke_option, send_restore
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import confirm, yes_option
 
 if TYPE_CHECKING:

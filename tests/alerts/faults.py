@@ -18,12 +18,12 @@ from support.builders import tls
 from support.lab import Lab
 from support.processes.ansible import REPOSITORY
 from support.waiting import wait_until
+from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap.protocol.shared_gateways import SILENCE_S, seat_path
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.faults import disks, processes, releases, wallclock
 from wgmap_chaos.lab import environment, removal, shell, topology
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.log.raft.settings import Settings as RaftSettings
 from wgmap_cluster.supervisor.supervisor import reload
 

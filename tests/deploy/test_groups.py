@@ -24,11 +24,11 @@ from support.lab import bare_underlay
 from support.processes.ansible import REPOSITORY, ControlHost, Done, needs_ansible
 from support.processes.ui_cluster import ui_server
 from support.waiting import wait_until
+from wgmap.cli.api_client import Client
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab import gateways, shell, topology
 from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.lab.topology import FLOATING, LAN_ROUTER, RESOLVERS, Agent, GroupOptions
-from wgmap_cluster.cli.client import Client
 
 pytestmark = [pytest.mark.slow, needs_ansible]
 ROLES = REPOSITORY / "deploy/ansible/roles"

@@ -14,7 +14,7 @@ import pytest
 
 from support.processes.ansible import ControlHost, Done, needs_ansible
 from support.processes.ui_cluster import UiServer, ui_server
-from wgmap_cluster.cli.client import Client
+from wgmap.cli.api_client import Client
 
 pytestmark = [pytest.mark.slow, needs_ansible]
 # Ansible must neither expand the comment nor strip the empty line.

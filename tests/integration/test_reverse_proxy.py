@@ -15,8 +15,8 @@ from support.builders.state_machine import enrol
 from support.builders.tls_api import Opened, free_port, opening
 from support.processes.browser import browser, needs_browser
 from support.waiting import TIMEOUT_S, eventually
+from wgmap.cli.api_client import Client, url_targets
 from wgmap.errors import ConfigError
-from wgmap_cluster.cli.client import Client, url_targets
 
 NGINX = Path(sys.prefix, "nginx/usr/sbin/nginx")
 CONFIG = """

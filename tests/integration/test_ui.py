@@ -15,9 +15,9 @@ from support.processes.browser import Browser, browser, needs_browser
 from support.processes.ui_cluster import UiServer, ui_server
 from support.processes.ui_proxy import proxied
 from support.processes.ui_server import HOSTILE_TAG, LONG_NAME
+from wgmap.cli.api_client import Client
 from wgmap.protocol import joining
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.main import main as wgmap
 from wgmap_cluster.state.rows import Role
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
+from wgmap.cli.api_client import Client
 from wgmap.errors import WgmapError
 from wgmap_chaos.faults import agents
 from wgmap_chaos.faults.fault import Effect, FaultType, against
@@ -16,7 +17,6 @@ from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.lab.topology import RESOLVERS
 from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads import initiations
-from wgmap_cluster.cli.client import Client
 
 DEVICES = 3  # two for flows, and the last one to be revoked
 FLOOD_PER_S = 5000

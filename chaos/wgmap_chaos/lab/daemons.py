@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap_chaos.lab import environment, interruption, observation, removal, shell
 from wgmap_chaos.lab.errors import LabError
@@ -13,7 +14,6 @@ from wgmap_chaos.lab.founding import INVITE_PATH
 from wgmap_chaos.lab.settings import etcd_cluster
 from wgmap_chaos.lab.topology import RESOLVERS, Agent, Host, Paths, Server, Topology
 from wgmap_chaos.lab.waiting import POLL_S, Deadline
-from wgmap_cluster.cli.client import Client
 
 ORPHAN_GRACE_S = 3.0
 AGENT_POLL_S = 0.3

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Protocol, Self
 
 from wgmap.addresses import IPAddress
+from wgmap.cli.api_client import Client, Values
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_agent.config import place
 from wgmap_agent.host.control_client import request
@@ -40,7 +41,6 @@ from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.settings import etcd_cluster
 from wgmap_chaos.lab.topology import Engine, GroupOptions, NatGroup, Paths, Topology
 from wgmap_chaos.lab.waiting import Deadline, until, until_true
-from wgmap_cluster.cli.client import Client, Values
 
 HEALTHY_TIMEOUT_S = 60.0
 SETTLE_TIMEOUT_S = 120.0  # An agent gives up a handshake after 90 s.

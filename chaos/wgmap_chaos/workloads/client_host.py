@@ -7,13 +7,13 @@ removes it too. The network emulator (``lab.netem``) delays packets to it, but n
 from collections.abc import Mapping, Sequence
 
 from wgmap.addresses import host_prefix
+from wgmap.cli.api_client import Client
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab import shell, topology
 from wgmap_chaos.lab.inventory import Inventory, ServerEntry
 from wgmap_chaos.lab.topology import UNDERLAY4, Topology
 from wgmap_chaos.workloads.client import Identity
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
-from wgmap_cluster.cli.client import Client
 
 CONTROL_PORT = 51822
 ADDRESS = UNDERLAY4[10]  # between the addresses of the servers and those of the agents

@@ -15,6 +15,7 @@ from ipaddress import ip_network
 from random import Random
 
 from wgmap.addresses import IPNetwork
+from wgmap.cli.api_client import Client
 from wgmap.clock import now
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REGISTER, decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify
@@ -30,7 +31,6 @@ from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.lisp import NONCE, Probe, message_type
 from wgmap_chaos.workloads.operators import insist, operate
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
-from wgmap_cluster.cli.client import Client
 
 # Between the addresses of the agents and those of the simulated clients. They are used in turn.
 SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_prefix=24))

@@ -6,6 +6,7 @@ from itertools import cycle
 from random import Random
 from typing import Any
 
+from wgmap.cli.api_client import Client
 from wgmap.clock import now
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_chaos.history.records import Call, Op, Outcome
@@ -14,7 +15,6 @@ from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet
-from wgmap_cluster.cli.client import Client
 
 MAX_ATTEMPTS = 8
 RETRY_S = 1.0

@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from random import Random
 
+from wgmap.cli.api_client import Client
 from wgmap.clock import now
 from wgmap_chaos.history.records import Op, PortProbes, Record
 from wgmap_chaos.lab.lab import Lab
@@ -21,7 +22,6 @@ from wgmap_chaos.workloads.flow import FLOW_PORT, FlowRecord, OneWayFlow
 from wgmap_chaos.workloads.flow_process import Pair, all_pairs, ends
 from wgmap_chaos.workloads.gateways import PROBE_PORT
 from wgmap_chaos.workloads.operators import insist, operate
-from wgmap_cluster.cli.client import Client
 
 PATH = "/v1/policy"
 TAG = "agent"

@@ -9,9 +9,9 @@ from typing import Any
 import click
 
 from wgmap.cli import checks
+from wgmap.cli.api_client import READ_TIMEOUT_S, Client
 from wgmap.cli.checks import Finding, failed, passed
 from wgmap.errors import ConfigError, ExitCode, UnavailableError
-from wgmap_cluster.cli.client import READ_TIMEOUT_S, Client
 from wgmap_cluster.cli.command import Report, parse_duration, with_client
 from wgmap_cluster.cli.tables import format_duration
 

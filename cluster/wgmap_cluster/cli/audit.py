@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from wgmap_cluster.cli.client import Client
+from wgmap.cli.api_client import Client
 from wgmap_cluster.cli.command import Report, given, parse_duration, tenant_filter, with_client
 from wgmap_cluster.cli.tables import format_table
 

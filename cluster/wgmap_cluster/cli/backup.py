@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from wgmap.cli.api_client import Client
 from wgmap.cli.program import PATH
 from wgmap.errors import ConfigError, ExitCode
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, given, with_client
 
 if TYPE_CHECKING:

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple, TypeAlias
 
 import click
 
+from wgmap.cli.api_client import Client, UrlTarget, url_targets
 from wgmap.cli.program import PATH, global_option, global_value, print_result
 from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError, ExitCode, WgmapError
 from wgmap_cluster.cli import sign_in
-from wgmap_cluster.cli.client import Client, UrlTarget, url_targets
 
 Decorator: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from wgmap.cli.api_client import Client, path_segment
 from wgmap.cli.program import PATH, print_result
 from wgmap.errors import ConfigError, ConflictError, UnavailableError, WgmapError
 from wgmap_cluster.cli import qr_code
-from wgmap_cluster.cli.client import Client, path_segment
 from wgmap_cluster.cli.command import (
     Report,
     combine,

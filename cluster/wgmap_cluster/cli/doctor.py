@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
+from wgmap.cli.api_client import Client, SocketTarget
 from wgmap.cli.checks import Finding, exit_code, format_findings
 from wgmap.cli.program import PATH
-from wgmap_cluster.cli.client import Client, SocketTarget
 from wgmap_cluster.cli.command import Report, with_client
 
 DEFAULT_CONFIG = Path("/etc/wgmap/server.toml")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from wgmap import __version__
 from wgmap.addresses import IPAddress, literal_address
 from wgmap.cli import firewall_check
+from wgmap.cli.api_client import Client
 from wgmap.cli.checks import Finding, failed, passed, warned
 from wgmap.cli.firewall_check import STRANGERS, Opening, neighbours
 from wgmap.config import load
@@ -26,7 +27,6 @@ from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg import keyfile
 from wgmap_cluster import certificates, membership_file
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.config import EtcdSection, ServerConfig
 from wgmap_cluster.log import etcd
 from wgmap_cluster.state.rows import Server

@@ -7,9 +7,9 @@ from urllib.parse import quote
 
 import click
 
+from wgmap.cli.api_client import Client
 from wgmap.cli.program import print_result
 from wgmap.errors import GoneError, UnavailableError
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import given, tenant_filter, with_client
 from wgmap_cluster.cli.tables import Row
 

@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from wgmap.cli.api_client import Client, path_segment, with_query
 from wgmap.protocol.devices import DEVICE_PORT
-from wgmap_cluster.cli.client import Client, path_segment, with_query
 from wgmap_cluster.cli.command import (
     Report,
     clear_list,

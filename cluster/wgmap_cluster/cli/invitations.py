@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from wgmap.cli.api_client import Client, path_segment, with_query
 from wgmap.errors import ConfigError
-from wgmap_cluster.cli.client import Client, path_segment, with_query
 from wgmap_cluster.cli.command import (
     Report,
     given,

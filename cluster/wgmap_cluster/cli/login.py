@@ -4,11 +4,11 @@ import os
 
 import click
 
+from wgmap.cli.api_client import Client
 from wgmap.cli.program import print_result
 from wgmap.errors import ConfigError, ExitCode, WgmapError
 from wgmap_cluster.admin.oidc.discovery import SETTINGS_PATH
 from wgmap_cluster.cli import sign_in
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import (
     SERVER_VARIABLE,
     TOKEN_VARIABLE,

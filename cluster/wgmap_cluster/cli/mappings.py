@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from wgmap.addresses import parse_network
+from wgmap.cli.api_client import Client, path_segment
 from wgmap.errors import ConfigError, ConflictError, ExitCode, NotFoundError
-from wgmap_cluster.cli.client import Client, path_segment
 from wgmap_cluster.cli.command import Report, given, tenant_filter, tenant_option, with_client
 from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.tables import Row, format_fields, format_table

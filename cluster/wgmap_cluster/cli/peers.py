@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from wgmap.addresses import literal_address
+from wgmap.cli.api_client import Client, path_segment, with_query
 from wgmap.cli.output import bad
 from wgmap.cli.program import PATH, wants_json
 from wgmap.errors import ConfigError, NotFoundError
-from wgmap_cluster.cli.client import Client, path_segment, with_query
 from wgmap_cluster.cli.command import (
     Report,
     clear_list,

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from wgmap.cli.api_client import Client, with_query
 from wgmap.cli.output import bad, good, warn
 from wgmap.cli.program import PATH, print_result
 from wgmap.errors import ConfigError, ExitCode, NotFoundError
-from wgmap_cluster.cli.client import Client, with_query
 from wgmap_cluster.cli.command import (
     Report,
     confirm,

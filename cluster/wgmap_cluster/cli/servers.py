@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from wgmap_cluster.cli.client import Client, path_segment
+from wgmap.cli.api_client import Client, path_segment
 from wgmap_cluster.cli.command import Report, given, with_client
 from wgmap_cluster.cli.invitations import valid_option
 from wgmap_cluster.cli.tables import format_duration, format_table

@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from wgmap.cli.api_client import Client
 from wgmap.cli.output import warn
 from wgmap.cli.status import format_health
 from wgmap.errors import ExitCode
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, with_client
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from wgmap_cluster.cli.client import Client
+from wgmap.cli.api_client import Client
 from wgmap_cluster.cli.command import combine, confirm, yes_option
 from wgmap_cluster.cli.policies import format_losses
 

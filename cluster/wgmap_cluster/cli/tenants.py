@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from wgmap_cluster.cli.client import Client, path_segment
+from wgmap.cli.api_client import Client, path_segment
 from wgmap_cluster.cli.command import (
     Report,
     clear_list,

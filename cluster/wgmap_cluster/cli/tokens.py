@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from wgmap_cluster.cli.client import Client, path_segment, with_query
+from wgmap.cli.api_client import Client, path_segment, with_query
 from wgmap_cluster.cli.command import Report, confirmed_report, given, parse_duration, with_client
 from wgmap_cluster.cli.tables import Row, format_table
 

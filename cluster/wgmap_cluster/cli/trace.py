@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from wgmap.cli.api_client import Client
 from wgmap.cli.output import bad, bold, faint, good, warn
 from wgmap.errors import ExitCode, NotFoundError, UnavailableError, WgmapError
 from wgmap.net import unix
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, tenant_option, with_client
 from wgmap_cluster.cli.events import format_event, receive_events
 from wgmap_cluster.cli.groups import fetch_group

@@ -2,7 +2,7 @@
 
 import click
 
-from wgmap_cluster.cli.client import Client
+from wgmap.cli.api_client import Client
 from wgmap_cluster.cli.command import with_client
 
 

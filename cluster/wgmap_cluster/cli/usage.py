@@ -2,8 +2,8 @@
 
 import click
 
+from wgmap.cli.api_client import Client
 from wgmap.cli.output import format_size
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, given, tenant_filter, with_client
 from wgmap_cluster.cli.tables import Row, format_table
 

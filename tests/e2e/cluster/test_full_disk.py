@@ -9,8 +9,8 @@ import pytest
 
 from support.processes.supervisor import Server
 from support.waiting import wait_until
+from wgmap.cli.api_client import Client
 from wgmap.errors import WgmapError
-from wgmap_cluster.cli.client import Client
 
 pytestmark = [
     pytest.mark.netns,

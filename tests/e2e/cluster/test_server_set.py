@@ -16,11 +16,11 @@ from support.lab import Lab, add_anew, execute, program, running_lab
 from support.netns import Namespace
 from support.signals import kill, kill_remaining
 from support.waiting import wait_until
+from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap_agent.cli import doctor
 from wgmap_chaos.lab import founding, observation, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.log.raft.directory import WAL_NAME
 from wgmap_cluster.state_dir import make_keys
 

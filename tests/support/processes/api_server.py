@@ -11,8 +11,8 @@ from pathlib import Path
 from support.builders import tls
 from support.processes.supervisor import Server
 from support.waiting import TIMEOUT_S, wait_until
+from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.state.rows import Role
 
 

@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from support.builders import tls
 from support.builders.tls_api import free_port
 from support.processes.supervisor import Server
+from wgmap.cli.api_client import Client, url_targets
 from wgmap.config import load, to_toml
 from wgmap_cluster import api_setup
-from wgmap_cluster.cli.client import Client, url_targets
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.main import main
 

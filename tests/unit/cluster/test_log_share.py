@@ -15,13 +15,13 @@ from support.builders.admin_cluster import found
 from support.builders.state_machine import ORIGIN, enrol, set_tenant
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
+from wgmap.cli import api_client
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapRegister
 from wgmap.lisp.sync_token import CLONED, UNKNOWN, SyncToken
 from wgmap.protocol import following, holding
 from wgmap_cluster.admin.api import executor
 from wgmap_cluster.agent_config import assignment
-from wgmap_cluster.cli import client
 from wgmap_cluster.log.etcd.log import SNAPSHOT_DIVISOR
 from wgmap_cluster.log.interface import Proposal
 from wgmap_cluster.responder.actions import Action
@@ -178,7 +178,7 @@ async def test_a_token_beyond_the_share_waits_but_can_revoke(
     waits_s: list[float] = []
     monkeypatch.setattr(log_share, "TENANT_RATE", (100.0, 10_000))
     monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
-    monkeypatch.setattr(client, "time", Mock(sleep=waits_s.append))
+    monkeypatch.setattr(api_client, "time", Mock(sleep=waits_s.append))
     async with opening(tmp_path) as opened:
         await opened.cluster.apply(set_tenant(ACME))
         await opened.cluster.apply(enrol("cpe", 7, "10.66.0.1/32", tenant=ACME))
@@ -191,8 +191,8 @@ async def test_a_token_beyond_the_share_waits_but_can_revoke(
         ]
         assert statuses == [200, 200, 200, 429, 429, 200]
 
-        target = client.UrlTarget("127.0.0.1", opened.port, opened.trusting)
-        patient = client.Client([target], token=token)
+        target = api_client.UrlTarget("127.0.0.1", opened.port, opened.trusting)
+        patient = api_client.Client([target], token=token)
         await asyncio.to_thread(patient.change, "PATCH", path, {"tags": ["late"]})
         assert len(waits_s) == 1
         assert (await opened.ask("POST", f"{path}/revoke", token))[0] == 200
@@ -204,13 +204,13 @@ async def test_an_upload_of_a_policy_goes_on_where_the_share_has_stopped_it(
     waits_s: list[float] = []
     monkeypatch.setattr(log_share, "TENANT_RATE", (128.0, 4096))  # two pieces at once
     monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
-    monkeypatch.setattr(client, "time", Mock(sleep=waits_s.append))
+    monkeypatch.setattr(api_client, "time", Mock(sleep=waits_s.append))
     text = "".join(f"# {sha256(bytes(number)).hexdigest()}\n" for number in range(1000))
     async with opening(tmp_path) as opened:
         await opened.cluster.apply(set_tenant(ACME))
         token = await issue(opened.cluster, "acme", Role.OPERATE, ACME)
-        target = client.UrlTarget("127.0.0.1", opened.port, opened.trusting)
-        patient = client.Client([target], token=token)
+        target = api_client.UrlTarget("127.0.0.1", opened.port, opened.trusting)
+        patient = api_client.Client([target], token=token)
         await asyncio.to_thread(patient.change, "PUT", "/v1/policy", {"text": text})
         assert len(waits_s) == 2, "for the third piece, and for the switch"
         assert (await opened.ask("GET", "/v1/policy", token))[1]["text"] == text

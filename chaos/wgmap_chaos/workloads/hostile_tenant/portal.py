@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import aiohttp
 
+from wgmap.cli.api_client import Client
 from wgmap.config import to_toml
 from wgmap.errors import UnavailableError
 from wgmap_chaos.lab import shell
@@ -21,7 +22,6 @@ from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.topology import UNDERLAY4
 from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads.hostile_tenant.estate import OVERLAY, POOL, Json
-from wgmap_cluster.cli.client import Client
 
 PORT = 8443
 TIMEOUT = aiohttp.ClientTimeout(total=60.0)  # A tenant that has spent its share waits for more.

@@ -28,10 +28,10 @@ from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, free_port, opening, section
 from support.processes.supervisor import Server
 from support.waiting import eventually
+from wgmap.cli.api_client import Client, url_targets
 from wgmap.errors import WgmapError
 from wgmap_cluster.admin.http import auth, connections
 from wgmap_cluster.admin.oidc import discovery, id_tokens, provider
-from wgmap_cluster.cli.client import Client, url_targets
 from wgmap_cluster.state.commands import DeleteTenant, PersonId, RefusedError, SuspendTenant
 from wgmap_cluster.state.machine import decide
 from wgmap_cluster.supervisor.supervisor import reload

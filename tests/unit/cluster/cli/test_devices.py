@@ -17,12 +17,12 @@ from support.builders import groups, state_machine
 from support.builders.admin_cluster import WGMAP, Cluster, serving, wgmap
 from support.builders.state_machine import revision
 from support.processes.terminal import terminal
+from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster import agent_config
 from wgmap_cluster.admin import device_config, metrics
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.state.commands import Expire, SetPresence
 from wgmap_cluster.state.rows import Presence
 

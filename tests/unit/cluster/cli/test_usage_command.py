@@ -10,10 +10,10 @@ import pytest
 from support.builders import groups
 from support.builders.admin_cluster import Cluster, serving, wgmap
 from support.fakes.contacts import Responders
+from wgmap.cli.api_client import Client
 from wgmap.errors import ConflictError
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.metrics import usage_family
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.state.commands import Reading, RecordUsage
 from wgmap_cluster.state.rows import Traffic
 from wgmap_cluster.stream.messages import DeviceUsage

@@ -13,8 +13,8 @@ from support.builders import tls
 from support.builders.tls_api import free_port
 from support.processes.supervisor import Server
 from support.waiting import eventually, wait_until
+from wgmap.cli.api_client import Client
 from wgmap_cluster import certificates
-from wgmap_cluster.cli.client import Client
 from wgmap_cluster.config import ControlSection, ServerConfig, ServerSection
 from wgmap_cluster.supervisor import supervisor
 from wgmap_cluster.supervisor.children import Child
