@@ -26,7 +26,8 @@ from support.signals import kill, kill_remaining
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.clock import now
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.tenants.addresses import link_of
+from wgmap_agent.tenants import neighbours
+from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
 from wgmap_agent.tenants.machine_rules import COUNTERS
 from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.errors import LabError
@@ -355,6 +356,23 @@ def reconnect(gateway: SharedGateway, tenant: str) -> None:
     gateway.wait_until_serving(tenant)
     gateway.phones[tenant].up()
     gateway.wait_for_ping(gateway.phones[tenant], HOST)
+
+
+def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway) -> None:
+    standby = next(machine for machine in gateway.machines if machine is not holder(gateway))
+    gateway.wait_until_serving(*TENANTS)
+    pids = {tenant: standby.pid(tenant) for tenant in TENANTS}
+    evil = standby.namespace_of("evil")
+    # Permanent entries take no room from the other namespaces of the machine that runs this test.
+    lines = (
+        f"neighbour add {HOST_ADDRESS + number} lladdr {HARDWARE_ADDRESS} dev eth0 nud permanent"
+        for number in range(8 * neighbours.SHARE)
+    )
+    evil.run("ip", "-batch", "-", text="\n".join(lines), check=False)  # The link may go meanwhile.
+    wait_until(lambda: standby.pid("evil") not in (None, pids["evil"]), standby.describe)
+    gateway.wait_until_serving(*TENANTS)
+    assert len(evil.ip("neighbour", "show").splitlines()) == 1
+    assert [tenant for tenant in TENANTS if standby.pid(tenant) != pids[tenant]] == ["evil"]
 
 
 def test_a_wiped_standby_takes_over_and_the_count_goes_on(gateway: SharedGateway) -> None:
