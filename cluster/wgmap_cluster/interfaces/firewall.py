@@ -236,10 +236,10 @@ async def read_relay_usage(server_key: bytes) -> dict[int, int]:
     main = int.from_bytes(relay_prefix(server_key).network_address.packed[:8])
     usage = {}
     for item in listing["nftables"][1]["set"].get("elem", ()):
-        match item:
-            case {"elem": {"val": prefix, "counter": {"bytes": count}}}:
-                network = int.from_bytes(socket.inet_pton(socket.AF_INET6, prefix)[:8])
-                usage[network ^ main] = count  # the reverse of ``relay_prefix``
+        if isinstance(item, dict) and "counter" in item["elem"]:  # One added by hand has none.
+            prefix = socket.inet_pton(socket.AF_INET6, item["elem"]["val"])
+            tenant = int.from_bytes(prefix[:8]) ^ main  # the reverse of ``relay_prefix``
+            usage[tenant] = item["elem"]["counter"]["bytes"]
     return usage
 
 
