@@ -4,11 +4,12 @@ The link has no ARP. So a tenant can ask nothing about the machine's addresses, 
 the link works even while the kernel's table of neighbours, which all namespaces share, is full.
 """
 
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
 from wgmap.protocol.shared_gateways import LINK_NETWORK
 
+_ADDRESSES = IPv4Network(LINK_NETWORK)
 LINK_PREFIX = "wgmap-t"  # of the machine's ends; the slot follows
 TENANT_INTERFACE = "eth0"
 DATA_PORT = 51820  # These two are the same in each namespace. The devices' port is not translated.
@@ -43,7 +44,7 @@ class Link(NamedTuple):
 
 def link_of(slot: int) -> Link:
     """Return the link of a slot."""
-    return Link(f"{LINK_PREFIX}{slot}", LINK_NETWORK[2 * slot], LINK_NETWORK[2 * slot + 1])
+    return Link(f"{LINK_PREFIX}{slot}", _ADDRESSES[2 * slot], _ADDRESSES[2 * slot + 1])
 
 
 def _end_commands(interface: str, own: IPv4Address, other: IPv4Address) -> list[str]:

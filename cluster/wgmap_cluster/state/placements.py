@@ -8,7 +8,6 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from wgmap.addresses import prefix_to_bytes
 from wgmap.protocol.shared_gateways import LINK_NETWORK
 from wgmap_cluster.state.commands import Reason, RefusedError
 from wgmap_cluster.state.prefixes import (
@@ -32,7 +31,8 @@ from wgmap_cluster.state.rows import (
 )
 from wgmap_cluster.state.state import State
 
-LINKS = prefix_to_bytes(LINK_NETWORK)
+_LINK_ADDRESS, _LINK_BITS = LINK_NETWORK.split("/")
+LINKS = around(bytes(map(int, _LINK_ADDRESS.split("."))), int(_LINK_BITS))
 DEFAULT_POOL_BITS = 24
 MIN_POOL_SIZE = 8  # The group and its members take three addresses.
 

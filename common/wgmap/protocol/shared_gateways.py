@@ -10,7 +10,6 @@ The machines derive the same keys from the other side, so they need no invitatio
 """
 
 import hashlib
-from ipaddress import IPv4Network
 from typing import Annotated, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -23,7 +22,7 @@ SLOTS = 1000
 FIRST_PORT = 20_000
 PORTS_PER_SLOT = 3
 LAST_PORT = FIRST_PORT + PORTS_PER_SLOT * SLOTS - 1
-LINK_NETWORK = IPv4Network("198.18.0.0/15")  # of the links between a machine and its tenants
+LINK_NETWORK = "198.18.0.0/15"  # of the links between a machine and its tenants
 REPORT_INTERVAL_S = 30.0  # A machine also reports soon after its problems have changed.
 SILENCE_S = 120.0  # without a report; then the machine counts as gone, and its seat as free
 MAX_PROBLEM = 120  # characters; the servers cut off the rest
