@@ -178,7 +178,7 @@ def show_tenants(machine: Machine) -> tuple[int, str]:
 def usage(gateway: SharedGateway) -> Counter[str]:
     """Return acme's totals at the server."""
     rows = observation.admin_get(gateway.lab.file.servers[0].admin_socket, "/v1/usage")
-    row = next(row for row in rows if row["tenant"] == "acme")
+    row = next(row for row in rows or () if row["tenant"] == "acme")
     return Counter({name: row[name] for name in COUNTERS})
 
 
