@@ -428,6 +428,19 @@ def test_a_device_without_peers_gets_its_key_back() -> None:
     assert alice.data.key == alice.data_key
 
 
+@pytest.mark.parametrize(("has_contact", "limit_s"), [(False, 5.1), (True, 0.2)])
+def test_a_contact_hastens_the_repair_of_a_long_unused_interface(
+    has_contact: bool, limit_s: float
+) -> None:
+    lab, alice, bob = start_pair(0.02)
+    lab.run(30)
+    alice.data.set_key(bob.data_key)
+    if has_contact:
+        bob.app.ping(alice.eid)
+    lab.run(limit_s)
+    assert alice.data.key == alice.data_key
+
+
 # Known peers: hosts that have had a tunnel, and whose session has ended
 
 
