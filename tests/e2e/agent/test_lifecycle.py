@@ -161,6 +161,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
             "gateway",
             "exit_node",
             "settled",
+            "tenant",
         }
         assert [set(server) for server in status["servers"]] == [
             {"name", "control", "rtt_ms", "last_response_s", "preferred", "transport", "tls_error"}
