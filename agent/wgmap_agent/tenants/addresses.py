@@ -1,7 +1,11 @@
-"""The veth link between a machine and the namespace of a tenant: its names and addresses.
+"""The link between a machine and the namespace of a tenant: its names and addresses.
 
 The link has no ARP. So a tenant can ask nothing about the machine's addresses, and
 the link works even while the kernel's table of neighbours, which all namespaces share, is full.
+
+Both ends of a veth pair stay on the machine, and the tenant gets a macvlan on the inner end. That
+end splits offloaded packets (GSO), which the machine's table would limit and count as one each.
+A tenant with an end of its own could turn that off.
 """
 
 from ipaddress import IPv4Address, IPv4Network
@@ -12,6 +16,7 @@ from wgmap.protocol.shared_gateways import LINK_NETWORK
 _ADDRESSES = IPv4Network(LINK_NETWORK)
 LINK_PREFIX = "wgmap-t"  # of the machine's ends; the slot follows
 TENANT_INTERFACE = "eth0"
+_NEW_INTERFACE = "wgmap-new"  # its first name, which must be free on the machine too
 DATA_PORT = 51820  # These two are the same in each namespace. The devices' port is not translated.
 CONTROL_PORT = 51823
 # Without ARP, the kernel sends each frame to the interface's own address. So both ends have it.
@@ -27,9 +32,12 @@ class Link(NamedTuple):
 
     def machine_commands(self, namespace: str) -> list[str]:
         """Return the lines for ``ip -batch`` that create the link, to a namespace's name or PID."""
-        peer = f"name {TENANT_INTERFACE} address {HARDWARE_ADDRESS} netns {namespace}"
+        inner = f"{self.name}-in"
+        peer = f"name {inner} address {HARDWARE_ADDRESS}"
         return [
             f"link add {self.name} address {HARDWARE_ADDRESS} type veth peer {peer}",
+            f"link set {inner} gso_max_segs 1 gso_max_size 1280 arp off up",
+            f"link add {_NEW_INTERFACE} link {inner} netns {namespace} type macvlan mode passthru",
             *_end_commands(self.name, self.machine_address, self.tenant_address),
         ]
 
@@ -37,6 +45,7 @@ class Link(NamedTuple):
         """Return the lines for ``ip -batch`` that then set up the inside of the namespace."""
         return [
             "link set lo up",
+            f"link set {_NEW_INTERFACE} name {TENANT_INTERFACE}",
             *_end_commands(TENANT_INTERFACE, self.tenant_address, self.machine_address),
             f"route replace default via {self.machine_address}",
         ]

@@ -40,7 +40,8 @@ _ICMP_ERROR = ICMP_ERRORS[0]
 _TYPE = "@th,64,8"
 _INDEX = "@th,96,32"
 _IS_HANDSHAKE = f"{_TYPE} 1-2"
-_IS_COOKIE = f"{_TYPE} 3 udp length 72"
+# The length in the UDP header is no limit: a packet may have more bytes after its datagram.
+_IS_COOKIE = f"{_TYPE} 3 meta length 92"
 _IS_DATA = f"{_TYPE} 4"
 
 
@@ -81,6 +82,7 @@ class Machine(NamedTuple):
     client_networks: tuple[IPNetwork, ...] = ()
     shares: Shares = Shares()
     resolvers: tuple[IPv4Address, ...] = ()  # DNS servers, which tenants ask even without the exit
+    apis: tuple[Endpoint, ...] = ()  # of the servers, where the supervisor asks for its list
 
 
 def render(
@@ -97,7 +99,7 @@ def render(
         + _translation_chains(machine, epochs)
         + _port_chains(machine, closed)
         + _device_chains(machine.shares)
-        + _exit_chains(machine.shares, epochs, closed)
+        + _exit_chains(machine, epochs, closed)
         + _resolver_chains(machine.resolvers)
         + connections.chains(f"{LINK_PREFIX}*", [_EXIT_SENDERS], (), limits)
         + "".join(_counting_chain(counter, epochs) for counter in COUNTERS)
@@ -286,7 +288,7 @@ def _device_chains(shares: Shares) -> str:
             "from_devices",
             f"{_IS_DATA} ip daddr . {_INDEX} @sessions goto gateway_in",
             f"{_IS_DATA} ip daddr @unknown_sessions goto strangers_in",
-            f"{_TYPE} 1-3 udp length <= 156 goto strangers_in",
+            f"{_TYPE} 1-3 meta length <= 176 goto strangers_in",
             "drop",
         )
         + _share_chain(
@@ -300,9 +302,11 @@ def _device_chains(shares: Shares) -> str:
     )
 
 
-def _exit_chains(shares: Shares, tenants: Iterable[Tenant], closed: Collection[IPNetwork]) -> str:
+def _exit_chains(machine: Machine, tenants: Iterable[Tenant], closed: Collection[IPNetwork]) -> str:
     """Return the chains that lead tenants to the Internet, and admit only its replies."""
     exits = [str(tenant.address) for tenant in tenants if tenant.has_exit]
+    own_connections = (f"{address} . {address}" for address in exits)
+    apis = (f"{address} . {port}" for address, port in machine.apis)
     ports = f"{EXIT_PORTS[0]}-{EXIT_PORTS[-1]}"
     return (
         _meter(_EXIT_SENDERS.name)
@@ -310,13 +314,22 @@ def _exit_chains(shares: Shares, tenants: Iterable[Tenant], closed: Collection[I
             "exit_request",
             *address_rules("daddr", closed, "drop"),
             "meta l4proto != { tcp, udp, icmp } drop",
+            # The API limits handshakes by source, and a tenant would use up the supervisor's.
+            _lookup("ip daddr . tcp dport", apis, "drop"),
             _lookup("ip saddr", exits, f"update @{_EXIT_SENDERS.name} {{ ip saddr }} accept"),
             "drop",
         )
-        + _share_chain("exit_in", shares, "goto count_exit_in")
-        + _share_chain("exit_out", shares, "goto count_exit_out")
+        + _share_chain("exit_in", machine.shares, "goto count_exit_in")
+        + _share_chain("exit_out", machine.shares, "goto count_exit_out")
         # NAT skips an invalid packet, and another program's DNAT may lead into a closed network.
-        + chain("from_exit", "ct state invalid drop", "ct status dnat drop", "goto exit_out")
+        + chain(
+            "from_exit",
+            "ct state invalid drop",
+            "ct status dnat drop",
+            # An ICMP error belongs to the connection that it quotes, which may be another tenant's.
+            _lookup("ip saddr . ct original ip saddr", own_connections, "goto exit_out"),
+            "drop",
+        )
         + chain("to_exit", _lookup("ct direction reply ip daddr", exits, "goto exit_in"), "drop")
         + base_chain(
             "exit_source",

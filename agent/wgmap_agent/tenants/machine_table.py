@@ -70,7 +70,7 @@ class MachineTable(Rules):
         # An existing counter keeps its value. These values matter if a flush precedes the write.
         for name, value in values.items():
             self._initial_state += f"counter {name} {{ packets 0 bytes {value} }}\n"
-        routes = link_routes.read(MAX_LINK_ROUTES + 2 * SLOTS)
+        routes = link_routes.read(MAX_LINK_ROUTES + 3 * SLOTS)
         connected = [route.prefix for route in routes if route.is_connected]
         limits = connections.read_limits(FOR_EXITS, machine.shares.connections)
         self.repair_rules(machine_rules.render(machine, epochs, connected, limits))

@@ -20,7 +20,8 @@ _RTM_GETNEIGH = 30
 _RTM_GETNEIGHTBL = 66
 _NDTA_CONFIG = 5
 _NUD_NOARP = 0x40
-_NDMSG = struct.Struct("=8xH2x")  # state
+_NTF_EXT_LEARNED = 0x10
+_NDMSG = struct.Struct("=8xHBx")  # state, flags
 _NDTMSG_BYTES = 4
 _NDT_CONFIG = struct.Struct("=4xI")  # entries
 
@@ -44,9 +45,11 @@ def exceeds_share() -> bool:
     """Return whether the calling thread's namespace has more than SHARE entries.
 
     Those of tunnels do not count: devices can cause them, and the kernel evicts them at any time.
+    It never evicts an entry that is marked as learned externally.
     """
-    states = (_NDMSG.unpack_from(entry)[0] for entry in _dump(_RTM_GETNEIGH, _NDMSG.size))
-    return sum(state != _NUD_NOARP for state in states) > SHARE
+    entries = map(_NDMSG.unpack_from, _dump(_RTM_GETNEIGH, _NDMSG.size))
+    lasting = [state for state, flags in entries if state != _NUD_NOARP or flags & _NTF_EXT_LEARNED]
+    return len(lasting) > SHARE
 
 
 def _dump(kind: int, header_bytes: int) -> list[bytes]:

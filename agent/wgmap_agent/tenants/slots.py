@@ -117,9 +117,13 @@ class Slots:
     def _version(self, slot: int) -> Version:
         with suppress(FileNotFoundError):
             tenant, _, digest = (self.directory(slot) / _VERSION).read_text().partition(" ")
-            if exists(link_of(slot).name) and self._netns(slot).exists():
+            if exists(link_of(slot).name) and self._has_interface(slot):
                 return Version(tenant, digest)
         return Version("", "")
+
+    def _has_interface(self, slot: int) -> bool:
+        with _entered(self._netns(slot)):
+            return exists(TENANT_INTERFACE)
 
     def _make_namespaces(self, slot: int) -> None:
         """Make a user namespace, and a named network namespace that belongs to it."""

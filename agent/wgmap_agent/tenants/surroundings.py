@@ -2,8 +2,10 @@
 
 import socket
 from contextlib import suppress
+from http.client import HTTPS_PORT
 from ipaddress import IPv4Address
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from wgmap.addresses import Endpoint, HostPort
 from wgmap.config import parse
@@ -30,6 +32,7 @@ def find_machine(config: TenantsConfig, listed: TenantList) -> Machine:
         client_networks=config.client_networks,
         shares=Shares(config.megabits_per_s, config.packets_per_s, config.connections),
         resolvers=config.resolvers or system_resolvers(),
+        apis=tuple(sorted({each for url in config.servers for each in _resolve(_host_of(url))})),
     )
 
 
@@ -52,6 +55,11 @@ def _servers(listed: TenantList) -> list[HostPort]:
             identity = parse(member.identity.encode(), Identity, "identity")
             return [endpoint for server in identity.server for endpoint in server.info().endpoints]
     return []
+
+
+def _host_of(url: str) -> HostPort:
+    parts = urlsplit(url)
+    return HostPort(parts.hostname or "", parts.port or HTTPS_PORT)
 
 
 def _resolve(server: HostPort) -> list[Endpoint]:

@@ -6,6 +6,7 @@ The first tests walk the table "Machine of a shared gateway" of docs/packet-filt
 import itertools
 import os
 import socket
+import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from ipaddress import IPv4Address, ip_network
@@ -15,6 +16,7 @@ import pytest
 from support.connections import drain
 from support.netns import Namespace, Netbed, netbed, taken
 from wgmap.addresses import Endpoint
+from wgmap.checksum import internet_checksum
 from wgmap.net.rawport import build_packet
 from wgmap.protocol.shared_gateways import TenantBytes
 from wgmap_agent.tenants import neighbours
@@ -57,6 +59,7 @@ MACHINE = Machine(
     servers=(Endpoint.parse(OUTSIDE["server"]),),
     client_networks=(ip_network("100.64.0.0/10"),),
     resolvers=(IPv4Address("10.1.0.3"),),
+    apis=(Endpoint.parse("203.0.113.7:8443"),),
 )
 FROM_PORTS = {"Internet", "server", "client network"}
 # By the sending tenant and the source: the destinations that a packet reaches.
@@ -73,6 +76,7 @@ WAYS = {
     (CORE, f"{CORE.address}:40000"): {"resolver"},
 }
 HEADERS = 28  # bytes of IP and UDP
+UDP_SEGMENT = 103  # udp(7)
 INITIATION = b"\1".ljust(148, b"\0")
 RESPONSE = b"\2\0\0\0abcd".ljust(92, b"\0")
 COOKIE = b"\3".ljust(64, b"\0")
@@ -119,13 +123,18 @@ class Site:
         sock.bind(("", port))
         return sock
 
-    def send(self, namespace: Namespace, source: str, destination: str, *messages: bytes) -> None:
-        """Send datagrams with any source, and return when they have arrived or were dropped."""
+    def send(
+        self, namespace: Namespace, source: str, destination: str, *messages: bytes, tail: int = 0
+    ) -> None:
+        """Send datagrams with any source, and return when they have arrived or were dropped.
+
+        Each IP packet has ``tail`` more bytes after its datagram.
+        """
         target = Endpoint.parse(destination)
         with socket_in(namespace.name, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
             for message in messages:
-                packet = build_packet(Endpoint.parse(source), target, message)
+                packet = build_packet(Endpoint.parse(source), target, message) + bytes(tail)
                 with suppress(PermissionError):  # The sender's own table has dropped it.
                     sock.sendto(packet, (str(target.address), 0))
         self.settle()
@@ -185,6 +194,15 @@ def test_a_tenant_has_only_the_listed_ways_and_a_flush_opens_no_other(site: Site
     assert {way: reached(*way) for way in WAYS} == WAYS
     site.machine.run("nft", "flush ruleset")  # the control
     assert reached(ACME, f"{ACME.address}:40001") == set(DESTINATIONS)
+
+
+def test_the_exit_does_not_lead_to_the_api_that_the_supervisor_asks(site: Site) -> None:
+    for port, passes in ((8443, False), (443, True)):
+        with socket_in(site.inside[ACME].name, socket.AF_INET, socket.SOCK_STREAM) as client:
+            client.setblocking(False)
+            client.connect_ex(("203.0.113.7", port))
+            site.settle()
+        assert (site.table.read_counters()["acme"].exit_out > 0) == passes
 
 
 def test_only_the_three_ports_lead_to_a_tenant(site: Site) -> None:
@@ -316,6 +334,45 @@ def test_the_counters_are_exact_and_a_stranger_adds_nothing(site: Site) -> None:
     assert site.table.read_counters()["bolt"] == start["bolt"]
 
 
+def test_no_bytes_pass_free_behind_a_handshake_or_cookie(site: Site) -> None:
+    gateway = site.listen(site.inside[ACME], 20000)
+    site.listen(site.outside, 7000)
+    site.send(site.outside, INTERNET, f"{FLOATING}:20000", INITIATION, tail=1000)
+    site.send(site.inside[ACME], f"{ACME.address}:20000", INTERNET, COOKIE, tail=1000)
+    counted = site.table.read_counters()["acme"].gateway_out
+    assert (drain(gateway), counted) == ([], HEADERS + len(COOKIE) + 1000)
+
+
+def test_each_segment_of_an_offloaded_packet_is_limited_and_counted(site: Site) -> None:
+    site.fit(shares=Shares(packets_per_s=20))
+    outside = site.listen(site.outside, 7000)
+    sender = site.listen(site.inside[ACME], 40000)
+    sender.setsockopt(socket.SOL_UDP, UDP_SEGMENT, 1)
+    site.inside[ACME].ip("link", "set", "eth0", "gso_max_segs", "1000", "gso_max_size", "65536")
+    sender.sendto(bytes(60), ("::ffff:203.0.113.7", 7000))
+    site.settle()
+    counted = site.table.read_counters()["acme"].exit_out
+    assert (len(drain(outside)), counted) == (20, 20 * (HEADERS + 1))
+
+
+def test_a_tenant_sends_icmp_errors_only_about_its_own_connections(site: Site) -> None:
+    server = site.stack.enter_context(socket_in(site.outside.name, socket.AF_INET))
+    server.bind(("203.0.113.7", 7000))
+    site.send_as(BOLT, 40000, INTERNET, b"request")
+    server.connect(server.recvfrom(100)[1])
+    quoted = build_packet(Endpoint.parse(INTERNET), Endpoint(BOLT.address, 40000), b"")
+    port_unreachable = struct.Struct("!BBH4x")
+    checksum = internet_checksum(port_unreachable.pack(3, 3, 0) + quoted)
+    error = port_unreachable.pack(3, 3, checksum) + quoted
+    for tenant in (ACME, BOLT):
+        name = site.inside[tenant].name
+        with socket_in(name, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as sock:
+            sock.sendto(error, ("203.0.113.7", 0))
+        site.settle()
+        is_broken = server.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
+        assert is_broken == (tenant == BOLT)
+
+
 def test_sessions_outlast_a_flush_and_the_counters_get_a_new_epoch(site: Site) -> None:
     gateway = site.listen(site.inside[ACME], 20000)
     site.send_as(ACME, 20000, INTERNET, RESPONSE)
@@ -342,10 +399,11 @@ def test_replies_to_the_exit_never_reach_the_machine_during_a_flush(site: Site) 
     assert drain(client) == [b"after"]
 
 
-def test_a_namespace_with_too_many_neighbours_is_found(site: Site) -> None:
-    # Permanent entries take no room from the other namespaces of the machine that runs this test.
+@pytest.mark.parametrize("kind", ["nud permanent", "nud noarp extern_learn"])
+def test_a_namespace_with_too_many_neighbours_is_found(site: Site, kind: str) -> None:
+    # Such entries take no room from the other namespaces of the machine that runs this test.
     lines = (
-        f"neighbour add {network[number]} lladdr {HARDWARE_ADDRESS} dev eth0 nud permanent"
+        f"neighbour add {network[number]} lladdr {HARDWARE_ADDRESS} dev eth0 {kind}"
         for network in map(ip_network, ("10.9.0.0/16", "2001:db8::/64"))
         for number in range(neighbours.SHARE // 2)
     )
