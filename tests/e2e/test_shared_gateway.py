@@ -176,10 +176,10 @@ def show_tenants(machine: Machine) -> tuple[int, str]:
 
 
 def usage(gateway: SharedGateway) -> Counter[str]:
-    """Return acme's totals at the server."""
+    """Return acme's totals at the server, without the other bytes, which heartbeats raise."""
     rows = observation.admin_get(gateway.lab.file.servers[0].admin_socket, "/v1/usage")
     row = next(row for row in rows or () if row["tenant"] == "acme")
-    return Counter({name: row[name] for name in COUNTERS})
+    return Counter({name: row[name] for name in COUNTERS if not name.startswith("other")})
 
 
 def read_counters(namespace: Namespace) -> dict[str, int]:

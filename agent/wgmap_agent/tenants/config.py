@@ -34,7 +34,7 @@ class TenantsConfig(DocumentedSection):
     """This machine's own address for the tenants' tunnels; absent: the one towards the servers."""
     client_networks: tuple[Network4Field, ...] = Field(default=(), max_length=1024)
     """Private or directly connected networks with customers' hosts and devices. The tenants'
-    tunnels may send there first; elsewhere in such networks they only reply."""
+    tunnels reach no other such networks."""
     megabits_per_s: int = Field(default=_SHARES.megabits_per_s, ge=1, le=100_000)
     """Each tenant's share, for each of its ports and the exit, in each direction."""
     packets_per_s: int = Field(default=_SHARES.packets_per_s, ge=100, le=10_000_000)

@@ -2,7 +2,8 @@
 
 They hold against root in a tenant's namespace. A tenant has its three UDP ports, which are
 translated without conntrack, and perhaps the exit. The key of all limits and counters is its
-address on its link, so the number of rules does not grow with the tenants.
+address on its link, so the number of rules does not grow with the tenants. Only a counter admits a
+packet, so a tenant finds no way that is free.
 
 docs/packet-filter.md lists the ways. Start reading at ``render``.
 """
@@ -22,9 +23,9 @@ from wgmap_agent.host.firewall.chains import FIRST_PRIORITY
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
 from wgmap_agent.tenants.addresses import CONTROL_PORT, DATA_PORT, LINK_PREFIX, link_of
 
-COUNTERS = "gateway_in", "gateway_out", "exit_in", "exit_out"
+COUNTERS = "gateway_in", "gateway_out", "exit_in", "exit_out", "other_in", "other_out"
 SESSION_S = 200  # WireGuard uses a session for 180 s at most.
-# New sessions, and new callers, of a tenant. The sets have room for those of all slots.
+# New sessions of a tenant. The set has room for those of all slots.
 ENTRIES_PER_S = 100
 ENTRY_BURST = 10_000
 _MAX_ENTRIES = 1 << 25
@@ -72,8 +73,8 @@ DNS_SHARES = Shares(megabits_per_s=5, packets_per_s=1_000)
 class Machine(NamedTuple):
     """The addresses and settings of a machine.
 
-    In private and connected networks, the tenants' ports reach only endpoints that have sent to
-    them first, the ``servers``, and the ``client_networks``.
+    In private and connected networks, the tenants' ports reach only the ``servers`` and the
+    ``client_networks``. A packet from there opens no way back, because its source may be forged.
     """
 
     floating_address: IPv4Address
@@ -230,33 +231,21 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
 
 
 def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
-    """Return the chains for the three ports. A caller is an endpoint in a ``closed`` network."""
-    caller = "ip daddr . ip saddr . udp sport"
+    """Return the chains for the three ports."""
     servers = {f"{address} . {port}" for address, port in machine.servers if address.version == 4}
-    too_many = over_rate(ENTRIES_PER_S, ENTRY_BURST)
     return (
-        _entries("callers", caller)
-        + _meter("new_callers")
-        + chain(
-            "note_caller",
-            "fib saddr . iif oif missing return",
-            f"{caller} != @callers update @new_callers {{ ip daddr {too_many} }} return",
-            f"update @callers {{ {caller} }}",
-        )
-        + chain(
+        chain(
             "to_closed_network",
-            "ip saddr . ip daddr . udp dport @callers return",
             _lookup("ip daddr . udp dport", sorted(servers), "return"),
             *address_rules("daddr", machine.client_networks, "return"),
             "drop",
         )
-        + _share_chain("data_in", machine.shares, "goto admit")
-        + _share_chain("data_out", machine.shares, "goto admit")
-        + _share_chain("control_in", machine.shares, "goto admit")
-        + _share_chain("control_out", machine.shares, "goto admit")
+        + _share_chain("data_in", machine.shares, "goto count_other_in")
+        + _share_chain("data_out", machine.shares, "goto count_other_out")
+        + _share_chain("control_in", machine.shares, "goto count_other_in")
+        + _share_chain("control_out", machine.shares, "goto count_other_out")
         + chain(
             "to_ports",
-            *address_rules("saddr", closed, "jump note_caller"),
             f"udp dport {DATA_PORT} goto data_in",
             f"udp dport {CONTROL_PORT} goto control_in",
             "goto from_devices",
@@ -275,15 +264,15 @@ def _device_chains(shares: Shares) -> str:
     """Return the chains for the devices' port.
 
     Anybody can send to it, so data pass and count only with the index of a session, which a
-    stranger cannot guess. Arriving handshakes, and the cookies that a flood of them causes, are
-    not counted.
+    stranger cannot guess. Arriving handshakes, and the cookies that a flood of them causes, count
+    as other bytes.
     """
     too_many = over_rate(ENTRIES_PER_S, ENTRY_BURST)
     return (
         _entries("sessions", f"ip saddr . {_INDEX}")
         + _meter("new_sessions")
         + _share_chain("gateway_in", shares, "goto count_gateway_in")
-        + _share_chain("strangers_in", shares, "goto admit")
+        + _share_chain("strangers_in", shares, "goto count_other_in")
         + chain(
             "from_devices",
             f"{_IS_DATA} ip daddr . {_INDEX} @sessions goto gateway_in",
@@ -294,7 +283,7 @@ def _device_chains(shares: Shares) -> str:
         + _share_chain(
             "gateway_out",
             shares,
-            f"{_IS_COOKIE} goto admit",
+            f"{_IS_COOKIE} goto count_other_out",
             f"{_IS_HANDSHAKE} update @new_sessions {{ ip saddr {too_many} }} drop",
             f"{_IS_HANDSHAKE} update @sessions {{ ip saddr . {_INDEX} }}",
             "goto count_gateway_out",
@@ -343,14 +332,14 @@ def _exit_chains(machine: Machine, tenants: Iterable[Tenant], closed: Collection
 
 
 def _resolver_chains(resolvers: Collection[IPv4Address]) -> str:
-    """Return the chains for DNS queries. They use the exit's NAT and connections, but are free."""
+    """Return the chains for DNS queries. They use the exit's NAT and connections."""
     addresses = sorted(set(map(str, resolvers)))
     query = "meta l4proto { tcp, udp } th dport 53 ip daddr"
     reply = "meta l4proto { tcp, udp } th sport 53 ip saddr"
     note_sender = f"update @{_EXIT_SENDERS.name} {{ ip saddr }}"
     return (
-        _share_chain("dns_in", DNS_SHARES, "goto admit")
-        + _share_chain("dns_out", DNS_SHARES, "ct state invalid drop", "goto admit")
+        _share_chain("dns_in", DNS_SHARES, "goto count_other_in")
+        + _share_chain("dns_out", DNS_SHARES, "ct state invalid drop", "goto count_other_out")
         + chain("resolver_request", _lookup(query, addresses, f"{note_sender} accept"))
         + chain("to_resolvers", _lookup(query, addresses, "goto dns_out"))
         + chain("from_resolvers", _lookup(reply, addresses, "ct direction reply goto dns_in"))

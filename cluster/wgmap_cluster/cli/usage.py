@@ -15,6 +15,8 @@ TENANT_FIELDS = (
     "exit_out",
     "relay_in",
     "relay_out",
+    "other_in",
+    "other_out",
 )
 DEVICE_FIELDS = ("device", "tenant", "reported_in", "reported_out", "reported_by")
 

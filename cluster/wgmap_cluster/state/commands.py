@@ -65,7 +65,7 @@ MAX_INVITATIONS = 256  # that one command lists
 MAX_DELETED = 500  # rows in one DeleteTenant
 MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it at the same time
 MAX_REPORTS = 32  # in one RecordReports; each has up to 700 bytes
-MAX_READINGS = 500  # in one RecordUsage; a gateway's have up to 55 bytes each, a relay's fewer
+MAX_READINGS = 400  # in one RecordUsage; a gateway's have up to 73 bytes each, a relay's fewer
 MAX_BATCH = 2048  # peers in one Renew, Expire or SetPresence
 
 Time = Annotated[float, Meta(ge=0, le=2**52)]  # of the replicated clock

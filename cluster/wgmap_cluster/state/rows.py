@@ -439,6 +439,8 @@ class Traffic(Struct, frozen=True, gc=False, array_like=True):
     exit_out: Long = 0
     relay_in: Long = 0
     relay_out: Long = 0
+    other_in: Long = 0
+    other_out: Long = 0
 
 
 class Epoch(Struct, frozen=True, gc=False, array_like=True):

@@ -30,7 +30,7 @@ def describe_totals(state: State, tenant: int) -> str:
 
 
 def usage_commands(state: State, source: str, readings: Iterable[Reading]) -> Iterator[RecordUsage]:
-    """Yield the commands for a machine's readings. Idle tenants are left out of the log."""
+    """Yield the commands for a machine's readings. Unchanged ones are left out of the log."""
     news = [reading for reading in readings if _is_news(state, reading)]
     for start in range(0, len(news), MAX_READINGS):
         yield RecordUsage(source, tuple(news[start : start + MAX_READINGS]))

@@ -107,6 +107,8 @@ class TenantBytes(Struct, frozen=True):
     gateway_out: ByteCount = 0
     exit_in: ByteCount = 0
     exit_out: ByteCount = 0
+    other_in: ByteCount = 0
+    other_out: ByteCount = 0
 
 
 class SeatReport(Struct, frozen=True, forbid_unknown_fields=True):

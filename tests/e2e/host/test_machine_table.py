@@ -222,7 +222,7 @@ def test_only_the_three_ports_lead_to_a_tenant(site: Site) -> None:
         return found
 
     assert reached(site.machine, f"{OWN}:7000") == {}
-    for source in (INTERNET, OUTSIDE["neighbour"]):
+    for source in (INTERNET, OUTSIDE["client network"]):
         assert reached(site.outside, source) == ways
         for outer, inner in ways.items():
             site.send_as(BOLT, inner, source, RESPONSE)
@@ -231,7 +231,7 @@ def test_only_the_three_ports_lead_to_a_tenant(site: Site) -> None:
     site.send(site.outside, OUTSIDE["private"], f"{OWN}:20004", INITIATION)
     for tenant in TENANTS:
         site.send_as(tenant, 51820, OUTSIDE["private"], tenant.id.encode())
-    assert drain(caller) == [b"bolt"]
+    assert drain(caller) == [], "a forged source opens no way"
 
 
 def test_a_link_carries_neither_ipv6_nor_arp(site: Site) -> None:
@@ -303,7 +303,7 @@ def test_a_tenant_gets_only_its_share_of_connections_and_fragments(site: Site) -
         assert whole == FRAGMENT_BURST // 2
 
 
-def test_the_counters_are_exact_and_a_stranger_adds_nothing(site: Site) -> None:
+def test_the_counters_are_exact_and_a_stranger_adds_only_other_bytes(site: Site) -> None:
     outside = site.listen(site.outside, 7000)
     gateway = site.listen(site.inside[ACME], 20000)
     site.listen(site.inside[ACME], 40000)
@@ -321,7 +321,9 @@ def test_the_counters_are_exact_and_a_stranger_adds_nothing(site: Site) -> None:
     site.send(site.outside, stranger, f"{FLOATING}:20003", DATA)
     site.send_as(ACME, 20000, stranger, COOKIE)
     assert drain(gateway) == [DATA, DATA, DATA, INITIATION]
-    counted = TenantBytes(start["acme"].epoch, 3000, 1120, exit_in=2000, exit_out=1000)
+    counted = TenantBytes(
+        start["acme"].epoch, 3000, 1120, exit_in=2000, exit_out=1000, other_in=176, other_out=92
+    )
     assert site.table.read_counters() == start | {"acme": counted}
 
     site.inside[ACME].run("nft", "flush ruleset")
@@ -332,6 +334,16 @@ def test_the_counters_are_exact_and_a_stranger_adds_nothing(site: Site) -> None:
     site.fit()
     assert site.table.read_counters()["acme"].epoch != counted.epoch
     assert site.table.read_counters()["bolt"] == start["bolt"]
+
+
+def test_the_data_and_control_ports_and_dns_are_counted(site: Site) -> None:
+    for port, destination in ((51820, INTERNET), (51823, INTERNET), (40000, OUTSIDE["resolver"])):
+        site.listen(site.inside[CORE], port)
+        with site.listen(site.outside, Endpoint.parse(destination).port) as outside:
+            site.send_as(CORE, port, destination, DATA)
+            site.send(site.outside, destination, source_of(outside), DATA, DATA)
+    counted = site.table.read_counters()["core"]
+    assert counted == TenantBytes(counted.epoch, other_in=6000, other_out=3000)
 
 
 def test_no_bytes_pass_free_behind_a_handshake_or_cookie(site: Site) -> None:

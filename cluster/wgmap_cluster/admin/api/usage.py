@@ -40,6 +40,8 @@ class UsageView(TypedDict):
     exit_out: int
     relay_in: int
     relay_out: int
+    other_in: int
+    other_out: int
 
 
 class DeviceUsageView(TypedDict):
@@ -61,7 +63,12 @@ def seat_usage_commands(
         if counts := report.counters.get(placement.id):
             epoch = sha256(f"{report.machine} {placement.id} {counts.epoch}".encode()).digest()
             traffic = Traffic(
-                counts.gateway_in, counts.gateway_out, counts.exit_in, counts.exit_out
+                counts.gateway_in,
+                counts.gateway_out,
+                counts.exit_in,
+                counts.exit_out,
+                other_in=counts.other_in,
+                other_out=counts.other_out,
             )
             readings.append(Reading(tenant.number, epoch[:EPOCH_ID_BYTES], traffic))
     return usage_commands(state, f"seat {seat}", readings)
@@ -152,4 +159,6 @@ def _view(state: State, tenant: int) -> UsageView:
         "exit_out": totals.exit_out,
         "relay_in": totals.relay_in,
         "relay_out": totals.relay_out,
+        "other_in": totals.other_in,
+        "other_out": totals.other_out,
     }

@@ -4,7 +4,7 @@ import { get } from "./api.js";
 import { facts, make, number } from "./dom.js";
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-const PATHS = ["gateway", "exit", "relay"];
+const PATHS = ["gateway", "exit", "relay", "other"];
 
 // Return a tenant's totals, or the error. They need a quorum, and the rest of their page does not.
 export function fetchUsage(tenant) {

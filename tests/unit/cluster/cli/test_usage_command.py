@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -18,6 +19,8 @@ from wgmap_cluster.state.commands import Reading, RecordUsage
 from wgmap_cluster.state.rows import Traffic
 from wgmap_cluster.stream.messages import DeviceUsage
 
+PATHS = "GATEWAY", "EXIT", "RELAY", "OTHER"
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
@@ -31,11 +34,12 @@ def new_key() -> str:
 
 
 async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None:
-    await cluster.apply(RecordUsage("ms1", (Reading(7, b"", Traffic(2048, 2, 3, 4, 5, 6)),)))
-    assert (await wgmap(cluster, "usage")).out.splitlines() == [
-        "TENANT   GATEWAY IN  GATEWAY OUT  EXIT IN  EXIT OUT  RELAY IN  RELAY OUT",
-        "default  0 B         0 B          0 B      0 B       0 B       0 B",
-        "acme     2.00 KiB    2 B          3 B      4 B       5 B       6 B",
+    await cluster.apply(RecordUsage("ms1", (Reading(7, b"", Traffic(2048, 2, 3, 4, 5, 6, 7, 8)),)))
+    lines = (await wgmap(cluster, "usage")).out.splitlines()
+    assert [re.split("  +", line) for line in lines] == [
+        ["TENANT", *(f"{path} {way}" for path in PATHS for way in ("IN", "OUT"))],
+        ["default", *["0 B"] * 8],
+        ["acme", "2.00 KiB", "2 B", "3 B", "4 B", "5 B", "6 B", "7 B", "8 B"],
     ]
     [row] = json.loads((await wgmap(cluster, "usage", "--tenant", "acme", "--json")).out)
     samples = usage_family(cluster.machine.state).samples
@@ -53,6 +57,7 @@ async def test_only_the_seated_machines_of_its_gateway_add_to_a_tenant(cluster: 
     placement = cluster.machine.state.tenants[7].placement
     assert placement is not None
     counts = {"gateway_in": 1, "gateway_out": 2, "exit_in": 3, "exit_out": 4}
+    counts |= {"other_in": 5, "other_out": 6}
     counters = {placement.id: {"epoch": "e", **counts}}
     await post("gateways/other/seats/1", machine="m3", counters=counters)
     await post("gateways/edge/seats/1", machine="m1")
@@ -65,7 +70,7 @@ async def test_only_the_seated_machines_of_its_gateway_add_to_a_tenant(cluster: 
     await post("tenants/acme/suspend")  # A machine's final counters arrive after this.
     await post("gateways/edge/seats/2", machine="m2", counters=counters)
     [row] = json.loads((await wgmap(cluster, "usage", "--tenant", "acme", "--json")).out)
-    assert [row[field] for field in counts] == [2, 4, 6, 8]
+    assert [row[field] for field in counts] == [2, 4, 6, 8, 10, 12]
 
 
 async def test_a_device_has_the_newest_report_that_any_server_knows(cluster: Cluster) -> None:

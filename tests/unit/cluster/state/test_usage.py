@@ -92,7 +92,9 @@ def test_the_largest_readings_fit_into_entries_and_idle_tenants_need_none(driver
     numbers = range(1 << 20, (1 << 20) + commands.MAX_READINGS + 1)
     for number in numbers:
         driver.done(set_tenant(number))
-    readings = [Reading(number, bytes(8), Traffic(*[usage.MAX_TOTAL] * 4)) for number in numbers]
+    most = usage.MAX_TOTAL
+    largest = Traffic(most, most, most, most, other_in=most, other_out=most)
+    readings = [Reading(number, bytes(8), largest) for number in numbers]
     full, rest = usage.usage_commands(driver.machine.state, "seat 1", readings)
     assert len(commands.encode(full)) <= MAX_COMMAND_BYTES
     assert driver.done(full).count + driver.done(rest).count == len(numbers)
