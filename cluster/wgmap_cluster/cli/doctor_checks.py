@@ -193,7 +193,7 @@ def _check_interface(network: Path, name: str, port: int) -> Finding:
 
 
 def _check_firewall(config: ServerConfig) -> list[Finding]:
-    """Test what this machine's own firewall admits, if the server runs in our namespace."""
+    """Test the openings of this machine's firewall, if the server runs in our namespace."""
     try:
         socket.if_nametoindex(config.control.interface)
         membership, own = membership_file.load(config)
@@ -204,7 +204,7 @@ def _check_firewall(config: ServerConfig) -> list[Finding]:
 
 
 def _openings(config: ServerConfig, own: Server, others: list[Server]) -> Iterator[Opening]:
-    """Yield what the firewall should admit. The outer ports may be open only to some senders."""
+    """Yield the firewall's needed openings. The outer ports may be open only to some senders."""
     control = config.control
     outside = [*STRANGERS, *neighbours(_underlay_addresses([own]))]
     yield Opening("the tunnels of hosts", outside, control.port)
