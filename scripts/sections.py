@@ -292,6 +292,23 @@ def _devices() -> str:
     return results.table(("measure", "result"), rows)
 
 
+def _tenants() -> str:
+    results = _Results("devices", "tenants/")
+    rows = []
+    for size in results.cases:
+        memory_mb = results.median(size, "memory of a tenant")
+        cpu_ms = results.median(size, "processor time of a tenant")
+        idle = results.median(size, "idle")
+        rows.append(
+            (f"each further tenant, up to {size}", f"{memory_mb:.0f} MB, {cpu_ms:.1f} ms/s")
+        )
+        rows.append((f"idle cores with {size}, for the whole lab", f"{idle:.1f}"))
+    largest = results.cases[-1]
+    failover_s = results.median(largest, "failover of all")
+    rows.append((f"failover of all {largest}", f"{failover_s:.1f} s"))
+    return results.table(("measure", "result"), rows)
+
+
 def _throughput(prefix: str) -> str:
     results = _Results("throughput", prefix)
     rows = ((case, f"{results.median(case, 'throughput'):.0f} Mbit/s") for case in results.cases)
@@ -493,6 +510,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "policy-packets": _policy_packets,
     "policy-change": _policy_change,
     "devices": _devices,
+    "shared-tenants": _tenants,
     "throughput": partial(_throughput, "direct/"),
     "relay": partial(_throughput, "relay/"),
     "headline": _headline,
