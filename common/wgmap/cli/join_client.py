@@ -55,7 +55,7 @@ from wgmap.wg import probe
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError, WireGuardInterface
 from wgmap.wg.keys import PublicKey
 
-MAX_INPUT = 4096  # characters of an invitation
+MAX_INPUT = 16384  # characters of an invitation, with the largest certificate
 ATTEMPT_TIMEOUTS_S = (1.0, 2.0, 3.0, 4.0, 5.0)
 ATTEMPTS_BEFORE_SEARCH = 2
 HEDGE_S = 0.15  # How long to wait for a server before asking the next.
