@@ -451,6 +451,11 @@ class State:
         """Return whether a peer may register, and look others up."""
         return peer.is_active and not self.is_suspended(peer.tenant)
 
+    def proof(self, number: int) -> bytes:
+        """Return the proof of the data key that a peer has registered, or b""."""
+        registration = self.registrations.get(number)
+        return registration.proof if registration else b""
+
     def is_online(self, number: int) -> bool | None:
         """Return whether a peer is online; None if it has no ``Presence``."""
         row = self.presence.get(number)

@@ -11,7 +11,7 @@ from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
 from wgmap.config import NetworkField, explained
 from wgmap.errors import UnavailableError
 from wgmap_cluster.state.commands import Reason
-from wgmap_cluster.state.peer_spec import DESCRIPTION_PATTERN, MAX_DESCRIPTION
+from wgmap_cluster.state.peer_spec import DESCRIPTION_PATTERN, MAX_CERTIFICATE_BYTES, MAX_DESCRIPTION
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.state import State
 
@@ -58,6 +58,23 @@ Description: TypeAlias = Annotated[
 ]
 
 
+def _decode_certificate(text: object) -> bytes:
+    try:
+        data = base64.b64decode(text, validate=True) if isinstance(text, str) else b""
+    except ValueError:
+        data = b""
+    if not 0 < len(data) <= MAX_CERTIFICATE_BYTES:
+        raise ValueError(f"must be 1 to {MAX_CERTIFICATE_BYTES} bytes in base64")
+    return data
+
+
+Certificate: TypeAlias = Annotated[
+    bytes,
+    PlainValidator(_decode_certificate),
+    WithJsonSchema({"description": "In base64, from the tenant's signer.", "type": "string"}),
+]
+
+
 def validity(max_days: int) -> AfterValidator:
     """Return the validator of a period in seconds, whose error counts in days as people do."""
 
@@ -80,7 +97,7 @@ def format_prefixes(prefixes: Iterable[bytes]) -> list[str]:
 
 
 def format_key(key: bytes) -> str | None:
-    """Return a public key in base64, as WireGuard writes it, or None for an empty key."""
+    """Return a public key, a certificate or a proof in base64, or None if it is empty."""
     return base64.b64encode(key).decode() if key else None
 
 
