@@ -1,0 +1,242 @@
+"""The signer's memory, in SQLite: its settings, its peers, and every certificate that is valid.
+
+A certificate stays here until the floor passes it, even if its peer is gone or a server refused it,
+because a server may have kept it. All queries for one signature use an index.
+"""
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from wgmap.protocol.trust import Certificate
+from wgmap_cluster.state.prefixes import around, host, last_address
+
+_PRAGMAS = "PRAGMA synchronous = EXTRA; PRAGMA foreign_keys = ON;"
+_SCHEMA = """
+BEGIN IMMEDIATE;
+CREATE TABLE IF NOT EXISTS variables (name TEXT PRIMARY KEY, value);
+CREATE TABLE IF NOT EXISTS peers (
+    number INTEGER PRIMARY KEY, name TEXT COLLATE NOCASE UNIQUE, former_name TEXT COLLATE NOCASE,
+    in_group INTEGER, is_gateway INTEGER, serial INTEGER UNIQUE, entry BLOB
+);
+CREATE INDEX IF NOT EXISTS peers_by_former_name ON peers (former_name);
+CREATE INDEX IF NOT EXISTS peers_by_group ON peers (in_group);
+CREATE INDEX IF NOT EXISTS gateways ON peers (is_gateway);
+CREATE TABLE IF NOT EXISTS certificates (serial INTEGER PRIMARY KEY, peer INTEGER, name TEXT);
+CREATE TABLE IF NOT EXISTS claims (
+    serial INTEGER REFERENCES certificates ON DELETE CASCADE, position BLOB, prefix BLOB,
+    PRIMARY KEY (serial, position)
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS claims_by_position ON claims (position);
+CREATE TABLE IF NOT EXISTS endings (name TEXT COLLATE NOCASE PRIMARY KEY, serial INTEGER);
+COMMIT;
+"""
+_CLAIMS = """
+SELECT prefix, peer, certificates.name, number IS NOT NULL
+FROM claims JOIN certificates USING (serial) LEFT JOIN peers USING (serial) WHERE position
+"""
+
+
+class Settings(Struct, frozen=True):
+    """The tenant as of ``wgmap trust init``."""
+
+    tenant: str
+    overlay: tuple[bytes, ...]
+    pool: tuple[bytes, ...]
+    domain: str = ""
+    fence: str = ""  # the key of the tag whose values keep peers apart
+    instance_id: int = 0  # It tells a renamed tenant from another one.
+
+
+class Entry(Struct, frozen=True):
+    """A peer as the operator wants it, with its newest certificate."""
+
+    certificate: Certificate
+    number: int = 0  # the serial of its first certificate
+    group: int = 0  # the number of its group
+    is_gateway: bool = False
+    uses_exit: bool = False  # for a device's file
+    delivered: int = 0  # the serial of the last certificate that the servers have accepted
+    former_name: str = ""  # until the servers have accepted a new name
+    invited_until: float = 0  # Unix time; 0 once its host is known to have joined
+
+    @property
+    def name(self) -> str:
+        """The name in its certificate."""
+        return self.certificate.name
+
+
+class Claim(NamedTuple):
+    """A prefix in a valid certificate."""
+
+    prefix: bytes
+    peer: int
+    name: str
+    is_current: bool  # False if the peer is gone, or has another certificate
+
+
+class Ledger:
+    """One connection to a ledger. All methods raise sqlite3.Error."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        """Open or create a file. Without a path, the ledger is in memory."""
+        self.database = sqlite3.connect(path or ":memory:", isolation_level=None, timeout=60)
+        try:
+            is_complete = self._value("SELECT 1 FROM sqlite_master WHERE name = 'endings'")
+            self.database.executescript(_PRAGMAS if is_complete else _PRAGMAS + _SCHEMA)
+        except sqlite3.Error:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Close the connection."""
+        self.database.close()
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Write all changes of the block to the disk, or none. An inner block joins the outer."""
+        if self.database.in_transaction:
+            yield
+            return
+        self.database.execute("BEGIN IMMEDIATE")
+        with self.database:
+            yield
+
+    @property
+    def has_settings(self) -> bool:
+        """Whether ``wgmap trust init`` has completed."""
+        return bool(self._variable("settings"))
+
+    @property
+    def settings(self) -> Settings:
+        """The settings of the tenant."""
+        return msgspec.msgpack.decode(self._variable("settings"), type=Settings)
+
+    def set_settings(self, settings: Settings) -> None:
+        """Replace the settings, for all later certificates."""
+        self._set_variable("settings", msgspec.msgpack.encode(settings))
+
+    @property
+    def serial(self) -> int:
+        """The highest serial so far."""
+        return int(self._variable("serial"))
+
+    def raise_serial(self, serial: int) -> None:
+        """Note that a serial is used."""
+        self._set_variable("serial", max(serial, self.serial))
+
+    @property
+    def floor(self) -> int:
+        """The lowest serial that is valid."""
+        return int(self._variable("floor"))
+
+    def raise_floor(self, floor: int) -> None:
+        """Forget the certificates below a serial, other than the current ones of peers."""
+        if floor <= self.floor:
+            return
+        self._set_variable("floor", floor)
+        self.database.execute("DELETE FROM endings WHERE serial < ?", (floor,))
+        self.database.execute(
+            "DELETE FROM certificates WHERE serial < ? AND serial NOT IN (SELECT serial FROM peers)",
+            (floor,),
+        )
+
+    def last_host_number(self, group: int) -> int:
+        """Return the number that was assigned last in a group's pool, or with 0 in the tenant's."""
+        return int(self._variable(f"pool {group}"))
+
+    def set_last_host_number(self, group: int, number: int) -> None:
+        """Note where the next search of a pool starts."""
+        self._set_variable(f"pool {group}", number)
+
+    def find(self, name: str) -> Entry | None:
+        """Return the peer that has a name, or that may still have it at the servers."""
+        found = self._entries("name = ?", name) or self._entries("former_name = ?", name)
+        return next(iter(found), None)
+
+    def entry(self, number: int) -> Entry | None:
+        """Return the peer of a number."""
+        return next(iter(self._entries("number = ?", number)), None)
+
+    def entries(self) -> list[Entry]:
+        """Return all peers."""
+        return self._entries("TRUE")
+
+    def in_group(self, group: int) -> list[Entry]:
+        """Return the members and the devices of a group."""
+        return self._entries("in_group = ?", group)
+
+    def gateways(self) -> list[Entry]:
+        """Return the groups that have a gateway key."""
+        return self._entries("is_gateway = 1")
+
+    def put(self, entry: Entry) -> None:
+        """Store a peer in place of any with its number or name, and record its certificate."""
+        serial = entry.certificate.serial
+        keys = entry.number, entry.name, entry.former_name or None, entry.group, entry.is_gateway
+        row = *keys, serial, msgspec.msgpack.encode(entry)
+        claims = [(serial, _position(prefix), prefix) for prefix in entry.certificate.prefixes]
+        with self.transaction():
+            self.database.execute("REPLACE INTO peers VALUES (?, ?, ?, ?, ?, ?, ?)", row)
+            self.database.execute(
+                "INSERT OR IGNORE INTO certificates VALUES (?, ?, ?)",
+                (serial, entry.number, entry.name),
+            )
+            self.database.executemany("INSERT OR IGNORE INTO claims VALUES (?, ?, ?)", claims)
+            self.raise_serial(serial)
+
+    def remove(self, number: int) -> None:
+        """Remove a peer. Its certificates stay."""
+        self.database.execute("DELETE FROM peers WHERE number = ?", (number,))
+
+    def note_ending(self, name: str, serial: int) -> None:
+        """Record that the operator has ended a name, with all its certificates up to a serial."""
+        self.database.execute("REPLACE INTO endings VALUES (?, ?)", (name, serial))
+        self.raise_serial(serial)
+
+    def ending(self, name: str) -> int:
+        """Return the serial at which a name was ended, or 0."""
+        return int(self._value("SELECT serial FROM endings WHERE name = ?", name))
+
+    def peer_of(self, serial: int) -> int:
+        """Return the number of the peer for which a certificate was signed, or 0."""
+        return int(self._value("SELECT peer FROM certificates WHERE serial = ?", serial))
+
+    def count_former(self, up_to: int) -> int:
+        """Count the valid certificates up to a serial that are no peer's current one."""
+        query = "SELECT count(*) FROM certificates LEFT JOIN peers USING (serial)"
+        return int(self._value(f"{query} WHERE number IS NULL AND serial <= ?", up_to))
+
+    def claims(self, prefix: bytes) -> list[Claim]:
+        """Return the claims that overlap a prefix: the wider ones, and then those inside it."""
+        wider = [_position(around(prefix[1:], length)) for length in range(prefix[0])]
+        marks = ",".join("?" * len(wider))
+        inside = _position(prefix), _position(host(last_address(prefix)))
+        rows = self.database.execute(f"{_CLAIMS} IN ({marks})", wider).fetchall()
+        rows += self.database.execute(f"{_CLAIMS} BETWEEN ? AND ?", inside)
+        return [Claim(*row) for row in rows]
+
+    def _entries(self, condition: str, *values: object) -> list[Entry]:
+        query = f"SELECT entry FROM peers WHERE {condition}"  # noqa: S608  # a literal of this class
+        rows = self.database.execute(query, values)
+        return [msgspec.msgpack.decode(data, type=Entry) for (data,) in rows]
+
+    def _value(self, query: str, *values: object) -> Any:
+        rows = self.database.execute(query, values).fetchall()
+        return rows[0][0] if rows else 0
+
+    def _variable(self, name: str) -> Any:
+        return self._value("SELECT value FROM variables WHERE name = ?", name)
+
+    def _set_variable(self, name: str, value: int | bytes) -> None:
+        self.database.execute("REPLACE INTO variables VALUES (?, ?)", (name, value))
+
+
+def _position(prefix: bytes) -> bytes:
+    """Return family, address and length. In this order, a prefix is followed by those inside it."""
+    return bytes((len(prefix),)) + prefix[1:] + prefix[:1]

@@ -1,0 +1,410 @@
+"""The signer's decisions. It signs only what was typed or is in its ledger.
+
+A ``Change`` holds typed values. The only inputs from a server are certificates and proofs, which
+count only with this key's signature. Each certificate is in the ledger before a caller gets it.
+The caller sends it, and then reports ``delivered`` or ``refused``. Without a report the ledger
+keeps the change, and a repetition or the next renewal delivers it.
+
+A renewal is ``take_back``, ``raise_floor``, and then ``renew`` for each peer. ``now`` is Unix time.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from wgmap.errors import ConfigError, ConflictError, LimitError, NotFoundError
+from wgmap.protocol import trust
+from wgmap.protocol.trust import Certificate, Credentials, Kind, UntrustedError
+from wgmap_cluster.signing.ledger import Claim, Entry, Ledger
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec, tag_key
+from wgmap_cluster.state.pools import Numbering, Pool
+from wgmap_cluster.state.prefixes import count_from, covers, is_covered, is_host, nth_host, text
+
+# Serials must never run ahead of the clock, or a restored ledger would sign lower ones.
+SERIALS_PER_S = 1_000_000
+
+
+class Change(NamedTuple):
+    """Typed values, with the meaning of the API's fields. None keeps a value."""
+
+    name: str | None = None
+    prefixes: tuple[bytes, ...] | None = None
+    routes: tuple[bytes, ...] | None = None
+    group: str | None = None
+    holder: bytes | None = None  # a public key
+    tags: tuple[str, ...] | None = None
+    add_tags: tuple[str, ...] = ()
+    remove_tags: tuple[str, ...] = ()
+    exit: bool | None = None
+
+
+class Signed(NamedTuple):
+    """A certificate that is in the ledger, and may be sent."""
+
+    data: bytes
+    entry: Entry
+    previous: Entry | None  # the entry that it has replaced
+    warnings: tuple[str, ...]
+
+
+def pools(certificate: Certificate) -> tuple[bytes, ...]:
+    """Return the networks for the devices of a gateway's group, and none for other peers."""
+    if certificate.kind is not Kind.GROUP:
+        return ()
+    return PeerSpec(certificate.prefixes, as_group=GroupSpec(gateway_key=certificate.holder)).pools
+
+
+class Signer:
+    """A signing key with its ledger. Methods raise a WgmapError for a change that they refuse."""
+
+    def __init__(self, secret: bytes, ledger: Ledger) -> None:
+        self._secret = secret
+        self.public_key = trust.public_key(secret)
+        self.ledger = ledger
+
+    def invite(
+        self,
+        name: str,
+        change: Change,
+        secret: bytes,
+        now: float,
+        *,
+        valid_s: float = 3600,
+        replaces: bool = False,
+    ) -> tuple[Signed, Credentials]:
+        """Sign for a host that will get ``secret``, which is 32 random bytes.
+
+        With ``replaces`` it takes over a host in the ledger, whose key is never signed again.
+        """
+        change = change._replace(holder=trust.public_key(secret))
+        with self.ledger.transaction():
+            if replaces:
+                entry = self._merge(self.require(name, Kind.HOST), change)
+            else:
+                entry = self._new_entry(Kind.HOST, name, change)
+            signed = self._sign(replace(entry, invited_until=now + valid_s), now)
+        return signed, Credentials(self.public_key, secret, signed.data)
+
+    def add(self, kind: Kind, name: str, change: Change, now: float) -> Signed:
+        """Sign for a new peer whose key is known. It supersedes one of the same name."""
+        with self.ledger.transaction():
+            return self._sign(self._new_entry(kind, name, change), now)
+
+    def change(self, name: str, change: Change, now: float) -> Signed:
+        """Sign for a peer that has joined. After a group, call this for its ``members``."""
+        with self.ledger.transaction():
+            return self._sign(
+                replace(self._merge(self.require(name), change), invited_until=0), now
+            )
+
+    def delivered(self, signed: Signed) -> None:
+        """Note that the servers have a certificate, so the floor may pass the peer's older ones."""
+        serial = signed.entry.certificate.serial
+        self.ledger.put(replace(signed.entry, delivered=serial, former_name=""))
+
+    def refused(self, signed: Signed) -> None:
+        """Undo a change. Its certificate stays on record, because a server may have kept it."""
+        if signed.previous is None:
+            self.ledger.remove(signed.entry.number)
+        else:
+            self.ledger.put(signed.previous)
+
+    def end(self, name: str, now: float) -> bool:
+        """Never sign for a peer again, and return whether the ledger had it."""
+        with self.ledger.transaction():
+            entry = self.ledger.find(name)
+            if entry is not None:
+                if others := self.ledger.in_group(entry.number):
+                    advice = "delete its devices and take its members out first"
+                    raise ConflictError(f"{others[0].name} is in the group {name}; {advice}")
+                self.ledger.remove(entry.number)
+            self.ledger.note_ending(name, self._next_serial(now))
+        return entry is not None
+
+    def require(self, name: str, kind: Kind | None = None) -> Entry:
+        """Return a peer in the ledger."""
+        entry = self.ledger.find(name)
+        if entry is None or kind not in (None, entry.certificate.kind):
+            noun = kind.name.lower() if kind else "peer"
+            raise NotFoundError(
+                f"the ledger has no {noun} named {name}; after a restore, run wgmap trust renew;"
+                " for a peer from before the signing key, see docs/signing.md"
+            )
+        return entry
+
+    def group_of(self, entry: Entry) -> Entry:
+        """Return the group of a member or a device."""
+        group = self.ledger.entry(entry.group)
+        if group is None:
+            raise NotFoundError(f"the ledger has no group for {entry.name}; give it one: --group")
+        return group
+
+    def members(self, group: Entry) -> list[Entry]:
+        """Return the hosts whose certificates have the prefixes of a group."""
+        entries = self.ledger.in_group(group.number)
+        return [entry for entry in entries if entry.certificate.kind is Kind.HOST]
+
+    def read(self, data: bytes) -> Certificate | None:
+        """Return the content of a certificate, if this key has signed it."""
+        try:
+            return trust.verify(self.public_key, data).certificate
+        except UntrustedError:
+            return None
+
+    # Renewal.
+
+    def take_back(self, certificate: Certificate, invited_until: float = 0) -> bool:
+        """Record a result of ``read`` that a restore took from the ledger; return whether it did.
+
+        A ledger that was not restored knows every certificate above its floor, and takes none.
+        Groups must come before their members and devices.
+        """
+        ledger = self.ledger
+        serial = certificate.serial
+        with ledger.transaction():
+            if ledger.peer_of(serial) or serial < max(
+                ledger.floor, ledger.ending(certificate.name)
+            ):
+                return False
+            entry = Entry(
+                certificate,
+                number=self._number_of(certificate),
+                group=0 if certificate.kind is Kind.GROUP else self._group_at(certificate),
+                is_gateway=bool(pools(certificate)),
+                delivered=serial,
+                invited_until=invited_until,
+            )
+            numbers = {claim.peer for claim in self._rival_claims(entry) if claim.is_current}
+            displaced = list(filter(None, map(ledger.entry, {entry.number, *numbers})))
+            if any(other.certificate.serial > serial for other in displaced):
+                return False
+            for other in displaced:
+                ledger.remove(other.number)
+            ledger.put(replace(entry, uses_exit=any(other.uses_exit for other in displaced)))
+        return True
+
+    def raise_floor(self, gone: Iterable[Entry] = ()) -> None:
+        """Forget these peers, and end the certificates that are older than those of all others."""
+        with self.ledger.transaction():
+            for entry in gone:
+                if (
+                    self.ledger.entry(entry.number) == entry
+                ):  # Another signer may have come between.
+                    self.ledger.remove(entry.number)
+            serials = (entry.delivered or entry.number for entry in self.ledger.entries())
+            self.ledger.raise_floor(min(serials, default=self.ledger.serial + 1))
+
+    def renew(self, name: str, now: float, proof: bytes = b"", data_key: bytes = b"") -> Signed:
+        """Sign for a peer again. With its proof, a host's own key replaces its invitation's."""
+        with self.ledger.transaction():
+            entry = self.require(name)
+            holder = self._next_holder(entry.certificate.holder, proof, data_key)
+            certificate = replace(entry.certificate, holder=holder)
+            entry = replace(entry, certificate=certificate, invited_until=0)
+            return self._sign(entry, now, is_renewal=True)
+
+    def _next_holder(self, holder: bytes, proof: bytes, data_key: bytes) -> bytes:
+        try:
+            proven = trust.verify_proof(self.public_key, proof, data_key).certificate
+        except UntrustedError:
+            return holder
+        return trust.own_key_in(proof) if proven.holder == holder else holder
+
+    def _number_of(self, certificate: Certificate) -> int:
+        """Return the number for a lost certificate. A renamed group must keep its devices."""
+        if namesake := self.ledger.find(certificate.name):
+            return namesake.number
+        renamed = self._group_at(certificate) if certificate.kind is Kind.GROUP else 0
+        return renamed or certificate.serial
+
+    def _group_at(self, certificate: Certificate) -> int:
+        """Return the number of the group whose prefixes a certificate has a part of, or 0."""
+        is_member = certificate.kind is Kind.HOST
+        for prefix in certificate.group_prefixes if is_member else certificate.prefixes:
+            for claim in self.ledger.claims(prefix):
+                owner = self.ledger.entry(claim.peer)
+                if claim.is_current and owner and owner.certificate.kind is Kind.GROUP:
+                    return owner.number
+        return 0
+
+    # From typed values to an entry.
+
+    def _new_entry(self, kind: Kind, name: str, change: Change) -> Entry:
+        old = self.ledger.find(name)
+        blank = Certificate(kind, b"", name, ())
+        entry = Entry(blank)
+        if old is not None:
+            if old.certificate.kind is not kind or old.former_name:
+                raise _name_taken(old)
+            entry = Entry(blank, old.number, delivered=old.delivered)
+        if kind is Kind.DEVICE and change.group is None:
+            change = change._replace(group=self._only_gateway().name)
+        entry = self._merge(entry, change)
+        typed = entry.certificate.prefixes
+        has_addresses = any(map(is_host, typed)) if kind is Kind.DEVICE else bool(typed)
+        if has_addresses or kind is Kind.GROUP:
+            return entry
+        if old is not None and old.certificate.holder == change.holder:  # a repetition
+            addresses = tuple(filter(is_host, old.certificate.prefixes))
+        else:
+            addresses = self._free_addresses(entry)
+        return self._merge(entry, Change(prefixes=typed + addresses))
+
+    def _only_gateway(self) -> Entry:
+        gateways = self.ledger.gateways()
+        if not gateways:
+            raise ConfigError("no group in the ledger has a gateway key; see docs/signing.md")
+        if len(gateways) > 1:
+            raise ConfigError("group: it is needed, because several groups have a gateway key")
+        return gateways[0]
+
+    def _merge(self, entry: Entry, change: Change) -> Entry:
+        old = entry.certificate
+        prefixes = old.prefixes if change.prefixes is None else change.prefixes
+        if change.routes is not None:
+            prefixes = (*filter(is_host, prefixes), *change.routes)
+        new = replace(
+            old,
+            name=change.name or old.name,
+            holder=old.holder if change.holder is None else change.holder,
+            prefixes=prefixes,
+            fence=self.fence_after(change, old.fence),
+        )
+        gateway_addresses = [nth_host(pool, 1) for pool in pools(new)]  # as the servers add them
+        new = replace(new, prefixes=tuple(sorted({*prefixes, *gateway_addresses})))
+        if new.name != old.name:
+            entry = replace(entry, former_name=entry.former_name or old.name)
+        if change.group is not None:
+            group = self.require(change.group, Kind.GROUP).number if change.group else 0
+            entry = replace(entry, group=group)
+        if change.exit is not None:
+            entry = replace(entry, uses_exit=change.exit)
+        return replace(entry, certificate=new, is_gateway=bool(gateway_addresses))
+
+    def fence_after(self, change: Change, fence: str = "") -> str:
+        """Return the value of the fence's tag after a change of tags."""
+        key = self.ledger.settings.fence
+
+        def value_in(tags: Iterable[str]) -> str:
+            # A bare KEY counts as its own value: without any, the peer would meet all others.
+            return next((tag.rpartition("=")[2] for tag in tags if tag_key(tag) == key), "")
+
+        if change.tags is not None:
+            fence = value_in(change.tags)
+        if key in change.remove_tags or f"{key}={fence}" in change.remove_tags:
+            fence = ""
+        return value_in(change.add_tags) or fence
+
+    def _free_addresses(self, entry: Entry) -> tuple[bytes, ...]:
+        """Return an address of each family that is in no valid certificate."""
+        is_device = entry.certificate.kind is Kind.DEVICE
+        group = entry.group if is_device else 0
+        ranges = pools(self.group_of(entry).certificate) if is_device else self.ledger.settings.pool
+
+        def count_taken(address: bytes) -> int:
+            claims = self.ledger.claims(address)
+            taken = [claim.prefix for claim in claims if not _is_pool(claim, group)]
+            taken += [prefix for prefix in entry.certificate.prefixes if covers(prefix, address)]
+            return max((count_from(address, prefix) for prefix in taken), default=0)
+
+        numbering = Numbering(Pool.of(ranges), self.ledger.last_host_number(group), count_taken)
+        found = _search(numbering)
+        if not found:
+            advice = "two runs of wgmap trust renew free those of former peers"
+            raise LimitError(f"no address of the pool is free; {advice}")
+        self.ledger.set_last_host_number(group, found)
+        return numbering.take(found, "")[0]
+
+    # Every signature.
+
+    def _sign(self, entry: Entry, now: float, *, is_renewal: bool = False) -> Signed:
+        warnings = self._check(entry)
+        previous = self.ledger.entry(entry.number)
+        new = entry.certificate
+        if new.kind is Kind.HOST:
+            settings = self.ledger.settings
+            new = replace(
+                new,
+                group_prefixes=self.group_of(entry).certificate.prefixes if entry.group else (),
+                floor=self.ledger.floor,
+                overlay=settings.overlay,
+                domain=settings.domain,
+            )
+        if previous is not None:  # A repetition yields the same bytes, and changes nothing.
+            new = replace(new, serial=previous.certificate.serial)
+        if is_renewal or previous is None or new != previous.certificate:
+            new = replace(new, serial=self._next_serial(now))
+        data = trust.sign(self._secret, new)
+        if len(data) > trust.MAX_BYTES:
+            raise LimitError(f"the certificate of {new.name} is too large; use fewer prefixes")
+        entry = replace(entry, certificate=new, number=entry.number or new.serial)
+        self.ledger.put(entry)
+        return Signed(data, entry, previous, warnings)
+
+    def _next_serial(self, now: float) -> int:
+        return max(self.ledger.serial + 1, int(now * SERIALS_PER_S))
+
+    def _check(self, entry: Entry) -> tuple[str, ...]:
+        """Refuse a name or a prefix of another peer, and return warnings about former owners."""
+        certificate = entry.certificate
+        namesake = self.ledger.find(entry.name)
+        if namesake is not None and namesake.number != entry.number:
+            raise _name_taken(namesake)
+        if not certificate.prefixes:
+            raise ConfigError("prefixes: is required")
+        if certificate.kind is Kind.DEVICE:
+            _check_in_pool(entry, self.group_of(entry))
+        for other in self.ledger.in_group(entry.number) if entry.number else ():
+            if other.certificate.kind is Kind.DEVICE:
+                _check_in_pool(other, entry)
+        warnings: dict[int, str] = {}
+        for claim in self._rival_claims(entry):
+            fact = f"{claim.name} has a certificate for {text(claim.prefix)}"
+            if claim.is_current:
+                advice = f"choose another prefix, or change or delete {claim.name}"
+                raise ConflictError(f"{fact}, and signed prefixes cannot overlap; {advice}")
+            warnings[claim.peer] = f"{fact} that is valid until wgmap trust renew has run twice"
+        return tuple(warnings.values())
+
+    def _rival_claims(self, entry: Entry) -> Iterator[Claim]:
+        """Yield the overlapping claims of other peers. Only a device and its pool may nest."""
+        certificate = entry.certificate
+        gateway = entry.group if certificate.kind is Kind.DEVICE else 0
+        for prefix in certificate.prefixes:
+            is_own_pool = prefix in pools(certificate)
+            for claim in self.ledger.claims(prefix):
+                is_nested = _is_pool(claim, gateway) or (is_own_pool and self._serves(entry, claim))
+                if claim.peer != entry.number and not is_nested:
+                    yield claim
+
+    def _serves(self, group: Entry, claim: Claim) -> bool:
+        owner = self.ledger.entry(claim.peer)
+        return bool(owner and owner.certificate.kind is Kind.DEVICE and owner.group == group.number)
+
+
+def _is_pool(claim: Claim, group: int) -> bool:
+    return claim.peer == group and not is_host(claim.prefix)
+
+
+def _check_in_pool(device: Entry, group: Entry) -> None:
+    for prefix in device.certificate.prefixes:
+        if not is_covered(prefix, pools(group.certificate)):
+            raise ConflictError(
+                f"{text(prefix)} of {device.name} must be in a pool of {group.name}"
+            )
+
+
+def _name_taken(owner: Entry) -> ConflictError:
+    advice = f"if that peer is gone, run wgmap peer delete {owner.name}"
+    return ConflictError(f"the ledger has this name for {owner.name}; {advice}")
+
+
+def _search(numbering: Numbering) -> int:
+    """Run a search without its pauses, which only a server needs."""
+    search = numbering.search()
+    try:
+        while True:
+            next(search)
+    except StopIteration as end:
+        return int(end.value)
