@@ -206,6 +206,17 @@ class Network:
             index = self.index(interface)
             await self._netlink.link("set", index=index, state="up", **options)
 
+    async def alias(self, interface: str) -> str:
+        """Return the text that ``set_alias`` has attached to an interface, or ""."""
+        with _network_errors(f"alias of {interface}"):
+            [message] = await self._netlink.link("get", index=self.index(interface))
+        return message.get_attr("IFLA_IFALIAS") or ""
+
+    async def set_alias(self, interface: str, alias: str) -> None:
+        """Attach a text of up to 255 bytes to an interface, for as long as that exists."""
+        with _network_errors(f"set the alias of {interface}"):
+            await self._netlink.link("set", index=self.index(interface), ifalias=alias)
+
     # Redirects
 
     async def set_redirect(self, redirect: Redirect) -> None:

@@ -7,7 +7,7 @@ restarted agent which peers it had. An entry is never authoritative, and expires
 An entry has grants only while its peer has a tunnel, because only then do we hear of their change.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TypeAlias
 
@@ -87,6 +87,10 @@ class KnownPeers:
         self._entries.clear()
         self._index.clear()
         self._save()
+
+    def remove_if(self, is_refused: Callable[[Mapping], bool]) -> None:
+        """Remove the peers for which a test is true."""
+        self._remove([peer.key for peer in self._saved.peers if is_refused(peer)])
 
     def remove_key(self, key: PublicKey) -> None:
         """Remove the peer with a data key."""

@@ -5,12 +5,15 @@ tenant, lies outside the overlay, overlaps our own prefixes, has our own key, na
 peer, or has no locator that WireGuard can use. A suspended host takes all peers for revoked. Only
 map servers send records. These checks keep even a faulty server from diverting our traffic.
 
+In a signed tenant a record also needs a proof for its key and its prefix (``proofs``). Every record
+passes here, so no other part of the agent sees a key that is not certified.
+
 A first packet waits for this code, so it uses plain loops, which are faster than generators.
 """
 
 import hashlib
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
@@ -18,11 +21,21 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.lisp.messages import Action, Locator, Record
 from wgmap.lisp.records import DEFAULT_PORT
 from wgmap.lisp.sync_token import SyncToken
+from wgmap.protocol.trust import Reason
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_agent.core.context import Context
+from wgmap_agent.core.control.proofs import Proofs
 from wgmap_agent.core.packet import is_unicast
 from wgmap_agent.core.prefixes import is_covered, overlaps
-from wgmap_agent.core.types import Attachment, Identity, Mapping, Refusal, Saved, Withdrawal
+from wgmap_agent.core.types import (
+    Attachment,
+    Certified,
+    Identity,
+    Mapping,
+    Refusal,
+    Saved,
+    Withdrawal,
+)
 
 DYNAMIC_PORTS = range(49152, 65536)  # assigned to no service (RFC 6335, section 6)
 MAX_ENDPOINTS = 8  # of a peer
@@ -58,6 +71,7 @@ class RecordReader:
         self._own_prefixes = (*identity.prefixes, host_prefix(identity.control_address))
         self._own_keys = {identity.data_key}
         self._revoked = set(saved.revoked)
+        self._proofs = Proofs(context, identity.trust) if identity.trust else None
 
     def add_own_key(self, key: PublicKey) -> None:
         """Reject records with this key from now on. Call it before a new key is registered."""
@@ -91,6 +105,15 @@ class RecordReader:
                 update.withdrawals.append(Withdrawal(peer_id, _map_versions(peer_records)))
         return update
 
+    def rejection(self, now: float, records: Sequence[Record]) -> Reason | None:
+        """Return the reason why one peer's records, or some of them, lack a valid proof."""
+        locators = self._usable_locators(records[0].locators) if records else []
+        verdict = self._judge(now, records[0], locators) if locators else None
+        if not isinstance(verdict, Certified):
+            return verdict
+        is_certified = all(is_covered(record.eid.prefix, verdict.networks) for record in records)
+        return None if is_certified else Reason.UNCERTIFIED_PREFIX
+
     def on_sync_token(self, token: SyncToken) -> None:
         """Advance the number up to which all revocations are known, if the token leaves no gap.
 
@@ -116,10 +139,12 @@ class RecordReader:
         if not first.ttl_minutes:
             return None
         locators = self._usable_locators(first.locators)
-        peer_reason = self._check_peer(first.peer_id, locators)
+        verdict = self._check_peer(first.peer_id, locators) or self._judge(now, first, locators)
+        peer_reason = verdict if isinstance(verdict, str) else None
+        certified = verdict if isinstance(verdict, Certified) else None
         accepted = []
         for record in records:
-            if reason := peer_reason or self._check_prefix(record.eid.prefix):
+            if reason := peer_reason or self._check_prefix(record.eid.prefix, certified):
                 self._counters[f"record_rejected_{reason}"] += 1
             else:
                 accepted.append(record)
@@ -134,9 +159,10 @@ class RecordReader:
             has_nat=self._has_nat(locators),
             peer_id=first.peer_id,
             is_partial=first.partial,
-            name=first.peer_name,
+            name=certified.name if certified else first.peer_name,
             grants=None if first.grants is None else _grants(accepted),
             is_exit=first.is_exit,
+            certified=certified,
         )
 
     def _has_nat(self, locators: list[Locator]) -> bool:
@@ -157,12 +183,22 @@ class RecordReader:
             return "own_key"
         return None
 
-    def _check_prefix(self, prefix: IPNetwork) -> str | None:
+    def _judge(
+        self, now: float, first: Record, locators: list[Locator]
+    ) -> Certified | Reason | None:
+        """Return the verdict on the proof in a peer's first record; None in an unsigned tenant."""
+        if self._proofs is None:
+            return None
+        return self._proofs.judge(now, first.peer_id, first.proof, locators[0].key or _NO_KEY)
+
+    def _check_prefix(self, prefix: IPNetwork, certified: Certified | None) -> str | None:
         """Return the reason for rejecting a prefix, or None."""
         if not is_covered(prefix, self._identity.overlay):
             return "outside_overlay"
         if overlaps(prefix, self._own_prefixes) or overlaps(prefix, self._attachment.held):
             return "own_prefix"
+        if certified is not None and not is_covered(prefix, certified.networks):
+            return Reason.UNCERTIFIED_PREFIX
         return None
 
     def _usable_locators(self, locators: tuple[Locator, ...]) -> list[Locator]:

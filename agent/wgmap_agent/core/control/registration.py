@@ -269,6 +269,9 @@ class Registration:
             Record(Eid(prefix, identity.tenant), all_locators, identity.ttl_minutes)
             for prefix in identity.prefixes
         )
+        if identity.trust is not None:
+            first = replace(records[0], proof=identity.trust.prove(self.key))
+            records = (first, *records[1:])
         authentication = Authentication(data=nat_probe.encode_proofs(proofs.values()))
         xtr = SyncToken(UNKNOWN, 0).xtr()  # ``Servers.send`` fills it in.
         return codec.encode(MapRegister(self._saved.nonce, records, authentication, xtr=xtr))

@@ -175,6 +175,7 @@ class Subscriptions:
             or previous.endpoints != mapping.endpoints
             or previous.prefixes != mapping.prefixes
             or previous.name != mapping.name
+            or previous.certified != mapping.certified
             or now >= subscription.cached_at + CACHE_INTERVAL_S
         ):
             subscription.cached_at = now

@@ -10,9 +10,11 @@ from dataclasses import dataclass
 from wgmap.addresses import IPAddress, host_prefix
 from wgmap.lisp.messages import MapNotify, MapReply, Record
 from wgmap.lisp.sync_token import TRACED, Report
+from wgmap.protocol.trust import Reason
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.lookups import is_authoritative
 from wgmap_agent.core.control.map_requests import RequestEncoder
+from wgmap_agent.core.control.records import RecordReader
 from wgmap_agent.core.control.servers import Server, Servers
 from wgmap_agent.core.schedule import BoundedDict
 
@@ -31,16 +33,20 @@ class Trace:
     index: int | None = None  # the last log entry that the reply accounts for
     notified_s: float | None = None  # from the request's arrival to the peer's notification
     acknowledged_s: float | None = None  # likewise, to the peer's acknowledgement
+    rejection: Reason | None = None  # of the records' proof, in a signed tenant
 
 
 class Traces:
     """The most recent traced lookups."""
 
-    def __init__(self, context: Context, servers: Servers, encoder: RequestEncoder) -> None:
+    def __init__(
+        self, context: Context, servers: Servers, encoder: RequestEncoder, reader: RecordReader
+    ) -> None:
         self._settings = context.settings
         self._timers = context.timers
         self._servers = servers
         self._encoder = encoder
+        self._reader = reader
         self._by_nonce = BoundedDict[int, dict[Server, Trace]](MAX_TRACED_LOOKUPS)
 
     def start(self, now: float, eid: IPAddress, nonce: int) -> tuple[Trace, ...]:
@@ -67,6 +73,7 @@ class Traces:
             return False
         trace.answered_s = now - trace.asked_at
         trace.records = reply.records
+        trace.rejection = self._reader.rejection(now, reply.records)
         trace.authoritative = is_authoritative(reply, trace.answered_s, self._settings)
         return True
 

@@ -131,6 +131,12 @@ class Contacts:
         else:
             contact.seals = new_seals + contact.seals
 
+    def drop_former_keys(self, tunnel: Tunnel) -> None:
+        """Remove the seals of a peer's former keys, which its new certificate does not cover."""
+        for contacts in self._by_id.values():
+            if contact := contacts.get(tunnel):
+                contact.seals = [seal for seal in contact.seals if seal.peer == tunnel.mapping.key]
+
     def newest(self, key: PublicKey) -> int | None:
         """Return the sequence number up to which a peer's IDs are used up, if that is known."""
         return self._newest.get(key)

@@ -75,7 +75,8 @@ def read_header(data: bytes) -> Header | None:
 class Seal:
     """The two keys of a contact, one for each direction."""
 
-    def __init__(self, contact: int, send_key: bytes, receive_key: bytes) -> None:
+    def __init__(self, contact: int, peer: PublicKey, send_key: bytes, receive_key: bytes) -> None:
+        self.peer = peer  # the data key of the other end
         self._contact = contact
         self._send_cipher = AESGCMSIV(send_key)
         self._receive_cipher = AESGCMSIV(receive_key)
@@ -148,7 +149,7 @@ class Secrets:
             initiator_key = keys[:_KEY_BYTES]
             responder_key = keys[_KEY_BYTES:]
             if asked:
-                seals.append(Seal(contact, initiator_key, responder_key))
+                seals.append(Seal(contact, peer, initiator_key, responder_key))
             else:
-                seals.append(Seal(contact, responder_key, initiator_key))
+                seals.append(Seal(contact, peer, responder_key, initiator_key))
         return seals

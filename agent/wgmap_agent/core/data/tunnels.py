@@ -8,6 +8,8 @@ AllowedIPs and routes. If a message is older than the table, or contradicts the 
 peer, the prefix is *disputed*: the agent asks the quorum, whose answer overrides the table.
 
 The tunnel to this host's exit node also gets the prefixes of the Internet. They are in no mapping.
+
+In a signed tenant the peer ID proves nothing: see ``_may_continue``.
 """
 
 from collections import Counter, abc
@@ -16,6 +18,7 @@ from dataclasses import replace
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.internet import DEFAULT_ROUTES
+from wgmap.protocol.trust import covers
 from wgmap.wg.interface import InterfaceState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
@@ -59,10 +62,33 @@ def is_newer(version: int, than: int) -> bool:
 
 def _kept_prefixes(now: float, old: Mapping, new: Mapping) -> abc.Mapping[IPNetwork, int]:
     """Return the prefixes that a peer keeps although a new message may not name them."""
+    kept = old.prefixes
+    if new.certified is not None and new.certified != old.certified:
+        networks = new.certified.networks
+        kept = {prefix: version for prefix, version in kept.items() if is_covered(prefix, networks)}
     if new.confirmed is None:
-        return old.prefixes  # A server without authority may know less than we do.
+        return kept  # A server without authority may know less than we do.
     is_current = old.confirmed is not None and now < old.expires
-    return old.prefixes if new.is_partial and is_current else {}
+    return kept if new.is_partial and is_current else {}
+
+
+def _may_continue(tunnel: Tunnel, new: Mapping) -> bool:
+    """Return whether the certificate of a new mapping entitles it to an existing tunnel.
+
+    A lying server can give any certified host the tunnel's peer ID. The new key would inherit the
+    queued packets, and the former key, which stays until a reset, would get the new prefixes. So
+    key and certificate never change together. An equal key is not enough either, because any host
+    can sign another's data key.
+    """
+    old = tunnel.mapping
+    if new.certified == old.certified:  # Both are None in an unsigned tenant.
+        return True
+    if new.certified is None or not tunnel.key == old.key == new.key:
+        return False
+    if old.certified is None:
+        return covers(new.certified.networks, old.prefixes)
+    is_same_host = new.certified.holder == old.certified.holder
+    return is_same_host or covers(new.certified.networks, old.certified.networks)
 
 
 class Tunnels:
@@ -406,6 +432,10 @@ class Tunnels:
             if is_authoritative:
                 self._dispute_version(now, tunnel, mapping.grants)
             return tunnel
+        if tunnel and not _may_continue(tunnel, mapping):
+            self._context.counters["tunnel_closed_other_certificate"] += 1
+            self.on(Event.WITHDRAWN, now, tunnel)
+            return None
         claimed = self._claim_prefixes(mapping, tunnel, overrides=overrides)
         if not claimed or self._is_key_taken(mapping.key, tunnel):
             ended = self._former_self(mapping) if overrides and tunnel is None else tunnel

@@ -1,0 +1,54 @@
+"""Verifies the proofs in records, in a signed tenant, within each peer's share of the processor.
+
+A verification costs several times as much as the rest of a message, and a peer can register one
+proof after another. So the verdict on each peer's last proof is kept, and its new proofs are paced.
+A proof beyond the limit is rejected, not ignored: its record may take a right away from the peer.
+"""
+
+from typing import NamedTuple
+
+from wgmap.protocol.trust import Reason, Trust, UntrustedError, verify_proof
+from wgmap.token_bucket import Rate, RateLimiter
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.schedule import BoundedDict
+from wgmap_agent.core.types import Certified
+
+NEW_PROOFS: Rate = (5.0, 20)  # of one peer; an honest one needs one for each key and certificate
+
+
+class _Checked(NamedTuple):
+    proof: bytes
+    key: bytes
+    verdict: Certified | Reason  # on the signatures alone, because our floor and fence can change
+
+
+class Proofs:
+    """The verdicts on the peers' proofs."""
+
+    def __init__(self, context: Context, trust: Trust) -> None:
+        self._counters = context.counters
+        self._trust = trust
+        self._limit = RateLimiter(*NEW_PROOFS)
+        self._last = BoundedDict[int, _Checked](context.settings.max_tunnels)  # by peer ID
+
+    def judge(self, now: float, peer_id: int, proof: bytes, key: bytes) -> Certified | Reason:
+        """Return the certificate of a peer's data key, or the reason for rejecting the peer."""
+        last = self._last.pop(peer_id, None)
+        if last is None or last.proof != proof or last.key != key:
+            if not self._limit.allows(peer_id, now):
+                return Reason.TOO_MANY_PROOFS
+            last = _Checked(proof, key, self._verify(proof, key))
+        self._last[peer_id] = last
+        verdict = last.verdict
+        if isinstance(verdict, Reason):
+            return verdict
+        return self._trust.objection(verdict.serial, verdict.fence) or verdict
+
+    def _verify(self, proof: bytes, key: bytes) -> Certified | Reason:
+        self._counters["proofs_checked"] += 1
+        try:
+            certificate, networks = verify_proof(self._trust.credentials.signer, proof, key)
+        except UntrustedError as error:
+            return error.reason
+        holder = certificate.holder.hex()
+        return Certified(certificate.name, holder, networks, certificate.serial, certificate.fence)
