@@ -8,6 +8,7 @@ import ipaddress
 import re
 import tomllib
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, Self
 
@@ -80,6 +81,9 @@ class AgentSection(DocumentedSection):
     """Overlay prefixes of this host, as enrolled."""
     overlay: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
     """Prefixes whose packets go through tunnels."""
+    signed: bool = False
+    """Refuse to run without the credentials of a signed invitation. Joining with one sets this, and
+    false does not undo it."""
     routes: tuple[RouteField, ...] = Field(default=(), max_length=MAX_ROUTES)
     """Networks behind this host that it offers. A joined host forwards to those parts of them that
     an operator approves, with `wgmap peer set --route`."""
@@ -287,6 +291,7 @@ class IdentityAgent(Section):
     instance_id: int = Field(ge=0, lt=1 << 32)
     prefixes: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
     overlay: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
+    signed: bool = False  # The host itself adds this, so that it misses a lost ``trust.key``.
 
 
 class IdentityControl(Section):
@@ -354,6 +359,8 @@ class Files(NamedTuple):
         values = {"server": self.identity["server"], **self.own}
         for name in _SHARED_SECTIONS:
             values[name] = {**self.identity.get(name, {}), **self.own.get(name, {})}
+        if identity.agent.signed:
+            values["agent"]["signed"] = True
         config = check(values, AgentConfig, str(self.path))
         return config if self.sets("agent", "prefixes") else _without_unoffered(config)
 
@@ -400,6 +407,14 @@ def fixed_identity(path: Path) -> list[str]:
     section = _read_operator_file(path).get("agent", {})
     names = "name", "tenant", "instance_id", "prefixes"
     return [f"agent.{name}" for name in names if name in section]
+
+
+def says_signed(path: Path) -> bool:
+    """Return ``agent.signed`` of a host that may have no valid identity. Raises ConfigError."""
+    files = [_read_operator_file(path)]
+    with suppress(ConfigError):
+        files.append(_read_operator_file(place(path).state_dir / IDENTITY))
+    return any(values.get("agent", {}).get("signed") for values in files)
 
 
 def control_port(path: Path) -> int | None:

@@ -145,7 +145,12 @@ def run_agent(config: Path, verbose: bool, max_log_bytes: int, invitation: Path 
     help="Keep reaching this network without a tunnel, although it lies in the overlay. Repeatable."
     " It is saved as underlay.local_networks.",
 )
-@click.option("--force", is_flag=True, help="Join even if the overlay cuts an open connection.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Join even if the overlay cuts an open connection. With --new, also let a signed host take"
+    " an unsigned invitation.",
+)
 @config_option
 @click.option(
     "--state-dir",

@@ -1,7 +1,8 @@
 """Decides which of its group's prefixes this host takes while it holds them (ADR 26).
 
 The rules of ``following`` apply to a group as they do to the host's own prefixes. In addition, the
-pools for devices are taken only if the host's own file names a gateway key. Nothing here does I/O.
+pools for devices are taken only if the host's own file names a gateway key. A signed host takes
+only the prefixes in its certificate. Nothing here does I/O.
 """
 
 from collections.abc import Collection, Iterator
@@ -11,6 +12,7 @@ from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork, prefix_from_bytes
 from wgmap.protocol.following import Membership
+from wgmap.protocol.trust import Certificate
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_covered
@@ -29,7 +31,10 @@ class Role(NamedTuple):
 
 
 def decide(
-    config: AgentConfig, assigned: Membership | None, local: Collection[IPNetwork]
+    config: AgentConfig,
+    assigned: Membership | None,
+    local: Collection[IPNetwork],
+    certificate: Certificate | None = None,
 ) -> tuple[Group | None, list[str]]:
     """Return the acceptable part of a membership, and the reasons for refusing the rest.
 
@@ -39,7 +44,7 @@ def decide(
         return None, []
     try:
         group = Group(
-            name=assigned.name,
+            name="".join(filter(str.isprintable, assigned.name)),  # ``status`` prints it.
             prefixes=tuple(map(prefix_from_bytes, assigned.prefixes)),
             address=ip_address(assigned.address) if assigned.address else None,
             gateway_key=PublicKey(assigned.gateway_key) if assigned.gateway_key else None,
@@ -48,13 +53,17 @@ def decide(
         )
     except ValueError as error:
         return None, [f"the map servers sent an invalid group: {error}"]
-    refusals = dict(_refusals(config, group, local))
+    refusals = dict(_refusals(config, group, local, certificate))
     return _without(group, refusals), list(refusals.values())
 
 
-def still_accepted(config: AgentConfig, group: Group | None) -> Group | None:
-    """Return a saved group without the prefixes that the host's file no longer allows."""
-    return None if group is None else _without(group, dict(_refusals(config, group, ())))
+def still_accepted(
+    config: AgentConfig, group: Group | None, certificate: Certificate | None = None
+) -> Group | None:
+    """Return a saved group without the prefixes that the host's files no longer allow."""
+    if group is None:
+        return None
+    return _without(group, dict(_refusals(config, group, (), certificate)))
 
 
 def holding_config(config: AgentConfig, held: Collection[IPNetwork]) -> AgentConfig:
@@ -64,12 +73,16 @@ def holding_config(config: AgentConfig, held: Collection[IPNetwork]) -> AgentCon
 
 
 def _refusals(
-    config: AgentConfig, group: Group, local: Collection[IPNetwork]
+    config: AgentConfig, group: Group, local: Collection[IPNetwork], certificate: Certificate | None
 ) -> Iterator[tuple[IPNetwork, str]]:
     for prefix in dict.fromkeys((*group.prefixes, *group.pools)):
         is_pool = prefix in group.pools
         name = f"{prefix} of group {group.name}"
-        if not is_covered(prefix, config.agent.overlay):
+        if certificate and not is_covered(
+            prefix, map(prefix_from_bytes, certificate.group_prefixes)
+        ):
+            yield prefix, f"its certificate does not have {name}"
+        elif not is_covered(prefix, config.agent.overlay):
             yield prefix, f"{name} is outside of agent.overlay"
         elif is_pool and config.gateway.key_file is None:
             yield prefix, f"the pool {name} needs a gateway (gateway.key_file)"

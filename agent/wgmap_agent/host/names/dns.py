@@ -1,9 +1,11 @@
 """The agent's DNS forwarder, which resolves the names of peers and nothing else.
 
 ``NameQueries`` asks the map servers. Addresses outside the overlay are removed from the answers.
+Only records of the types A, AAAA and PTR are passed on, and on a signed host only certified ones.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Collection
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple, TypeAlias
@@ -24,10 +26,13 @@ from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap.net import udp
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
+from wgmap.protocol.trust import Trust, UntrustedError
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.control.name_queries import TIMEOUT_S, NameQueries, Question
 from wgmap_agent.core.prefixes import is_within
+from wgmap_agent.core.problems import Note, Problems
 from wgmap_agent.core.schedule import BoundedDict
+from wgmap_agent.host.names import certified
 
 LISTEN = IPv4Address("127.0.0.66")  # where the host's programs ask
 # Cached answers are used only while no server answers. Each device has a cache of its own, so it
@@ -36,6 +41,7 @@ MAX_CACHED = 4096  # answers for this host
 MAX_CACHED_PER_DEVICE = 16
 MAX_CACHES = 1024  # That of the device which has not asked for the longest time is evicted.
 BUFFER_BYTES = 1 << 16
+NOTE_S = 300.0  # ``status`` shows a rejected answer for this long.
 Cache: TypeAlias = BoundedDict[tuple[Name, RdataType], Message]
 
 
@@ -49,7 +55,7 @@ class Asker(NamedTuple):
 class Forwarder:
     """Forwards the DNS queries of programs and containers, or of devices, to the map servers."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # A host and a gateway differ in each.
         self,
         domain: str,
         overlay: Collection[IPNetwork],
@@ -58,6 +64,8 @@ class Forwarder:
         *,
         queries: NameQueries,
         flush: Callable[[], None],
+        trust: Trust | None = None,
+        counters: Counter[str] | None = None,
     ) -> None:
         """``flush`` tells the runner of ``queries`` of an event. Raises NetworkError."""
         self._domain = dns.name.from_text(domain)
@@ -66,6 +74,9 @@ class Forwarder:
         self._overlay = [prefix for prefix in overlay if prefix.version in families]
         self._queries = queries
         self._flush = flush
+        self._trust = trust
+        self.counters = Counter[str]() if counters is None else counters
+        self._rejections = Problems()  # the last one for each reason
         self._own_cache = Cache(MAX_CACHED)
         self._device_caches = BoundedDict[PublicKey, Cache](MAX_CACHES)
         upstream = udp.open_socket(IPv6Address("::"), 0, control_interface, BUFFER_BYTES)
@@ -81,12 +92,20 @@ class Forwarder:
         for server, datagram in self._queries.take_datagrams():
             self._upstream.send(datagram, (str(server), DNS_PORT))
 
+    def notes(self) -> list[Note]:
+        """Describe the answers that were recently rejected."""
+        return [Note(each.what, each.fix) for each in self._rejections.all(now())]
+
     async def address(self, name: str) -> IPAddress | None:
         """Resolve a peer's name; return None if it has no address. Raises UnavailableError."""
         name = name.removesuffix(f".{self._domain.to_text(omit_final_dot=True)}")
         for kind in (A, AAAA):
             try:
-                reply = await self.answer(dns.message.make_query(f"{name}.{self._domain}", kind))
+                reply = await self._reply(dns.message.make_query(f"{name}.{self._domain}", kind))
+            except UntrustedError as error:
+                raise UnavailableError(
+                    f"{_rejected(name, error)}: {error.reason.remedy}"
+                ) from error
             except (DNSException, ValueError):  # This is not a valid name.
                 return None
             if reply.rcode() == dns.rcode.SERVFAIL:
@@ -107,6 +126,21 @@ class Forwarder:
 
         With ``may_contact``, a query for a peer's address begins the contact with that peer.
         """
+        try:
+            return await self._reply(query, asker, may_contact=may_contact)
+        except UntrustedError as error:
+            reason = error.reason
+            self.counters[f"name_rejected_{reason}"] += 1
+            name = query.question[0].name.to_text(omit_final_dot=True)
+            self._rejections.add(now(), reason, _rejected(name, error), reason.remedy, NOTE_S)
+        failure = dns.message.make_response(query, recursion_available=True)
+        failure.set_rcode(dns.rcode.SERVFAIL)
+        return failure
+
+    async def _reply(
+        self, query: Message, asker: Asker | None = None, *, may_contact: bool = False
+    ) -> Message:
+        """Like ``answer``, but raise UntrustedError for an answer that is not certified."""
         reply = dns.message.make_response(query, recursion_available=True)
         [question] = query.question
         name = question.name
@@ -129,6 +163,9 @@ class Forwarder:
             texts = [record.address for record in records if self._in_overlay(record.address)]
         if texts:
             ttl = response.answer[0].ttl
+            if self._trust is not None:  # Cached responses pass here too: the floor may have risen.
+                certified.check(self._trust, name_at_servers, records, response)
+                ttl = min(ttl, certified.MAX_TTL_S)
             reply.answer = [dns.rrset.from_text_list(name, ttl, IN, kind, texts)]
         return reply
 
@@ -171,6 +208,10 @@ class Forwarder:
 
     def _in_overlay(self, address: str) -> bool:
         return is_within(ip_address(address), self._overlay)
+
+
+def _rejected(name: str, error: UntrustedError) -> str:
+    return f"the map servers' answer for {name} is rejected, as {error.reason.explanation}"
 
 
 def _change_domain(name: Name, domain: Name, to: Name) -> Name:

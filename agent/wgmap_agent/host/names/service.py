@@ -18,6 +18,7 @@ from wgmap.net.errors import NetworkError
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.control.name_queries import NameQueries
 from wgmap_agent.core.problems import Problems
+from wgmap_agent.core.types import Identity
 from wgmap_agent.host.names.dns import Forwarder
 from wgmap_agent.host.names.dns_listener import Listener, listen_addresses
 from wgmap_agent.host.names.resolved import Resolved
@@ -42,7 +43,7 @@ class Names:
     def __init__(
         self,
         config: AgentConfig,
-        control_address: IPAddress,
+        identity: Identity,
         queries: NameQueries,
         flush: Callable[[], None],
         problems: Problems,
@@ -56,12 +57,15 @@ class Names:
             config.control.interface,
             queries=queries,
             flush=flush,
+            trust=identity.trust,
         )
         self._listeners = [
             Listener(address, config.names.port, partial(self.forwarder.answer, may_contact=True))
             for address in listen_addresses(config)
         ]
-        self._resolved = Resolved(config, control_address) if config.names.resolved else None
+        self._resolved = (
+            Resolved(config, identity.control_address) if config.names.resolved else None
+        )
         self._attempts = 0
         self._task = start_task(self._reconcile_forever())
 
