@@ -19,6 +19,7 @@ from dns.rdatatype import AAAA, A, RdataType
 
 from wgmap.addresses import IPAddress
 from wgmap.protocol.dns import CONTACT_OPTION, DOMAIN, NONCE_BYTES
+from wgmap.protocol.parts import Reassembly
 from wgmap_agent.core.control.retries import Attempts, RetrySchedule
 from wgmap_agent.core.schedule import Timers
 
@@ -60,6 +61,7 @@ class NameQueries:
         self._begin_contact = begin_contact
         self._ids = itertools.count()  # They may be predictable: the tunnel authenticates.
         self._pending: dict[int, _Query] = {}
+        self._reassembly = Reassembly()  # A certificate may make a response longer than a packet.
         self._datagrams: list[tuple[IPv6Address, bytes]] = []
 
     def ask(
@@ -82,13 +84,16 @@ class NameQueries:
 
     def on_datagram(self, now: float, source: IPv6Address, datagram: bytes) -> None:
         """Handle a datagram from a DNS port in the control tunnel."""
-        query_id = int.from_bytes(datagram[:2])
+        message = self._reassembly.add(datagram, source)
+        if message is None:
+            return
+        query_id = int.from_bytes(message[:2])
         query = self._pending.get(query_id)
         schedule = self._schedule()
         if query is None or schedule.servers.at(source) is None:
             return
         try:
-            response = dns.message.from_wire(datagram)
+            response = dns.message.from_wire(message)
         except (DNSException, ValueError):
             return
         schedule.on_answer(now, query.attempts, source)
