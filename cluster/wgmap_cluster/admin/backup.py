@@ -44,6 +44,7 @@ from wgmap_cluster.state.rows import (
     Policy,
     PolicyPiece,
     Presence,
+    Proof,
     Registration,
     Revocation,
     Row,
@@ -76,6 +77,7 @@ KEPT: Final = (
     Audit,
     Revocation,
     Registration,
+    Proof,
     Presence,
     Usage,
     Mapping,
@@ -414,7 +416,7 @@ class RowConverter:
                     self._revoked_keys[peer] = row.data_key
                 case Registration():  # Each peer gets its whole TTL again.
                     yield replace(row, seen=self._clock)
-                case Presence(peer) if peer in self._revoked_keys:
+                case Presence(peer) | Proof(peer) if peer in self._revoked_keys:
                     pass
                 case Audit():  # Its age decides how long it is kept.
                     yield replace(row, clock=row.clock - self._former_clock + self._clock)

@@ -444,7 +444,11 @@ def _read_secret(path: Path) -> str:
 def _format_peer(view: "PeerDetailView") -> str:
     shown = FIELDS_OF_KIND[view["kind"]]
     fields = {title: field for title, field in DETAIL_FIELDS.items() if field in shown}
+    if view["signed"] or view["signing_problem"]:
+        fields["signed"] = "signed"
     paragraphs = [format_fields(view, fields)]
+    if view["signing_problem"]:
+        paragraphs.append(bad(view["signing_problem"]))
     if view["refusal"]:
         paragraphs.append(bad(f"its host says: {view['refusal']}"))
     if view["cloned"]:

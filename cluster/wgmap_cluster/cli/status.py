@@ -42,10 +42,11 @@ SERVER_COLUMNS = {
 def status(client: Client, check: bool) -> Report:
     """Show the cluster as this server sees it."""
     view: StatusView = client.get("/v1/status")
+    fields = CLUSTER_FIELDS | ({"signed": "signed"} if view["signed"] else {})
     paragraphs = (
         format_health(view["health"]["state"], view["health"]["text"], view["problems"]),
         *(f"{warn('warning:')} {row['what']}\n  fix: {row['fix']}" for row in view["warnings"]),
-        format_fields(view, CLUSTER_FIELDS),
+        format_fields(view, fields),
         format_table(_server_rows(view), SERVER_COLUMNS),
     )
     has_failed = check and view["health"]["state"] != "healthy"

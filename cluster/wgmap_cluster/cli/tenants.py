@@ -36,6 +36,9 @@ COLUMNS = {
     "free": "pool_free",
     "description": "description",
 }
+SIGNED_FIELDS = {"signed": "signed", "unsigned peers": "unsigned_peers"}
+SIGNED_SETTINGS = {"overlay", "pool", "domain"}
+SIGN_AGAIN = "the tenant is signed: now run wgmap trust init, and then wgmap trust renew"
 FIELDS = {
     **COLUMNS,
     "domain": "domain",
@@ -146,7 +149,8 @@ def list_tenants(client: Client, **query: Any) -> Report:
 def show_tenant(client: Client, tenant: str) -> Report:
     """Show the settings and the usage of a tenant."""
     view: TenantView = client.get(_path(tenant))
-    return Report(view, format_fields(_row(view), FIELDS))
+    fields = FIELDS | (SIGNED_FIELDS if view["signed"] else {})
+    return Report(view, format_fields(_row(view), fields))
 
 
 @tenants.command("set")
@@ -175,7 +179,9 @@ def set_tenant(
     if no_pool:
         clear_list(changes, "pool", "--no-pool")
     require_change(changes)
-    return _report(client.change("PATCH", _path(tenant), changes, etag))
+    view = client.change("PATCH", _path(tenant), changes, etag)
+    needs_signing = view["signed"] and SIGNED_SETTINGS & changes.keys()
+    return _report(view, SIGN_AGAIN if needs_signing else "")
 
 
 @tenants.command("suspend")
@@ -229,8 +235,8 @@ def _request_body(options: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _report(view: "TenantView") -> Report:
-    return Report(view, format_table([_row(view)], COLUMNS))
+def _report(view: "TenantView", notice: str = "") -> Report:
+    return Report(view, format_table([_row(view)], COLUMNS), notice=notice)
 
 
 def _row(view: "TenantView") -> Row:

@@ -24,7 +24,7 @@ WIDE_PREFIX_PRICE = 16
 MAX_REQUEST_BYTES = 1500  # of a Map-Request; 32 IPv6 records with an instance ID take 1,024
 MAX_JOIN_BYTES = 1024  # of a join request; that of a server has up to 620
 MAX_REPORT_BYTES = 1024  # of an agent's report, which has up to 700
-# In typical registrations. A report may be written to the log, and its answer has up to 3 packets.
+# In typical registrations. A report may be written to the log, and its answer has up to 8 packets.
 REPORT_PRICE = 4
 # A part of the processor, and a burst in seconds. Under a policy, a peer may use more than this
 # only while its tenant keeps half of its burst for its other peers.

@@ -14,6 +14,7 @@ from wgmap.clock import now
 from wgmap.daemon import collector
 from wgmap.daemon.log import Log
 from wgmap.net.udp import SocketAddress, UdpEndpoint
+from wgmap.protocol import parts
 from wgmap_cluster import watchdog
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.backlog import Backlog, QueuedDatagram, is_lookup
@@ -212,8 +213,8 @@ class Responder:
             if self._dns and datagram.is_dns:
                 answer = self._service.names.answer(data, source[0], time_s)
                 self._execute(answer.actions)
-                if answer.response:
-                    self._dns.send(answer.response, source)
+                for part in parts.split(answer.response) if answer.response else ():
+                    self._dns.send(part, source)
             else:
                 self._execute(self._service.serve(data, source, time_s, datagram.deadline))
 

@@ -3,14 +3,15 @@
 The prices are bytes in all processes together, with their indexes, in the worst case. They are
 constants because all servers must decide alike. ``test_quota.py`` compares them with real memory.
 
-A peer pays in advance for all that must never be refused: its registration and report, a mapping
-with the most locators for each prefix, the version floors that these leave, and its revocation. So
-no footprint grows when a host moves or returns, or when a peer is suspended, revoked or deleted.
+A peer pays in advance for all that must never be refused: its registration, proof and report, a
+mapping with the most locators for each prefix, the version floors that these leave, and its
+revocation. So no footprint grows when a host moves or returns, or when a peer is suspended, revoked
+or deleted.
 """
 
 from dataclasses import dataclass
 
-from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.peer_spec import MAX_PROOF_BYTES, PeerSpec
 from wgmap_cluster.state.rows import Invitation, Mapping, Peer, Policy, PolicyPiece, Revocation
 
 TUNNEL = 47_000  # a peer of the control interface in wireguard-go; the kernel's is smaller
@@ -26,6 +27,7 @@ REVOCATION = 2200
 INVITATION = 4000
 POLICY = 12_000_000  # a tenant's decoded rules, and the responder's cache of verdicts
 COPIES = 3  # of the tables: in the replica, the responder and the admin process
+PROOF = COPIES * (MAX_PROOF_BYTES + 200)  # Its host chooses the size.
 
 PricedRow = Peer | Mapping | Revocation | Invitation | Policy | PolicyPiece
 
@@ -70,6 +72,8 @@ def _peer_bytes(peer: Peer) -> int:
         return size
     if peer.control_key:
         size += TUNNEL
+    if peer.spec.certificate and peer.spec.is_host:
+        size += PROOF
     prefixes = peer.spec.prefixes
     revocations = 1 if peer.suspended else 2  # It may be suspended first, and then revoked.
     return size + INDEXED_PREFIX * len(prefixes) + revocations * _revocation_bytes(prefixes)
@@ -77,7 +81,8 @@ def _peer_bytes(peer: Peer) -> int:
 
 def _spec_bytes(spec: PeerSpec) -> int:
     prefixes = len(spec.prefixes) + len(spec.allowed_endpoints)
-    return LISTED_PREFIX * prefixes + TAG * len(spec.tags) + CHARACTER * len(spec.description)
+    size = LISTED_PREFIX * prefixes + TAG * len(spec.tags) + CHARACTER * len(spec.description)
+    return size + COPIES * len(spec.certificate)
 
 
 def _revocation_bytes(prefixes: tuple[bytes, ...]) -> int:

@@ -18,6 +18,7 @@ class InvitationIndex:
         """Start without any invitation."""
         self.keys = Counter[int]()  # by tenant
         self.open_keys = Counter[int]()  # by tenant
+        self.open_signed = Counter[int]()  # invitations with a certificate, by tenant
         self.all_open_keys = 0
         self._by_tenant = SortedList()  # tenant, whether it is open, expiry, ID
         self._closed = SortedList()  # expiry, ID
@@ -33,6 +34,8 @@ class InvitationIndex:
             return
         self.open_keys[row.tenant] += delta * len(row.keys)
         self.all_open_keys += delta * len(row.keys)
+        if row.spec.certificate:
+            self.open_signed[row.tenant] += delta
         for target in _targets(None if row.for_server else row.tenant, row.name, row.replaces):
             ids = self._open_by_target.setdefault(target, set())
             if delta > 0:

@@ -25,6 +25,7 @@ from wgmap_cluster.state import (
     registration,
     restore,
     servers,
+    signed_tenants,
     signing_keys,
     suspension,
     tenants,
@@ -300,6 +301,8 @@ def decide(state: State, command: commands.Command) -> Applied:
         suspension.check_rows(state, applied.rows)
     if state.gateways and not isinstance(command, MANAGING):
         placements.check_rows(state, applied.rows, by_tenant=tenant is not None)
+    if origin is not None:  # The other commands come from agents, servers or a backup.
+        signed_tenants.check_rows(state, applied.rows, origin)
     if not state.cluster.restoring:  # A backup may have a tenant whose limit was lowered.
         quota.check(state, applied.rows)
     return applied

@@ -201,8 +201,8 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
         return Applied((*rows, *_move(state, old, new, command.origin)))
     rows += _with_mappings(state, old, new)
     rows += _forget_spare_floors(state, old, new)
-    if has_new_key and old.number in state.registrations:
-        rows.append(tombstone(state.registrations[old.number]))
+    if has_new_key:
+        rows += map(tombstone, state.registration_rows(old.number))
     entry = "set", old.name, _describe_change(state, old, new), new.tenant
     return Applied((*rows, *record(state, command.origin, entry)))
 
@@ -287,8 +287,8 @@ def cut_off(state: State, peer: Peer, cause: Cause) -> tuple[list[Row], Cluster]
     registration = state.registrations.get(peer.number)
     if registration is not None and cause is Cause.SUSPENDED:  # The data key stays reserved.
         rows.append(replace(registration, ttl_minutes=0))
-    elif registration is not None:
-        rows.append(tombstone(registration))
+    else:
+        rows += map(tombstone, state.registration_rows(peer.number))
     number = state.cluster.last_revocation + 1
     rows.append(revocation_of(peer, number, registration.data_key if registration else b"", cause))
     return rows, replace(state.cluster, last_revocation=number)

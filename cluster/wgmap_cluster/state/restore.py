@@ -26,6 +26,7 @@ from wgmap_cluster.state.rows import (
     Policy,
     PolicyPiece,
     Presence,
+    Proof,
     Registration,
     Revocation,
     Row,
@@ -174,6 +175,7 @@ def _check(row: Row) -> None:
             | Presence()
             | Gateway()
             | Usage()
+            | Proof()
         ):
             pass
         case Server() | Invitation() | Event() | Seat() | Tombstone():

@@ -45,6 +45,7 @@ from wgmap_cluster.state.rows import (
     Policy,
     PolicyPiece,
     Presence,
+    Proof,
     Registration,
     Revocation,
     Row,
@@ -126,6 +127,7 @@ class State:
         self.usage: dict[int, Usage] = {}  # by tenant
         self.gateways: dict[str, Gateway] = {}
         self.seats: dict[tuple[int, bytes], Seat] = {}
+        self.proofs: dict[int, Proof] = {}  # by peer number
         self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
             {},  # the single Cluster row
             self.servers,
@@ -147,6 +149,7 @@ class State:
             self.usage,
             self.gateways,
             self.seats,
+            self.proofs,
         )
         # Peer numbers by tenant, then by name in lower case. Revoked peers are included.
         self.names: dict[int, dict[str, int]] = {}
@@ -162,6 +165,7 @@ class State:
         self.data_keys: dict[bytes, tuple[int, ...]] = {}
         self.peer_mappings: dict[int, dict[Place, Mapping]] = {}  # by peer number
         self.peer_counts: Counter[int] = Counter()  # by tenant, without revoked peers
+        self.signed_counts: Counter[int] = Counter()  # those of them that have a certificate
         self.mapping_counts: Counter[int] = Counter()  # by tenant
         self.floor_counts: Counter[int] = Counter()  # by tenant: the number of version floors
         self.event_index = EventIndex()
@@ -242,7 +246,7 @@ class State:
         """
         large: list[dict[Any, Any]] = [self.peers, self.registrations, self.mappings, self.presence]
         large += [self.keys, self.addresses, self.data_keys, self.peer_mappings]
-        large += [self.events, self.event_index.by_serial]
+        large += [self.events, self.event_index.by_serial, self.proofs]
         large += [*self.names.values(), *self._owners.values()]
         for dictionary in large:
             while dictionary:
@@ -314,6 +318,8 @@ class State:
 
     def _index_enrolment(self, peer: Peer, delta: int) -> None:
         self.peer_counts[peer.tenant] += delta
+        if peer.spec.certificate:
+            self.signed_counts[peer.tenant] += delta
         if delta < 0:
             self.groups.remove(peer)
         else:
@@ -356,6 +362,8 @@ class State:
         # Copying the keys of these tables would cost megabytes for each stalled consumer.
         large: dict[type[Row], Iterator[Any]] = {Mapping: places}
         large |= {kind: self.peer_numbers() for kind in (Peer, Registration, Presence)}
+        if self.proofs:
+            large[Proof] = self.peer_numbers()
         # A restore adds the peers last, so until then a walk by peer number would miss rows.
         if self.cluster.restoring:
             large = {}
@@ -453,8 +461,22 @@ class State:
 
     def proof(self, number: int) -> bytes:
         """Return the proof of the data key that a peer has registered, or b""."""
-        registration = self.registrations.get(number)
-        return registration.proof if registration else b""
+        row = self.proofs.get(number)
+        return row.data if row else b""
+
+    def registration_rows(self, number: int) -> list[Row]:
+        """Return a peer's registration and its proof, which are deleted together."""
+        return [row for row in (self.registrations.get(number), self.proofs.get(number)) if row]
+
+    def is_signed(self, tenant: int) -> bool:
+        """Return whether a peer or an open invitation of a tenant has a certificate."""
+        return bool(self.signed_counts[tenant] or self.invitation_index.open_signed[tenant])
+
+    def unsigned_count(self, tenant: int) -> int:
+        """Count the peers of a signed tenant that lack a certificate; 0 in any other tenant."""
+        if not self.is_signed(tenant):
+            return 0
+        return self.peer_counts[tenant] - self.signed_counts[tenant]
 
     def is_online(self, number: int) -> bool | None:
         """Return whether a peer is online; None if it has no ``Presence``."""
@@ -535,6 +557,14 @@ class State:
         tenant, network = place
         first = self._first_prefix_from(tenant, sort_key(network))
         return self._owners[tenant][first] if covers(network, first) else 0
+
+    def overlapping_owners(self, place: Place) -> Iterator[int]:
+        """Yield the peer of each enrolled prefix around a prefix, and of each one inside it."""
+        tenant, prefix = place
+        yield from (owner for _, owner in self.owners(place))
+        in_order = self._sorted_prefixes[tenant, len(prefix) - 1]
+        for key in in_order.irange(sort_key(prefix), upper_bound(prefix)):
+            yield self._owners[tenant][prefix_of(key)]
 
     def first_prefix_outside(self, tenant: int, networks: Collection[bytes]) -> bytes:
         """Return an enrolled prefix that none of the networks contains or equals, or b""."""

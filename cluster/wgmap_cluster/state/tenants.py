@@ -199,9 +199,9 @@ def _deletion_units(state: State, tenant: int) -> Iterator[Sequence[Row]]:
     yield from ([state.invitations[key]] for key in state.invitation_index.of_tenant(tenant))
     for number in index.keys(tenant, "device", "host", "group"):
         mappings = state.peer_mappings.get(number, {})
-        registration = state.registrations.get(number)
+        registration = state.registration_rows(number)
         allocation = state.allocations.get(allocation_key(tenant, number))
-        rows: list[Row | None] = [*map(mappings.get, sorted(mappings)), registration, allocation]
+        rows: list[Row | None] = [*map(mappings.get, sorted(mappings)), *registration, allocation]
         rows.append(state.presence.get(number))
         yield [*filter(None, rows), state.peers[number]]
     yield from ([state.version_floors[place]] for place in index.keys(tenant, "floor"))

@@ -6,7 +6,7 @@ The hosts acknowledge no notification, so the servers also keep and repeat each 
 import itertools
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import lru_cache, partial
 from typing import NamedTuple
@@ -29,6 +29,7 @@ from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import TRACED, SyncToken
 from wgmap.protocol import devices, extension, following, holding, joining, nat_probe, parts, search
 from wgmap.protocol.cluster_key import ClusterKey
+from wgmap.protocol.trust import MAX_PROOF_BYTES
 from wgmap_chaos.workloads import inner
 from wgmap_chaos.workloads.attacks import (
     DATA_PORT,
@@ -109,7 +110,7 @@ def _encapsulated(ends: Ends) -> bytes:
 
 
 def _registration(ends: Ends) -> bytes:
-    """Change each endpoint of each prefix."""
+    """Change each endpoint of each prefix, and add the largest proof."""
     nonce = next(_SERIALS)
     data = _encode_registration(ends.host, weight=os.urandom(1)[0] % 4)
     return data[: NONCE.start] + nonce.to_bytes(8) + data[NONCE.stop :]
@@ -121,7 +122,8 @@ def _encode_registration(host: Identity, weight: int) -> bytes:
     key = host.control.packed * 2
     locators = tuple(Locator(host.underlay, port, key, weight=weight) for port in ports)
     eids = (Eid(prefix, host.tenant) for prefix in estate.prefixes_of(host))
-    return codec.encode(MapRegister(0, tuple(Record(eid, locators, TTL_MINUTES) for eid in eids)))
+    first, *others = (Record(eid, locators, TTL_MINUTES) for eid in eids)
+    return codec.encode(MapRegister(0, (replace(first, proof=bytes(MAX_PROOF_BYTES)), *others)))
 
 
 def _dense(kind: int, head_bytes: int) -> Callable[[Ends], bytes]:

@@ -5,12 +5,14 @@ The attacks are sent in the order of the table, and some use what an earlier one
 
 import itertools
 import re
+from base64 import b64encode
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, partial
 from http import HTTPStatus
 from urllib.parse import urlencode
 
+from wgmap.protocol import trust
 from wgmap_chaos.workloads.hostile_tenant import estate
 from wgmap_chaos.workloads.hostile_tenant.estate import BLOCKS, GROUP, NAME, POOL, TAGS, Json
 
@@ -109,6 +111,11 @@ def _largest_group() -> Json:
     return {"name": "t-group", "prefixes": estate.addresses(20), "tags": TAGS}
 
 
+def _largest_certificate() -> Json:
+    """Return a change that is refused only at the end, because it would make the tenant signed."""
+    return {**_other_tags(), "certificate": b64encode(bytes(trust.MAX_BYTES)).decode()}
+
+
 def _other_policy() -> Json:
     return estate.largest_policy(1 + next(_SERIALS) % 1000)
 
@@ -139,6 +146,13 @@ ATTACKS = (
     RequestAttack("POST /v1/peers/{name}/revoke", "t-brief"),
     RequestAttack("POST /v1/peers/{name}/diff", "t-router1", body=_other_tags, copies=1),
     RequestAttack("PATCH /v1/peers/{name}", "t-router1", body=_other_tags),
+    RequestAttack(
+        "PATCH /v1/peers/{name}",
+        "t-router1",
+        body=_largest_certificate,
+        variant="certificate",
+        expected=(HTTPStatus.FORBIDDEN,),
+    ),
     RequestAttack("POST /v1/peers/{name}/suspend", "t-router2"),  # Its host goes on sending.
     RequestAttack("GET /v1/peers", variant="all"),
     RequestAttack("GET /v1/peers", query=_ALL_TAGS, variant="filtered"),

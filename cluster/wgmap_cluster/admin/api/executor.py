@@ -59,6 +59,7 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
     Reason.LIMIT: LimitError,
     Reason.INVITATIONS: LimitError,
     Reason.LOCKED: ForbiddenError,
+    Reason.CHANGEOVER: ForbiddenError,
     Reason.MANAGED: ForbiddenError,
     Reason.TENANT_SUSPENDED: ForbiddenError,
     Reason.CHANGED: ChangedError,

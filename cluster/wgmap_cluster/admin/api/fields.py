@@ -11,7 +11,11 @@ from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
 from wgmap.config import NetworkField, explained
 from wgmap.errors import UnavailableError
 from wgmap_cluster.state.commands import Reason
-from wgmap_cluster.state.peer_spec import DESCRIPTION_PATTERN, MAX_CERTIFICATE_BYTES, MAX_DESCRIPTION
+from wgmap_cluster.state.peer_spec import (
+    DESCRIPTION_PATTERN,
+    MAX_CERTIFICATE_BYTES,
+    MAX_DESCRIPTION,
+)
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.state import State
 

@@ -95,7 +95,8 @@ class Invitations:
     async def invite(self, body: Invitation, origin: Origin, caller: Caller = ROOT) -> InvitedView:
         """Create an invitation. The response is the only copy of its secret.
 
-        A repetition makes another invitation. Of those for one name, only one can be used.
+        A repetition makes another invitation. Of those for one name, only one can be used, and
+        one with a certificate withdraws the earlier ones.
         An invitation ends at the latest with the API token that made it, but outlives a sign-in.
         """
         body.check_rights(caller)

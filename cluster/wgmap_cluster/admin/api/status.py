@@ -41,6 +41,7 @@ class StatusView(TypedDict):
     warnings: list[WarningView]  # What is yet to fail, or is a tenant's, leaves the health alone.
     peers: int
     online: int
+    signed: int  # peers with a certificate
     devices: int
     suspended: int
     revoked: int
@@ -120,6 +121,7 @@ class Status:
             "warnings": [row for row in warnings if row["what"] not in reported],
             "peers": counts.peers,
             "online": fleet["online"],
+            "signed": state.signed_counts.total(),
             "devices": fleet["devices"],
             "suspended": fleet["suspended"],
             "revoked": counts.revoked,

@@ -137,6 +137,8 @@ class TenantView(TypedDict):
     overlay: list[str]
     own_overlay: bool  # false if it uses the cluster's overlay
     peers: int  # without the three of a shared gateway
+    signed: bool  # whether one of its peers or open invitations has a certificate
+    unsigned_peers: int  # that its signed hosts reject; 0 unless it is signed
     online: int  # hosts
     offline: int  # hosts, without those that never joined
     max_peers: int | None  # null if there is no limit
@@ -385,6 +387,8 @@ class Tenants:
             "overlay": format_prefixes(state.overlay(number)),
             "own_overlay": bool(row.overlay),
             "peers": state.own_peer_count(number),
+            "signed": state.is_signed(number),
+            "unsigned_peers": state.unsigned_count(number),
             "online": self._fleet.count(HOSTS_ONLINE, number),
             "offline": self._fleet.count(HOSTS_OFFLINE, number),
             "max_peers": peer_limit(row),

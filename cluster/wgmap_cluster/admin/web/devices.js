@@ -6,6 +6,7 @@ import { change, get, peerPath } from "./api.js";
 import { ask, closed, field, outcome, tell, textInput } from "./dialogs.js";
 import { draw, make, select, splitWords } from "./dom.js";
 import * as session from "./session.js";
+import { isInSignedTenant, signingAdvice, unlessSigned } from "./signing.js";
 import { encode } from "./uqr.js";
 
 const QUIET_ZONE = 4; // modules around a QR code (ISO/IEC 18004)
@@ -19,7 +20,8 @@ const NO_X25519 =
 
 // Return the button that adds a device, or null if the caller may not.
 export function addDeviceButton() {
-  return session.mayOperate() ? make("button", { type: "button", id: "add-device", onclick: add }, "Add device") : null;
+  const onclick = () => unlessSigned("Add a device", "wgmap device add NAME", add);
+  return session.mayOperate() ? make("button", { type: "button", id: "add-device", onclick }, "Add device") : null;
 }
 
 // Return the groups that take devices, and the shared gateways that await a tenant's first device. If the servers choose
@@ -80,6 +82,7 @@ async function add() {
 
 // Ask whether to replace a device's key, and call `done` after the change.
 export function rekey(device, done) {
+  if (isInSignedTenant(device)) return tell(device.name, signingAdvice("a new key", `wgmap device rekey ${device.name}`));
   const key = keyField();
   ask({
     title: `Replace the key of ${device.name}?`,

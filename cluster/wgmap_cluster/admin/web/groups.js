@@ -4,11 +4,13 @@ import { change } from "./api.js";
 import { ask, field, outcome, tell, textInput } from "./dialogs.js";
 import { make, splitWords } from "./dom.js";
 import * as session from "./session.js";
+import { unlessSigned } from "./signing.js";
 import { tenantField } from "./tenant_input.js";
 
 // Return the button that adds a group, or null if the caller may not.
 export function addGroupButton() {
-  return session.mayOperate() ? make("button", { type: "button", id: "add-group", onclick: add }, "Add group") : null;
+  const onclick = () => unlessSigned("Add a group", "wgmap group add NAME", add);
+  return session.mayOperate() ? make("button", { type: "button", id: "add-group", onclick }, "Add group") : null;
 }
 
 function add() {

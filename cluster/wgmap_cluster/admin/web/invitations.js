@@ -4,6 +4,7 @@ import { change, get } from "./api.js";
 import { ask, close, field, outcome, secretText, tell, textInput } from "./dialogs.js";
 import { chip, counted, described, duration, make, mono, select, splitWords, words } from "./dom.js";
 import * as session from "./session.js";
+import { unlessSigned } from "./signing.js";
 import { List, tenantColumn } from "./tables.js";
 import { tenantField } from "./tenant_input.js";
 
@@ -44,7 +45,8 @@ export class Invitations extends List {
 
 // Return the button that invites a host, or null if the caller may not.
 export function inviteButton() {
-  return session.mayOperate() ? make("button", { type: "button", id: "invite", class: "primary", onclick: invite }, "Invite") : null;
+  const onclick = () => unlessSigned("Invite a host", "wgmap invite NAME", invite);
+  return session.mayOperate() ? make("button", { type: "button", id: "invite", class: "primary", onclick }, "Invite") : null;
 }
 
 function invite() {

@@ -10,6 +10,7 @@ import { confirm, edit } from "./peer_changes.js";
 import { CONNECTIONS, lastSeen, presenceChip, stateChip } from "./peers.js";
 import { rowOf } from "./rows.js";
 import * as session from "./session.js";
+import { isInSignedTenant } from "./signing.js";
 import { fetchDeviceUsage } from "./usage.js";
 
 const panel = document.getElementById("panel");
@@ -70,9 +71,11 @@ function top(name) {
 function content(peer) {
   const alarms = [peer.refusal && `Its host refuses the settings: ${peer.refusal}`, peer.cloned && `Two hosts use its keys: ${peer.cloned}`];
   if (peer.state === "active" && peer.asGroup?.members.length && !peer.asGroup.holder) alarms.push("No member holds this group, so it gets no traffic.");
+  if (peer.signing_problem) alarms.push(`The tenant is signed: ${peer.signing_problem}`);
   const isHost = peer.kind === "host";
   const unusual = [
     ["last seen", lastSeen(peer)],
+    ["signed", isInSignedTenant(peer) ? (peer.signed ? "yes" : "no") : null],
     ["group", peer.group],
     ["exit", peer.exit ? (peer.kind === "device" ? "sends all traffic through its gateway" : "forwards to the Internet") : null],
     ["offered routes", words(peer.offered_routes ?? [], "mono")],

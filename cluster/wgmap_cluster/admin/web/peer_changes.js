@@ -7,6 +7,7 @@ import { ask, close, confirmations, field, outcome, tell, textInput } from "./di
 import { facts, make, splitWords, words } from "./dom.js";
 import { effects as cutPairs } from "./policy_changes.js";
 import * as session from "./session.js";
+import { isInSignedTenant, signingAdvice } from "./signing.js";
 
 const CUT_OFF = "Connected agents drop its tunnels at once, and the others when they reconnect.";
 const STEPS = {
@@ -69,9 +70,11 @@ function fullName(peer) {
 export function confirm(action, peer, done) {
   const { verb, past, effects, isFinal = false } = STEPS[action];
   const [method, path] = action === "delete" ? ["DELETE", peerPath(peer)] : ["POST", peerPath(peer, `/${action}`)];
+  const texts = (!peer.revoked && STEPS_OF_KIND[peer.kind]?.[action]) || effects(peer);
+  const renewal = isFinal && peer.signed ? signingAdvice("ending the certificate afterwards", "wgmap trust renew") : null;
   ask({
     title: `${verb} ${fullName(peer)}?`,
-    parts: ((!peer.revoked && STEPS_OF_KIND[peer.kind]?.[action]) || effects(peer)).map((text) => make("p", { class: "soft" }, text)),
+    parts: [...texts.map((text) => make("p", { class: "soft" }, text)), renewal],
     verb,
     isDangerous: isFinal,
     confirmation: isFinal ? peer.name : null,
@@ -96,9 +99,13 @@ export function edit(peer, done) {
     group: "With a gateway key, its widest network of each family is the pool for devices.",
     device: "Its addresses, and the networks behind it, inside its gateway's pools. A new address must be written into its file too.",
   };
+  const isSigned = isInSignedTenant(peer);
+  for (const input of [name, prefixes, group]) input.disabled = isSigned;
+  const command = `wgmap ${peer.kind === "group" ? "group" : "peer"} set ${peer.name}`;
   ask({
     title: `Edit ${fullName(peer)}`,
     parts: [
+      isSigned ? signingAdvice("a new name, prefix, group or fence", command) : null,
       make("div", { class: "pair" }, field("Name", name), peer.kind === "host" ? field("Member of the group", group) : null),
       field("Description", description),
       field("Prefixes", prefixes, hints[peer.kind]),

@@ -5,6 +5,7 @@ import { change, get } from "./api.js";
 import { ask, close, confirmations, field, outcome, tell, textInput } from "./dialogs.js";
 import { chip, described, facts, make, number, select, splitWords, words } from "./dom.js";
 import * as session from "./session.js";
+import { signingAdvice } from "./signing.js";
 import { List } from "./tables.js";
 
 const STATES = [["", "any state"], ["active", "active"], ["suspended", "suspended"], ["deleting", "deleting"]];
@@ -63,6 +64,7 @@ export function tenantFacts(row) {
     ["free addresses", freeAddresses(row)],
     ["domain", row.domain ?? "wgmap"],
   ];
+  if (row.signed) pairs.push(["signed", row.unsigned_peers ? `yes, but not ${number(row.unsigned_peers)} of its peers` : "yes"]);
   const notice = outcome("warn", "The cluster's operator has suspended this tenant. Its peers reach nobody, and its tokens can only read.");
   // With the ETag in it, the card is replaced after each change, and so are the buttons that remember `row`.
   const card = make("div", { class: "card stack", "data-etag": row.etag }, facts(pairs), buttons(row));
@@ -119,7 +121,7 @@ function edit(row) {
   const settings = settingsFields(row);
   ask({
     title: `Edit ${row.name}`,
-    parts: settings.parts,
+    parts: [...settings.parts, row.signed ? signingAdvice("using a new pool", "wgmap trust init") : null],
     verb: "Save",
     subject: "this tenant",
     submit: async () => {

@@ -19,6 +19,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.protocol import trust
 from wgmap.protocol.following import MAX_ROUTES
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.responder.tables import Tables
@@ -30,6 +31,7 @@ from wgmap_cluster.state.rows import MAX_LOCATORS, HostReport, Row
 
 ACME = 1
 WIDEST = MAX_DESCRIPTION * "\N{MUSICAL SYMBOL EIGHTH NOTE}"  # For searches, each becomes three.
+SIGNED = PeerSpec(certificate=bytes(trust.MAX_BYTES))
 NETWORK = "10.66.1.0/24"
 
 
@@ -121,6 +123,12 @@ def router(number: int, count: int = MAX_PREFIXES) -> Iterator[Row]:
         yield rows.VersionFloor(ACME, network, 1000)
 
 
+def signed_host(number: int) -> Iterator[Row]:
+    yield from router(number, 1)
+    yield peer(number, replace(SIGNED, prefixes=networks(number, 1)))
+    yield rows.Proof(number, bytes(trust.MAX_PROOF_BYTES))
+
+
 def deleted(number: int, count: int = MAX_PREFIXES) -> Iterator[Row]:
     prefixes = networks(number, count)
     revocation = rows.Revocation(number, number, ACME, prefixes, key(number), 1 << 60, "n" * 63)
@@ -141,6 +149,8 @@ def device(number: int, spec: PeerSpec) -> Iterator[Row]:
 SHAPES: dict[str, Callable[[int], Iterator[Row]]] = {
     "host": lambda number: router(number, 1),
     "router": router,
+    "signed host": signed_host,
+    "signed device": lambda number: device(number, SIGNED),
     "deleted host": lambda number: deleted(number, 1),
     "deleted router": deleted,
     "revoked router": revoked,

@@ -1,0 +1,24 @@
+// The advice of forms in a signed tenant. A server delivers this page, so the signing key must never come near it.
+
+import { get } from "./api.js";
+import { outcome, tell } from "./dialogs.js";
+import { make } from "./dom.js";
+import * as session from "./session.js";
+
+// Return the note that `subject` needs a command of the tenant's signer.
+export function signingAdvice(subject, command) {
+  const text = `This tenant is signed, and ${subject} needs its signing key. With that key's directory in WGMAP_TRUST, run `;
+  return outcome("warn", [text, make("code", {}, command), "."]);
+}
+
+// Show a form, or else the command to use if the chosen tenant is signed. Without a chosen one, the API's refusal says it.
+export async function unlessSigned(title, command, showForm) {
+  const name = session.chosen() ?? (session.seesSeveral ? null : session.DEFAULT_TENANT);
+  const tenant = name && (await get(`/v1/tenants/${encodeURIComponent(name)}`).catch(() => null));
+  if (tenant?.signed) tell(title, signingAdvice("a new peer", command));
+  else showForm();
+}
+
+export function isInSignedTenant(peer) {
+  return peer.signed || Boolean(peer.signing_problem);
+}
