@@ -64,6 +64,13 @@ async def test_a_link_is_up_with_its_mtu(network: Network, namespace: Namespace,
     assert ",UP" in text
 
 
+async def test_an_alias_is_set_replaced_and_cleared(network: Network, port: str) -> None:
+    assert not await network.alias(port)
+    for alias in ("a" * 64, "b", ""):
+        await network.set_alias(port, alias)
+        assert await network.alias(port) == alias
+
+
 async def test_addresses_are_added_and_deleted_twice_without_harm(
     network: Network, port: str
 ) -> None:

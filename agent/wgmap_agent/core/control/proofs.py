@@ -50,5 +50,11 @@ class Proofs:
             certificate, networks = verify_proof(self._trust.credentials.signer, proof, key)
         except UntrustedError as error:
             return error.reason
-        holder = certificate.holder.hex()
-        return Certified(certificate.name, holder, networks, certificate.serial, certificate.fence)
+        return Certified(
+            name=certificate.name,
+            holder=certificate.holder.hex(),
+            networks=networks,
+            shared=networks[len(certificate.prefixes) :],
+            serial=certificate.serial,
+            fence=certificate.fence,
+        )

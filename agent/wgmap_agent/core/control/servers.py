@@ -34,7 +34,6 @@ from wgmap.addresses import (
     dns_names,
     expand,
     host_prefix,
-    relay_prefix,
 )
 from wgmap.lisp import codec
 from wgmap.lisp.messages import CodecError, MapNotify, MapReply, Record
@@ -455,8 +454,9 @@ class Servers:
         peers = {}
         for server in self.all:
             key = server.info.control_key
-            relay = relay_prefix(key, self._identity.tenant)
-            allowed_ips = host_prefix(server.info.control_address), relay
+            relay = self._identity.relay_of(key)
+            address = host_prefix(server.info.control_address)
+            allowed_ips = (address,) if relay is None else (address, relay)
             endpoint = server.tls_endpoint or server.endpoint
             entry = PeerEntry(endpoint, allowed_ips, self._keepalive_s, server.resets)
             peers[Interface.CONTROL, key] = entry
@@ -705,8 +705,8 @@ class Servers:
             self._context.events.append(ServersChanged(lost=removed))
         self._attachment.relays.clear()
         for server in self.all:
-            relay = relay_prefix(server.info.control_key, self._identity.tenant)
-            self._attachment.relays.add(relay.network_address.packed[:8])
+            if relay := self._identity.relay_of(server.info.control_key):
+                self._attachment.relays.add(relay.network_address.packed[:8])
 
 
 def reset_wait_s(silence_s: float, rng: random.Random) -> float:

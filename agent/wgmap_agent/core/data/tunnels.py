@@ -32,6 +32,7 @@ from wgmap_agent.core.schedule import BoundedDict
 from wgmap_agent.core.turns import Turns
 from wgmap_agent.core.types import (
     Attachment,
+    Certified,
     Entry,
     Identity,
     Interface,
@@ -449,9 +450,7 @@ class Tunnels:
                 return None
             tunnel = Tunnel(self._context, self._attachment, self.own, mapping, now)
         displaced = self._foreign_prefixes_inside(claimed, tunnel) if overrides else []
-        for prefix in (*claimed, *displaced):
-            if self._owners.get(prefix) is not tunnel:
-                self._remove_prefix(now, prefix)
+        self._take_from_others(now, tunnel, (*claimed, *displaced))
         unnamed = [(prefix, version) for prefix, version in kept.items() if prefix not in claimed]
         prefixes = dict([*unnamed, *claimed.items()][-MAX_PREFIXES:])
         self._set_mapping(now, tunnel, replace(mapping, prefixes=prefixes))
@@ -482,6 +481,11 @@ class Tunnels:
         """Remove the prefixes that have become ours from the tunnels that have them."""
         for wide in own:
             for prefix, _ in self._owners.inside(wide):
+                self._remove_prefix(now, prefix)
+
+    def _take_from_others(self, now: float, tunnel: Tunnel, prefixes: Iterable[IPNetwork]) -> None:
+        for prefix in prefixes:
+            if self._owners.get(prefix) is not tunnel:
                 self._remove_prefix(now, prefix)
 
     def _remove_prefix(self, now: float, prefix: IPNetwork) -> None:
@@ -607,7 +611,24 @@ class Tunnels:
             if owner is not tunnel and prefix != outer
         ]
 
+    def _is_false_exit(self, certified: Certified | None) -> bool:
+        """Return whether a host has the address of our exit as its own, but not the chosen name.
+
+        An address can pass to another host, and a lying server can withhold the name's new one.
+        """
+        choice = self._identity.exit_node
+        trust = self._identity.trust
+        if not (certified and trust and choice and choice.address):
+            return False
+        if is_within(choice.address, certified.shared):
+            return False
+        name = choice.name.removesuffix(f".{trust.own.certificate.domain}")
+        has_name = name.lower() == certified.name.lower()
+        return is_within(choice.address, certified.networks) and not has_name
+
     def _set_mapping(self, now: float, tunnel: Tunnel, mapping: Mapping) -> None:
+        if mapping.is_exit and self._is_false_exit(mapping.certified):
+            mapping = replace(mapping, is_exit=False)
         self._unindex(tunnel)
         tunnel.on_mapping(now, mapping)
         self._by_key[mapping.key] = tunnel

@@ -6,10 +6,12 @@ from dataclasses import replace
 from ipaddress import IPv6Address, ip_address, ip_network
 from typing import Any
 
+import msgspec
 import pytest
 
 from support.builders import gateway_server
 from support.builders.gateway_server import GROUP, GatewayServer
+from support.builders.proofs import OTHER_SIGNER, certify, renew, trust_of
 from support.builders.state_machine import prefix
 from support.core_control import SCHEDULE_RTT_S, schedule_for
 from wgmap.addresses import Endpoint
@@ -20,7 +22,9 @@ from wgmap.protocol.devices import (
     DeviceAnswer,
     DeviceQuery,
     Hint,
+    Hinted,
 )
+from wgmap.protocol.trust import Kind, Trust
 from wgmap.wg.interface import PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import client, core
@@ -73,6 +77,8 @@ class Member:
         self.answered: list[Endpoint] = []
         self.called: list[Endpoint | None] = []
         self.expiries = 0
+        self.trust: Trust | None = None
+        self.terms = ""
         self.start(now, is_holder=is_holder)
 
     def start(self, now: float, *, is_holder: bool) -> None:
@@ -82,7 +88,9 @@ class Member:
         self.core = Gateway(
             SECRET, schedule_for(*SERVERS), lambda *_: self.filter, self.counters, rng
         )
-        self.core.start(now, [POOL], list(self.peers.values()), is_holder=is_holder)
+        self.core.trust = self.trust
+        adopted = list(self.peers.values())
+        self.core.start(now, [POOL], adopted, is_holder=is_holder, terms=self.terms)
 
     def receive(self, now: float, message: bytes, source: Endpoint) -> None:
         self._handshake(message, source)
@@ -107,6 +115,8 @@ class Member:
         self.present -= {prefix for prefix, is_there in effects.present.items() if not is_there}
         for config in effects.peers:
             self._configure(config)
+        if effects.terms is not None:
+            self.terms = effects.terms
         for arrival in effects.arrivals:
             self._handshake(arrival.initiation.message, arrival.source)
         for message in effects.feeds:
@@ -511,3 +521,88 @@ def test_a_file_on_two_devices_is_named_but_a_roaming_device_is_not(world: World
     [note] = notes_after(ELSEWHERE)
     assert f"{name_of(key.public)} alternates between {HOME} and {ELSEWHERE}" in note
     assert not world.holder.core.notes(world.now + core.FLAP_S)
+
+
+# Signed tenants
+
+
+def sign_members(world: World) -> Trust:
+    """Restart both members in a signed tenant."""
+    trust = trust_of("member", fence="ours", floor=5)
+    for member in (world.holder, world.standby):
+        member.trust = trust
+        member.start(world.now, is_holder=member is world.holder)
+    world.run(0.1)
+    return trust
+
+
+def enrol_signed(world: World, number: int, **fields: Any) -> PrivateKey:
+    """Enrol a device whose certificate is right, unless the fields say otherwise."""
+    key = PrivateKey.generate()
+    fields = {"kind": Kind.DEVICE, "holder": bytes(key.public), **fields}
+    certificate = certify("phone", fields.pop("address", str(POOL[number])), **fields)
+    device = new_device(number, key.public)
+    spec = msgspec.structs.replace(device.spec, certificate=certificate)
+    world.server.enrol(msgspec.structs.replace(device, spec=spec))
+    return key
+
+
+@pytest.mark.parametrize(
+    ("reason", "fields"),
+    [
+        ("other_signer", {"signer": OTHER_SIGNER}),
+        ("other_key", {"holder": b"k" * 32}),
+        ("other_kind", {"kind": Kind.GROUP}),
+        ("uncertified_prefix", {"address": str(POOL[12])}),
+        ("old_certificate", {"serial": 4}),
+        ("fenced", {"fence": "theirs"}),
+    ],
+)
+def test_a_device_needs_a_certificate(world: World, reason: str, fields: dict[str, Any]) -> None:
+    sign_members(world)
+    certified = enrol_signed(world, 10)
+    world.initiate(enrol_signed(world, 11, **fields))
+    world.connect(certified)
+    assert set(world.holder.peers) == set(world.standby.peers) == {certified.public}
+    assert world.holder.counters[f"refused_{reason}"] == 1
+
+
+def test_a_forged_hint_does_not_displace_a_certified_device(world: World) -> None:
+    sign_members(world)
+    key = enrol_signed(world, 10)
+    world.connect(key)
+    hint = Hint(b"k" * 32, HOME.address.packed, HOME.port, b"")
+    device = Device("thief", (prefix(str(POOL[10])),), "")
+    world.standby.core.on_hinted(world.now, Hinted(1, hint, device))
+    assert set(world.standby.core.peers) == {key.public}
+    assert world.standby.counters["refused_unsigned"] == 1
+
+
+def test_a_higher_floor_removes_devices_without_the_servers(world: World) -> None:
+    trust = sign_members(world)
+    renewed = enrol_signed(world, 10, serial=8)
+    world.connect(renewed)
+    world.connect(enrol_signed(world, 11, serial=7))
+    world.dead.update(SERVERS)
+    renew(trust, floor=8)
+    world.run(1.1)
+    assert set(world.holder.peers) == set(world.standby.peers) == {renewed.public}
+
+
+@pytest.mark.parametrize(("floor", "is_adopted"), [(5, True), (8, False)])
+def test_devices_are_adopted_only_under_the_same_terms(
+    world: World, floor: int, is_adopted: bool
+) -> None:
+    trust = sign_members(world)
+    world.connect(enrol_signed(world, 10, serial=7))
+    renew(trust, floor=floor)
+    world.holder.start(world.now, is_holder=True)
+    world.holder.apply()
+    assert bool(world.holder.peers) == is_adopted
+
+
+def test_the_devices_of_an_unsigned_run_are_not_adopted(world: World) -> None:
+    world.connect(world.enrol(10))
+    world.dead.update(SERVERS)
+    sign_members(world)
+    assert not world.holder.peers
