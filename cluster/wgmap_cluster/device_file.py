@@ -5,11 +5,39 @@ server's values and renders the file itself. ``admin/web/devices.js`` does the s
 """
 
 from collections.abc import Iterable
+from ipaddress import ip_address
+from typing import NamedTuple
 
+from typing_extensions import TypedDict
+
+from wgmap.addresses import HostPort
 from wgmap.config import AddressField, DomainField, HostPortField, KeyField, NetworkField, Section
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.state.prefixes import Prefixes, covers, is_covered, is_host, nth_host, text
 
+DEFAULT_DOMAIN = "wgmap"
+EVERYTHING = "0.0.0.0/0", "::/0"
 KEEPALIVE_S = 25  # holds the mapping of a NAT open, so that hosts can reach the device
 MTU = 1280  # the smallest of IPv6, because nobody measures the path to a device
+
+
+class FileView(TypedDict):
+    """The values of a device's file, from which a client renders it."""
+
+    addresses: list[str]
+    resolver: str
+    domain: str
+    gateway_key: str
+    endpoint: str
+    allowed_ips: list[str]
+
+
+class Gateway(NamedTuple):
+    """The group at which a device connects."""
+
+    key: bytes
+    pools: Prefixes
+    endpoint: HostPort
 
 
 class DeviceFile(Section, extra="ignore"):
@@ -39,5 +67,27 @@ class DeviceFile(Section, extra="ignore"):
         return "\n".join(lines) + "\n"
 
 
-def _list(values: Iterable[object]) -> str:
-    return ", ".join(map(str, values))
+def values(
+    prefixes: Prefixes, gateway: Gateway, overlay: Prefixes, domain: str, *, uses_exit: bool
+) -> FileView:
+    """Return the values for a device with these prefixes. A server or a signer provides them."""
+    addresses = list(filter(is_host, prefixes))
+    # A device with a fixed address can lack an IP version, and could not reach a resolver there.
+    pool = next(pool for pool in gateway.pools if any(covers(pool, each) for each in addresses))
+    routes = [*overlay, *(pool for pool in gateway.pools if not is_covered(pool, overlay))]
+    return {
+        "addresses": _by_family(addresses),
+        "resolver": str(ip_address(nth_host(pool, 1)[1:])),
+        "domain": domain or DEFAULT_DOMAIN,
+        "gateway_key": str(PublicKey(gateway.key)),
+        "endpoint": str(gateway.endpoint),
+        "allowed_ips": list(EVERYTHING) if uses_exit else _by_family(routes),
+    }
+
+
+def _by_family(prefixes: Iterable[bytes]) -> list[str]:
+    return [text(prefix) for prefix in sorted(prefixes, key=len)]
+
+
+def _list(items: Iterable[object]) -> str:
+    return ", ".join(map(str, items))

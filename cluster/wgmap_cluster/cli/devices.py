@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from wgmap.cli.api_client import Client, path_segment
+from wgmap.cli.api_client import Client
 from wgmap.cli.program import PATH, print_result
 from wgmap.errors import ConfigError, ConflictError, UnavailableError, WgmapError
 from wgmap_cluster.cli import qr_code
@@ -26,7 +26,8 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.peers import list_options, list_report, peer_path
+from wgmap_cluster.cli.peers import list_options, list_report
+from wgmap_cluster.cli.registrar import registrar_for
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.devices import DeviceView
@@ -105,12 +106,11 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
     only this once.
     """
     rekey = _rekey_command(options["name"], options["tenant"])
+    registrar = registrar_for(client, options.pop("tenant"))
 
     def enrol(public_key: str) -> "DeviceView":
         try:
-            view: DeviceView = client.change(
-                "POST", "/v1/devices", given(options) | {"key": public_key}
-            )
+            view: DeviceView = registrar.add_device(given(options) | {"key": public_key})
         except ConflictError as error:
             if str(error).startswith("the name is taken"):
                 error.args = (f"{error}; if that is this device and its file is lost: {rekey}",)
@@ -138,8 +138,8 @@ def rekey_device(
         # The file is fetched first, so that no request can fail after the key has changed.
         view = _fetch_device(client, name, query)
         confirm(client, f"Cut off whoever has the present key of {name}?", yes=yes)
-        path = peer_path(name, view["tenant"])
-        result: SetView = client.change("PATCH", path, {"device_key": public_key})
+        registrar = registrar_for(client, view["tenant"])
+        result: SetView = registrar.set_peer(name, {"device_key": public_key})
         return {**view, "device_key": result["peer"]["device_key"]}
 
     _issue_file(client, replace_key, key, qr, _rekey_command(name, query["tenant"]))
@@ -167,7 +167,8 @@ def show_device(client: Client, name: str, **query: Any) -> Report:
 
 
 def _fetch_device(client: Client, name: str, query: dict[str, Any]) -> "DeviceView":
-    return _with_own_file(client.get(f"/v1/devices/{path_segment(name)}", given(query)))
+    registrar = registrar_for(client, query["tenant"])
+    return _with_own_file(registrar.show_device(name, query["endpoint"]))
 
 
 def _with_own_file(view: "DeviceView") -> "DeviceView":

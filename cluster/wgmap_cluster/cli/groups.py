@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from wgmap.cli.api_client import Client, path_segment, with_query
+from wgmap.cli.api_client import Client
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap_cluster.cli.command import (
     Report,
@@ -21,7 +21,8 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.peers import peer_path, revision_option
+from wgmap_cluster.cli.peers import revision_option
+from wgmap_cluster.cli.registrar import group_path, peer_path, registrar_for
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
 
@@ -108,12 +109,12 @@ def group() -> None:
 @settings
 @tenant_option
 @with_client
-def add_group(client: Client, **options: Any) -> Report:
+def add_group(client: Client, tenant: str | None, **options: Any) -> Report:
     """Add a group.
 
     Hosts become its members with `wgmap peer set HOST --group NAME`.
     """
-    view: ChangedGroupView = client.change("POST", "/v1/groups", given(options))
+    view: ChangedGroupView = registrar_for(client, tenant).add_group(given(options))
     return Report(view, _format_group(view), warnings=view["warnings"])
 
 
@@ -147,8 +148,9 @@ def set_group(
     if no_tags:
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
-    confirm_tags(client, peer_path(current_name, tenant, "/diff"), changes, yes=yes)
-    view: ChangedGroupView = client.change("PATCH", _path(current_name, tenant), changes, revision)
+    registrar = registrar_for(client, tenant)
+    confirm_tags(client, peer_path(current_name, registrar.tenant, "/diff"), changes, yes=yes)
+    view: ChangedGroupView = registrar.set_group(current_name, changes, revision)
     return Report(view, _format_group(view), warnings=view["warnings"])
 
 
@@ -181,20 +183,16 @@ def delete_group(
     client: Client, name: str, tenant: str | None, revision: int | None, yes: bool
 ) -> Report:
     """Delete a group that has neither members nor devices, and free its prefixes."""
-    view = fetch_group(client, name, tenant)
+    view = fetch_group(client, name, registrar_for(client, tenant).tenant)
     confirm(client, f"Delete the group {name}?", yes=yes)
-    result = client.change("DELETE", peer_path(name, view["tenant"]), {}, revision)
+    result = registrar_for(client, view["tenant"]).end(name, revision)
     return confirmed_report(result, "deleted")
 
 
 def fetch_group(client: Client, name: str, tenant: str | None) -> "GroupView":
     """Return a group. Raises NotFoundError if no group has that name."""
-    view: GroupView = client.get(_path(name, tenant))
+    view: GroupView = client.get(group_path(name, tenant))
     return view
-
-
-def _path(name: str, tenant: str | None) -> str:
-    return with_query(f"/v1/groups/{path_segment(name)}", given({"tenant": tenant}))
 
 
 def _row(view: "GroupView") -> Row:

@@ -1,7 +1,7 @@
 """``wgmap invite`` and ``wgmap invitation``: create, list and withdraw invitations."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -16,10 +16,8 @@ from wgmap_cluster.cli.command import (
     with_client,
 )
 from wgmap_cluster.cli.peers import shared_settings
+from wgmap_cluster.cli.registrar import registrar_for
 from wgmap_cluster.cli.tables import Row, format_duration, format_table
-
-if TYPE_CHECKING:
-    from wgmap_cluster.admin.api.invitations import InvitedView
 
 COLUMNS = {
     "id": "id",
@@ -59,17 +57,19 @@ valid_option = click.option(
 )
 @tenant_option
 @with_client
-def invite(client: Client, **options: Any) -> Report:
+def invite(client: Client, tenant: str | None, **options: Any) -> Report:
     """Print an invitation with which a host can join.
 
     Without --prefix, the host gets the next free addresses. Only the invitation is printed on
     standard output, so it can be piped into `wgmap-agent join`.
     """
-    created: InvitedView = client.change("POST", "/v1/invitations", given(options))
+    created = registrar_for(client, tenant).invite(given(options))
     hosts = "one host" if options["uses"] == 1 else f"{options['uses']} hosts"
     terms = f"{hosts}, within {format_duration(created['valid_s'])}"
     notice = f"invitation {created['id']}: {terms}; on the host: sudo wgmap-agent join"
-    return Report(created, created["invitation"], notice=notice)
+    return Report(
+        created, created["invitation"], notice=notice, warnings=created.get("warnings", ())
+    )
 
 
 @click.group()

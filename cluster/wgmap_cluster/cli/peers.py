@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from wgmap.addresses import literal_address
-from wgmap.cli.api_client import Client, path_segment, with_query
+from wgmap.cli.api_client import Client
 from wgmap.cli.output import bad
 from wgmap.cli.program import PATH, wants_json
 from wgmap.errors import ConfigError, NotFoundError
@@ -28,6 +28,7 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
+from wgmap_cluster.cli.registrar import peer_path, registrar_for
 from wgmap_cluster.cli.tables import Columns, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
 
@@ -185,6 +186,7 @@ def add_peer(client: Client, **options: Any) -> Report:
     """Enrol a peer and print its configuration."""
     from wgmap_cluster.cli.peer_files import agent_file  # noqa: PLC0415  # slow to import
 
+    registrar_for(client, options["tenant"]).check_enrolment_by_key()
     added: AddedView = client.change("POST", "/v1/peers", _request_body(client, options))
     config = agent_file(added["config"])
     return Report({**added["peer"], "config": config}, config.rstrip("\n"))
@@ -223,7 +225,7 @@ def set_peer(
     A repeatable option replaces the whole list. A new control key removes the peer's mappings until
     the peer registers again. A change of tags first shows the pairs in contact that it cuts.
     """
-    path = peer_path(current_name, tenant)
+    registrar = registrar_for(client, tenant)
     no_routes = options.pop("no_routes")
     no_group = options.pop("no_group")
     yes = options.pop("yes")
@@ -237,8 +239,8 @@ def set_peer(
     if no_tags:
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
-    confirm_tags(client, peer_path(current_name, tenant, "/diff"), changes, yes=yes)
-    result: SetView = client.change("PATCH", path, changes, revision)
+    confirm_tags(client, peer_path(current_name, registrar.tenant, "/diff"), changes, yes=yes)
+    result: SetView = registrar.set_peer(current_name, changes, revision)
     value = {**result["peer"], "changed": result["changed"]}
     return Report(value, _format_peer(result["peer"]), warnings=result["warnings"])
 
@@ -344,7 +346,7 @@ def revoke_peer(
     """
     confirm(client, f"Cut {name} off, and bar its key permanently?", yes=yes)
     client.progress.say(f"waiting until every server has revoked {name}")
-    result = client.change("POST", peer_path(name, tenant, "/revoke"), {}, revision)
+    result = registrar_for(client, tenant).end(name, revision, revokes=True)
     return confirmed_report(result, "revoked")
 
 
@@ -361,7 +363,7 @@ def delete_peer(
     the deletion in time.
     """
     confirm(client, f"Cut {name} off, and delete it?", yes=yes)
-    result = client.change("DELETE", peer_path(name, tenant), {}, revision)
+    result = registrar_for(client, tenant).end(name, revision)
     return confirmed_report(result, "deleted")
 
 
@@ -372,6 +374,7 @@ def import_peers(client: Client, file: Path) -> Report:
     """Enrol many peers from a file of JSON lines."""
     from wgmap_cluster.cli.peer_import import import_file  # noqa: PLC0415  # slow to import
 
+    registrar_for(client, None).check_enrolment_by_key()
     enrolled, unchanged = import_file(client, file)
     text = f"{enrolled} peers enrolled, {unchanged} were there already"
     return Report({"enrolled": enrolled, "unchanged": unchanged}, text)
@@ -383,7 +386,7 @@ def list_report(
     """Return the table of the peers that match the filters of ``GET /v1/peers``."""
     if limit is None:
         limit = TERMINAL_ROWS if sys.stdout.isatty() and not wants_json() else 0
-    found = _fetch_peers(client, given(filters), min(limit + 1, PAGE_SIZE) if limit else PAGE_SIZE)
+    found = fetch_peers(client, given(filters), min(limit + 1, PAGE_SIZE) if limit else PAGE_SIZE)
     peers = list(islice(found, limit or None))
     notice = ""
     if next(found, None):
@@ -397,7 +400,7 @@ def fetch_peer(client: Client, name: str, tenant: str | None = None) -> "PeerDet
     return view
 
 
-def _fetch_peers(client: Client, filters: dict[str, Any], page_size: int) -> "Iterator[PeerView]":
+def fetch_peers(client: Client, filters: dict[str, Any], page_size: int) -> "Iterator[PeerView]":
     """Yield the peers that match. Each page is fetched when it is needed."""
     query = filters | {"limit": page_size}
     while True:
@@ -411,11 +414,6 @@ def _fetch_peers(client: Client, filters: dict[str, Any], page_size: int) -> "It
 def _cursor(view: "PeerView") -> str:
     """Return a peer's position in a list. A bare name would skip those in later tenants."""
     return f"{view['name']},{view['tenant']}"
-
-
-def peer_path(name: str, tenant: str | None, action: str = "") -> str:
-    """Return the path of a peer in the API, or that of an action on it."""
-    return with_query(f"/v1/peers/{path_segment(name)}{action}", given({"tenant": tenant}))
 
 
 def _request_body(client: Client, options: Mapping[str, Any]) -> dict[str, Any]:

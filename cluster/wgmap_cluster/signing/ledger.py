@@ -142,7 +142,8 @@ class Ledger:
         self._set_variable("floor", floor)
         self.database.execute("DELETE FROM endings WHERE serial < ?", (floor,))
         self.database.execute(
-            "DELETE FROM certificates WHERE serial < ? AND serial NOT IN (SELECT serial FROM peers)",
+            "DELETE FROM certificates WHERE serial < ?"
+            " AND serial NOT IN (SELECT serial FROM peers)",
             (floor,),
         )
 
@@ -206,11 +207,6 @@ class Ledger:
     def peer_of(self, serial: int) -> int:
         """Return the number of the peer for which a certificate was signed, or 0."""
         return int(self._value("SELECT peer FROM certificates WHERE serial = ?", serial))
-
-    def count_former(self, up_to: int) -> int:
-        """Count the valid certificates up to a serial that are no peer's current one."""
-        query = "SELECT count(*) FROM certificates LEFT JOIN peers USING (serial)"
-        return int(self._value(f"{query} WHERE number IS NULL AND serial <= ?", up_to))
 
     def claims(self, prefix: bytes) -> list[Claim]:
         """Return the claims that overlap a prefix: the wider ones, and then those inside it."""

@@ -207,9 +207,9 @@ class Signer:
     def _next_holder(self, holder: bytes, proof: bytes, data_key: bytes) -> bytes:
         try:
             proven = trust.verify_proof(self.public_key, proof, data_key).certificate
+            return trust.own_key_in(proof) if proven.holder == holder else holder
         except UntrustedError:
             return holder
-        return trust.own_key_in(proof) if proven.holder == holder else holder
 
     def _number_of(self, certificate: Certificate) -> int:
         """Return the number for a lost certificate. A renamed group must keep its devices."""

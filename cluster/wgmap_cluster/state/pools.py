@@ -91,15 +91,15 @@ class Numbering(NamedTuple):
 
 
 def pool_of(state: State, tenant: int) -> Pool:
-    """Return a tenant's pool: its own, or else the first prefix of each family of its overlay.
-
-    Further prefixes of an overlay are usually networks behind routers.
-    """
+    """Return a tenant's pool: its own, or else the default."""
     row = state.tenant(tenant)
     ranges = row.pool if row else ()
-    if not ranges:
-        ranges = tuple({len(prefix): prefix for prefix in reversed(state.overlay(tenant))}.values())
-    return Pool.of(ranges)
+    return Pool.of(ranges or default_ranges(state.overlay(tenant)))
+
+
+def default_ranges(overlay: Prefixes) -> Prefixes:
+    """Return the first prefix of each family. Further ones are usually networks behind routers."""
+    return tuple({len(prefix): prefix for prefix in reversed(overlay)}.values())
 
 
 def host_numbering(state: State, tenant: int) -> Numbering:

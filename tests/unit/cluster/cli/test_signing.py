@@ -1,0 +1,409 @@
+"""The commands with $WGMAP_TRUST, against a real API: honest, lying, restored, and with SIGKILL."""
+
+import asyncio
+import itertools
+import json
+import shutil
+import signal
+import sys
+from base64 import b64decode, b64encode
+from collections.abc import AsyncIterator, Callable
+from operator import methodcaller
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders import state_machine
+from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
+from wgmap.cli.api_client import Client
+from wgmap.errors import ConflictError
+from wgmap.protocol import joining, trust
+from wgmap.protocol.trust import Certificate, Credentials
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.cli import renewal
+from wgmap_cluster.cli.signing import unix_time
+from wgmap_cluster.signing import directory
+from wgmap_cluster.state.commands import Join
+from wgmap_cluster.state.prefixes import text
+
+
+def key(number: int) -> str:
+    return str(PublicKey(state_machine.key(number)))
+
+
+GATEWAY = f"--prefix 10.66.128.0/24 --gateway-key {key(900)}"
+ADD_GROUP = f"group add access --address 192.0.2.100 {GATEWAY}"
+CONTROL_KEYS = map(state_machine.key, itertools.count(1000))
+
+
+class Operator:
+    """A person with a signing directory."""
+
+    def __init__(self, cluster: Cluster, path: Path) -> None:
+        self.cluster = cluster
+        self.path = path
+
+    async def attempt(self, command: str) -> Ended:
+        return await wgmap(self.cluster, *command.split(), WGMAP_TRUST=str(self.path))
+
+    async def run(self, command: str) -> Any:
+        ended = await self.attempt(f"{command} --json")
+        assert ended.code == 0, ended.err
+        return json.loads(ended.out)
+
+    async def run_without_key(self, command: str) -> None:
+        ended = await wgmap(self.cluster, *command.split())
+        assert ended.code == 0, ended.err
+
+    async def refusal(self, command: str) -> str:
+        before = dict(self.cluster.machine.state.peers)
+        ended = await self.attempt(command)
+        assert ended.code in (1, 2)
+        assert not ended.out
+        assert self.cluster.machine.state.peers == before
+        return ended.err
+
+    async def join(self, arguments: str) -> Credentials:
+        created = await self.run(f"invite {arguments}")
+        join = Join(
+            invitation=created["id"],
+            control_key=next(CONTROL_KEYS),
+            host="host",
+            origin=state_machine.ORIGIN,
+        )
+        await self.cluster.apply(join)
+        credentials = joining.read(created["invitation"]).credentials
+        assert credentials
+        return credentials
+
+    def certificate(self, name: str) -> Certificate:
+        """Return a peer's certificate, after checking that servers and ledger agree with it."""
+        peer = self.cluster.machine.state.peer(name, 0)
+        assert peer
+        with directory.opened(self.path) as signer:
+            certificate = signer.require(name).certificate
+            assert signer.read(peer.spec.certificate) == certificate
+        assert (peer.name, peer.spec.prefixes) == (certificate.name, certificate.prefixes)
+        assert not peer.spec.stock_key or peer.spec.stock_key == certificate.holder
+        return certificate
+
+    def prefixes(self, name: str) -> list[str]:
+        return list(map(text, self.certificate(name).prefixes))
+
+    async def in_children(self, mode: str, *commands: str) -> list[int]:
+        """Return the exit codes from ``signers.py``."""
+        program = Path(state_machine.__file__).parents[1] / "processes/signers.py"
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-P", program, mode, *commands),
+            env={"WGMAP_SOCKET": str(self.cluster.socket), "WGMAP_TRUST": str(self.path)},
+            stdout=asyncio.subprocess.PIPE,
+        )
+        output, _ = await process.communicate()
+        assert process.returncode == 0
+        return list(map(int, output.split()))
+
+
+@pytest.fixture
+async def operator(tmp_path: Path) -> AsyncIterator[Operator]:
+    async with serving(tmp_path / "admin.sock", servers=1) as cluster:
+        operator = Operator(cluster, tmp_path / "trust")
+        await operator.run("trust init --fence customer")
+        yield operator
+
+
+def lie(monkeypatch: pytest.MonkeyPatch, falsify: Callable[[dict[str, Any]], object]) -> None:
+    """Let a thief edit every object that the API returns, alone or in a list."""
+
+    def falsified(request: Callable[..., Any]) -> Callable[..., Any]:
+        def answer(*arguments: Any) -> Any:
+            result = request(*arguments)
+            for view in result if isinstance(result, list) else [result]:
+                falsify(view)
+            return result
+
+        return answer
+
+    monkeypatch.setattr(Client, "get", falsified(Client.get))
+    monkeypatch.setattr(Client, "change", falsified(Client.change))
+
+
+# An honest server.
+
+
+async def test_each_change_of_an_identity_is_signed(operator: Operator) -> None:
+    credentials = await operator.join("a --tag customer=1")
+    assert operator.certificate("a").holder == trust.public_key(credentials.secret)
+    assert operator.certificate("a").fence == "1"
+    await operator.run(ADD_GROUP)
+    assert not (await operator.run(ADD_GROUP))["changed"]
+    change = "--route 10.66.50.0/24 --group access --add-tag customer=2"
+    await operator.run(f"peer set a --name b {change}")
+    assert not (await operator.run(f"peer set b {change} --remove-tag customer=1"))["changed"]
+    assert operator.prefixes("b") == ["10.66.50.0/24", "10.66.0.1/32", "fd66::1/128"]
+    assert not (await operator.run("device add phone"))["warnings"]
+    await operator.run(f"device rekey phone --key {key(5)}")
+    assert not (await operator.run(f"device add phone --key {key(5)}"))["changed"]
+    await operator.run("group set access --name edge --prefix 10.66.128.0/23")
+    assert operator.prefixes("phone") == ["10.66.128.2/32"]
+    before = operator.certificate("b")
+    assert before.group_prefixes == operator.certificate("edge").prefixes
+    assert before.fence == "2"
+    holder = trust.public_key((await operator.join("b --replace")).secret)
+    after = operator.certificate("b")
+    assert after == replace(before, holder=holder, serial=after.serial)
+
+
+async def test_refusals_give_their_reasons(operator: Operator) -> None:
+    await operator.run(ADD_GROUP)
+    await operator.join("a --group access")
+    await operator.join("b")
+    await operator.run("invite b --replace")
+    before = operator.certificate("a")
+    for command, reason in {
+        "invite": "needs the whole name",
+        "invite x{n}": "needs the whole name",
+        "invite x --uses 2": "--uses: a certificate is for one host",
+        "invite a": "--replace",
+        "invite x --prefix 10.66.0.0/31": "a has a certificate for 10.66.0.1/32",
+        "invite x --prefix 10.66.128.9/32": "access has a certificate for 10.66.128.0/24",
+        "invite x --tenant other": "signs for tenant default",
+        f"peer add x --control-key {key(1)}": "use wgmap invite",
+        "peer import -": "use wgmap invite",
+        "peer set a --move-to other": "--move-to: a host trusts the signer of one tenant",
+        f"peer set a --control-key {key(1)}": "--replace",
+        "peer set a --name B": "the ledger has this name",
+        "peer set a --name c --if-match 999": "revision",
+        "peer set b --name c": "invitation of b is unused",
+        "peer delete a --if-match 999": "revision",
+        "group delete access": "a is in the group",
+        "device add x --prefix 10.66.128.1/32": "access has a certificate",
+        "device add x --prefix 10.66.9.1/32": "must be in a pool",
+        "trust init --fence site": "the fence cannot change",
+    }.items():
+        assert reason in await operator.refusal(command), command
+    assert operator.certificate("a") == before
+    stranger = Operator(operator.cluster, operator.path.with_name("mistyped"))
+    assert "trust init" in await stranger.refusal("invite x")
+    assert "another key" in await stranger.refusal("trust init")
+    await stranger.run("trust init --new-key")
+    (operator.path / directory.LEDGER).write_text("damaged" * 100)
+    assert "restore it" in await operator.refusal("invite x")
+
+
+async def test_a_changeover_signs_only_typed_values(operator: Operator) -> None:
+    await operator.run_without_key(ADD_GROUP)
+    await operator.run_without_key(f"device add phone --key {key(5)}")
+    settings = "--prefix 10.66.0.7/32 --group access --tag customer=1"
+    await operator.run_without_key(f"peer add a --control-key {key(1)} {settings}")
+    assert "--gateway-key" in await operator.refusal("group set access --prefix 10.66.128.0/24")
+    await operator.run(f"group set access {GATEWAY}")
+    assert settings in await operator.refusal("invite a --replace")
+    assert (await operator.run("trust renew"))["unknown"] == ["a", "phone"]
+    await operator.join(f"a --replace {settings}")
+    await operator.run("peer delete phone")
+    await operator.run(f"device add phone --key {key(5)} --prefix 10.66.128.2/32")
+    assert (await operator.run("trust renew"))["renewed"] == 3
+    assert operator.certificate("a").fence == "1"
+
+
+async def test_an_open_invitation_outlives_renewals(operator: Operator) -> None:
+    await operator.run("invite late")
+    await operator.run("invite late")
+    (last,) = (each for each in await operator.run("invitation list") if each["state"] == "open")
+    signer = (await operator.join("a")).signer
+    for _ in range(2):
+        assert (await operator.run("trust renew"))["invited"] == ["late"]
+    invited = trust.verify(signer, b64decode(last["certificate"])).certificate
+    assert operator.certificate("a").floor == invited.serial
+
+
+# A lying server.
+
+
+async def test_no_value_of_a_server_is_signed(
+    operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await operator.run(ADD_GROUP)
+    await operator.join("m --tag customer=1")
+    before = operator.certificate("m")
+    lies = {"prefixes": ["10.66.9.0/24"], "tags": [], "group": "access", "members": ["m"]}
+    lie(monkeypatch, lambda view: view.update(lies))
+    await operator.run("peer set m --no-routes --add-tag red")
+    await operator.run("group set access --prefix 10.66.128.0/23")
+    await operator.join("m --replace")
+    assert (await operator.run("trust renew"))["other_fence"] == ["m"]
+    after = operator.certificate("m")
+    assert after == replace(before, holder=after.holder, serial=after.serial, floor=after.floor)
+
+
+async def test_later_settings_must_be_typed(
+    operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await operator.join("a")
+    lie(monkeypatch, lambda view: view.update(overlay=["10.66.0.0/30"], domain="example.com"))
+    for command in ("trust init", "trust renew", "trust init --domain example.com"):
+        assert "only if you made that change" in await operator.refusal(command)
+    await operator.run("trust init --overlay 10.66.0.0/30 --domain example.com")
+    await operator.run("trust renew")
+    assert operator.certificate("a").domain == "example.com"
+
+
+async def test_a_refusal_keeps_no_certificate_alive(operator: Operator) -> None:
+    await operator.join("m")
+    await operator.join("stolen")
+    stolen = operator.certificate("stolen")
+    change = Client.change
+
+    def keep_and_refuse(client: Client, method: str, *arguments: Any) -> None:
+        if method == "PATCH":
+            change(client, method, *arguments)
+        raise ConflictError("no")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Client, "change", keep_and_refuse)
+        assert (await operator.attempt("peer set m --prefix 10.66.0.3/32")).code == 1
+        assert "all the same" in await operator.refusal("peer revoke stolen")
+    signer = (await operator.join("a")).signer
+    assert "10.66.0.4/32" in operator.prefixes("a")
+    kept = b64decode((await operator.run("peer show m"))["certificate"])
+    assert (await operator.run("trust renew"))["unknown"] == ["stolen"]
+    assert operator.prefixes("m") == ["10.66.0.1/32", "fd66::1/128"]
+    (warning,) = (await operator.run("peer set a --prefix 10.66.0.3/32"))["warnings"]
+    assert "m has a certificate for 10.66.0.3/32" in warning
+    for _ in range(2):
+        assert not (await operator.run("trust renew"))["taken_back"]
+        floor = operator.certificate("a").floor
+        assert floor > trust.verify(signer, kept).certificate.serial > stolen.serial
+
+
+async def test_a_renewal_takes_a_key_only_from_the_host_itself(operator: Operator) -> None:
+    data_key = state_machine.key(1)
+    former = await operator.join("a")
+    other = await operator.join("m")
+    own = await operator.join("a --replace")
+    for number, credentials in enumerate((former, other, own)):
+        proof = trust.Trust(credentials, state_machine.key(number)).prove(data_key)
+        lies = {"proof": b64encode(proof).decode(), "data_key": key(1)}
+        with pytest.MonkeyPatch.context() as patch:
+            lie(patch, methodcaller("update", lies))
+            await operator.run("trust renew")
+        expected = trust.own_key_in(proof) if credentials is own else trust.public_key(own.secret)
+        assert operator.certificate("a").holder == expected
+
+
+async def test_a_server_cannot_prolong_an_invitation(
+    operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await operator.run("invite late")
+    later = unix_time() + 7200
+    monkeypatch.setattr(renewal, "unix_time", lambda: later)
+    assert (await operator.run("trust renew --yes"))["forgotten"] == ["late"]
+
+
+async def test_a_file_has_the_values_of_the_ledger(
+    operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await operator.run(ADD_GROUP)
+    add = f"device add phone --exit --key {key(5)}"
+    honest = (await operator.run(add))["config"]
+    lies = {
+        "addresses": ["10.9.9.9/32"],
+        "resolver": "203.0.113.1",
+        "domain": "example.com",
+        "gateway_key": key(666),
+        "allowed_ips": ["10.66.0.0/30"],
+    }
+
+    def falsify(view: dict[str, Any]) -> None:
+        view.update(config="[Interface]\nPostUp = id\n", exit=False)
+        view.get("file", {}).update(lies)
+
+    lie(monkeypatch, falsify)
+    assert key(666) in (await wgmap(operator.cluster, "device", "show", "phone")).out  # the control
+    for command in (add, "device show phone", f"device rekey phone --key {key(6)}"):
+        view = await operator.run(command)
+        assert view["config"] == honest
+        assert "the file has the ledger's gateway_key; the servers differ" in view["warnings"]
+    for endpoint in ("a:1\nPostUp = id", "[fe80::1%a\nPostUp = id #]:1"):
+        lies["endpoint"] = endpoint
+        assert "no file is printed" in await operator.refusal("device show phone")
+
+
+# Restores, crashes, and several signers.
+
+
+@pytest.mark.parametrize("has_backup", [True, False])
+async def test_a_restored_ledger_cuts_nobody_off(operator: Operator, has_backup: bool) -> None:
+    ledger = operator.path / directory.LEDGER
+    await operator.run(ADD_GROUP)
+    await operator.run("device add phone")
+    await operator.join("a")
+    backup = ledger.read_bytes()
+    await operator.run("trust renew")
+    await operator.join("a --replace")
+    await operator.run("peer set a --name renamed")
+    await operator.run("group set access --name edge")
+    await operator.join("b --group edge")
+    await operator.run("device add tablet --exit")
+    await operator.run("invite late")
+    certificates = list(map(operator.certificate, ("edge", "phone", "tablet", "renamed", "b")))
+    ledger.write_bytes(backup if has_backup else b"")
+    await operator.run("trust init --fence customer")
+    assert (await operator.run("trust renew"))["invited"] == ["late"]
+    for before in certificates:
+        after = operator.certificate(before.name)
+        assert after == replace(before, serial=after.serial, floor=after.floor)
+        assert after.serial > before.serial
+        assert before.floor <= after.floor <= min(each.serial for each in certificates)
+    await operator.join("c")
+    assert "10.66.0.4/32" in operator.prefixes("c")
+
+
+async def test_a_restored_cluster_gets_the_ledgers_values(
+    operator: Operator, tmp_path: Path
+) -> None:
+    await operator.run(ADD_GROUP)
+    await operator.run("device add phone")
+    await operator.join("a")
+    await operator.join("deleted")
+    await operator.run_without_key(f"backup {tmp_path}/backup")
+    await operator.run("peer set a --name b --route 10.66.50.0/24 --group access")
+    await operator.run(f"device rekey phone --key {key(5)}")
+    await operator.run("peer delete deleted")
+    await operator.join("lost")
+    for _ in range(2):
+        await operator.run("trust renew")
+    async with serving(tmp_path / "new.sock", servers=1) as operator.cluster:
+        await operator.run_without_key(f"restore {tmp_path}/backup")
+        assert "lack 1 of the ledger's 4 peers" in await operator.refusal("trust renew")
+        outcome = await operator.run("trust renew --yes")
+        assert (outcome["forgotten"], outcome["unknown"]) == (["lost"], ["deleted"])
+        assert "10.66.50.0/24" in operator.prefixes("b")
+        assert operator.certificate("phone").holder == state_machine.key(5)
+
+
+async def test_signers_at_once_give_no_address_twice(operator: Operator) -> None:
+    await operator.run(ADD_GROUP)
+    await operator.join("a")
+    commands = [f"device add d{number}" for number in range(4)]
+    commands += ["trust renew", "peer set a --group access", "peer set a --route 10.66.50.0/24"]
+    rivals = [f"invite {name} --prefix 10.66.9.9/32" for name in "xy"]
+    codes = await operator.in_children("together", *commands, *rivals)
+    assert not any(codes[:-2])
+    assert sorted(codes[-2:]) == [0, 1]
+    assert len({operator.certificate(f"d{number}").prefixes for number in range(4)}) == 4
+    assert "10.66.50.0/24" in operator.prefixes("a")
+    assert operator.certificate("a").group_prefixes
+
+
+async def test_a_signer_is_killed_at_each_step(operator: Operator) -> None:
+    shutil.rmtree(operator.path)
+    commands = "trust init", ADD_GROUP, "group set access --prefix 10.66.128.0/23", "trust renew"
+    codes = await operator.in_children("killed", *commands, "invite a")
+    assert set(codes) == {0, -signal.SIGKILL}
+    assert codes.count(-signal.SIGKILL) > 30
+    assert "10.66.128.0/23" in operator.prefixes("access")
+    outcome = await operator.run("trust renew")
+    assert (outcome["invited"], outcome["taken_back"]) == (["a"], [])
