@@ -42,6 +42,7 @@ nav:
       - tenants.md
       - usage.md
       - access-rules.md
+      - signing.md
       - routers.md
       - provisioning.md
       - servers.md

@@ -92,7 +92,7 @@ class Renewal:
         views = fetch_peers(self._client, {"tenant": self._registrar.tenant}, PAGE_SIZE)
         live = (view for view in views if not view["revoked"])
         peers = (_Listed(view["name"], self._registrar.certificate_in(view)) for view in live)
-        return sorted(peers, key=_groups_first)
+        return sorted(peers, key=_order)
 
     def _take_back(self, listed: list[_Listed]) -> None:
         floors = (each.certificate.floor for each in listed if each.certificate)
@@ -105,7 +105,7 @@ class Renewal:
         """Return the servers' name for each peer of the ledger that has joined, by its number."""
         present = {}
         for name, certificate, _ in peers:
-            number = self._ledger.peer_of(certificate.serial) if certificate else 0
+            number = self._number_of(certificate) if certificate else 0
             entry = self._ledger.entry(number) if number else self._ledger.find(name)
             if entry is None:
                 self._outcome.unknown.append(name)
@@ -113,8 +113,13 @@ class Renewal:
                 present[entry.number] = name
         return present
 
+    def _number_of(self, certificate: Certificate) -> int:
+        """Find a certificate's peer. A restored cluster may have one that ended long ago."""
+        serial = certificate.serial
+        return self._ledger.peer_of(serial) or self._ledger.peer_named(certificate.name, serial)
+
     def _find_gone(self, kept: set[int], invitations: list[_Listed]) -> list[Entry]:
-        """Return the other peers without an invitation. No server can prolong one."""
+        """Return the other peers without an invitation. The ledger knows when that expires."""
         open_certificates = {each.certificate for each in invitations}
         gone = []
         for entry in self._ledger.entries():
@@ -141,5 +146,8 @@ class Renewal:
             self._outcome.other_fence.append(entry.name)
 
 
-def _groups_first(listed: _Listed) -> bool:
-    return listed.certificate is None or listed.certificate.kind is not Kind.GROUP
+def _order(listed: _Listed) -> tuple[bool, int]:
+    """Put groups first, and then the oldest, which an interrupted run has not reached."""
+    if listed.certificate is None:
+        return True, 0
+    return listed.certificate.kind is not Kind.GROUP, listed.certificate.serial

@@ -33,6 +33,7 @@ CREATE TABLE IF NOT EXISTS claims (
     PRIMARY KEY (serial, position)
 ) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS claims_by_position ON claims (position);
+CREATE TABLE IF NOT EXISTS names (name TEXT, peer INTEGER, since INTEGER, PRIMARY KEY (name, peer));
 CREATE TABLE IF NOT EXISTS endings (name TEXT COLLATE NOCASE PRIMARY KEY, serial INTEGER);
 COMMIT;
 """
@@ -146,6 +147,7 @@ class Ledger:
             " AND serial NOT IN (SELECT serial FROM peers)",
             (floor,),
         )
+        self.database.execute("DELETE FROM names WHERE peer NOT IN (SELECT peer FROM certificates)")
 
     def last_host_number(self, group: int) -> int:
         """Return the number that was assigned last in a group's pool, or with 0 in the tenant's."""
@@ -188,6 +190,9 @@ class Ledger:
                 "INSERT OR IGNORE INTO certificates VALUES (?, ?, ?)",
                 (serial, entry.number, entry.name),
             )
+            self.database.execute(
+                "INSERT OR IGNORE INTO names VALUES (?, ?, ?)", (entry.name, entry.number, serial)
+            )
             self.database.executemany("INSERT OR IGNORE INTO claims VALUES (?, ?, ?)", claims)
             self.raise_serial(serial)
 
@@ -207,6 +212,11 @@ class Ledger:
     def peer_of(self, serial: int) -> int:
         """Return the number of the peer for which a certificate was signed, or 0."""
         return int(self._value("SELECT peer FROM certificates WHERE serial = ?", serial))
+
+    def peer_named(self, name: str, serial: int) -> int:
+        """Return the number of the peer that had a name at a serial, even below the floor, or 0."""
+        query = "SELECT peer FROM names WHERE name = ? AND since <= ? ORDER BY since DESC"
+        return int(self._value(query, name, serial))
 
     def claims(self, prefix: bytes) -> list[Claim]:
         """Return the claims that overlap a prefix: the wider ones, and then those inside it."""

@@ -163,9 +163,8 @@ class Signer:
         ledger = self.ledger
         serial = certificate.serial
         with ledger.transaction():
-            if ledger.peer_of(serial) or serial < max(
-                ledger.floor, ledger.ending(certificate.name)
-            ):
+            has_ended = serial < max(ledger.floor, ledger.ending(certificate.name))
+            if has_ended or ledger.peer_of(serial):
                 return False
             entry = Entry(
                 certificate,
@@ -175,6 +174,9 @@ class Signer:
                 delivered=serial,
                 invited_until=invited_until,
             )
+            needs_group = certificate.kind is Kind.DEVICE or certificate.group_prefixes
+            if needs_group and not entry.group:
+                return False
             numbers = {claim.peer for claim in self._rival_claims(entry) if claim.is_current}
             displaced = list(filter(None, map(ledger.entry, {entry.number, *numbers})))
             if any(other.certificate.serial > serial for other in displaced):
@@ -188,10 +190,7 @@ class Signer:
         """Forget these peers, and end the certificates that are older than those of all others."""
         with self.ledger.transaction():
             for entry in gone:
-                if (
-                    self.ledger.entry(entry.number) == entry
-                ):  # Another signer may have come between.
-                    self.ledger.remove(entry.number)
+                self.ledger.remove(entry.number)
             serials = (entry.delivered or entry.number for entry in self.ledger.entries())
             self.ledger.raise_floor(min(serials, default=self.ledger.serial + 1))
 

@@ -71,6 +71,8 @@ COMMANDS = {
     "tenant suspend": ("acme", "waiting for the server"),
     "tenant resume": ("acme", "waiting for the server"),
     "token create": ("crm --role read", "waiting for the server"),
+    "trust init": ("", "waiting for the server"),
+    "trust renew": ("", "waiting for the server"),
     "token list": ("", "waiting for the server"),
     "token revoke": ("crm", "waiting for the server"),
     "tenant list": ("", "waiting for the server"),

@@ -34,7 +34,7 @@ def key(number: int) -> str:
 
 
 GATEWAY = f"--prefix 10.66.128.0/24 --gateway-key {key(900)}"
-ADD_GROUP = f"group add access --address 192.0.2.100 {GATEWAY}"
+ADD_GROUP = f"group add access --exit --address 192.0.2.100 {GATEWAY}"
 CONTROL_KEYS = map(state_machine.key, itertools.count(1000))
 
 
@@ -270,8 +270,8 @@ async def test_a_refusal_keeps_no_certificate_alive(operator: Operator) -> None:
     kept = b64decode((await operator.run("peer show m"))["certificate"])
     assert (await operator.run("trust renew"))["unknown"] == ["stolen"]
     assert operator.prefixes("m") == ["10.66.0.1/32", "fd66::1/128"]
-    (warning,) = (await operator.run("peer set a --prefix 10.66.0.3/32"))["warnings"]
-    assert "m has a certificate for 10.66.0.3/32" in warning
+    warning = (await operator.attempt("peer set a --prefix 10.66.0.3/32")).err
+    assert "warning: m has a certificate for 10.66.0.3/32" in warning
     for _ in range(2):
         assert not (await operator.run("trust renew"))["taken_back"]
         floor = operator.certificate("a").floor
@@ -398,6 +398,7 @@ async def test_signers_at_once_give_no_address_twice(operator: Operator) -> None
     assert operator.certificate("a").group_prefixes
 
 
+@pytest.mark.slow
 async def test_a_signer_is_killed_at_each_step(operator: Operator) -> None:
     shutil.rmtree(operator.path)
     commands = "trust init", ADD_GROUP, "group set access --prefix 10.66.128.0/23", "trust renew"

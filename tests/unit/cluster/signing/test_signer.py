@@ -1,0 +1,89 @@
+"""The ledger's index, and the signer's rules that the tests of the commands do not reach."""
+
+import random
+from collections.abc import Iterator
+from contextlib import closing
+from unittest import mock
+
+import pytest
+
+from support.builders.state_machine import prefix
+from wgmap.errors import LimitError
+from wgmap.protocol.trust import Certificate, Kind
+from wgmap_cluster.signing.ledger import Entry, Ledger, Settings
+from wgmap_cluster.signing.signer import Change, Signer
+from wgmap_cluster.state.prefixes import around, overlaps
+
+SECRET = bytes(32)
+OVERLAY = (prefix("10.0.0.0/8"),)
+
+
+@pytest.fixture
+def signer() -> Iterator[Signer]:
+    with closing(Ledger()) as ledger:
+        ledger.set_settings(Settings("acme", OVERLAY, OVERLAY))
+        yield Signer(SECRET, ledger)
+
+
+def test_the_index_finds_the_same_overlaps_as_a_scan(signer: Signer) -> None:
+    rng = random.Random(1)
+    addresses = (bytes(rng.choices((0, 255), k=size)) for size in (4, 16) * 60)
+    prefixes = [around(address, rng.randint(0, 8 * len(address))) for address in addresses]
+    for serial, each in enumerate(prefixes, 1):
+        certificate = Certificate(Kind.HOST, b"", f"p{serial}", (each,), serial=serial)
+        signer.ledger.put(Entry(certificate, serial))
+    for each in prefixes:
+        found = [claim.prefix for claim in signer.ledger.claims(each)]
+        assert sorted(found) == sorted(other for other in prefixes if overlaps(each, other))
+
+
+def test_a_signature_costs_the_same_in_a_larger_ledger(signer: Signer) -> None:
+    def add(name: str) -> None:
+        signer.invite(name, Change(), SECRET, 0)
+        signer.add(Kind.DEVICE, f"phone-{name}", Change(holder=SECRET), 0)
+
+    def count_instructions(name: str, route: str) -> int:
+        handler = mock.Mock(return_value=0)
+        signer.ledger.database.set_progress_handler(handler, 1)
+        add(name)
+        signer.change(name, Change(routes=(prefix(route),)), 0)
+        signer.delivered(signer.renew(name, 0))
+        signer.end(name, 0)
+        signer.ledger.database.set_progress_handler(None, 1)
+        return handler.call_count
+
+    signer.add(Kind.GROUP, "access", Change(prefixes=(prefix("10.9.0.0/16"),), holder=SECRET), 0)
+    few = count_instructions("a", "10.1.0.0/16")
+    for number in range(200):
+        add(f"p{number}")
+    assert count_instructions("b", "10.2.0.0/16") < few + 200
+
+
+def test_an_address_is_free_only_when_its_certificate_has_ended(signer: Signer) -> None:
+    signer.ledger.set_settings(Settings("acme", OVERLAY, (prefix("10.0.0.0/30"),)))
+    signer.invite("a", Change(), SECRET, 0)
+    signer.invite("b", Change(), SECRET, 0)
+    signer.end("b", 0)
+    for _ in range(2):
+        with pytest.raises(LimitError):
+            signer.invite("c", Change(), SECRET, 0)
+        signer.raise_floor()
+        signer.delivered(signer.renew("a", 0))
+    signer.invite("c", Change(), SECRET, 0)
+
+
+def test_the_floor_waits_for_a_certificate_that_was_not_delivered(signer: Signer) -> None:
+    first, _ = signer.invite("a", Change(), SECRET, 1)
+    signer.delivered(first)
+    signer.renew("a", 2)
+    signer.raise_floor()
+    assert signer.ledger.floor == first.entry.certificate.serial
+
+
+def test_a_restored_ledger_takes_back_no_ended_peer_and_no_orphan(signer: Signer) -> None:
+    address = (prefix("10.0.0.1/32"),)
+    signer.end("stolen", 1)
+    assert not signer.take_back(Certificate(Kind.HOST, SECRET, "stolen", address, serial=5))
+    assert not signer.take_back(Certificate(Kind.DEVICE, SECRET, "phone", address, serial=5))
+    assert signer.take_back(Certificate(Kind.HOST, SECRET, "other", address, serial=5))
+    assert not signer.take_back(Certificate(Kind.HOST, SECRET, "older", address, serial=4))
