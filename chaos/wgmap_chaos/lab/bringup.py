@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from wgmap.addresses import control_address
 from wgmap.config import to_toml
 from wgmap.wg.keys import PublicKey
-from wgmap_chaos.lab import founding, gateways, shell
+from wgmap_chaos.lab import admin, founding, gateways, shell
 from wgmap_chaos.lab.daemons import Daemons
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.settings import agent_settings, etcd_cluster, server_settings
@@ -59,6 +59,8 @@ def _bring_up(
     if etcd := etcd_cluster(topology):
         etcd.start()
     _start_cluster(topology, daemons)
+    if topology.is_signed:
+        admin.wgmap(topology, "trust", "init")
     gateways.enrol_group(topology)
     keys = agent_keys()
     submit_all(lambda host: _enrol(host, keys[host.name], topology), topology.agents)()
@@ -103,25 +105,16 @@ def _keygen(agent: Agent, topology: Topology) -> PublicKey:
 
 
 def _enrol(agent: Agent, control_key: PublicKey, topology: Topology) -> None:
-    """Enrol an agent on the first server and write the configuration that this prints."""
-    server = topology.servers[0]
-    argv = [
-        shell.program("wgmap"),
-        "--socket",
-        str(topology.paths.socket(server.name)),
-        "peer",
-        "add",
-        agent.name,
-        "--control-key",
-        str(control_key),
-    ]
-    for eid in agent.eids:
-        argv += ["--prefix", str(eid)]
-    for network in (UNDERLAY4, UNDERLAY6):
-        argv += ["--allowed-endpoint", str(network)]
+    """Enrol an agent, or in a signed lab invite it, and write its configuration."""
+    peer = [agent.name, *(f"--prefix={eid}" for eid in agent.eids)]
+    peer += [f"--allowed-endpoint={network}" for network in (UNDERLAY4, UNDERLAY6)]
     if topology.group and topology.is_member(agent):
-        argv += ["--group", topology.group.options.name]
-    output = shell.run(shell.inside(server.netns, argv))
+        peer.append(f"--group={topology.group.options.name}")
+    if topology.is_signed:
+        topology.paths.invitation(agent.name).write_text(admin.wgmap(topology, "invite", *peer))
+        output = ""  # The agent gets its identity when it joins, at its first start.
+    else:
+        output = admin.wgmap(topology, "peer", "add", *peer, f"--control-key={control_key}")
     try:
         settings = agent_settings(topology, agent, output)
     except tomllib.TOMLDecodeError as error:

@@ -92,6 +92,12 @@ def lab() -> None:
     is_flag=True,
     help=f"Let servers stall for {PATIENCE_S:g} s before they lose leadership or their lease.",
 )
+@click.option(
+    "--signed",
+    "is_signed",
+    is_flag=True,
+    help="Let the agents join with signed invitations. The key is in DIR/state/signer.",
+)
 def up(  # noqa: PLR0913  # one for each option
     *,
     servers: int,
@@ -105,6 +111,7 @@ def up(  # noqa: PLR0913  # one for each option
     is_exit: bool,
     no_udp: tuple[str, ...],
     is_patient: bool,
+    is_signed: bool,
     **options: float | None,
 ) -> None:
     """Create a lab and leave it running."""
@@ -125,6 +132,7 @@ def up(  # noqa: PLR0913  # one for each option
             group=group,
             no_udp=no_udp,
             is_patient=is_patient,
+            is_signed=is_signed,
         )
     _print_lab(inventory, "the lab is up")
 

@@ -49,6 +49,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     group: GroupOptions | None = None,
     no_udp: Sequence[str] = (),
     is_patient: bool = False,
+    is_signed: bool = False,
 ) -> Inventory:
     """Create a lab and leave it running; undo everything if that fails.
 
@@ -57,7 +58,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     ConflictError if the directory has a lab already, and LabError.
     """
     topology = topologies.plan(directory, servers, agents, nats, hosts, engine, group=group)
-    topology = replace(topology, is_patient=is_patient)
+    topology = replace(topology, is_patient=is_patient, is_signed=is_signed)
     if no_udp:
         topology = replace(topology, no_udp=tuple(_select(_clients(topology), no_udp)))
     _require_root()
@@ -275,7 +276,8 @@ def planned(directory: Path, lab: Inventory) -> Topology:
     for entry in lab.groups:
         has_lan = entry.lan_netns is not None
         group = GroupOptions(entry.name, entry.members, len(lab.devices), has_lan, entry.is_exit)
-    return topologies.plan(directory, servers, agents, lab.nats, hosts, engine, group=group)
+    topology = topologies.plan(directory, servers, agents, lab.nats, hosts, engine, group=group)
+    return replace(topology, is_signed=lab.is_signed)
 
 
 def _select(hosts: Iterable[HostT], names: Sequence[str]) -> list[HostT]:

@@ -22,6 +22,8 @@ AGENT_POLL_S = 0.3
 def start(paths: Paths, name: str, netns: str, program: str) -> shell.Daemon:
     """Start a host's daemon, whose configuration is written; raises LabError."""
     argv = [shell.program(program), "run", "--config", str(paths.config(name))]
+    if paths.invitation(name).exists():
+        argv += ["--invitation", str(paths.invitation(name))]
     inside = shell.inside(netns, argv)
     return shell.Daemon(inside, paths.log(name), environment.of(paths, name))
 

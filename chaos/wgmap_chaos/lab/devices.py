@@ -11,7 +11,7 @@ from pathlib import Path
 
 from wgmap.addresses import IPAddress
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_chaos.lab import observation, shell
+from wgmap_chaos.lab import admin, observation
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import DeviceEntry
 from wgmap_chaos.lab.namespace import Namespace
@@ -95,9 +95,7 @@ def add(topology: Topology, number: int, options: Sequence[str] = ()) -> DeviceE
 
 def enrol(topology: Topology, device: Device, options: Sequence[str]) -> DeviceEntry:
     """Run ``wgmap device add`` with these options, and then ``wg-quick up``. Raises LabError."""
-    admin_socket = topology.paths.socket(topology.servers[0].name)
-    wgmap = [shell.program("wgmap"), "--socket", str(admin_socket)]
-    printed = shell.run([*wgmap, "device", "add", device.name, *options])
+    printed = admin.wgmap(topology, "device", "add", device.name, *options)
     file = topology.paths.wg_quick(device.interface)
     _write_files(file, printed)
     interfaces = map(ip_interface, _values(printed, "Address"))

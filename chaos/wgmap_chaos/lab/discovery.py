@@ -42,6 +42,7 @@ def take(
         etcd=_etcd(topology),
         groups=_groups(topology),
         devices=tuple(devices),
+        is_signed=topology.is_signed,
         underlay_bridge=UnderlayBridge(netns=topology.netns, name=topology.bridge),
     )
 

@@ -10,7 +10,7 @@ from ipaddress import IPv4Address, IPv4Interface
 
 from wgmap.errors import NotFoundError
 from wgmap.wg.keys import PrivateKey
-from wgmap_chaos.lab import shell
+from wgmap_chaos.lab import admin, shell
 from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.lab.topology import (
     FLOATING,
@@ -115,8 +115,7 @@ def enrol_group(topology: Topology) -> None:
     arguments.append(f"--gateway-key={key}")
     if group.options.is_exit:
         arguments.append("--exit")
-    admin_socket = topology.paths.socket(topology.servers[0].name)
-    shell.run([shell.program("wgmap"), "--socket", str(admin_socket), *arguments])
+    admin.wgmap(topology, *arguments)
 
 
 class FloatingAddress:

@@ -121,6 +121,7 @@ class Inventory(_Entry):
     etcd: tuple[EtcdEntry, ...] = ()  # empty with the embedded engine
     groups: tuple[GroupEntry, ...] = ()  # at most one
     devices: tuple[DeviceEntry, ...] = ()
+    is_signed: bool = False
     underlay_bridge: UnderlayBridge
 
     @property

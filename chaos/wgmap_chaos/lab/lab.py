@@ -26,13 +26,13 @@ from wgmap.cli.api_client import Client, Values
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_agent.config import place
 from wgmap_agent.host.control_client import request
-from wgmap_chaos.lab import commands, environment, inventory, observation, shell, topology
+from wgmap_chaos.lab import admin, commands, environment, inventory, observation, shell, topology
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.environment import Environments
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_chaos.lab.gateways import FloatingAddress
-from wgmap_chaos.lab.inventory import AgentEntry, GroupEntry, Inventory, ServerEntry
+from wgmap_chaos.lab.inventory import AgentEntry, BareHost, GroupEntry, Inventory, ServerEntry
 from wgmap_chaos.lab.mover import Mover
 from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.lab.netem import Quality
@@ -68,6 +68,7 @@ class Lab:
         group: GroupOptions | None = None,
         delay_ms: float = 0.0,
         environments: Environments = environment.nothing,
+        is_signed: bool = False,
     ) -> None:
         """Describe a lab. Without ``directory`` it gets a temporary one when it is entered.
 
@@ -85,6 +86,7 @@ class Lab:
             group=group,
             quality=Quality(delay_ms),
             environments=environments,
+            is_signed=is_signed,
         )
         self._cleanup = ExitStack()
         self._serials = itertools.count(1)
@@ -246,6 +248,11 @@ class Lab:
 
     # Agents
 
+    def join(self, host: BareHost, invitation: str) -> str:
+        """Run ``wgmap-agent join``, which waits for the registration, and return its output."""
+        argv = [shell.program("wgmap-agent"), "join", f"--state-dir={host.state_dir}"]
+        return Namespace(host.netns).run(*argv, text=invitation, timeout_s=COMMAND_TIMEOUT_S)
+
     def ping(
         self,
         source: AgentEntry,
@@ -301,9 +308,7 @@ class Lab:
 
     def wgmap(self, *arguments: str, server: ServerEntry | None = None, check: bool = True) -> str:
         """Run the ``wgmap`` program against a server (default: the first); return its output."""
-        socket = (server or self.file.servers[0]).admin_socket
-        argv = [shell.program("wgmap"), "--socket", str(socket), *arguments]
-        return shell.run(argv, timeout_s=COMMAND_TIMEOUT_S, check=check)
+        return admin.wgmap(self.plan, *arguments, server=server.name if server else "", check=check)
 
     def status(self, server: ServerEntry | None = None) -> Any:
         """Return ``wgmap status --json`` of a server (default: the first); raises WgmapError."""

@@ -265,6 +265,15 @@ class Paths:
         """The file with the group's private key."""
         return self.directory / "config" / "gateway.key"
 
+    @property
+    def signer(self) -> Path:
+        """The signing key and the ledger of a signed lab: the value of ``WGMAP_TRUST``."""
+        return self.state("signer")
+
+    def invitation(self, name: str) -> Path:
+        """Return the file with the invitation of an agent in a signed lab."""
+        return self.state(name) / "invitation"
+
     def wg_quick(self, interface: str) -> Path:
         """Return the file of a device, from whose name wg-quick takes that of the interface."""
         return self.directory / "config" / f"{interface}.conf"
@@ -291,6 +300,7 @@ class Topology:
     group: Group | None = None
     no_udp: tuple[Host, ...] = ()  # hosts that start without UDP; with any, the servers offer TLS
     is_patient: bool = False  # A stall of a few seconds ends no leadership and no lease.
+    is_signed: bool = False  # The agents join with signed invitations.
 
     @property
     def engine(self) -> Engine:
