@@ -25,7 +25,7 @@ pytestmark = pytest.mark.netns
 # The documented JSON keys and their types.
 STATUS = {"version": str, "registered": bool, "servers": list, "peers": list, "counters": dict}
 STATUS |= {"problems": list, "histograms": dict, "name": str, "eids": list, "settled": bool}
-STATUS |= {"tenant": str, "notes": list}
+STATUS |= {"tenant": str, "notes": list, "signed": bool, "certificate": type(None)}
 STATUS |= {"group": type(None), "gateway": type(None), "exit_node": type(None)}
 SERVER: dict[str, Any] = {
     "name": str,
@@ -46,6 +46,7 @@ PEER: dict[str, Any] = {
     "tx": int | None,
     "state": str,
     "name": str | None,
+    "signed": bool,
 }
 RESOLVE: dict[str, Any] = {
     "tenant": str,

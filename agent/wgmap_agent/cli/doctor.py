@@ -41,7 +41,7 @@ from wgmap_agent.core.types import ServerInfo
 from wgmap_agent.host import control_client
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.names.dns import LISTEN
-from wgmap_agent.host.store import learned_servers, wall_time
+from wgmap_agent.host.store import learned_servers, load_trust, wall_time
 
 PROBE_ATTEMPTS = 3
 PROBE_TIMEOUT_S = 0.7  # for each attempt
@@ -61,6 +61,7 @@ def check(path: Path) -> list[Finding]:
         raise UnavailableError("permission denied: run as root")
     try:
         config = load(path)
+        load_trust(config.agent.state_dir, is_required=config.agent.signed)
     except WgmapError as error:
         advice = "`wgmap invite` on a map server, and `wgmap-agent join` here"
         return [failed("configuration", str(error), advice)]

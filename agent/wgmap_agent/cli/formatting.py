@@ -34,6 +34,10 @@ def format_keys(public_keys: Json) -> str:
 def format_status(status: Json) -> str:
     """Format the status for one screen. Peers with problems come first, then the busiest."""
     paragraphs = [_format_health(status)]
+    if status.get("signed"):
+        paragraphs.append(
+            f"{bold('signed')}: this host has a certificate, and accepts only signed peers"
+        )
     if notes := status.get("notes"):
         paragraphs.append(_format_notes(notes))
     if group := status.get("group"):
@@ -176,8 +180,12 @@ def _total_bytes(peer: Json) -> int:
 
 
 def _role_lines(status: Json) -> list[str]:
-    """Return the lines about the host's group, exit node and gateway, if it has any."""
+    """Return the lines about the host's certificate, group, exit node and gateway, if any."""
     lines = []
+    if certificate := status.get("certificate"):
+        lines.append("signed: by {signer}, serial {serial}, floor {floor}".format(**certificate))
+        if certificate["fence"]:
+            lines.append(f"  fence: {certificate['fence']}")
     if group := status.get("group"):
         lines.append(_format_group(group))
     if chosen := status.get("exit_node"):
@@ -223,6 +231,8 @@ def format_full_status(status: Json) -> str:
             transfer = f"{format_size(peer['rx'])} received, {format_size(peer['tx'])} sent"
             lines.append(f"  transfer: {transfer}")
         lines.append(f"  state: {peer['state']}")
+        if peer.get("signed"):
+            lines.append("  signed: yes")
     return f"{_format_health(status)}\n\n{_join_with_bold_labels(lines)}"
 
 

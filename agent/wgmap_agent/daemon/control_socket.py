@@ -19,6 +19,7 @@ from wgmap.daemon.log import Log
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.net import unix
+from wgmap.protocol.trust import Trust, certificate_in, verify
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.control.traces import Trace
 from wgmap_agent.core.nonces import Purpose
@@ -100,6 +101,7 @@ class ControlSocket:
             "tenant": host.tenant,
             "eids": host.prefixes,
             "version": __version__,
+            "signed": status["certificate"] is not None,
             **status,
         }
 
@@ -144,6 +146,8 @@ class ControlSocket:
         while True:
             traces = await self._query_servers(eid, Purpose.REFRESH)
             if now() > deadline or any(trace.records for trace in traces):
+                if rejected := next(filter(None, map(_rejection, traces)), None):
+                    raise WgmapError(f"{eid}: {rejected}")
                 return {"tenant": self._service.config.agent.tenant, **_best_mapping(eid, traces)}
 
     async def _trace(self, eid: IPAddress) -> Json:
@@ -181,8 +185,14 @@ class ControlSocket:
     async def _trace_peer(self, eid: IPAddress) -> tuple[tuple[Trace, ...], list[Step]]:
         """Return the servers' traces, and the steps to the peer of an overlay address."""
         traces = await self._query_servers(eid, Purpose.CONTACT)
-        peer = self._service.running().agent.peer_status(now(), eid)
-        return traces, [_mapping_step(eid, traces), *_tunnel_steps(peer)]
+        agent = self._service.running().agent
+        peer = agent.peer_status(now(), eid)
+        trust = agent.identity.trust
+        verdicts = _certificate_steps(trust, traces) if trust else []
+        steps = [_mapping_step(eid, traces), *verdicts]
+        if peer is not None or all(is_passed for _, is_passed, _ in verdicts):
+            steps += _tunnel_steps(peer)
+        return traces, steps
 
     async def _query_servers(self, eid: IPAddress, purpose: Purpose) -> tuple[Trace, ...]:
         """Look an address up at all map servers, and wait up to TRACE_TIMEOUT_S for them."""
@@ -238,6 +248,34 @@ def _mapping_step(eid: IPAddress, traces: Iterable[Trace]) -> Step:
         "{address} port {port}".format(**endpoint) for endpoint in answer["endpoints"]
     )
     return "mapping", True, f"{answer['eid']}: {answer['key']} at {endpoints} ({authority})"
+
+
+def _rejection(trace: Trace) -> str | None:
+    reason = trace.rejection
+    if reason is None:
+        return None
+    return f"the peer that {trace.name} names is rejected, as {reason.explanation}: {reason.remedy}"
+
+
+def _certificate_steps(trust: Trust, traces: Iterable[Trace]) -> list[Step]:
+    """Return a step for each different verdict on the servers' answers."""
+    steps: dict[object, Step] = {}
+    for trace in traces:
+        if rejected := _rejection(trace):
+            steps.setdefault(trace.rejection, ("certificate", False, rejected))
+        elif trace.is_proven:
+            step = _mutual_step(trust, trace)
+            steps[step] = step
+    return list(steps.values())
+
+
+def _mutual_step(trust: Trust, trace: Trace) -> Step:
+    """Describe an accepted certificate, whose floor tells whether the peer accepts ours."""
+    peer = verify(trust.credentials.signer, certificate_in(trace.records[0].proof)).certificate
+    if trust.own.certificate.serial < peer.floor:
+        cause = "whose certificate has been ended by renewals: run `wgmap trust renew`"
+        return "certificate", False, f"{peer.name} rejects this host, {cause}"
+    return "certificate", True, f"key and address are signed for {peer.name}"
 
 
 def _tunnel_steps(peer: PeerStatus | None) -> list[Step]:

@@ -89,7 +89,7 @@ class GatewayService:
 
     def notes(self) -> list[Note]:
         """Return the running gateway's notes on its devices."""
-        return self._runner.core.notes(now()) if self._runner else []
+        return self._runner.notes() if self._runner else []
 
     def silence(self) -> tuple[Problem, ...]:
         """Return a problem if the map servers have not answered the running gateway for long."""

@@ -10,7 +10,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from wgmap.addresses import IPNetwork, prefix_from_bytes
+from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
 from wgmap.protocol.following import Membership
 from wgmap.protocol.trust import Certificate
 from wgmap.wg.keys import PublicKey
@@ -78,9 +78,7 @@ def _refusals(
     for prefix in dict.fromkeys((*group.prefixes, *group.pools)):
         is_pool = prefix in group.pools
         name = f"{prefix} of group {group.name}"
-        if certificate and not is_covered(
-            prefix, map(prefix_from_bytes, certificate.group_prefixes)
-        ):
+        if certificate and not _is_certified(certificate, prefix, is_pool=is_pool):
             yield prefix, f"its certificate does not have {name}"
         elif not is_covered(prefix, config.agent.overlay):
             yield prefix, f"{name} is outside of agent.overlay"
@@ -92,6 +90,17 @@ def _refusals(
             inside = (network for network in local if is_covered(network, (prefix,)))
             if network := invaded_network(config, prefix, local) or next(inside, None):
                 yield prefix, f"{name} overlaps {network}, which it uses without wgmap"
+
+
+def _is_certified(certificate: Certificate, prefix: IPNetwork, *, is_pool: bool) -> bool:
+    """Return whether a member's certificate has a prefix of its group in this role.
+
+    If a pool or a part of it passed for a routed network, a link would get the devices' packets.
+    """
+    if prefix.num_addresses == 1:
+        return is_covered(prefix, map(prefix_from_bytes, certificate.group_prefixes))
+    packed = prefix_to_bytes(prefix)
+    return packed in certificate.group_prefixes and (is_pool or packed not in certificate.pools)
 
 
 def _without(group: Group, refused: Collection[IPNetwork]) -> Group:

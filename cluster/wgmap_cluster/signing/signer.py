@@ -326,6 +326,7 @@ class Signer:
             new = replace(
                 new,
                 group_prefixes=self.group_of(entry).certificate.prefixes if entry.group else (),
+                pools=pools(self.group_of(entry).certificate) if entry.group else (),
                 floor=self.ledger.floor,
                 overlay=settings.overlay,
                 domain=settings.domain,

@@ -161,6 +161,8 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
             "gateway",
             "exit_node",
             "settled",
+            "signed",
+            "certificate",
             "tenant",
         }
         assert [set(server) for server in status["servers"]] == [
@@ -177,6 +179,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
             "tx",
             "state",
             "name",
+            "signed",
         }
         assert 0 <= peer["last_handshake_s"] <= now() - began
         text = await asyncio.to_thread(a1.ask, "status", "--all")

@@ -25,6 +25,7 @@ from wgmap.protocol.trust import Reason
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.proofs import Proofs
+from wgmap_agent.core.control.rejections import Rejections
 from wgmap_agent.core.packet import is_unicast
 from wgmap_agent.core.prefixes import is_covered, overlaps
 from wgmap_agent.core.types import (
@@ -71,6 +72,7 @@ class RecordReader:
         self._own_prefixes = (*identity.prefixes, host_prefix(identity.control_address))
         self._own_keys = {identity.data_key}
         self._revoked = set(saved.revoked)
+        self.rejections = Rejections()
         self._proofs = Proofs(context, identity.trust) if identity.trust else None
 
     def add_own_key(self, key: PublicKey) -> None:
@@ -104,6 +106,10 @@ class RecordReader:
             elif peer_id := peer_records[0].peer_id:
                 update.withdrawals.append(Withdrawal(peer_id, _map_versions(peer_records)))
         return update
+
+    def needs_proof(self, records: Sequence[Record]) -> bool:
+        """Return whether one peer's records have a key for ``rejection`` to judge."""
+        return bool(self._proofs and records and self._usable_locators(records[0].locators))
 
     def rejection(self, now: float, records: Sequence[Record]) -> Reason | None:
         """Return the reason why one peer's records, or some of them, lack a valid proof."""
@@ -146,8 +152,12 @@ class RecordReader:
         for record in records:
             if reason := peer_reason or self._check_prefix(record.eid.prefix, certified):
                 self._counters[f"record_rejected_{reason}"] += 1
+                if isinstance(reason, Reason):
+                    self.rejections.on_rejected(now, record.eid.prefix, reason)
             else:
                 accepted.append(record)
+                if certified:
+                    self.rejections.on_accepted(record.eid.prefix)
         if not accepted:
             return None
         return Mapping(

@@ -34,6 +34,7 @@ class Trace:
     notified_s: float | None = None  # from the request's arrival to the peer's notification
     acknowledged_s: float | None = None  # likewise, to the peer's acknowledgement
     rejection: Reason | None = None  # of the records' proof, in a signed tenant
+    is_proven: bool = False  # The records have a valid proof.
 
 
 class Traces:
@@ -74,6 +75,7 @@ class Traces:
         trace.answered_s = now - trace.asked_at
         trace.records = reply.records
         trace.rejection = self._reader.rejection(now, reply.records)
+        trace.is_proven = trace.rejection is None and self._reader.needs_proof(reply.records)
         trace.authoritative = is_authoritative(reply, trace.answered_s, self._settings)
         return True
 

@@ -24,6 +24,8 @@ def diagnose(now: float, tunnel: Tunnel, settings: Settings) -> Problem | None:
     mapping = tunnel.mapping
     peer = mapping.name or str(next(iter(mapping.prefixes)).network_address)
     cause, fix = _likely_cause(tunnel, is_agent_heard=tunnel.heard_at >= since)
+    if mapping.certified:
+        fix += "; if it rejects this host's certificate, wgmap-agent status there says why"
     return Problem(f"{peer} cannot be reached: {cause}", now - since, fix, peer)
 
 
