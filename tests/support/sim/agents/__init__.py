@@ -10,4 +10,5 @@ Start with ``lab``, which puts the other modules together:
 - ``device``: a machine with stock WireGuard
 - ``server``: a map server's machine, with its relay and its answers to NAT probes
 - ``cluster``: the real responder on that machine, and the real state machine behind it
+- ``signing``, ``thief``: the real signer of a tenant, and an attacker with root on the servers
 """

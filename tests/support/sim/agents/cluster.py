@@ -4,7 +4,7 @@ Only the replication is a model. There is one log, and every responder gets a ch
 """
 
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from ipaddress import IPv6Address
 from math import inf
 
@@ -64,7 +64,11 @@ class Log:
 
 
 class Responder(ServerHost):
-    """A map server with the real responder."""
+    """A map server with the real responder.
+
+    Attributes:
+        rewrite: A thief's change of each LISP message, given the recipient's control address.
+    """
 
     def __init__(
         self, network: Network, number: int, log: Log, *, is_relay: bool, generation: int = 0
@@ -86,6 +90,7 @@ class Responder(ServerHost):
         machine = self._log.driver.machine
         rows = tuple(row for table in machine.copies() for row in table)
         rng = random.Random(self.world.rng.getrandbits(64))
+        self.rewrite: Callable[[IPv6Address, bytes], bytes] | None = None
         self.service = Service(self._settings, rng, None)
         self.service.on_replica_attached(self.world.now)
         self.on_replica_message(Frame(machine.index, rows, begins=True))
@@ -166,7 +171,8 @@ class Responder(ServerHost):
     def _send(self, send: Send) -> None:
         agent = IPv6Address(send.destination[0])
         if send.destination[1] != GATEWAY_PORT:
-            self.send_lisp(agent, _label(send.datagram), send.datagram)
+            message = self.rewrite(agent, send.datagram) if self.rewrite else send.datagram
+            self.send_lisp(agent, _label(message), message)
             return
         for datagram in self.service.split(send):
             payload = Payload(self.info.control_address, agent, datagram, "gateway", GATEWAY_PORT)

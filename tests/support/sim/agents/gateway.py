@@ -38,13 +38,20 @@ class Runner:
         self._scan_timer = Timer(member.world, self._scan)
         rng = random.Random(member.world.rng.getrandbits(64))
         self.core = Gateway(GATEWAY_SECRET, self._schedule, self._make_filter, Counter(), rng)
+        self.core.trust = member.agent.identity.trust
 
     def start(self) -> None:
         """Adopt the filter and the devices of a former run."""
         settings = self.settings
         self._filter.start()
         adopted = self._member.devices.dump().peers.values()
-        self.core.start(self._world.now, settings.pools, adopted, is_holder=settings.is_holder)
+        self.core.start(
+            self._world.now,
+            settings.pools,
+            adopted,
+            is_holder=settings.is_holder,
+            terms=self._member.terms,
+        )
         self._scan_timer.start(MIN_SCAN_INTERVAL_S)
         self._flush()
 
@@ -117,6 +124,8 @@ class Runner:
         if effects.expires_sessions:
             member.devices.set_key(GATEWAY_SECRET.public)
         member.devices.configure(*effects.peers)
+        if effects.terms is not None:
+            member.terms = effects.terms
         for arrival in effects.arrivals:
             member.show_initiation(arrival.initiation.message, arrival.source)
         for initiation in effects.feeds:

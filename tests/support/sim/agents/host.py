@@ -23,6 +23,7 @@ from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, parts, search
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
+from wgmap.protocol.trust import Credentials, Trust
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import Files
 from wgmap_agent.core import packet as ip
@@ -71,6 +72,7 @@ class Host(Machine):
         prefixes: Its overlay prefixes. Like ``servers``, ``cluster_key`` and ``settings`` they are
             configuration, which the agent reads when it starts. An assignment replaces them.
         saved: The agent's state on the disk.
+        credentials: Those on the disk, if it has joined with a signed invitation.
         data_secret: The private data key on the disk.
         clock_offset_s: The error of its wall clock, from the next start of the agent on.
         dump_wait_s: The time from the agent's request for an interface dump until the dump is made.
@@ -110,6 +112,7 @@ class Host(Machine):
         self.reports = True  # Otherwise its agent ignores its assignment, as a hostile one would.
         self.has_group_address = False
         self.saved = Saved()
+        self.credentials: Credentials | None = None
         self.data_secret = key_of(number)
         self.data_secret_written_at = 0.0
         self.control_secret = control_key_of(self.name)
@@ -241,7 +244,8 @@ class Host(Machine):
         """Start the agent, or restart it if it runs. The kernel and the interfaces stay."""
         self.stop()
         problems = Problems()
-        self.reload(Assignments(self.files(), problems), problems)
+        trust = Trust(self.credentials, self.control_secret.reveal()) if self.credentials else None
+        self.reload(Assignments(self.files(), problems, trust), problems)
 
     def reload(self, assignments: Assignments, problems: Problems) -> None:
         """Replace the agent's core. The arguments are the state that its process keeps."""

@@ -3,15 +3,20 @@
 from collections.abc import Sequence
 from math import inf
 
-from support.sim.agents.host import Host
+from support.sim.agents.host import OVERLAY, Host
+from support.sim.agents.signing import Signing
 from wgmap.addresses import host_prefix
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.core.types import Status
 
 
 class Invariants:
     """Checks the hosts of one lab."""
 
-    def __init__(self, hosts: Sequence[Host]) -> None:
+    def __init__(self, hosts: Sequence[Host], signing: Signing | None) -> None:
+        self._signing = signing
+        self._key_owners: dict[PublicKey, str] = {}  # also of former data keys
         self._hosts = hosts
         self._reset_sessions: set[int] = set()  # destroyed by a reset that needed consent
         self._resets_alone: dict[Host, int] = {}  # each agent's counter at its last check
@@ -20,10 +25,22 @@ class Invariants:
         """Assert the invariants after an event of a host's agent."""
         status = host.status()
         _check_status(host, status)
+        self._check_keys(host)
         destroyed = self._take_reset_sessions(host, status)
         self._reset_sessions |= destroyed
         for affected in self._hosts if destroyed else (host,):
             self._check_up_set(affected)
+
+    def _check_keys(self, host: Host) -> None:
+        """Assert that a signed host gives a key only prefixes that the operator gave its owner."""
+        if self._signing is None or host.credentials is None:
+            return
+        self._key_owners[host.data_key] = host.name
+        for key, peer in host.data.peers.items():
+            owner = self._key_owners.get(key, "a stranger")
+            for prefix in filter(OVERLAY.overlaps, peer.allowed_ips):
+                is_granted = is_covered(prefix, self._signing.granted[owner])
+                assert is_granted, f"{host} gives {prefix} to {owner}{host.world.format_log()}"
 
     def _take_reset_sessions(self, host: Host, status: Status) -> set[int]:
         """Return the sessions that an agent has just destroyed, if that needed the peer's consent.

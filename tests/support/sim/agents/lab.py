@@ -25,6 +25,7 @@ from support.sim.agents.invariants import Invariants
 from support.sim.agents.member import Member
 from support.sim.agents.network import Fault, Network
 from support.sim.agents.server import server_info
+from support.sim.agents.signing import Signing
 from support.sim.agents.world import World
 from wgmap.addresses import IPAddress, prefix_to_bytes
 from wgmap.lisp import codec
@@ -56,7 +57,8 @@ class Lab:
     Peer N is called ``aN``. It may register any endpoint, so no server checks cookies.
 
     Attributes:
-        apply: Commits an operator's command at once.
+        commit: Commits a command at once, as it is. Root on a server can do that.
+        signing: The signer of tenant 0, if that is signed.
         checks_invariants: Whether ``Invariants`` are asserted. That is slow in large labs.
     """
 
@@ -69,6 +71,7 @@ class Lab:
         servers: int = 3,
         settings: Settings | None = None,
         has_relays: bool = True,
+        is_signed: bool = False,
     ) -> None:
         """``delay`` is one way, in seconds."""
         self.world = World(seed)
@@ -76,12 +79,11 @@ class Lab:
         self.settings = settings or Settings()
         self.hosts: list[Host] = []
         self.checks_invariants = True
-        self._invariants = Invariants(self.hosts)
         self.after = self.world.after
         self.trace = self.world.format_log  # for the message of an assertion
         self._has_relays = has_relays
         self._log = Log()
-        self.apply = self._log.apply
+        self.commit = self._log.apply
         self.driver = self._log.driver
         self.servers = self._log.responders
         numbers = range(1, servers + 1)
@@ -89,6 +91,8 @@ class Lab:
         overlay = (prefix_to_bytes(OVERLAY),)
         self.driver.done(structs.replace(state_machine.bootstrap(), overlay=overlay, servers=rows))
         self.state = self.driver.machine.state
+        self.signing = Signing(self.world, self.state) if is_signed else None
+        self._invariants = Invariants(self.hosts, self.signing)
         for number in numbers:
             self.servers.append(Responder(self.network, number, self._log, is_relay=has_relays))
         for number in range(1, agents + 1):
@@ -108,6 +112,18 @@ class Lab:
         """The time after which an agent also asks a second server."""
         round_trip_s = 2 * self.network.delay_s
         return max(self.settings.hedge_min_s, self.settings.hedge_rtts * round_trip_s)
+
+    def apply(self, command: commands.Command) -> Done | Refused:
+        """Commit an operator's command at once, with certificates if its tenant is signed."""
+        return self.commit(self.signing.sign(command) if self.signing else command)
+
+    def renew(self) -> None:
+        """Give every peer a new certificate, as ``wgmap trust renew`` does."""
+        certificates = self.signing.renew() if self.signing else {}
+        for name, certificate in certificates.items():
+            command = state_machine.set_peer(self.driver.machine, name, certificate=certificate)
+            result = self.commit(command)
+            assert isinstance(result, Done), result
 
     # Hosts
 
@@ -149,6 +165,8 @@ class Lab:
         self.hosts.append(host)
         if self.state.peer(host.name, tenant) is None:  # Otherwise the host is a clone.
             self.enrol(number, *map(str, host.prefixes), tenant=tenant)
+        if self.signing is not None:
+            host.credentials = self.signing.credentials.get(host.name)
         for server in self.servers:
             server.admit(host)
         return host

@@ -52,7 +52,7 @@ class Loop:
         self._is_running = True
         self._tls_links = TlsLinks(host)
         self._epoch = EPOCH + host.clock_offset_s
-        identity = host.identity()
+        identity = replace(host.identity(), trust=assignments.trust)
         base = kernel.base_state(identity.overlay[0], host.eid)
         for prefix in DEFAULT_ROUTES if identity.exit_node else ():
             base[Kind.ROUTE, prefix] = base[Kind.ROUTE, identity.overlay[0]]
@@ -168,6 +168,8 @@ class Loop:
         outcome = self._assignments.on_answer(
             now, answer, self.agent, local=(), may_be_exit=self._saved.is_exit
         )
+        if outcome and outcome.credentials:
+            self._host.credentials = outcome.credentials
         if outcome and outcome.identity:
             self._host.prefixes = self._assignments.config.agent.prefixes
         if outcome and outcome.needs_reload:

@@ -38,6 +38,7 @@ class Member(Host):
 
     Attributes:
         devices: The WireGuard interface for devices.
+        terms: The alias of that interface; see ``Effects.terms``.
         pairs: The rights of each pair in the filter; None if there is no filter.
     """
 
@@ -52,6 +53,7 @@ class Member(Host):
             GATEWAY_ENDPOINT.port,
             self._on_device_payload,
         )
+        self.terms = ""
         self.pairs: dict[Pair, str] | None = None
         self._applied: Settings | None = None  # the source of the kernel's routes and rules
         self._runner: Runner | None = None
@@ -119,6 +121,7 @@ class Member(Host):
     def _remove_gateway(self) -> None:
         self._stop_gateway()
         self.devices.remove_all_peers()
+        self.terms = ""
         self.pairs = None
         self._applied = None
 

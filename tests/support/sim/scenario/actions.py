@@ -4,6 +4,7 @@ To add a feature or a fault, write its action, list it in ACTIONS, and end the f
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import TypeAlias
 
@@ -14,6 +15,7 @@ from support.sim.agents.device import GATEWAY_EID
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Node
 from support.sim.agents.network import Fault
+from support.sim.agents.thief import FORGERIES, Thief
 from support.sim.scenario.site import DEVICE_NATS, PRINTER, TAGS, TENANT, Rule, Site
 from wgmap_cluster.state.commands import Revoke, SetPolicy, SetSuspended, SuspendTenant
 
@@ -198,6 +200,25 @@ def toggle_quorum(site: Site, _: Host) -> object:
     return "lost"
 
 
+def lie(site: Site, _: Host) -> object:
+    """Steal a client's disk and some servers, and pose as one host towards another."""
+    lab = site.lab
+    rng = site.rng
+    stolen = rng.choice(site.clients)
+    victim, target = rng.sample(site.neighbours(stolen), 2)
+    if not all(site.is_served(host) and lab.records_of(host) for host in (stolen, victim, target)):
+        return "nothing, because a host has no mapping"
+    thief = Thief(lab, stolen, ip_address(f"203.0.113.{next(site.numbers)}"))
+    site.thieves.append(thief)
+    forgery = rng.choice(FORGERIES)
+    servers = rng.sample(lab.servers, rng.choice((1, 3)))
+    thief.lie_about(victim, forgery, servers)
+    target.app.ping_every(0.5, victim.eid, 16)
+    record = forgery(lab.records_of(victim)[0], thief.stolen)
+    thief.call(target, replace(record, authoritative=rng.random() < 0.8), victim.eid)
+    return f"{stolen} is {victim} for {target}, {forgery.__name__}, at {len(servers)} servers"
+
+
 # Commands, which need a quorum
 
 
@@ -262,6 +283,11 @@ def revoke(site: Site, _: Host) -> object:
     return host
 
 
+def renew(site: Site, _: Host) -> object:
+    site.lab.renew()
+    return "all certificates"
+
+
 def change_device_tag(site: Site, _: Host) -> object:
     return change_tag(site, site.rng.choice(site.enrolled_devices))
 
@@ -298,6 +324,15 @@ COMMANDS: tuple[Action, ...] = (
     *(suspend, suspend, resume_all, resume_all, toggle_tenant, expire, revoke),
     *(change_device_tag, change_device_tag, suspend_device, enrol_device, revoke_device),
 )
+SIGNED_ACTIONS: tuple[Action, ...] = (lie,) * 8
+SIGNED_COMMANDS: tuple[Action, ...] = (renew,) * 3
+
+
+def possible_actions(site: Site) -> tuple[Action, ...]:
+    """Return the actions among which the next step chooses."""
+    actions = ACTIONS + SIGNED_ACTIONS if site.lab.signing else ACTIONS
+    commands = COMMANDS + SIGNED_COMMANDS if site.lab.signing else COMMANDS
+    return actions + commands if site.has_quorum else actions
 
 
 def heal(site: Site) -> None:
@@ -309,9 +344,11 @@ def heal(site: Site) -> None:
     site.has_quorum = True
     lab.regain_quorum()
     for server in lab.servers:
-        if server.is_cut_off:
+        if server.is_cut_off or server.rewrite:
             _bring_back(site, server)
     lab.revive_servers()
+    for thief in site.thieves:
+        thief.is_connected = False
     site.standby.set_group_address(has_address=False)
     site.master.set_group_address(has_address=True)
     for host in lab.hosts:

@@ -28,6 +28,14 @@ def check_tenants_apart(site: Site) -> None:
                 assert not leaked, f"{host} has packets of {stranger}"
 
 
+def check_thieves(site: Site) -> None:
+    """No thief has read or forged a packet of another host than its stolen one."""
+    for thief in site.thieves:
+        foreign = {address for address in thief.read if address not in thief.stolen.eid.prefix}
+        assert not foreign, f"a thief has read packets for {foreign}"
+        assert not thief.forged, f"a thief has forged packets: {thief.forged}"
+
+
 def check_mappings(site: Site) -> None:
     """2 and 12: the log has each host's last key and address, and the right holder."""
     lab = site.lab

@@ -1,7 +1,7 @@
 """Plays the random scenario of one seed."""
 
 from support.sim.scenario import checks
-from support.sim.scenario.actions import ACTIONS, COMMANDS, heal
+from support.sim.scenario.actions import heal, possible_actions
 from support.sim.scenario.site import Site
 
 # A later step often repairs the harm of an earlier one, so short rounds find more than a long one.
@@ -31,7 +31,7 @@ def _play_round(site: Site, story: list[str]) -> None:
     lab = site.lab
     for _ in range(STEPS):
         lab.run(site.rng.choice(PAUSES_S))
-        action = site.rng.choice(ACTIONS + COMMANDS if site.has_quorum else ACTIONS)
+        action = site.rng.choice(possible_actions(site))
         host = site.rng.choice([each for each in lab.hosts if each not in site.revoked])
         story.append(f"{lab.now:8.3f} {action.__name__}")  # first, since the action may raise
         story[-1] += f": {action(site, host)}"
@@ -39,6 +39,7 @@ def _play_round(site: Site, story: list[str]) -> None:
     heal(site)
     story.append(f"{lab.now:8.3f} the faults end")
     lab.run(HEALING_S)
+    checks.check_thieves(site)
     checks.check_mappings(site)
     checks.check_tunnels(site)
     checks.check_gateways(site)

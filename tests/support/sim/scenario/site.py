@@ -11,6 +11,7 @@ from support.sim.agents.device import GATEWAY_EID, POOL, Device
 from support.sim.agents.host import HOSTS_PER_TENANT, OVERLAY, Host
 from support.sim.agents.lab import Lab, Node
 from support.sim.agents.member import Member
+from support.sim.agents.thief import Thief
 from wgmap_cluster.state.commands import Command, Done
 
 DELAYS = 0.0, 0.002, 0.02, 0.08  # one way, in seconds
@@ -34,17 +35,21 @@ class Rule(NamedTuple):
 class Site:
     """Three servers, two gateways with devices, three clients, and a tenant with their addresses.
 
+    With every third seed, the first tenant is signed.
+
     Attributes:
         rng: Makes the scenario's choices. The network has its own, for loss and jitter.
         numbers: Unused numbers for keys and addresses.
         devices: All that were ever enrolled. A revoked one goes on as a thief's would.
+        thieves: All that have stolen a server. Only a signed site gets any.
         policies: The rules of each tenant that has a policy.
     """
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
         self.numbers = itertools.count(100)
-        self.lab = Lab(seed=seed, delay=self.rng.choice(DELAYS), agents=0)
+        self.lab = Lab(seed=seed, delay=self.rng.choice(DELAYS), agents=0, is_signed=seed % 3 == 0)
+        self.thieves: list[Thief] = []
         self.policies: dict[int, list[Rule]] = {}
         self.tags: dict[Node, str] = {}
         self.revoked: list[Node] = []
