@@ -863,3 +863,30 @@ def test_over_tls_a_token_is_asked_for(tmp_path: Path) -> None:
         window.wait_for(row("a1"))
         assert api.token not in window.address()
         assert api.token not in api.server.output()
+
+
+def test_a_signed_tenant_shows_its_faults_and_names_the_commands(
+    window: Browser, tmp_path: Path
+) -> None:
+    with opened(window, tmp_path, 50):
+        client = Client(tmp_path / "admin.sock")
+        client.change("PATCH", "/v1/peers/router-office", {"certificate": "AAAA"})
+        window.go("peers")
+        for button, command in (
+            ("#invite", "invite"),
+            ("#add-device", "device"),
+            ("#add-group", "group"),
+        ):
+            window.click(button)
+            window.says("#dialog", f"run wgmap {command}")
+            window.click("#done")
+        search(window, "router-office")
+        wait_for_count(window, "1 peer")
+        window.click(row("router-office"))
+        window.says("#panel", "registered no proof")
+        window.click("#edit")
+        window.says("#dialog", "run wgmap peer set router-office")
+        assert window.count("#name:disabled, #prefixes:disabled, #group:disabled") == 3
+        window.type("#description", "second floor")
+        window.click("#submit")
+        window.says("#panel", "second floor")

@@ -1,6 +1,7 @@
 """The fleet in figures, for the first page of the web UI and for ``wgmap status``."""
 
 from collections.abc import Callable, Iterator
+from itertools import islice
 from operator import attrgetter, itemgetter
 
 from typing_extensions import TypedDict
@@ -99,6 +100,7 @@ class FleetSummary:
             what = f"the pool of tenant {label} {level if usage.free else 'is empty'}"
             fix = f"add a range: wgmap tenant set {label} --pool PRESENT --pool NEW"
             warnings.append({"tenant": label, "what": what, "fix": fix})
+        warnings += islice(self._unsigned_warnings(tenant), MAX_WARNINGS)
         hosts = fleet.count(HOSTS, tenant)
         online = fleet.count(HOSTS_ONLINE, tenant)
         offline = fleet.count(HOSTS_OFFLINE, tenant)
@@ -113,6 +115,16 @@ class FleetSummary:
             "revoked": fleet.count("revoked", tenant),
             "warnings": warnings,
         }
+
+    def _unsigned_warnings(self, tenant: int | None) -> Iterator[WarningView]:
+        """Warn of the tenants whose changeover to signing is incomplete."""
+        state = self._machine.state
+        for number in sorted(+state.signed_counts) if tenant is None else [tenant]:
+            if count := state.unsigned_count(number):
+                label = state.tenant_label(number)
+                what = f"the signed hosts of tenant {label} reject {count} of its peers as unsigned"
+                fix = "invite those again with --replace (docs/signing.md), or delete them"
+                yield {"tenant": label, "what": what, "fix": fix}
 
     def _gateway_warnings(self) -> Iterator[WarningView]:
         for health in self._gateways().values():
