@@ -106,6 +106,8 @@ async def test_a_group_is_changed_shown_and_deleted(cluster: Cluster) -> None:
             "exit": True,
             "tags": ["gw"],
             "description": "",
+            "signed": False,
+            "certificate": None,
             "members": ["gw1"],
             "holder": "gw1",
             "devices": 1,
