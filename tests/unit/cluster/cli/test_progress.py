@@ -129,13 +129,18 @@ async def test_each_command_says_what_it_waits_for_and_leaves_nothing(
     many.write_text(peers(1))
     places = {"FILE": str(backup), "OUT": str(tmp_path / "out"), "PEERS": str(many)}
     places["POLICY"] = os.devnull
+    trust = str(tmp_path / "trust")
+    assert (await wgmap(cluster, "trust", "init", WGMAP_TRUST=trust)).code == 0
     few = asyncio.Semaphore(4)
 
     async def check(name: str, given: str, text: str) -> None:
         words = [places.get(word, word) for word in given.split()]
+        environment = {"WGMAP_TRUST": trust} if name.startswith("trust") else {}
         async with (
             few,
-            terminal("wgmap", "--socket", str(deaf), *name.split(), *words) as shown,
+            terminal(
+                "wgmap", "--socket", str(deaf), *name.split(), *words, environment=environment
+            ) as shown,
         ):
             await shown.shows(f"wgmap: {text}")
             shown.interrupt()

@@ -96,7 +96,7 @@ class Operator:
         """Return the exit codes from ``signers.py``."""
         program = Path(state_machine.__file__).parents[1] / "processes/signers.py"
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-P", program, mode, *commands),
+            *(sys.executable, "-P", str(program), mode, *commands),
             env={"WGMAP_SOCKET": str(self.cluster.socket), "WGMAP_TRUST": str(self.path)},
             stdout=asyncio.subprocess.PIPE,
         )
