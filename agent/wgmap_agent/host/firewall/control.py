@@ -6,10 +6,10 @@
 from collections.abc import Collection
 from ipaddress import IPv6Address
 
-from wgmap.addresses import IPNetwork, relay_address, relay_prefix
+from wgmap.addresses import relay_address, relay_prefix
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.nftables.inner_interface import InnerInterface, base_chain_names
-from wgmap.net.nftables.syntax import address_rules, base_chain
+from wgmap.net.nftables.syntax import base_chain
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.keys import PublicKey
@@ -19,7 +19,6 @@ from wgmap_agent.host.firewall.chains import LAST_PRIORITY, OPENER_MARK
 ANSWER_TIMEOUT_S = 30  # A port takes answers for this long after its last question.
 _LABEL = "control"
 CONTROL_CHAINS = base_chain_names(_LABEL)  # those that an owned twin can copy
-SEPARATION_CHAINS = "from_servers", "to_servers"
 _SERVER_PORTS = f"{{ {DNS_PORT}, {LISP_PORT} }}"
 _WIREGUARD_DATA = "@th,64,32 0x04000000"  # message type 4, after the UDP header
 
@@ -51,18 +50,6 @@ def control_chains(
         + _answer_chains(name, address, own_ports)
         + _opener_chain(name)
     )
-
-
-def separation_chains(name: str, overlay: Collection[IPNetwork]) -> str:
-    """Return the chains that keep the overlay's addresses out of a signed host's control tunnels.
-
-    A relay prefix is routed there, and follows from a key and a number that the servers choose. A
-    thief could search for a pair whose prefix has the addresses of peers.
-    """
-    drops = *address_rules("saddr", overlay, "drop"), *address_rules("daddr", overlay, "drop")
-    arrivals = base_chain("from_servers", "input", "filter", f'iifname != "{name}" accept', *drops)
-    departures = base_chain("to_servers", "output", "filter", f'oifname != "{name}" accept', *drops)
-    return arrivals + departures
 
 
 def _opener_chain(name: str) -> str:

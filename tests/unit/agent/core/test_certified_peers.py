@@ -31,9 +31,12 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.proofs import NEW_PROOFS
+from wgmap_agent.core.control.rejections import SHOWN_S
 from wgmap_agent.core.data.early_crypto import MessageType, Secrets, read_header
+from wgmap_agent.core.nonces import Purpose
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import ExitChoice, Interface, Kind, PeerEntry, Saved
+from wgmap_agent.daemon.control_socket import Step, _certificate_steps
 from wgmap_agent.host.store import READER, _to_json
 
 OWN_KEY = PrivateKey(b"a" * 32)
@@ -385,3 +388,40 @@ def test_a_server_gets_no_relay_prefix_in_the_overlay(is_signed: bool) -> None:
     identity = replace(IDENTITY, overlay=(relay.supernet(16),), trust=BOB if is_signed else None)
     peers = Control(identity=identity).servers.peers().values()
     assert any(relay in peer.prefixes for peer in peers) != is_signed
+
+
+@pytest.mark.parametrize("reason", LIES)
+def test_a_rejection_is_a_problem_only_while_it_stops_our_packets(reason: Reason) -> None:
+    victim = Victim()
+    victim.notify(LIES[reason])
+    status = victim.agent.status(victim.now)
+    assert not status.problems
+    assert [note.fix for note in status.notes] == [reason.remedy]
+    victim.send(BOB_IP)
+    victim.answer(LIES[reason])
+    [problem] = victim.agent.status(victim.now).problems
+    assert problem.what == f"{BOB_IP} is rejected, as {reason.explanation}"
+    assert not victim.agent.status(victim.now + SHOWN_S + 1).problems
+    victim.notify(TRUTH)
+    status = victim.agent.status(victim.now)
+    assert (status.problems, status.notes) == ((), ())
+
+
+def certificate_step(answer: Record) -> Step:
+    victim = Victim()
+    traces = victim.agent.trace(victim.now, ip_address(BOB_IP), Purpose.CONTACT)
+    victim.flush()
+    victim.answer(answer)
+    [step] = _certificate_steps(victim.trust, traces)
+    return step
+
+
+def test_the_trace_command_stops_at_a_certificate_that_either_end_rejects() -> None:
+    assert certificate_step(TRUTH) == ("certificate", True, "key and address are signed for bob")
+    renewed = trust_of("bob", BOB_IP, serial=SERIAL + 2, floor=SERIAL + 1)
+    answers = {reason.explanation: lie for reason, lie in LIES.items()}
+    answers["bob rejects this host"] = claim(BOB_IP, BOB_KEY, renewed)
+    for expected, answer in answers.items():
+        _, is_passed, detail = certificate_step(answer)
+        assert not is_passed
+        assert expected in detail
