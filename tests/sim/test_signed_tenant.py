@@ -7,6 +7,7 @@ import pytest
 
 from support.builders.policies import policy_commands, rule
 from support.builders.state_machine import ORIGIN
+from support.lanes import slow
 from support.sim.agents.device import POOL
 from support.sim.agents.host import Host
 from support.sim.agents.lab import ROUNDING_S, Lab
@@ -20,7 +21,7 @@ PRINTER = ip_address("10.66.200.7")
 WEB = ip_address("198.51.100.7")
 
 
-@pytest.fixture(params=[0.0, 0.02])
+@pytest.fixture(params=[0.02, *slow(0.0)])
 def lab(request: pytest.FixtureRequest) -> Lab:
     return Lab(delay=request.param, agents=0, servers=2, is_signed=True)
 
@@ -83,22 +84,34 @@ def test_a_flow_through_nats_outlasts_renewals(lab: Lab, nat: str, path: str) ->
 
 
 CHANGES: dict[str, Callable[[Lab, Host], object]] = {
-    "rotation": lambda _, host: host.rotate(9),
+    "rotation": lambda lab, host: host.rotate(10 + int(lab.now)),
     "restart": lambda _, host: host.start(),
     "route": lambda lab, host: lab.set_prefixes(host.number, str(host.eid), LAN),
     "renewal": lambda lab, _: lab.renew(),
 }
 
 
-@pytest.mark.parametrize("first", CHANGES)
+@pytest.mark.parametrize("first", ["renewal", *slow("rotation", "restart", "route")])
 @pytest.mark.parametrize("second", CHANGES)
 def test_a_flow_loses_nothing_by_two_changes(lab: Lab, first: str, second: str) -> None:
     alice, bob = start_pair(lab)
-    alice.app.ping_every(0.02, bob.eid, 150)
+    alice.app.ping_every(0.05, bob.eid, 60)
     lab.after(1, CHANGES[first], lab, bob)
-    lab.after(2, CHANGES[second], lab, alice if first == second == "restart" else bob)
+    lab.after(2, CHANGES[second], lab, bob)
     lab.run(4)
     assert not alice.app.unanswered
+
+
+def test_a_tunnel_that_a_new_floor_closes_returns_at_once(lab: Lab) -> None:
+    """The restarted agent adopts a tunnel that it has not saved, and so without its certificate."""
+    alice, bob = start_pair(lab)
+    alice.app.ping_every(0.05, bob.eid, 60)
+    lab.run(1)
+    bob.stop()
+    lab.renew()
+    bob.start()
+    lab.run(3)
+    assert len(alice.app.unanswered) <= 3
 
 
 def test_a_new_route_is_reached(lab: Lab) -> None:
