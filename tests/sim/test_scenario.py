@@ -12,7 +12,8 @@ from support.sim.scenario.play import play
 
 
 # The quick seeds must catch the mutants of this file. A new action changes what each seed plays.
-@pytest.mark.parametrize("seed", [1, 2, 11, *slow(3, 4, 5)])
+# Multiples of three are signed, and have lying servers.
+@pytest.mark.parametrize("seed", [1, 2, 3, 11, *slow(4, 5, 6)])
 def test_once_the_faults_end_exactly_the_allowed_pairs_talk(seed: int) -> None:
     play(seed)
 

@@ -12,6 +12,7 @@ from msgspec import structs
 
 from support.builders import groups, state_machine
 from support.builders.state_machine import ORIGIN, prefix
+from support.lanes import slow
 from support.sim.agents import thief as lies
 from support.sim.agents.device import POOL, Device
 from support.sim.agents.lab import Lab
@@ -77,7 +78,7 @@ def site(request: pytest.FixtureRequest) -> Site:
     return Site(is_signed=request.param == "signed")
 
 
-@pytest.mark.parametrize("by_name", [False, True])
+@pytest.mark.parametrize("by_name", [False, *slow(True)])
 @pytest.mark.parametrize("forgery", REASONS)
 def test_a_forged_answer(site: Site, forgery: Forgery, *, by_name: bool) -> None:
     thief = Thief(site, site.mallory)
@@ -91,7 +92,7 @@ def test_a_forged_answer(site: Site, forgery: Forgery, *, by_name: bool) -> None
     assert site.has_rejected(REASONS[forgery]) == site.is_signed
 
 
-@pytest.mark.parametrize("has_tunnel", [False, True])
+@pytest.mark.parametrize("has_tunnel", [False, *slow(True)])
 @pytest.mark.parametrize("forgery", REASONS)
 def test_a_forged_notification(site: Site, forgery: Forgery, *, has_tunnel: bool) -> None:
     if has_tunnel:

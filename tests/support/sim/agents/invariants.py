@@ -6,7 +6,6 @@ from math import inf
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.signing import Signing
 from wgmap.addresses import host_prefix
-from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.core.types import Status
 
@@ -16,7 +15,7 @@ class Invariants:
 
     def __init__(self, hosts: Sequence[Host], signing: Signing | None) -> None:
         self._signing = signing
-        self._key_owners: dict[PublicKey, str] = {}  # also of former data keys
+        self._key_owners: dict[bytes, str] = {}  # also of former data keys
         self._hosts = hosts
         self._reset_sessions: set[int] = set()  # destroyed by a reset that needed consent
         self._resets_alone: dict[Host, int] = {}  # each agent's counter at its last check

@@ -49,7 +49,7 @@ class Site:
         self.rng = Random(seed)
         self.numbers = itertools.count(100)
         self.lab = Lab(seed=seed, delay=self.rng.choice(DELAYS), agents=0, is_signed=seed % 3 == 0)
-        self.thieves: list[Thief] = []
+        self.thieves = list[Thief]()
         self.policies: dict[int, list[Rule]] = {}
         self.tags: dict[Node, str] = {}
         self.revoked: list[Node] = []
