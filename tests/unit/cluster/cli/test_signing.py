@@ -1,6 +1,7 @@
 """The commands with $WGMAP_TRUST, against a real API: honest, lying, restored, and with SIGKILL."""
 
 import asyncio
+import fcntl
 import itertools
 import json
 import shutil
@@ -382,6 +383,24 @@ async def test_a_restored_cluster_gets_the_ledgers_values(
         assert (outcome["forgotten"], outcome["unknown"]) == (["lost"], ["deleted"])
         assert "10.66.50.0/24" in operator.prefixes("b")
         assert operator.certificate("phone").holder == state_machine.key(5)
+
+
+async def test_other_signers_wait_while_a_certificate_is_under_way(
+    operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    change = Client.change
+    methods = []
+
+    def check_lock(client: Client, method: str, *arguments: Any) -> Any:
+        with (operator.path / directory.KEY).open() as file, pytest.raises(BlockingIOError):
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        methods.append(method)
+        return change(client, method, *arguments)
+
+    monkeypatch.setattr(Client, "change", check_lock)
+    for command in (ADD_GROUP, "invite a", "group set access --name edge", "trust renew"):
+        await operator.run(command)
+    assert methods == ["POST", "POST", "PATCH", "PATCH"]
 
 
 async def test_signers_at_once_give_no_address_twice(operator: Operator) -> None:
