@@ -74,7 +74,8 @@ class Thief(Machine):
     """The thief's machine, from which it also commands the servers.
 
     Attributes:
-        stolen: The record of the stolen host, with this machine's endpoint.
+        host: The host whose disk it has copied.
+        stolen: The record of that host, with this machine's endpoint.
         read: The destinations of the packets that it has decrypted.
     """
 
@@ -83,6 +84,7 @@ class Thief(Machine):
         super().__init__(lab.network, "thief", (address,))
         locator = Locator(address, DATA_PORT, bytes(host.data_key))
         self.stolen = replace(lab.records_of(host)[0], locators=(locator,))
+        self.host = host
         self.read: set[IPAddress] = set()
         self._lab = lab
         self._hosts = [other for other in lab.hosts if other.tenant == host.tenant]

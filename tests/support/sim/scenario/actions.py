@@ -335,6 +335,17 @@ def possible_actions(site: Site) -> tuple[Action, ...]:
     return actions + commands if site.has_quorum else actions
 
 
+def _expel(site: Site, thief: Thief) -> None:
+    """Disconnect a thief, which may have replaced the sessions of the stolen key.
+
+    WireGuard repairs such a session only after 15 s of unanswered packets.
+    """
+    thief.is_connected = False
+    for peer in site.neighbours(thief.host):
+        if thief.host.peer(peer.eid):
+            thief.host.app.ping_every(10.0, peer.eid, 3)
+
+
 def heal(site: Site) -> None:
     """End all faults. The operator's changes stay."""
     lab = site.lab
@@ -347,8 +358,6 @@ def heal(site: Site) -> None:
         if server.is_cut_off or server.rewrite:
             _bring_back(site, server)
     lab.revive_servers()
-    for thief in site.thieves:
-        thief.is_connected = False
     site.standby.set_group_address(has_address=False)
     site.master.set_group_address(has_address=True)
     for host in lab.hosts:
@@ -358,6 +367,9 @@ def heal(site: Site) -> None:
         if not host.is_running or host in site.expired:
             host.start()
     site.expired.clear()
+    for thief in site.thieves:
+        if thief.is_connected:
+            _expel(site, thief)
     # With keepalives alone, a device that its gateway has forgotten returns only after minutes.
     for device in site.devices:
         device.app.ping_every(15.0, GATEWAY_EID, 3)

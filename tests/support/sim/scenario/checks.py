@@ -31,7 +31,7 @@ def check_tenants_apart(site: Site) -> None:
 def check_thieves(site: Site) -> None:
     """No thief has read or forged a packet of another host than its stolen one."""
     for thief in site.thieves:
-        foreign = {address for address in thief.read if address not in thief.stolen.eid.prefix}
+        foreign = thief.read - {thief.host.eid}
         assert not foreign, f"a thief has read packets for {foreign}"
         assert not thief.forged, f"a thief has forged packets: {thief.forged}"
 
