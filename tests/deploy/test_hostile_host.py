@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from support.processes.ansible import REPOSITORY, ControlHost, Done, needs_ansible
+from support.processes.ansible import REPOSITORY, ControlHost, Done, needs_ansible, write_script
 
 pytestmark = [pytest.mark.slow, needs_ansible]
 PLAYBOOKS = REPOSITORY / "deploy/ansible/playbooks"
@@ -25,13 +25,6 @@ case "$*" in
 esac
 """
 TENANT = {"name": "default", "overlay": ["10.66.0.0/16"], "domain": None}
-
-
-def write_script(path: Path, text: str) -> str:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text)
-    path.chmod(0o755)
-    return str(path)
 
 
 def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]:

@@ -94,6 +94,8 @@ def test_no_leader_and_no_answer_are_trouble() -> None:
 AGENT = {
     "name": "a1",
     "joined": True,
+    "signed": False,
+    "trust_dir": "",
     "tenant": "default",
     "overlay": ["10.66.0.0/16"],
     "domain": "wgmap",
@@ -240,6 +242,26 @@ def test_members_offer_the_networks_that_are_no_pools() -> None:
 def test_a_new_host_has_its_tags_from_its_invitation() -> None:
     todo = ENROLMENT.enrolment([AGENT | {"tags": ["web"]}], "[]")
     assert todo["invitations"]["default/a1"][-2:] == ["--tag", "web"]
+
+
+SIGNED = {"signed": True, "trust_dir": "/srv/trust"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ([{"signed": True}], "agent_trust_dir: it is needed"),
+        ([SIGNED, {"name": "a2", "joined": False}], "another host of tenant default names /srv"),
+        ([SIGNED | {"signed": False}], "has joined without a certificate"),
+        ([SIGNED | {"domain": "corp"}], "wgmap trust init"),
+        ([SIGNED | {"tenant": "blue"}], "wgmap tenant add"),
+        ([SIGNED | {"tenant": "acme"}], "a signed host cannot move"),
+    ],
+)
+def test_a_host_must_fit_the_signing_directory(changes: list[dict[str, Any]], reason: str) -> None:
+    agents = [AGENT | change for change in changes]
+    [refusal] = ENROLMENT.enrolment(agents, json.dumps([PEER]), TENANTS)["refused"]
+    assert reason in refusal
 
 
 def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:

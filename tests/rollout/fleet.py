@@ -40,19 +40,24 @@ class Fleet:
     """Three map servers and a spare one, three agents."""
 
     def __init__(
-        self, site: Site, wheelhouse: Path, servers: Sequence[str] = (*SERVERS, SPARE)
+        self,
+        site: Site,
+        wheelhouse: Path,
+        servers: Sequence[str] = (*SERVERS, SPARE),
+        agents: Sequence[str] = AGENTS,
     ) -> None:
         """Boot the machines of ``site``, which is open."""
         self.site = site
         self.wheelhouse = wheelhouse
         self.servers = [name for name in servers if name != SPARE]
-        self.agents = list(AGENTS)  # the enrolled agents
+        self.agents = list(agents)  # the enrolled agents
+        self._listed_agents = agents  # those of the inventory
         self.variables: dict[str, Any] = {}  # further ones, for all hosts
         self.agent_variables = dict(VARIABLES)
         self.recaps: list[Recap] = []
         for number, name in enumerate(servers, FIRST_SERVER):
             site.add(name, number)
-        for number, name in enumerate(AGENTS, FIRST_AGENT):
+        for number, name in enumerate(agents, FIRST_AGENT):
             site.add(name, number)
         site.boot()
 
@@ -60,6 +65,7 @@ class Fleet:
 
     def inventory(self) -> dict[str, Any]:
         """Return the inventory as it is now."""
+        spare = {SPARE: self._host(SPARE)} if SPARE in self.site.machines else {}
         return {
             "all": {
                 "vars": {
@@ -75,10 +81,11 @@ class Fleet:
                         "hosts": {name: self._host(name) for name in self.servers},
                         "vars": {"map_server_metrics": "{{ ansible_host }}:9342"},
                     },
-                    "monitoring": {"hosts": {SPARE: self._host(SPARE)}},
+                    "monitoring": {"hosts": spare},
                     "agents": {
                         "hosts": {
-                            name: self._host(name) | self.agent_variables[name] for name in AGENTS
+                            name: self._host(name) | self.agent_variables[name]
+                            for name in self._listed_agents
                         },
                         "vars": {"agent_metrics": "{{ ansible_host }}:9343"},
                     },

@@ -19,6 +19,14 @@ needs_ansible = pytest.mark.skipif(
 )
 
 
+def write_script(path: Path, text: str) -> str:
+    """Write an executable file, and return its path."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+    return str(path)
+
+
 @dataclass(frozen=True)
 class Done:
     """The exit code and output of a program."""

@@ -11,7 +11,7 @@ name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
   - Compares agents (name, joined, tenant, overlay, domain, prefixes, allowed_endpoints, tags,
-    policy, exit, group) with the peers and the tenants of the cluster.
+    policy, exit, group, signed, trust_dir) with the peers and the tenants of the cluster.
 options:
   _input:
     description: The agents.
@@ -39,7 +39,8 @@ _value:
       C(invitations) maps TENANT/NAME of each host that must join to the options of
       C(wgmap invite), C(changed) lists the options of C(wgmap peer set) for peers that differ
       from the inventory, C(policies) has C(tenant), C(file) and C(is_new) for each tenant with
-      a policy file, C(has_groups) says whether a host is a member of one, and
+      a policy file, C(has_groups) says whether a host is a member of one,
+      C(trust_dirs) maps each signed tenant to its signing directory, and
       C(refused) has a sentence for each host that cannot join.
   type: dict
 """
@@ -57,6 +58,7 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
     namesakes: dict[str, dict[str, dict[str, Any]]] = {}  # by name and tenant
     for row in json.loads(known):
         namesakes.setdefault(row["name"].lower(), {})[row["tenant"]] = row
+    trust_dirs = {agent["tenant"]: agent["trust_dir"] for agent in agents if agent["trust_dir"]}
     invitations = {}
     changed = []
     refused = []
@@ -66,7 +68,8 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
         selection = ["--tenant", tenant]
         peers = namesakes.get(name.lower(), {})
         peer = peers.get(tenant)
-        if reason := _refusal(agent, peer, list(peers)):
+        reason = _signing_refusal(agent, trust_dirs.get(tenant, ""), rows.get(tenant))
+        if reason := reason or _refusal(agent, peer, list(peers)):
             refused.append(f"{name}: {reason}")
         elif peer is None:
             prefixes = _repeat_option("--prefix", agent["prefixes"])
@@ -87,8 +90,14 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
         "changed": changed,
         "policies": policies,
         "has_groups": any(agent["group"]["name"] for agent in agents),
+        "trust_dirs": trust_dirs,
         "refused": refused + disagreements + conflicts,
     }
+
+
+def tenant_option(arguments: list[str]) -> str:
+    """Return the tenant that the arguments of a command name."""
+    return arguments[arguments.index("--tenant") + 1]
 
 
 def _tenants(
@@ -151,7 +160,30 @@ def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str
         return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"
     if peer is None and agent["joined"] and homes:
         advice = "move it with wgmap peer set --move-to"
+        if agent["signed"]:
+            advice = "a signed host cannot move, so uninstall it first"
         return f"agent_tenant: is enrolled in tenant {homes[0]}; {advice}"
+    return ""
+
+
+def _signing_refusal(agent: dict[str, Any], trust_dir: str, tenant: dict[str, Any] | None) -> str:
+    """Return why an agent does not fit the signing directory of its tenant, or ""."""
+    subject = f"tenant {agent['tenant']}"
+    if agent["trust_dir"] != trust_dir:
+        return f"agent_trust_dir: another host of {subject} names {trust_dir}"
+    if not trust_dir:
+        is_signed = agent["signed"] or (tenant or {}).get("signed")
+        return f"agent_trust_dir: it is needed, because {subject} is signed" if is_signed else ""
+    if tenant is None or _differences(agent, tenant):
+        return (
+            f"{subject} lacks agent_overlay or agent_domain, which its certificates must have;"
+            " run wgmap tenant add or set, wgmap trust init, and wgmap trust renew"
+        )
+    if agent["joined"] and not agent["signed"]:
+        return (
+            "has joined without a certificate, and so trusts the servers;"
+            " uninstall it, run wgmap peer delete, and deploy again"
+        )
     return ""
 
 
@@ -193,4 +225,4 @@ class FilterModule:
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"enrolment": enrolment}
+        return {"enrolment": enrolment, "tenant_option": tenant_option}

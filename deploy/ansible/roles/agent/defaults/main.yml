@@ -29,6 +29,11 @@ agent_tags: []
 # tenant names one, its policy is left alone.
 agent_policy: ""
 
+# The signing directory of this host's tenant, on the control host. Empty for an unsigned tenant.
+agent_trust_dir: ""
+# The command on the control host that signs. It finds the servers by Ansible's own environment.
+agent_trust_command: wgmap
+
 # The group of which this host is a member. All members have the same values up to agent_group_tags.
 agent_group: ""
 agent_group_prefixes: []

@@ -49,6 +49,14 @@ argument_specs:
         type: str
         default: ""
         description: The file with the access rules of its tenant, on the control host; empty, the policy is left alone.
+      agent_trust_dir:
+        type: str
+        default: ""
+        description: The signing directory of its tenant, on the control host; empty, the tenant is unsigned.
+      agent_trust_command:
+        type: str
+        default: wgmap
+        description: The command that signs, on the control host.
       agent_group:
         type: str
         default: ""

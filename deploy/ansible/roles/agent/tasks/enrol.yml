@@ -10,11 +10,14 @@
 # This comes before the invitations, because a new peer may need a prefix that another gives up.
 - name: Update the peers that differ from the inventory
   ansible.builtin.command:
-    argv: "{{ [common_bin ~ '/wgmap', 'peer', 'set', item.name, '--yes'] + item.arguments }}"
+    argv: "{{ agent_wgmap + ['peer', 'set', item.name, '--yes'] + item.arguments }}"
   loop: "{{ agent_todo.changed }}"
   loop_control:
     label: "{{ item.name }}"
-  delegate_to: "{{ agent_enroller }}"
+  delegate_to: "{{ agent_writer }}"
+  become: "{{ not agent_signs }}"
+  vars:
+    agent_changed_tenant: "{{ item.arguments | wgmap.rollout.tenant_option }}"
   run_once: true
   changed_when: true
 

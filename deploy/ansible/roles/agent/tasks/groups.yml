@@ -23,8 +23,11 @@
 
 - name: Add or update the groups that differ from the inventory
   ansible.builtin.command:
-    argv: "{{ [common_bin ~ '/wgmap', 'group'] + item }}"
+    argv: "{{ agent_wgmap + ['group'] + item }}"
   loop: "{{ agent_group_todo.commands }}"
-  delegate_to: "{{ agent_enroller }}"
+  delegate_to: "{{ agent_writer }}"
+  become: "{{ not agent_signs }}"
+  vars:
+    agent_changed_tenant: "{{ item | wgmap.rollout.tenant_option }}"
   run_once: true
   changed_when: true

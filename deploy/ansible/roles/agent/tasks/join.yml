@@ -4,8 +4,11 @@
   block:
     - name: Create an invitation
       ansible.builtin.command:
-        argv: "{{ [common_bin ~ '/wgmap', 'invite', agent_name] + agent_todo.invitations[agent_path] }}"
-      delegate_to: "{{ agent_enroller }}"
+        argv: "{{ agent_wgmap + ['invite', agent_name] + agent_todo.invitations[agent_path] }}"
+      delegate_to: "{{ agent_writer }}"
+      become: "{{ not agent_signs }}"
+      vars:
+        agent_changed_tenant: "{{ agent_tenant }}"
       throttle: 8  # sshd allows 10 sessions on a connection
       register: agent_invitation
       changed_when: true

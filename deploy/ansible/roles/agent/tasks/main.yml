@@ -30,6 +30,12 @@
     get_checksum: false
   register: agent_identity
 
+- name: Check whether the host has a certificate
+  ansible.builtin.stat:
+    path: "{{ agent_state_dir }}/trust.key"
+    get_checksum: false
+  register: agent_credentials
+
 - name: Provide the gateway key
   ansible.builtin.include_tasks: gateway_key.yml
   when: agent_has_devices
@@ -61,6 +67,8 @@
     agent_record:
       name: "{{ agent_name }}"
       joined: "{{ agent_identity.stat.exists }}"
+      signed: "{{ agent_credentials.stat.exists }}"
+      trust_dir: "{{ agent_trust_dir }}"
       tenant: "{{ agent_tenant }}"
       overlay: "{{ agent_overlay }}"
       domain: "{{ agent_domain }}"

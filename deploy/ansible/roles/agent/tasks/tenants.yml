@@ -45,6 +45,12 @@
     quiet: true
   run_once: true
 
+- name: Check the control host of the signed tenants
+  ansible.builtin.include_tasks: signer.yml
+  loop: "{{ agent_todo.trust_dirs.values() | list }}"
+  loop_control:
+    loop_var: agent_checked_dir
+
 - name: Add or update the tenants that differ from the inventory
   ansible.builtin.command:
     argv: "{{ [common_bin ~ '/wgmap', 'tenant'] + item }}"

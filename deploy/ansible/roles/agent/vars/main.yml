@@ -4,6 +4,15 @@ agent_records: >-
      | map(attribute='agent_record') | list }}
 agent_path: "{{ agent_tenant }}/{{ agent_name }}"
 agent_must_join: "{{ agent_path in agent_todo.invitations and not ansible_check_mode }}"
+
+# The command that changes the peers of the tenant agent_changed_tenant, and its machine. A signing
+# directory stays on the control host. Only the inventory says which tenants have one.
+agent_signs: "{{ agent_changed_tenant in agent_todo.trust_dirs }}"
+agent_writer: "{{ 'localhost' if agent_signs else agent_enroller }}"
+agent_wgmap: >-
+  {{ ['env', 'WGMAP_TRUST=' ~ agent_todo.trust_dirs[agent_changed_tenant], agent_trust_command]
+     if agent_signs else [common_bin ~ '/wgmap'] }}
+
 agent_has_devices: "{{ agent_group != '' and agent_group_key_file != '' }}"
 agent_offers_exit: "{{ agent_exit | bool or (agent_group != '' and agent_group_exit | bool) }}"
 # An exit forwards the IP versions of the overlay, and a router those of its networks and pools.
