@@ -1,6 +1,7 @@
 """Three tenants with the same addresses on one pair of machines, from the set-up to a deletion.
 
-Each has a phone and a host. ``acme`` and ``evil`` have the exit. The tests share one lab.
+Each has a phone and a host. ``acme`` and ``evil`` have the exit, and ``acme`` is signed.
+The tests share one lab.
 """
 
 import fcntl
@@ -11,6 +12,7 @@ import socket
 import struct
 import threading
 import time
+from base64 import b64decode
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -25,10 +27,13 @@ from support.lab import execute, program, running_lab
 from support.signals import kill, kill_remaining
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.clock import now
-from wgmap.wg.keys import PrivateKey
+from wgmap.protocol import trust
+from wgmap.protocol.shared_gateways import derive_keys
+from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.tenants import neighbours
 from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
 from wgmap_agent.tenants.machine_rules import COUNTERS
+from wgmap_agent.tenants.supervisor import LIST_FILE
 from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.gateways import PUBLIC_NAME
@@ -73,7 +78,7 @@ WITNESS = f"""table ip witness {{
 def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedGateway]:
     options = "--servers=1", "--agents=0", f"--hosts={BARE_HOSTS + len(TENANTS)}", "--patient"
     with running_lab(tmp_path_factory.mktemp("lab"), *options) as lab:
-        shared = SharedGateway(lab)
+        shared = SharedGateway(lab, signed_tenant="acme")
         shared.set_up(connections=CONNECTIONS, packets_per_s=PACKETS_PER_S)
         for tenant in TENANTS:
             shared.add_tenant(
@@ -317,7 +322,8 @@ def test_an_upgrade_and_a_crash_lose_no_packet(gateway: SharedGateway) -> None:
     resolver = machine.pid("basic", "resolver")
     with no_loss(gateway, *TENANTS):
         machine.stop()
-        version.write_text(f"{version.read_text()}-of-an-older-release")
+        tenant_id, _, certified = version.read_text().split()
+        version.write_text(f"{tenant_id} former-release {certified}")
         kill(pids["evil"], resolver)
         machine.start()
         wait_for_new_agent(machine, "acme", pids["acme"])
@@ -373,6 +379,62 @@ def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway
     gateway.wait_until_serving(*TENANTS)
     assert len(evil.ip("neighbour", "show").splitlines()) == 1
     assert [tenant for tenant in TENANTS if standby.pid(tenant) != pids[tenant]] == ["evil"]
+
+
+def renew(gateway: SharedGateway) -> None:
+    """Renew acme's certificates, and wait until its three agents have registered with theirs."""
+
+    def is_in_use(name: str) -> bool:
+        view = json.loads(gateway.lab.wgmap("peer", "show", name, "--tenant=acme", "--json"))
+        return trust.certificate_in(b64decode(view["proof"] or "")) == b64decode(
+            view["certificate"]
+        )
+
+    gateway.wgmap("acme", "trust", "renew")
+    names = HOST_NAME, "shared-gateway-1", "shared-gateway-2"
+    wait_until(lambda: all(map(is_in_use, names)), gateway.describe)
+
+
+def test_renewals_restart_nothing_and_lose_no_packet(gateway: SharedGateway) -> None:
+    pids = [machine.pid("acme") for machine in gateway.machines]
+    with no_loss(gateway, "acme"):
+        renew(gateway)
+        renew(gateway)
+    assert [machine.pid("acme") for machine in gateway.machines] == pids
+
+
+def test_a_tenant_that_is_listed_as_unsigned_keeps_no_trusted_key(gateway: SharedGateway) -> None:
+    standby = next(machine for machine in gateway.machines if machine is not holder(gateway))
+    slot = standby.directory / str(standby.slot("acme"))
+
+    def read_keys() -> set[str]:
+        return {(slot / name).read_text() for name in ("gateway.key", "state/data.key")}
+
+    trusted = read_keys()
+    agent = standby.pid("acme")
+    standby.stop()
+    listed = json.loads((standby.directory / LIST_FILE).read_text())
+    entry = next(each for each in listed["tenants"] if each["name"] == "acme")
+    del entry["signer"]
+    entry["gateway_key"] = str(
+        derive_keys(gateway.key, PublicKey.parse(entry["salt"])).gateway.public
+    )
+    (standby.directory / LIST_FILE).write_text(json.dumps(listed))
+    token_file = standby.config.with_suffix(".token")
+    token = token_file.read_text()
+    token_file.write_text("invalid")  # The true list must not replace the false one.
+    try:
+        standby.start()
+        wait_until(lambda: "acme" in standby.problems(), standby.describe)
+        wait_until(lambda: standby.pid("acme") not in (None, agent), standby.describe)
+        wait_until((slot / "state/data.key").exists, standby.describe)
+        assert read_keys().isdisjoint(trusted)
+    finally:
+        standby.stop()
+        token_file.write_text(token)
+        standby.start()
+    wait_until((slot / "trust.key").exists, standby.describe)
+    gateway.wait_until_serving(*TENANTS)
 
 
 def test_a_wiped_standby_takes_over_and_the_count_goes_on(gateway: SharedGateway) -> None:

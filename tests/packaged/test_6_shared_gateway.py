@@ -182,7 +182,7 @@ async def test_an_upgrade_restarts_all_agents_and_loses_no_packet(pair: Pair) ->
         pids = [pair.agent_pid(tenant) for tenant in pair.tenants]
         pair.first.run("systemctl stop wgmap-tenants")
         for file in paths.TENANTS.glob("*/version"):
-            file.write_text(file.read_text() + "-of-an-older-release")
+            file.write_text(file.read_text().replace(" ", " of-an-older-release-", 1))
         [package] = BUILD.glob("packages/wgmap-agent_*.deb")
         pair.first.run(f"dpkg --install --no-triggers {package}")
         for tenant, pid in zip(pair.tenants, pids, strict=True):

@@ -22,6 +22,7 @@ class Version(NamedTuple):
 
     tenant: str  # the ID; empty if the slot is damaged or half made
     digest: str  # of the files and the release with which its programs were started
+    certified: str = ""  # from ``files.certified_digest``
 
 
 class Start(Enum):
@@ -41,6 +42,11 @@ class _Tenant:
     is_starting: bool = False
     started_at: float = -inf
     checked_at: float = -inf
+
+    def can_use(self, installed: Version) -> bool:
+        """Return whether a slot may keep its namespace and state for this tenant."""
+        keeps_keys = bool(self.refusal) or installed.certified == self.wanted.certified
+        return installed.tenant == self.wanted.tenant and keeps_keys
 
 
 class Core:
@@ -67,8 +73,11 @@ class Core:
         """Return the slots that have anything but their listed tenant."""
         if not self._has_list:
             return []
-        listed = {slot: tenant.wanted.tenant for slot, tenant in self._tenants.items()}
-        return [slot for slot, version in installed.items() if version.tenant != listed.get(slot)]
+        return [
+            slot
+            for slot, version in installed.items()
+            if slot not in self._tenants or not self._tenants[slot].can_use(version)
+        ]
 
     def starts(
         self, now: float, installed: Mapping[int, Version], running: Collection[int]
@@ -127,7 +136,7 @@ def _needed_start(tenant: _Tenant, installed: Version | None, is_running: bool) 
         return None
     if installed is None:
         return Start.CREATE
-    if installed.tenant != tenant.wanted.tenant:
+    if not tenant.can_use(installed):
         return None  # The slot must be emptied first.
     if installed != tenant.wanted:
         return Start.UPDATE

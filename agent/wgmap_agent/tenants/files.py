@@ -9,11 +9,13 @@ from wgmap import __version__
 from wgmap.addresses import IPAddress, parse_address
 from wgmap.config import check, parse, to_toml
 from wgmap.errors import ConfigError
-from wgmap.protocol.shared_gateways import ListedTenant, derive_keys
+from wgmap.protocol.shared_gateways import ListedTenant, derive_certified_keys, derive_keys
+from wgmap.protocol.trust import Credentials, Trust, UntrustedError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.config import AgentConfig, Identity
 from wgmap_agent.gateway import dnsmasq
-from wgmap_agent.host.store import CONTROL_KEY
+from wgmap_agent.host import certified
+from wgmap_agent.host.store import CONTROL_KEY, TRUST
 from wgmap_agent.tenants.sandbox import AGENT_CONFIG, HOME, RESOLV_CONF, RESOLVER_CONFIG, STATE
 
 Files: TypeAlias = dict[str, str]  # the text by the name in the tenant's directory
@@ -26,9 +28,18 @@ def make_files(
     tenant: ListedTenant, seat: int, key: PrivateKey, resolvers: Iterable[IPAddress]
 ) -> Files:
     """Return a tenant's files for one seat. Raises ConfigError if its entry cannot be used."""
+    credentials = None
     try:
         (member,) = (member for member in tenant.members if member.seat == seat)
+        # The servers choose no other settings.
+        identity = parse(member.identity.encode(), Identity, _SOURCE)
         keys = derive_keys(key, PublicKey.parse(tenant.salt))
+        if tenant.signer:
+            salt = PublicKey(tenant.signer_salt)
+            signed = derive_certified_keys(key, salt, tenant.signer, identity.agent.instance_id)
+            keys = keys._replace(gateway=signed.gateway)
+            secret = signed.holders[seat].reveal()
+            credentials = Credentials(tenant.signer, secret, member.certificate)
         addresses = [str(parse_address(address)) for address in tenant.resolvers]
     except ValueError as error:
         raise ConfigError(f"{_SOURCE} is invalid: {error}") from error
@@ -36,22 +47,58 @@ def make_files(
     if derived != (tenant.gateway_key, member.control_key):
         raise ConfigError("its keys do not follow from this machine's key")
 
-    parse(member.identity.encode(), Identity, _SOURCE)  # The servers choose no other settings.
     settings = tomllib.loads(member.identity)
     settings["agent"]["state_dir"] = str(HOME / STATE)
     settings["agent"]["socket"] = str(HOME / SOCKET)
     settings["agent"]["offer_exit"] = True  # The servers and the machine's table decide.
+    settings["agent"]["signed"] = credentials is not None
     settings["names"] = {"domain": tenant.domain, "resolved": False}
     settings["gateway"] = {"key_file": str(HOME / GATEWAY_KEY), "set_source": False}
-    return {
+    config = check(settings, AgentConfig, _SOURCE)
+    files = {
         AGENT_CONFIG: to_toml(settings),
-        RESOLVER_CONFIG: dnsmasq.make_config(check(settings, AgentConfig, _SOURCE), addresses),
+        RESOLVER_CONFIG: dnsmasq.make_config(config, addresses),
         RESOLV_CONF: "".join(f"nameserver {address}\n" for address in resolvers),
         GATEWAY_KEY: keys.gateway.encode(),
         CONTROL_KEY: keys.control[seat].encode(),
     }
+    if credentials is not None:
+        _check_certificate(credentials, keys.control[seat], config)
+        files[TRUST] = credentials.write()
+    return files
+
+
+def _check_certificate(
+    credentials: Credentials, control_key: PrivateKey, config: AgentConfig
+) -> None:
+    """Refuse files with which the agent would not start, so that a running one stays."""
+    try:
+        own = Trust(credentials, control_key.reveal()).own
+    except UntrustedError as error:
+        raise ConfigError(error.reason.explanation) from error
+    if refusal := certified.refusal(own.certificate, certified.Claims.of(config)):
+        raise ConfigError(refusal)
+
+
+def certified_digest(files: Files) -> str:
+    """Return a value that changes whenever a slot must be emptied; "" for an unsigned tenant.
+
+    A slot's data key has a proof, so no agent with another signer, with none, or with an older
+    certificate may inherit it. Hence a slot gets its credentials only once, and settings that
+    may need another certificate get a new slot. The gateway key follows from the signer.
+    """
+    if TRUST not in files:
+        return ""
+    settings = tomllib.loads(files[AGENT_CONFIG])
+    agent = settings["agent"]
+    values = files[GATEWAY_KEY], agent["prefixes"], agent["overlay"], settings["names"]
+    return hashlib.sha256(repr(values).encode()).hexdigest()
 
 
 def digest(files: Files) -> str:
-    """Return a value that changes whenever a tenant's programs need a restart."""
-    return hashlib.sha256(repr((__version__, files)).encode()).hexdigest()
+    """Return a value that changes whenever a tenant's programs need a restart.
+
+    An agent learns of a new certificate by itself, so a tenant's renewals restart nothing.
+    """
+    texts = {name: text for name, text in files.items() if name != TRUST}
+    return hashlib.sha256(repr((__version__, texts)).encode()).hexdigest()

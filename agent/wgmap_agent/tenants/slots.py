@@ -16,7 +16,7 @@ from pathlib import Path
 from wgmap.errors import WgmapError
 from wgmap.wg.process import exists
 from wgmap_agent.host import forwarding
-from wgmap_agent.host.store import CONTROL_KEY
+from wgmap_agent.host.store import CONTROL_KEY, TRUST
 from wgmap_agent.tenants import neighbours, syscalls
 from wgmap_agent.tenants.addresses import TENANT_INTERFACE, link_of
 from wgmap_agent.tenants.config import TenantsConfig
@@ -73,9 +73,15 @@ class Slots:
             forwarding.enable({4, 6} if Path("/proc/sys/net/ipv6").exists() else {4}, None)
 
     def write(self, slot: int, files: Files) -> None:
-        """Replace a slot's files."""
+        """Replace a slot's files, except its credentials, which only its agent renews."""
+        directory = self.directory(slot)
         for name, text in files.items():
-            replace_file(self.directory(slot) / name, text.encode(), self.uid(slot))
+            if name != TRUST:
+                replace_file(directory / name, text.encode(), self.uid(slot))
+        if TRUST in files and not (directory / TRUST).exists():
+            with suppress(FileExistsError):  # The tenant has no process yet.
+                (directory / STATE / TRUST).symlink_to(Path("..", TRUST))
+            replace_file(directory / TRUST, files[TRUST].encode(), self.uid(slot))
 
     def mark(self, slot: int, version: Version) -> None:
         """Record the content of a slot."""
@@ -116,9 +122,9 @@ class Slots:
 
     def _version(self, slot: int) -> Version:
         with suppress(FileNotFoundError):
-            tenant, _, digest = (self.directory(slot) / _VERSION).read_text().partition(" ")
+            words = (self.directory(slot) / _VERSION).read_text().split(" ")
             if exists(link_of(slot).name) and self._has_interface(slot):
-                return Version(tenant, digest)
+                return Version(*words)
         return Version("", "")
 
     def _has_interface(self, slot: int) -> bool:

@@ -64,7 +64,10 @@ class Plan(NamedTuple):
 
     def version(self, slot: int) -> Version:
         """Return the wanted content of a slot."""
-        return Version(self.tenants[slot].id, files.digest(self.contents.get(slot, {})))
+        content = self.contents.get(slot, {})
+        return Version(
+            self.tenants[slot].id, files.digest(content), files.certified_digest(content)
+        )
 
 
 async def run(config: TenantsConfig) -> None:
@@ -204,7 +207,16 @@ class Supervisor:
     def _make_plan(self, listed: TenantList, machine: Machine) -> Plan:
         plan = Plan(listed, machine, {tenant.slot: tenant for tenant in listed.tenants}, {}, {})
         seat = self._config.seat
+        old = self._next_plan
         for slot, tenant in plan.tenants.items():
+            # A signed tenant can change its own entry at will, which must cost little.
+            if (
+                old
+                and slot in old.contents
+                and (old.machine, old.tenants[slot]) == (machine, tenant)
+            ):
+                plan.contents[slot] = old.contents[slot]
+                continue
             try:
                 plan.contents[slot] = files.make_files(tenant, seat, self._key, machine.resolvers)
             except ConfigError as error:

@@ -20,7 +20,7 @@ import signal
 import sys
 import zlib
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Interface
 from pathlib import Path
 
@@ -33,13 +33,23 @@ from wgmap_agent.tenants import status
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.processes import ProcessLauncher, end_process
 from wgmap_agent.tenants.slots import Slots
-from wgmap_chaos.lab import devices, observation, shell
+from wgmap_chaos.lab import admin, devices, observation, shell
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.gateways import PUBLIC_NAME, announce
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.lab.removal import NETNS_ROOT
-from wgmap_chaos.lab.topology import FLOATING, HOME, OVERLAY, PUBLIC, Agent, Nat, Paths, Router
+from wgmap_chaos.lab.topology import (
+    FLOATING,
+    HOME,
+    OVERLAY,
+    PUBLIC,
+    Agent,
+    Nat,
+    Paths,
+    Router,
+    Topology,
+)
 from wgmap_chaos.lab.underlay import plug_in
 from wgmap_chaos.lab.waiting import Deadline
 
@@ -148,7 +158,8 @@ class Machine:
 class SharedGateway:
     """The pair, and the networks around it. Methods raise WgmapError."""
 
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, lab: Lab, signed_tenant: str = "") -> None:
+        self._signed_tenant = signed_tenant
         first, second, self.internet, home, *self._free_hosts = lab.plan.bare
         self.lab = lab
         self.machines = Machine(1, first, lab.paths), Machine(2, second, lab.paths)
@@ -205,10 +216,14 @@ class SharedGateway:
         """Run ``wgmap tenant add`` with these options, and return the tenant's started phone."""
         networks = f"--overlay={OVERLAY[0]}", f"--pool={OVERLAY[0][0]}/24"
         self.lab.wgmap("tenant", "add", name, *networks, *options)
+        if name == self._signed_tenant:
+            self.wgmap(
+                name, "trust", "init", f"--tenant={name}", f"--gateway-key={self.key.public}"
+            )
         device = self.lab.plan.device_behind(self._home, len(self.phones) + 1)
         plug_in(device)
         use_exit = ["--exit"] if "--gateway-exit" in options else []
-        entry = devices.enrol(self.lab.plan, device, [f"--tenant={name}", *use_exit])
+        entry = devices.enrol(self._plan_of(name), device, [f"--tenant={name}", *use_exit])
         self.phones[name] = StockDevice(entry)
         return self.phones[name]
 
@@ -218,7 +233,7 @@ class SharedGateway:
         paths = self.lab.paths
         agent = shell.program("wgmap-agent")
         config = f"--config={paths.state(host.name) / 'agent.toml'}"
-        invitation = self.lab.wgmap("invite", HOST_NAME, f"--tenant={tenant}")
+        invitation = self.wgmap(tenant, "invite", HOST_NAME, f"--tenant={tenant}")
         self.hosts[tenant] = Namespace(host.netns)
         self.hosts[tenant].run(agent, "join", config, text=invitation)
         shell.Daemon(shell.inside(host.netns, [agent, "run", config]), paths.log(host.name))
@@ -227,6 +242,13 @@ class SharedGateway:
             lambda: f"{host.name} is registered\n{shell.tail(paths.log(host.name))}",
         )
         return self.hosts[tenant]
+
+    def wgmap(self, tenant: str, *arguments: str) -> str:
+        """Run ``wgmap`` with the signing key of a tenant, if it has one."""
+        return admin.wgmap(self._plan_of(tenant), *arguments)
+
+    def _plan_of(self, tenant: str) -> Topology:
+        return replace(self.lab.plan, is_signed=tenant == self._signed_tenant)
 
     def move_address(self, target: Machine) -> None:
         """Give the floating address to one machine, as keepalived does."""

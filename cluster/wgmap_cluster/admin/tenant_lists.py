@@ -58,7 +58,14 @@ def _entry(state: State, tenant: Tenant, placement: Placement) -> ListedTenant:
         resolvers=tuple(str(ip_address(prefix[1:])) for prefix in addresses),
         domain=tenant.domain or DEFAULT_DOMAIN,
         members=tuple(
-            ListedMember(seat, str(PublicKey(member.control_key)), render_identity(member, state))
+            ListedMember(
+                seat,
+                str(PublicKey(member.control_key)),
+                render_identity(member, state),
+                member.spec.certificate,
+            )
             for seat, member in zip(SEATS, members, strict=True)
         ),
+        signer=placement.signer,
+        signer_salt=placement.signer_salt,
     )

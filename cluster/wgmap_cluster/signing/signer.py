@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from wgmap.errors import ConfigError, ConflictError, LimitError, NotFoundError
 from wgmap.protocol import trust
+from wgmap.protocol.shared_gateways import SIGNED_GROUP
 from wgmap.protocol.trust import Certificate, Credentials, Kind, UntrustedError
 from wgmap_cluster.signing.ledger import Claim, Entry, Ledger
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec, tag_key
@@ -253,7 +254,10 @@ class Signer:
     def _only_gateway(self) -> Entry:
         gateways = self.ledger.gateways()
         if not gateways:
-            raise ConfigError("no group in the ledger has a gateway key; see docs/signing.md")
+            advice = (
+                "give --gateway-key to wgmap group add, or for a shared one to wgmap trust init"
+            )
+            raise ConfigError(f"no group in the ledger has a gateway key; {advice}")
         if len(gateways) > 1:
             raise ConfigError("group: it is needed, because several groups have a gateway key")
         return gateways[0]
@@ -304,6 +308,8 @@ class Signer:
         def count_taken(address: bytes) -> int:
             claims = self.ledger.claims(address)
             taken = [claim.prefix for claim in claims if not _is_pool(claim, group)]
+            if is_device:  # A refused or former group with this pool must not leave it full.
+                taken = [prefix for prefix in taken if prefix not in ranges]
             taken += [prefix for prefix in entry.certificate.prefixes if covers(prefix, address)]
             return max((count_from(address, prefix) for prefix in taken), default=0)
 
@@ -368,9 +374,9 @@ class Signer:
         return tuple(warnings.values())
 
     def _rival_claims(self, entry: Entry) -> Iterator[Claim]:
-        """Yield the overlapping claims of other peers. Only a device and its pool may nest."""
+        """Yield the overlapping claims of other peers. Only a pool and its peers may nest."""
         certificate = entry.certificate
-        gateway = entry.group if certificate.kind is Kind.DEVICE else 0
+        gateway = entry.group if self._is_in_pool(entry) else 0
         for prefix in certificate.prefixes:
             is_own_pool = prefix in pools(certificate)
             for claim in self.ledger.claims(prefix):
@@ -380,7 +386,15 @@ class Signer:
 
     def _serves(self, group: Entry, claim: Claim) -> bool:
         owner = self.ledger.entry(claim.peer)
-        return bool(owner and owner.certificate.kind is Kind.DEVICE and owner.group == group.number)
+        return bool(owner and self._is_in_pool(owner) and owner.group == group.number)
+
+    def _is_in_pool(self, entry: Entry) -> bool:
+        return entry.certificate.kind is Kind.DEVICE or self.is_seat(entry)
+
+    def is_seat(self, entry: Entry) -> bool:
+        """Return whether a peer is the member that a shared gateway's machine runs."""
+        group = self.ledger.entry(entry.group) if entry.certificate.kind is Kind.HOST else None
+        return group is not None and group.name == SIGNED_GROUP
 
 
 def _is_pool(claim: Claim, group: int) -> bool:

@@ -9,6 +9,7 @@ from wgmap.protocol.shared_gateways import (
     LINK_NETWORK,
     REPORT_INTERVAL_S,
     SEATS,
+    SIGNED_GROUP,
     SILENCE_S,
     SLOTS,
     ports_of,
@@ -17,7 +18,7 @@ from wgmap_cluster.state import commands, groups, life_cycle, peers, placements
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, NewPeer, Reason, RefusedError
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
-from wgmap_cluster.state.prefixes import covers, host, nth_host, problem, size, text
+from wgmap_cluster.state.prefixes import covers, host, problem, text
 from wgmap_cluster.state.rows import (
     ANY_GATEWAY,
     NO_GATEWAY,
@@ -118,6 +119,7 @@ def place_tenant(state: State, command: commands.PlaceTenant) -> Applied:
     """Give a tenant a slot, a group and two members, unless it has them."""
     tenant = require_tenant(state, command.tenant)
     if tenant.placement is not None:
+        _check_same_signer(tenant, tenant.placement, command.signed)
         return Applied(subjects=0)
     if tenant.deleting:
         raise RefusedError(Reason.DELETING)
@@ -131,6 +133,10 @@ def place_tenant(state: State, command: commands.PlaceTenant) -> Applied:
     added = _managed_peers(state, command, tenant, slot)
     group, *members = (peer.number for peer in added)
     placement = Placement(gateway.name, slot, command.salt, group, tuple(members))
+    if command.signed:
+        placement = replace(
+            placement, signer=command.signed.signer, signer_salt=command.signed.salt
+        )
     rows: list[Row] = [replace(gateway, last_slot=slot), replace(tenant, placement=placement)]
     for peer in added:
         groups.check_kind(peer)
@@ -139,6 +145,19 @@ def place_tenant(state: State, command: commands.PlaceTenant) -> Applied:
     entries = (("enrol", peer.name, peer.spec.description, peer.tenant) for peer in added)
     cluster = replace(state.cluster, last_peer=added[-1].number)
     return Applied((*rows, *record(state, command.origin, *entries, cluster=cluster)))
+
+
+def _check_same_signer(
+    tenant: Tenant, placement: Placement, signed: commands.SignedPlacement | None
+) -> None:
+    if signed is None:
+        return
+    if placement.leaving:
+        raise RefusedError(Reason.CHANGED, f"{tenant.name} is leaving its gateway; try again")
+    if (placement.signer, placement.signer_salt) != (signed.signer, signed.salt):
+        detail = f"{tenant.name} is on gateway {placement.gateway} with other keys"
+        advice = f"delete its devices, and run wgmap tenant set {tenant.name} --gateway none"
+        raise RefusedError(Reason.IN_USE, f"{detail}; {advice}, and then --gateway {ANY_GATEWAY}")
 
 
 def _next_slot(state: State, gateway: Gateway) -> int:
@@ -151,18 +170,23 @@ def _next_slot(state: State, gateway: Gateway) -> int:
 def _managed_peers(
     state: State, command: commands.PlaceTenant, tenant: Tenant, slot: int
 ) -> list[Peer]:
-    """Return the group, and then its members, which get the last host addresses of its pools."""
+    """Return the group, and then its members."""
     gateway = state.gateways[command.gateway]
     pools = placements.free_device_pool(state, tenant)
     group = state.cluster.last_peer + 1
     settings = GroupSpec(gateway.address, command.group_key, ports_of(slot).devices)
     common = PeerSpec(description="shared gateway")
     spec = replace(common, prefixes=pools, is_exit=tenant.gateway_exit, as_group=settings)
-    requested = [NewPeer(gateway.name, tenant.number, spec)]
+    name = SIGNED_GROUP if command.signed else gateway.name
+    requested = [NewPeer(name, tenant.number, spec)]
     for seat, key in zip(SEATS, command.control_keys, strict=True):
-        addresses = tuple(nth_host(pool, size(pool) - 2 - len(SEATS) + seat) for pool in pools)
-        spec = replace(common, prefixes=addresses, group=group)
-        requested.append(NewPeer(f"{gateway.name}-{seat}", tenant.number, spec, key))
+        spec = replace(common, prefixes=placements.member_addresses(pools, seat), group=group)
+        requested.append(NewPeer(f"{name}-{seat}", tenant.number, spec, key))
+    if command.signed:
+        requested = [
+            replace(peer, spec=replace(peer.spec, certificate=certificate))
+            for peer, certificate in zip(requested, command.signed.certificates, strict=True)
+        ]
     return [peers.new_row(state, peer, number) for number, peer in enumerate(requested, group)]
 
 

@@ -8,13 +8,14 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from wgmap.protocol.shared_gateways import LINK_NETWORK
+from wgmap.protocol.shared_gateways import LINK_NETWORK, SEATS
 from wgmap_cluster.state.commands import Reason, RefusedError
 from wgmap_cluster.state.prefixes import (
     Prefixes,
     around,
     is_covered,
     last_address,
+    nth_host,
     overlaps,
     size,
     text,
@@ -88,7 +89,7 @@ def check_overlay(state: State, tenant: Tenant) -> None:
 def free_device_pool(state: State, tenant: Tenant) -> Prefixes:
     """Return the networks for a tenant's devices. Raises RefusedError unless they are unused."""
     overlay = tenant.overlay or state.cluster.overlay
-    pools = tenant.device_pool or _default_pool(overlay)
+    pools = tenant.device_pool or default_pool(overlay)
     advice = f"choose one with wgmap tenant set {tenant.name} --device-pool"
     if not pools:
         detail = f"the overlay has no IPv4 /{DEFAULT_POOL_BITS} to spare for a device pool"
@@ -110,7 +111,13 @@ def free_device_pool(state: State, tenant: Tenant) -> Prefixes:
     return pools
 
 
-def _default_pool(overlay: Prefixes) -> Prefixes:
+def member_addresses(pools: Prefixes, seat: int) -> Prefixes:
+    """Return the addresses of a seat's member. The members have the last ones of each pool."""
+    return tuple(nth_host(pool, size(pool) - 2 - len(SEATS) + seat) for pool in pools)
+
+
+def default_pool(overlay: Prefixes) -> Prefixes:
+    """Return the device pool of a tenant that has chosen none. It may be empty."""
     for prefix in overlay:
         if len(prefix) == len(LINKS) and prefix[0] < DEFAULT_POOL_BITS:
             return (around(last_address(prefix), DEFAULT_POOL_BITS),)
@@ -150,11 +157,13 @@ def check_rows(state: State, rows: Collection[Row], *, by_tenant: bool) -> None:
     """Raise RefusedError if rows change or replace a managed peer, or add a member to its group.
 
     The cluster's operators may still suspend, tag and describe these peers, and set their prefixes.
+    The tenant may only renew their certificates.
     """
+    fixed_part = _fixed_for_tenant if by_tenant else _fixed_for_operator
     for row in filter_rows(rows, (Peer,)):
         old = state.peers.get(row.key)
         if old is not None and state.is_managed(old):
-            if by_tenant or not isinstance(row, Peer) or _fixed_part(row) != _fixed_part(old):
+            if not isinstance(row, Peer) or fixed_part(row) != fixed_part(old):
                 _refuse_managed(state, old.number)
         elif isinstance(row, Peer) and (row.spec.is_host or is_leaving(state, row.tenant)):
             _refuse_managed(state, row.spec.group)
@@ -170,9 +179,14 @@ def is_leaving(state: State, tenant: int) -> bool:
     return placement is not None and placement.leaving
 
 
-def _fixed_part(peer: Peer) -> object:
-    spec = replace(peer.spec, prefixes=(), tags=(), description="")
-    return peer.name, peer.tenant, peer.control_key, peer.revoked, spec
+def _fixed_for_tenant(peer: Peer) -> object:
+    spec = replace(peer.spec, certificate=b"")
+    return replace(peer, spec=spec, revision=0), bool(peer.spec.certificate)
+
+
+def _fixed_for_operator(peer: Peer) -> object:
+    spec = replace(peer.spec, prefixes=(), tags=(), description="", certificate=b"")
+    return peer.name, peer.tenant, peer.control_key, peer.revoked, spec, bool(peer.spec.certificate)
 
 
 def _refuse_managed(state: State, number: int) -> None:

@@ -7,6 +7,9 @@ its three UDP ports. A machine polls ``tenants_path`` for a ``TenantList``, and 
 No private key is stored or sent. The server that enrols a tenant makes a throwaway key, derives the
 tenant's keys from its exchange with the gateway's public key, and stores only the public halves.
 The machines derive the same keys from the other side, so they need no invitation and no backup.
+
+A signed tenant's signer makes a second exchange, for the keys that devices and hosts trust. So no
+server knows those, and the tenant does not know the control keys, with which a member registers.
 """
 
 import hashlib
@@ -25,6 +28,7 @@ LAST_PORT = FIRST_PORT + PORTS_PER_SLOT * SLOTS - 1
 LINK_NETWORK = "198.18.0.0/15"  # of the links between a machine and its tenants
 REPORT_INTERVAL_S = 30.0  # A machine also reports soon after its problems have changed.
 SILENCE_S = 120.0  # without a report; then the machine counts as gone, and its seat as free
+SIGNED_GROUP = "shared-gateway"  # its name in a signed tenant, where no server chooses names
 MAX_PROBLEM = 120  # characters; the servers cut off the rest
 
 Slot = Annotated[int, Meta(ge=0, lt=SLOTS)]
@@ -59,24 +63,49 @@ def derive_keys(own: PrivateKey, other: PublicKey) -> TenantKeys:
     A machine passes the gateway's private key and the tenant's salt. The enrolling server passes
     the throwaway key, whose public half is the salt, and the gateway's public key.
     """
+    return TenantKeys(*_derive(own, other, "tenant"))
+
+
+class CertifiedKeys(NamedTuple):
+    """The private keys behind the certificates of a signed tenant's group and members."""
+
+    gateway: PrivateKey  # in place of the one in ``TenantKeys``
+    holders: dict[int, PrivateKey]  # by seat
+
+
+def derive_certified_keys(
+    own: PrivateKey, other: PublicKey, signer: bytes, instance_id: int
+) -> CertifiedKeys:
+    """Derive a signed tenant's further keys like ``derive_keys``, with the signer's own salt.
+
+    A server that lists another signer or none, and a tenant that copies another's salt, make the
+    machines derive keys that no device and no host accepts.
+    """
+    return CertifiedKeys(*_derive(own, other, f"signer {signer.hex()} of {instance_id}"))
+
+
+def _derive(
+    own: PrivateKey, other: PublicKey, purpose: str
+) -> tuple[PrivateKey, dict[int, PrivateKey]]:
     private = X25519PrivateKey.from_private_bytes(own.reveal())
     seed = private.exchange(X25519PublicKey.from_public_bytes(other))
 
     def key_for(label: str) -> PrivateKey:
-        return PrivateKey(hashlib.blake2s(f"wgmap tenant {label}".encode(), key=seed).digest())
+        return PrivateKey(hashlib.blake2s(f"wgmap {purpose} {label}".encode(), key=seed).digest())
 
-    return TenantKeys(key_for("gateway"), {seat: key_for(f"seat {seat}") for seat in SEATS})
+    return key_for("gateway"), {seat: key_for(f"seat {seat}") for seat in SEATS}
 
 
-class ListedMember(Struct, frozen=True):
+class ListedMember(Struct, frozen=True, omit_defaults=True):
     """The peer as which the machine in one seat serves a tenant."""
 
     seat: int
     control_key: str  # public, to compare with the derived one
     identity: str  # TOML, like the identity file of a host that has joined
+    certificate: bytes = b""
 
 
-class ListedTenant(Struct, frozen=True):
+class ListedTenant(Struct, frozen=True, omit_defaults=True):
     """A tenant that the machines must serve."""
 
     id: Identifier  # of this enrolment; it outlives a new name, and is never used again
@@ -88,6 +117,8 @@ class ListedTenant(Struct, frozen=True):
     resolvers: tuple[str, ...]  # the group's addresses, which devices ask for names
     domain: str  # of its peers' names
     members: tuple[ListedMember, ...]  # in the order of ``SEATS``
+    signer: bytes = b""  # the public key of a signed tenant
+    signer_salt: bytes = b""  # a public key, for ``derive_certified_keys``
 
 
 class TenantList(Struct, frozen=True):

@@ -116,6 +116,11 @@ def _largest_certificate() -> Json:
     return {**_other_tags(), "certificate": b64encode(bytes(trust.MAX_BYTES)).decode()}
 
 
+def _largest_placement() -> Json:
+    keys = dict.fromkeys(("key", "signer", "salt", "group_key"), estate.new_key())
+    return {**keys, "certificates": ["AAAA" * (trust.MAX_BYTES // 3)] * 3}
+
+
 def _other_policy() -> Json:
     return estate.largest_policy(1 + next(_SERIALS) % 1000)
 
@@ -140,6 +145,7 @@ ATTACKS = (
     RequestAttack("POST /v1/devices", body=_device_without_address),
     RequestAttack("GET /v1/devices/{name}", "t-homeless"),
     RequestAttack("DELETE /v1/peers/{name}", "t-homeless", variant="device"),
+    _refused("POST /v1/placements", body=_largest_placement),
     RequestAttack("POST /v1/imports", body=_same_import, variant="unchanged"),
     _refused("POST /v1/imports", body=_import_that_fails_last, variant="refused"),
     RequestAttack("POST /v1/peers", body=partial(estate.largest_peer, "t-brief", 21)),

@@ -5,11 +5,12 @@ from ipaddress import ip_address
 from typing import Annotated, Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap.config import AddressField, KeyField, Section
-from wgmap.errors import ConfigError, NotFoundError
+from wgmap.errors import ConfigError, ConflictError, NotFoundError
 from wgmap.protocol.shared_gateways import (
     MAX_PROBLEM,
     SEATS,
@@ -20,8 +21,9 @@ from wgmap.protocol.shared_gateways import (
     ports_of,
 )
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import Execute, catch_up
-from wgmap_cluster.admin.api.fields import GatewayName
+from wgmap_cluster.admin.api.fields import Certificate, GatewayName, TenantRef
 from wgmap_cluster.admin.api.route import Polled, Route
 from wgmap_cluster.admin.api.usage import seat_usage_commands
 from wgmap_cluster.admin.gateway_health import Fault, GatewayHealth, SeatState, seat_state
@@ -34,9 +36,11 @@ from wgmap_cluster.state.commands import (
     PlaceTenant,
     ReportSeat,
     SetGateway,
+    SignedPlacement,
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import (
+    ANY_GATEWAY,
     MAX_SEAT_PROBLEMS,
     Gateway,
     Placement,
@@ -69,6 +73,26 @@ class GatewayChange(Section):
     """A change to a shared gateway. Its address and key are in devices' files, and stay."""
 
     max_tenants: MaxTenants
+
+
+class NewPlacement(Section):
+    """A signed tenant's place on a shared gateway. ``wgmap trust init`` makes these values."""
+
+    key: KeyField  # the gateway's, which chooses it
+    signer: KeyField
+    salt: KeyField
+    group_key: KeyField
+    certificates: Annotated[  # of the group, and then of its members
+        tuple[Certificate, ...], Field(min_length=1 + len(SEATS), max_length=1 + len(SEATS))
+    ]
+    tenant: TenantRef | None = None  # by default the token's tenant, or else "default"
+
+
+class PlacementView(TypedDict):
+    """The result of placing a signed tenant."""
+
+    gateway: str
+    changed: bool  # false if it was there already; then its peers keep their certificates
 
 
 class SeatView(TypedDict):
@@ -116,7 +140,7 @@ class GatewayDetailView(GatewayView):
 
 
 class Gateways:
-    """The handlers of /v1/gateways."""
+    """The handlers of /v1/gateways and /v1/placements."""
 
     def __init__(self, machine: Machine, log: OperatorsLog, execute: Execute) -> None:
         self._machine = machine
@@ -142,6 +166,7 @@ class Gateways:
                 Role.GATEWAY,
                 max_body_bytes=MAX_REPORT_BYTES,
             ),
+            Route("POST", "/v1/placements", self.place_signed_tenant, Role.OPERATE, creates=True),
         ]
 
     def list_gateways(self) -> list[GatewayView]:
@@ -206,19 +231,29 @@ class Gateways:
         return self._seat_view(seat, row)
 
     async def place(self, tenant: int, gateway: Gateway, origin: Origin) -> None:
-        """Put a tenant on a gateway. The private keys that are derived here are not kept."""
-        throwaway = PrivateKey.generate()
-        keys = derive_keys(throwaway, PublicKey(gateway.public_key))
-        command = PlaceTenant(
-            tenant=tenant,
-            gateway=gateway.name,
-            derived_from=gateway.public_key,
-            salt=bytes(throwaway.public),
-            group_key=bytes(keys.gateway.public),
-            control_keys=tuple(bytes(keys.control[seat].public) for seat in SEATS),
-            origin=origin,
-        )
-        await self._execute(command)
+        """Put an unsigned tenant on a gateway."""
+        await self._execute(_placing(tenant, gateway, origin))
+
+    async def place_signed_tenant(
+        self, body: NewPlacement, origin: Origin, caller: Caller = ROOT
+    ) -> PlacementView:
+        """Put a signed tenant on the shared gateway that has a key: 201, or 200 if it is there."""
+        await catch_up(self._machine, self._log)
+        tenant = caller.find_tenant(self._machine.state, body.tenant)
+        gateway = self._find_by_key(tenant, body.key)
+        signed = SignedPlacement(bytes(body.signer), bytes(body.salt), body.certificates)
+        command = _placing(tenant, gateway, origin)
+        done = await self._execute(replace(command, group_key=bytes(body.group_key), signed=signed))
+        return {"gateway": gateway.name, "changed": done.count > 0}
+
+    def _find_by_key(self, tenant: int, key: PublicKey) -> Gateway:
+        state = self._machine.state
+        row = state.tenant(tenant)
+        for gateway in state.gateways.values():
+            if gateway.public_key == key and row and row.gateway in {ANY_GATEWAY, gateway.name}:
+                return gateway
+        detail = f"tenant {state.tenant_label(tenant)} may use no shared gateway with the key {key}"
+        raise ConflictError(f"{detail}; ask the cluster's operator")
 
     def _pack_problems(self, gateway: str, report: SeatReport) -> SeatProblems:
         """Fit the problems into one entry of the log. A tenant's agent may have worded them."""
@@ -262,6 +297,21 @@ class Gateways:
             "machine": seat.machine if seat else None,
             "last_seen": datetime.fromtimestamp(seat.seen_s, UTC).isoformat() if seat else None,
         }
+
+
+def _placing(tenant: int, gateway: Gateway, origin: Origin) -> PlaceTenant:
+    """Return the command that places a tenant. The derived private keys are not kept."""
+    throwaway = PrivateKey.generate()
+    keys = derive_keys(throwaway, PublicKey(gateway.public_key))
+    return PlaceTenant(
+        tenant=tenant,
+        gateway=gateway.name,
+        derived_from=gateway.public_key,
+        salt=bytes(throwaway.public),
+        group_key=bytes(keys.gateway.public),
+        control_keys=tuple(bytes(keys.control[seat].public) for seat in SEATS),
+        origin=origin,
+    )
 
 
 def _slot_view(tenant: Tenant, placement: Placement, fault: Fault | None) -> SlotView:

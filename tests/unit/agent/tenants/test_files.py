@@ -1,11 +1,18 @@
 """A tenant's files follow from the list, but the servers cannot put just anything into them."""
 
+import os
+from pathlib import Path
+from unittest.mock import Mock
+
 import pytest
 
 from wgmap.errors import ConfigError
 from wgmap.protocol.shared_gateways import ListedMember, ListedTenant, derive_keys
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.tenants import files
+from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.tenants.core import Core, Version
+from wgmap_agent.tenants.slots import Slots
 
 KEY = PrivateKey.generate()
 THROWAWAY = PrivateKey.generate()
@@ -57,3 +64,22 @@ def test_new_settings_and_a_new_release_need_a_restart(monkeypatch: pytest.Monke
     assert files.digest(make(domain="corp")) != before
     monkeypatch.setattr(files, "__version__", "99")
     assert files.digest(make()) != before
+
+
+def test_a_slot_gets_its_credentials_only_once(tmp_path: Path) -> None:
+    slots = Slots(Mock(TenantsConfig, directory=tmp_path, first_uid=os.getuid()))
+    (tmp_path / "0/state").mkdir(parents=True)
+    for text in ("new", "old"):
+        slots.write(0, {"trust.key": text, "agent.toml": text})
+    assert (tmp_path / "0/agent.toml").read_text() == "old"
+    assert (tmp_path / "0/state/trust.key").read_text() == "new"
+
+
+def test_other_certified_values_empty_a_slot_unless_they_are_refused() -> None:
+    core = Core()
+    installed = {0: Version("a", "files", "signer")}
+    core.on_list({0: Version("a", "other files")}, {0: "its certificate has another domain"})
+    assert core.removals(installed) == []
+    core.on_list({0: Version("a", "other files")}, {})
+    assert core.removals(installed) == [0]
+    assert core.starts(0, installed, {0}) == {}

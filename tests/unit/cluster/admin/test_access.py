@@ -84,6 +84,7 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("POST", "/v1/peers/{name}/resume"): (OPERATORS, 200, 200),
     ("POST", "/v1/peers/{name}/revoke"): (OPERATORS, 200, 200),
     ("POST", "/v1/peers/{name}/suspend"): (OPERATORS, 200, 200),
+    ("POST", "/v1/placements"): (OPERATORS, 400, 400),
     ("GET", "/v1/policy"): (READERS, 200, 200),
     ("PUT", "/v1/policy"): (OPERATORS, 400, 400),
     ("DELETE", "/v1/policy"): (OPERATORS, 200, 200),
@@ -279,6 +280,10 @@ NEW_GROUP = {
     "gateway_key": str(PublicKey(state_machine.key(6))),
 }
 NEW_GATEWAY = {"name": "edge", "address": "192.0.2.100", "key": NEW_KEY}
+NEW_PLACEMENT = {
+    **dict.fromkeys(("key", "signer", "salt", "group_key"), NEW_KEY),
+    "certificates": [NEW_KEY] * 3,
+}
 NEW_DEVICE = {"name": "d1", "key": str(PublicKey(state_machine.key(7)))}
 POLICY = 'rules.all = { from = ["secret"], to = ["*"], ports = ["*"] }'
 ELSEWHERE = ("other", "default")
@@ -324,6 +329,7 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ("PATCH", "/v1/groups/{name}"): [
         (f"/v1/groups/gate{query}", {"exit": True}) for query in IN_OTHER
     ],
+    ("POST", "/v1/placements"): [("~", NEW_PLACEMENT | {"tenant": each}) for each in ELSEWHERE],
     ("POST", "/v1/groups"): [("~", NEW_GROUP | {"tenant": each}) for each in ELSEWHERE],
     ("GET", "/v1/devices/{name}"): [(f"/v1/devices/phone{query}", None) for query in IN_OTHER],
     ("POST", "/v1/devices"): [
@@ -520,6 +526,7 @@ REPEATED_ELSEWHERE = {
     ("POST", "/v1/invitations"),  # below
     ("POST", "/v1/server-invitations"),  # test_servers.py
     ("DELETE", "/v1/servers/{name}"),  # test_servers.py
+    ("POST", "/v1/placements"),  # cli/test_gateways.py
     ("POST", "/v1/restore"),  # cli/test_changes_and_backups.py
     ("POST", "/v1/leader"),  # These four change no table.
     ("POST", "/v1/peers/{name}/diff"),

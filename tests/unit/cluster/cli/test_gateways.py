@@ -12,8 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.builders.admin_cluster import serving, wgmap
+from support.builders.admin_cluster import Ended, serving, wgmap
 from support.builders.tls_api import Opened, opening
+from wgmap.errors import ConfigError
+from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import (
     SILENCE_S,
     SLOTS,
@@ -24,7 +26,10 @@ from wgmap.protocol.shared_gateways import (
     tenants_path,
 )
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.host.store import CONTROL_KEY, TRUST
+from wgmap_agent.tenants import files
 from wgmap_cluster.admin import metrics
+from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.state.commands import Hold
 from wgmap_cluster.state.machine import Machine, digest
@@ -35,6 +40,7 @@ from wgmap_cluster.stream.proposer import ClusterTime
 
 SECRET = PrivateKey(bytes(range(32)))
 KEY = PublicKey(state_machine.key(77))
+INIT = f"trust init --tenant acme --gateway-key {SECRET.public}"
 ADD_WEST = f"gateway add west --address 192.0.2.101 --key {KEY}"
 
 
@@ -63,6 +69,20 @@ class Isp:
         """Add a tenant, and return the file of its phone."""
         await self.run(f"tenant add {name} --overlay 10.66.0.0/16 {options}")
         return await self.run(f"device add phone --tenant {name}")
+
+    async def sign(self, command: str, *, fails: bool = False) -> Ended:
+        """Run a command with the signing directory of acme."""
+        cluster = self.opened.cluster
+        directory = str(cluster.socket.with_name("trust"))
+        ended = await wgmap(cluster, *command.split(), WGMAP_TRUST=directory)
+        assert bool(ended.code) == fails, ended.err
+        return ended
+
+    async def add_signed_customer(self) -> str:
+        """Add acme as a signed tenant, and return the file of its phone."""
+        await self.run("tenant add acme --overlay 10.66.0.0/16")
+        await self.sign(INIT)
+        return (await self.sign("device add phone")).out
 
     async def listed(self) -> dict[str, ListedTenant]:
         body = await self.opened.text(tenants_path("edge"), self.token)
@@ -376,3 +396,130 @@ async def test_a_snapshot_and_a_backup_keep_the_tenants_places(isp: Isp, tmp_pat
         restored = await new.api.gateways.list_served_tenants("edge")
         assert new.machine.state.tokens["edge-1"] == isp.state.tokens["edge-1"]
     assert restored == await isp.opened.cluster.api.gateways.list_served_tenants("edge")
+
+
+# Signed tenants
+
+
+def files_of(tenant: ListedTenant, seat: int = 1) -> files.Files:
+    return files.make_files(tenant, seat, SECRET, ())
+
+
+def floor_of(tenant: ListedTenant, seat: int) -> int:
+    credentials = trust.Credentials.read(files_of(tenant, seat)[TRUST])
+    return trust.verify(credentials.signer, credentials.certificate).certificate.floor
+
+
+async def test_the_machines_derive_the_keys_that_the_signer_has_certified(isp: Isp) -> None:
+    file = await isp.add_signed_customer()
+    before = (await isp.listed())["acme"]
+    assert f"PublicKey = {PrivateKey.parse(files_of(before)[files.GATEWAY_KEY]).public}" in file
+    assert "is not used" in (await isp.sign(INIT)).err
+    assert (await isp.listed())["acme"] == before
+
+    assert not (await isp.sign("trust renew")).err
+    after = (await isp.listed())["acme"]
+    assert all(floor_of(after, seat) > floor_of(before, seat) for seat in (1, 2))
+    assert files.certified_digest(files_of(after)) == files.certified_digest(files_of(before))
+    assert files.digest(files_of(after)) == files.digest(files_of(before))
+    await isp.sign("group set shared-gateway --prefix 10.66.128.0/17")
+    await isp.sign("device add branch --prefix 10.66.130.0/24")
+
+
+async def test_a_lying_list_gets_neither_the_certified_keys_nor_their_slot(isp: Isp) -> None:
+    await isp.add_signed_customer()
+    true = (await isp.listed())["acme"]
+    for signer in (b"", bytes(KEY)):
+        with pytest.raises(ConfigError, match="do not follow"):
+            files_of(replace(true, signer=signer))
+    with pytest.raises(ConfigError, match="its certificate has the domain"):
+        files_of(replace(true, domain="corp"))
+
+    keys = derive_keys(SECRET, PublicKey(true.signer_salt))
+    unsigned = replace(
+        true,
+        signer=b"",
+        salt=str(PublicKey(true.signer_salt)),
+        gateway_key=str(keys.gateway.public),
+        members=(replace(true.members[0], control_key=str(keys.control[1].public)),),
+    )
+    assert files_of(unsigned)[files.GATEWAY_KEY] != files_of(true)[files.GATEWAY_KEY]
+    assert files.certified_digest(files_of(unsigned)) != files.certified_digest(files_of(true))
+
+
+async def test_the_control_key_alone_does_not_yield_a_members_next_holder(isp: Isp) -> None:
+    await isp.add_signed_customer()
+    made = files_of((await isp.listed())["acme"])
+    control_key = PrivateKey.parse(made[CONTROL_KEY]).reveal()  # A server has made it.
+    secret = bytes(32)
+    public = trust.public_key(secret)
+    forged = trust.sign(secret, trust.Certificate(trust.Kind.HOST, public, "thief", ()))
+    thief = trust.Trust(trust.Credentials(public, secret, forged), control_key)
+    member = trust.Trust(trust.Credentials.read(made[TRUST]), control_key)
+    assert trust.own_key_in(thief.prove(KEY)) != trust.own_key_in(member.prove(KEY))
+
+
+async def test_a_tenant_gains_nothing_by_copying_a_placement(isp: Isp) -> None:
+    await isp.add_signed_customer()
+    acme = (await isp.listed())["acme"]
+    await isp.run("tenant add evil --overlay 10.66.0.0/16")
+    token = await isp.run("token create evil --role admin --tenant evil")
+    certificate = format_key(acme.members[0].certificate)
+    copy = {
+        "key": str(SECRET.public),
+        "signer": format_key(acme.signer),
+        "salt": format_key(acme.signer_salt),
+        "certificates": [certificate] * 3,
+    }
+    attempts = (
+        (acme.gateway_key, 409),
+        (format_key(bytes(32)), 400),
+        (str(KEY), 201),
+        (str(KEY), 200),
+    )
+    for key, status in attempts:
+        body = copy | {"group_key": key}
+        assert (await isp.opened.ask("POST", "/v1/placements", token, json=body))[0] == status
+    listed = await isp.listed()
+    assert listed["acme"] == acme
+    assert listed["evil"].id != acme.id
+    assert listed["evil"].salt != copy["salt"]  # So the tenant knows no control key.
+    with pytest.raises(ConfigError, match="do not follow"):
+        files_of(replace(listed["evil"], gateway_key=acme.gateway_key))
+
+    path = "/v1/peers/shared-gateway-1"
+    renewal = {"certificate": str(KEY)}
+    for change in ({"control_key": str(SECRET.public)}, {"tags": ["a"]}, {"exit": True}):
+        _, answer = await isp.opened.ask("PATCH", path, token, json=renewal | change)
+        assert "--gateway-exit" in str(answer)
+    assert (await isp.opened.ask("PATCH", path, token, json=renewal))[0] == 200
+    with pytest.raises(ConfigError, match="damaged"):
+        files_of(replace(acme, members=(replace(acme.members[0], certificate=bytes(KEY)),)))
+
+
+async def test_a_tenant_leaves_its_gateway_before_it_gets_other_keys(isp: Isp) -> None:
+    await isp.add_customer("acme")
+    assert "--gateway none" in (await isp.sign(INIT, fails=True)).err
+    assert "--gateway-key" in (await isp.sign("device add tablet", fails=True)).err
+    for _ in range(2):  # from unsigned keys, and from signed ones
+        await isp.sign("peer delete phone")
+        await isp.run("tenant set acme --gateway none")
+        assert "may use no shared gateway" in (await isp.sign(INIT, fails=True)).err
+        await isp.run("tenant set acme --gateway auto")
+        await isp.sign(INIT)
+        assert (await isp.listed())["acme"].gateway_key in (await isp.sign("device add phone")).out
+
+
+async def test_a_refused_deletion_leaves_a_member_in_the_ledger(isp: Isp) -> None:
+    await isp.add_signed_customer()
+    await isp.sign("peer delete shared-gateway-1", fails=True)
+    await isp.sign("trust renew")
+    assert floor_of((await isp.listed())["acme"], 1) > 0
+
+
+async def test_only_a_typed_device_pool_is_signed(isp: Isp) -> None:
+    option = "--device-pool 10.66.128.0/18"
+    await isp.run(f"tenant add acme --overlay 10.66.0.0/16 {option}")
+    assert option in (await isp.sign(INIT, fails=True)).err
+    await isp.sign(f"{INIT} {option}")
+    assert "10.66.191.253" in files_of((await isp.listed())["acme"])["agent.toml"]
