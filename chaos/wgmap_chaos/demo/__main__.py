@@ -28,13 +28,13 @@ GROUP = GroupOptions("access", ("a3", "a4"))
 @click.option("--engine", type=ENGINES, default=Engine.EMBEDDED, help="Where servers keep the log.")
 def main(out: Path, delay: float, engine: Engine) -> None:
     """Bring a lab up, run the demo's steps, take the lab down, and draw the timeline."""
-    print(f"Three map servers ({engine}) and four agents over real WireGuard", flush=True)
+    print(f"Three map servers ({engine}) and four signed agents over real WireGuard", flush=True)
+    lab = Lab(
+        servers=3, agents=4, hosts=2, engine=engine, group=GROUP, delay_ms=delay, is_signed=True
+    )
     started = now()
     try:
-        with (
-            interruption.interruptible(),
-            Lab(servers=3, agents=4, engine=engine, group=GROUP, delay_ms=delay) as lab,
-        ):
+        with interruption.interruptible(), lab:
             demo = Demo(lab, click.echo)
             demo.check(f"every agent registered after {now() - started:.1f} s", held=True)
             interruption.run(demo.run())

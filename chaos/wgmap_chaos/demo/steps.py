@@ -11,7 +11,6 @@ from statistics import median
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.errors import WgmapError
-from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.demo.connection import connected
 from wgmap_chaos.demo.timeline import FirstContact, Timeline
 from wgmap_chaos.faults import etcd, gateways, servers
@@ -21,7 +20,7 @@ from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until, until_true
-from wgmap_chaos.workloads import by_name
+from wgmap_chaos.workloads import by_name, thief
 from wgmap_chaos.workloads.flow import Flow, FlowRecord
 from wgmap_chaos.workloads.policies import apply_everywhere, rule
 
@@ -38,7 +37,7 @@ DATABASE = 5432
 
 
 class Demo:
-    """Runs the steps in a lab with three servers and four agents.
+    """Runs the steps in a signed lab with three servers, four agents and two bare hosts.
 
     One flow from a1 to a2 runs from their first contact through all faults. It shares the event
     loop with the steps, so no step may block: the picture would show that as an outage.
@@ -75,6 +74,7 @@ class Demo:
             await self._step("Both ends of a tunnel move at the same moment", self._move_both)
         await self._step("A phone with stock WireGuard joins through a gateway", self._add_device)
         await self._step("A change of the access rules cuts an open connection", self._cut)
+        await self._step("A thief with root on a map server poses as a2", self._steal_server)
 
     def check(self, text: str, *, held: bool) -> None:
         """Print one measurement with its verdict, and remember a failure."""
@@ -193,12 +193,10 @@ class Demo:
         leader = await asyncio.to_thread(lab.etcd.leader)
         killed_at = self.timeline.mark(f"{leader.name} killed")
         async with etcd.killed(lab, [leader]):
-            key = str(PrivateKey.generate().public)
-            peer = {"name": "a5", "prefixes": ["10.66.5.1/32"], "control_key": key}
-            await lab.change("POST", "/v1/peers", peer)
-            pause_s = self.timeline.mark("a peer is enrolled") - killed_at
+            await lab.change("PATCH", "/v1/peers/a1", {"description": "the web server"})
+            pause_s = self.timeline.mark("a peer is changed") - killed_at
             self.check(
-                f"a peer is enrolled {pause_s:.2f} s after {leader.name} was killed",
+                f"a peer is changed {pause_s:.2f} s after {leader.name} was killed",
                 held=pause_s < ELECTION_LIMIT_S,
             )
         await self._check_flow()
@@ -291,6 +289,30 @@ class Demo:
                 f"the connection to tcp/{DATABASE} still carries data",
                 held=await database.delivers(RECOVERY_TIMEOUT_S),
             )
+
+    async def _steal_server(self) -> None:
+        """Give a2's addresses to the thief's host. Only a host that trusts the servers follows."""
+        lab = self._lab
+        web, db = self._agents[:2]
+        impostor, unsigned = lab.file.hosts
+        address = db.eids[0]
+        await lab.change("DELETE", "/v1/policy")  # The policy is not signed.
+        await asyncio.to_thread(thief.add_unsigned, lab, unsigned)
+        await asyncio.to_thread(thief.impersonate, lab, db, impostor)
+        self._report(f"  The thief deletes the policy, and maps {address} to a host of its own.")
+        async with Flow(unsigned.netns, impostor.netns, address) as flow:
+            await until_true(lambda: len(flow.record.echoed) >= thief.PACKETS, "stolen packets")
+        self.check(
+            f"{unsigned.name} joined without a signature, and trusts the servers: the thief reads"
+            f" {len(flow.record.echoed)} of its {len(flow.record.sent)} packets for {db.name}",
+            held=bool(flow.record.echoed),
+        )
+        record = await thief.send_until_rejected(lab, web, Flow(web.netns, impostor.netns, address))
+        self.check(
+            f"{web.name} joined with a signed invitation, and rejects the record: the thief reads"
+            f" {len(record.echoed)} of its {len(record.sent)} packets",
+            held=not record.echoed,
+        )
 
 
 def _web_to_db(*ports: int) -> str:
