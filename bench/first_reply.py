@@ -31,6 +31,7 @@ from wgmap_cluster.config import CONTROL_PORT
 DELAYS_MS = (0, 20)  # one way
 NAT_DELAY_MS = 20
 NAME_DELAY_MS = 20
+SIGNED_DELAY_MS = 20
 STRANGERS = 8  # agents
 WARM_UP_TURNS = 4
 IDLE_TIMEOUT_S = 300.0  # An unused tunnel becomes idle after 170 s.
@@ -115,6 +116,26 @@ def measure_names(run: Run) -> Iterator[Sample]:
             yield first_reply_sample(f"{NAME_DELAY_MS} ms/by hand", reply_ms)
             reply_ms = by_name.through_wgmap_ms(source, target)
             yield first_reply_sample(f"{NAME_DELAY_MS} ms/wgmap", reply_ms)
+
+
+def measure_signed(run: Run) -> Iterator[Sample]:
+    """Ping once between every two agents of an unsigned lab and of a signed one, in turns.
+
+    The agents are strangers, so that no cache has the peer's certificate.
+    """
+    agents = run.size(STRANGERS, short=2)
+    with (
+        run.lab(agents=agents, delay_ms=SIGNED_DELAY_MS) as unsigned,
+        run.lab(agents=agents, delay_ms=SIGNED_DELAY_MS, is_signed=True) as signed,
+    ):
+        unsigned.settle()
+        signed.settle()
+        for pair in itertools.combinations(signed.agent_names, 2):
+            for system, lab in (("unsigned", unsigned), ("signed", signed)):
+                source, target = map(lab.agent, pair)
+                discover_neighbour(source.netns, target.underlay[0])
+                time.sleep(transit_s(SIGNED_DELAY_MS))
+                yield first_reply_sample(f"{SIGNED_DELAY_MS} ms/{system}", lab.ping(source, target))
 
 
 def measure_known_peer(run: Run) -> Iterator[Sample]:
@@ -207,6 +228,7 @@ BENCHMARK = Benchmark(
         "new peer": measure_new_peer,
         "strangers": measure_strangers,
         "name": measure_names,
+        "signed": measure_signed,
         "known peer": measure_known_peer,
         "nat": measure_nats,
     },
@@ -214,5 +236,6 @@ BENCHMARK = Benchmark(
         Target("new peer/20 ms/wgmap", "new peer/20 ms/by hand", "first reply", max_ratio=1.05),
         Target("strangers/20 ms/wgmap", "strangers/20 ms/by hand", "first reply", max_ratio=1.05),
         Target("name/20 ms/wgmap", "name/20 ms/by hand", "first reply", max_ratio=0.75),
+        Target("signed/20 ms/signed", "signed/20 ms/unsigned", "first reply", max_ratio=1.05),
     ],
 )

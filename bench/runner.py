@@ -50,7 +50,7 @@ class Run:
             yield Path(name)
 
     @contextmanager
-    def lab(
+    def lab(  # the options of `lab up`
         self,
         *,
         servers: int = 3,
@@ -58,6 +58,7 @@ class Run:
         delay_ms: float = 0.0,
         engine: Engine = Engine.EMBEDDED,
         group: GroupOptions | None = None,
+        is_signed: bool = False,
     ) -> Iterator[Lab]:
         """Provide a lab. ``agents`` is their number, or the NAT in front of each.
 
@@ -72,6 +73,7 @@ class Run:
             engine=engine,
             group=group,
             delay_ms=delay_ms,
+            is_signed=is_signed,
         ) as lab:
             self.prioritize(lab)
             yield lab
