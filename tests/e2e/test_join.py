@@ -115,7 +115,7 @@ def test_what_people_get_wrong(lab: Lab) -> None:
     line = lab.wgmap("invite", "spare")
     for text, message in (
         (line[:100], "the invitation is incomplete: copy the whole line again"),
-        ("hello", "this is not an invitation: it does not start with wgmap1"),
+        ("hello", "this is not an invitation: it does not start with wgmap1 or wgmap2"),
         ("", "no invitation came in; did `wgmap invite` fail?"),
     ):
         assert join(host, text) == (2, "", f"wgmap-agent: {message}\n")

@@ -3,6 +3,7 @@
 import socket
 from collections.abc import AsyncIterator
 from ipaddress import ip_address
+from unittest.mock import MagicMock
 
 import dns.message
 import dns.rrset
@@ -19,6 +20,7 @@ from wgmap.protocol.dns import DNS_PORT
 from wgmap.protocol.trust import DNS_TYPE, Reason
 from wgmap_agent.core.control.name_queries import NameQueries
 from wgmap_agent.core.schedule import NEVER, Timers
+from wgmap_agent.gateway.runner import Runner
 from wgmap_agent.host.names.certified import MAX_TTL_S
 from wgmap_agent.host.names.dns import Asker, Forwarder
 
@@ -132,3 +134,12 @@ async def test_a_command_gets_a_long_answer_or_the_reason(hosts: Resolvers) -> N
     assert await hosts.signed.address("bob") == ip_address("10.66.2.1")
     with pytest.raises(UnavailableError, match="for another name"):
         await hosts.signed.address("exit")
+
+
+async def test_a_gateway_checks_names_with_the_certificate_of_its_host(hosts: Resolvers) -> None:
+    runner = MagicMock()
+    runner.settings.domain = "corp"
+    runner._surroundings.trust = hosts.trust
+    forwarder = Runner._make_forwarder(runner)
+    forwarder.close()
+    assert forwarder._trust is hosts.trust
