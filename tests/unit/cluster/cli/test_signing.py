@@ -150,6 +150,7 @@ async def test_each_change_of_an_identity_is_signed(operator: Operator) -> None:
     assert operator.prefixes("phone") == ["10.66.128.2/32"]
     before = operator.certificate("b")
     assert before.group_prefixes == operator.certificate("edge").prefixes
+    assert before.pools == (bytes((23, 10, 66, 128, 0)),)
     assert before.fence == "2"
     holder = trust.public_key((await operator.join("b --replace")).secret)
     after = operator.certificate("b")
