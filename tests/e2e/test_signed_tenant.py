@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import Lab, running_lab
+from support.lab import Lab, program, running_lab
 from support.signals import kill, terminate
 from support.waiting import wait_until
 from wgmap.config import to_toml
 from wgmap_chaos.lab import founding
 from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.ping import first_reply_ms
-from wgmap_chaos.lab.topology import PRINTER
+from wgmap_chaos.lab.topology import PRINTER, PUBLIC
 from wgmap_chaos.workloads import by_name, nat_paths
 from wgmap_chaos.workloads.flow import Flow
 
@@ -32,7 +32,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """A pair of gateways with a LAN, a3 and a4 behind NATs that need the relay, and a bare host."""
     cluster = ("--signed", "--patient", "--servers=1", "--engine=etcd")
     hosts = ("--agents=4", "--hosts=1", "--nat=a3=keep", "--nat=a4=symmetric")
-    group = ("--group=access=a1,a2", "--lan")
+    group = ("--group=access=a1,a2", "--lan", "--exit")
     with running_lab(tmp_path_factory.mktemp("signed"), *cluster, *hosts, *group) as running:
         yield running
 
@@ -65,6 +65,19 @@ def test_a_phone_and_a_lan_are_reached_through_either_router(lab: Lab) -> None:
         wait_until(lambda: first_reply_ms(host.netns, str(PRINTER), 1.0), "the LAN", PATIENCE_S)
         phone.up()
         wait_until(lambda: phone.ping(f"a3.{DOMAIN}", 1.0), f"the phone at {member}", PATIENCE_S)
+
+
+def test_a_host_rotates_its_key_and_uses_the_exit(lab: Lab) -> None:
+    host = lab.agent("a3")
+    agent = (program("wgmap-agent"), f"--socket={host.socket}")
+    lab.run(host.netns, *agent, "rotate-key")
+    lab.run(host.netns, *agent, "exit-node", "use", lab.group.name)
+
+    def is_up() -> bool:
+        return ": up" in lab.run(host.netns, *agent, "exit-node", "show", check=False)
+
+    wait_until(is_up, "the exit is up", PATIENCE_S)
+    wait_until(lambda: first_reply_ms(host.netns, str(PUBLIC[0]), 1.0), "a reply", PATIENCE_S)
 
 
 async def test_a_flow_loses_nothing_to_two_renewals_and_a_killed_agent(lab: Lab) -> None:

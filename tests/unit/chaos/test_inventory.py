@@ -26,7 +26,7 @@ def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_pat
     inventory.write(path, planned)
     document = json.loads(path.read_text())
     lists = {"servers", "agents", "nats", "hosts", "etcd", "groups", "devices"}
-    assert set(document) == {*lists, "underlay_bridge"}
+    assert set(document) == {*lists, "is_signed", "underlay_bridge"}
     host = {"name", "netns", "underlay", "state_dir"}
     assert [set(host) for host in document["hosts"]] == [host]
     assert set(document["underlay_bridge"]) == {"netns", "name"}

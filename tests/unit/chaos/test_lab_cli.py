@@ -71,6 +71,7 @@ def test_up_has_the_defaults_of_the_contract_and_takes_nats(
         group=None,
         no_udp=(),
         is_patient=False,
+        is_signed=False,
     )
 
 
