@@ -94,7 +94,6 @@ def test_no_leader_and_no_answer_are_trouble() -> None:
 AGENT = {
     "name": "a1",
     "joined": True,
-    "signed": False,
     "trust_dir": "",
     "tenant": "default",
     "overlay": ["10.66.0.0/16"],
@@ -244,23 +243,23 @@ def test_a_new_host_has_its_tags_from_its_invitation() -> None:
     assert todo["invitations"]["default/a1"][-2:] == ["--tag", "web"]
 
 
-SIGNED = {"signed": True, "trust_dir": "/srv/trust"}
+SIGNED = {"trust_dir": "/srv/trust"}
 
 
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ([{"signed": True}], "agent_trust_dir: it is needed"),
+        ([{}], "agent_trust_dir: it is needed"),
         ([SIGNED, {"name": "a2", "joined": False}], "another host of tenant default names /srv"),
-        ([SIGNED | {"signed": False}], "has joined without a certificate"),
         ([SIGNED | {"domain": "corp"}], "wgmap trust init"),
         ([SIGNED | {"tenant": "blue"}], "wgmap tenant add"),
-        ([SIGNED | {"tenant": "acme"}], "a signed host cannot move"),
+        ([SIGNED | {"tenant": "acme"}], "no host can move"),
     ],
 )
 def test_a_host_must_fit_the_signing_directory(changes: list[dict[str, Any]], reason: str) -> None:
     agents = [AGENT | change for change in changes]
-    [refusal] = ENROLMENT.enrolment(agents, json.dumps([PEER]), TENANTS)["refused"]
+    tenants = json.dumps([row | {"signed": True} for row in json.loads(TENANTS)])
+    [refusal] = ENROLMENT.enrolment(agents, json.dumps([PEER]), tenants)["refused"]
     assert reason in refusal
 
 

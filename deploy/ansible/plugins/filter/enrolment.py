@@ -11,7 +11,7 @@ name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
   - Compares agents (name, joined, tenant, overlay, domain, prefixes, allowed_endpoints, tags,
-    policy, exit, group, signed, trust_dir) with the peers and the tenants of the cluster.
+    policy, exit, group, trust_dir) with the peers and the tenants of the cluster.
 options:
   _input:
     description: The agents.
@@ -160,8 +160,8 @@ def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str
         return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"
     if peer is None and agent["joined"] and homes:
         advice = "move it with wgmap peer set --move-to"
-        if agent["signed"]:
-            advice = "a signed host cannot move, so uninstall it first"
+        if agent["trust_dir"]:
+            advice = "no host can move into a signed tenant, so uninstall it first"
         return f"agent_tenant: is enrolled in tenant {homes[0]}; {advice}"
     return ""
 
@@ -172,17 +172,12 @@ def _signing_refusal(agent: dict[str, Any], trust_dir: str, tenant: dict[str, An
     if agent["trust_dir"] != trust_dir:
         return f"agent_trust_dir: another host of {subject} names {trust_dir}"
     if not trust_dir:
-        is_signed = agent["signed"] or (tenant or {}).get("signed")
+        is_signed = (tenant or {}).get("signed")
         return f"agent_trust_dir: it is needed, because {subject} is signed" if is_signed else ""
     if tenant is None or _differences(agent, tenant):
         return (
             f"{subject} lacks agent_overlay or agent_domain, which its certificates must have;"
             " run wgmap tenant add or set, wgmap trust init, and wgmap trust renew"
-        )
-    if agent["joined"] and not agent["signed"]:
-        return (
-            "has joined without a certificate, and so trusts the servers;"
-            " uninstall it, run wgmap peer delete, and deploy again"
         )
     return ""
 

@@ -35,6 +35,16 @@
     path: "{{ agent_state_dir }}/trust.key"
     get_checksum: false
   register: agent_credentials
+  when: agent_trust_dir | length > 0 and agent_identity.stat.exists
+
+- name: Fail if a host of a signed tenant trusts the servers
+  ansible.builtin.assert:
+    that: agent_credentials.stat.exists
+    fail_msg: >-
+      {{ inventory_hostname }} has joined without a certificate, and so trusts the servers;
+      uninstall it, run wgmap peer delete, and deploy again
+    quiet: true
+  when: agent_credentials is not skipped
 
 - name: Provide the gateway key
   ansible.builtin.include_tasks: gateway_key.yml
@@ -67,7 +77,6 @@
     agent_record:
       name: "{{ agent_name }}"
       joined: "{{ agent_identity.stat.exists }}"
-      signed: "{{ agent_credentials.stat.exists }}"
       trust_dir: "{{ agent_trust_dir }}"
       tenant: "{{ agent_tenant }}"
       overlay: "{{ agent_overlay }}"
