@@ -25,7 +25,7 @@ from wgmap_cluster.state.peer_spec import PeerSpec
 
 ATTACK_S = 8.0
 BOTH_WAYS = {"early", "tunnel"}
-REASONS = {
+REASONS: dict[Forgery, Reason] = {
     lies.with_the_stolen_key: Reason.OTHER_KEY,
     lies.without_a_proof: Reason.UNSIGNED,
     lies.with_the_stolen_proof: Reason.UNCERTIFIED_PREFIX,
