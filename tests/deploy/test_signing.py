@@ -99,6 +99,13 @@ def test_the_control_host_signs_the_values_of_the_inventory(control: ControlHost
     assert "failed=1" not in output
 
 
+def test_a_host_that_has_joined_unsigned_is_refused(control: ControlHost) -> None:
+    joined = json.dumps({"agent_identity": {"stat": {"exists": True}}})
+    output, changes = play(control, "enrol", "-e", joined)
+    assert changes == []
+    assert "a1 has joined without a certificate" in output
+
+
 def test_a_revocation_uses_the_directory_of_its_tenant(control: ControlHost) -> None:
     output, changes = play(control, "revoke", "-e", "peer=a1 tenant=acme")
     assert changes == ["trust: peer revoke a1 --yes --tenant=acme"], output

@@ -68,8 +68,3 @@ def test_a_revocation_marks_the_ledger(fleet: Fleet) -> None:
     assert fleet.peers()["a1"]["revoked"]
     renewal = json.loads(sign(fleet, "--json", "trust", "renew"))
     assert not renewal["forgotten"]  # Without the mark, only this renewal would forget a1.
-
-
-def test_a_host_without_a_certificate_is_refused(fleet: Fleet) -> None:
-    fleet.on("a2", "systemctl stop wgmap-agent; rm /var/lib/wgmap-agent/trust.key")
-    assert "a2 has joined without a certificate" in fleet.try_play("enrol", "--limit=a2").output
