@@ -62,11 +62,11 @@ class _Results:
         return f"{table(head, rows)}\nMeasured on {' and '.join(origins)}.\n"
 
 
-def _first_reply(prefix: str) -> str:
+def _first_reply(prefix: str, baseline_system: str = "by hand") -> str:
     results = _Results("first_reply", prefix)
     rows = []
     for delay in results.groups:
-        baseline = results.median(f"{delay}/by hand", "first reply")
+        baseline = results.median(f"{delay}/{baseline_system}", "first reply")
         for case in results.cases:
             if case.startswith(f"{delay}/"):
                 values = results.values(case, "first reply")
@@ -494,6 +494,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "new-peer": partial(_first_reply, "new peer/"),
     "strangers": partial(_first_reply, "strangers/"),
     "by-name": partial(_first_reply, "name/"),
+    "signed": partial(_first_reply, "signed/", "unsigned"),
     "known-peer": partial(_first_reply, "known peer/"),
     "nat-pairs": _nat_pairs,
     "failures": _failures,
