@@ -493,13 +493,17 @@ class Tunnels:
 
         A tunnel without a peer ID is closed too. No revocation can name it, so this may be all that
         we ever learn of one. If its peer still exists, the next packet sets it up again.
+
+        So is a tunnel whose certificate is unknown. ``_may_continue`` judges it by its prefixes,
+        which must therefore include the destinations of all its queued packets.
         """
         tunnel = self._owners.get(prefix)
         if tunnel is None:
             return
         remaining = dict(tunnel.mapping.prefixes)
         del remaining[prefix]
-        if not (remaining and tunnel.mapping.peer_id):
+        lacks_certificate = self._identity.trust is not None and tunnel.mapping.certified is None
+        if lacks_certificate or not (remaining and tunnel.mapping.peer_id):
             self.on(Event.WITHDRAWN, now, tunnel)
             return
         self._set_mapping(now, tunnel, replace(tunnel.mapping, prefixes=remaining))

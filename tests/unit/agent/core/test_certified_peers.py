@@ -350,6 +350,27 @@ def test_an_adopted_tunnel_continues_only_with_its_own_proof(event: str) -> None
     assert victim.counters["tunnel_event_withdrawn"] == (event != "truth")
 
 
+@each_tenant
+def test_queued_packets_do_not_follow_a_groups_prefix(is_signed: bool) -> None:
+    """The thief causes a reload, and then leaves Bob's tunnel only the prefix of his group."""
+    lan = "10.66.9.0/24"
+    bob = trust_of("bob", BOB_IP, group_prefixes=(prefix(lan),))
+    mallory = trust_of("mallory", MALLORY_IP, group_prefixes=(prefix(lan),))
+    victim = Victim(is_signed)
+    victim.notify(claim(BOB_IP, BOB_KEY, bob), claim(lan, BOB_KEY, bob))
+    mapping = victim.agent.mapping_at(ip_address(BOB_IP))
+    assert mapping is not None
+    victim.agent._known_peers.add(mapping)
+    victim.start(is_signed)
+    victim.send(BOB_IP)
+    victim.run(0.5)
+    victim.answer(record(BOB_IP))
+    for key in (BOB_KEY, THIEF_KEY):
+        victim.notify(claim(lan, key, mallory))
+    victim.run(2.0)
+    assert victim.is_read_by(THIEF_KEY) != is_signed
+
+
 # Exits and relays
 
 
