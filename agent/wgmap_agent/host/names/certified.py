@@ -40,7 +40,8 @@ def _check_record(certificate: Certificate, name: Name, record: Rdata) -> None:
     else:
         peer_name = name
         address = record.to_text()
-    if peer_name != dns.name.from_text(certificate.name, DOMAIN):
+    # As an absolute name, "db.wgmap." would pass for the peer "db".
+    if peer_name != dns.name.from_text(f"{certificate.name}.{DOMAIN}"):
         raise UntrustedError(Reason.OTHER_NAME)
     # An address inside a certified network is not enough: a group's pool has those of its devices.
     if prefix_to_bytes(host_prefix(ip_address(address))) not in certificate.prefixes:

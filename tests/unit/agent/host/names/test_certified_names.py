@@ -78,6 +78,7 @@ async def hosts(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Resolvers]:
     [
         ("bob.corp A 10.66.3.1", b"", Reason.UNSIGNED),
         ("bob.corp A 10.66.3.1", MALLORY, Reason.OTHER_NAME),
+        ("bob.corp A 10.66.3.1", certify("bob.wgmap.", "10.66.3.1"), Reason.OTHER_NAME),
         ("bob.corp A 10.66.2.1 10.66.3.1", BOB, Reason.UNCERTIFIED_PREFIX),
         ("bob.corp A 10.66.8.2", BOB, Reason.UNCERTIFIED_PREFIX),
         ("bob.corp AAAA fd66::3", BOB, Reason.UNCERTIFIED_PREFIX),
