@@ -423,6 +423,11 @@ def control_port(path: Path) -> int | None:
     return port if isinstance(port, int) else None
 
 
+def control_prefix(path: Path) -> IPNetwork:
+    """Return ``control.prefix`` of the operator's file, or the default. Raises ConfigError."""
+    return check(_read_operator_file(path).get("control", {}), ControlSection, str(path)).prefix
+
+
 def _read_operator_file(path: Path) -> dict[str, Any]:
     """Read the configuration file, which may be absent, without validation. Raises ConfigError."""
     values = read(path) if path.exists() else {}

@@ -6,6 +6,7 @@ A host keeps its signer, or its lack of one, until ``join --new`` discards its t
 import tomllib
 from pathlib import Path
 
+from wgmap.addresses import IPNetwork
 from wgmap.config import parse, to_toml
 from wgmap.errors import ConfigError
 from wgmap.protocol.joining import Invitation
@@ -37,6 +38,7 @@ def candidates(invitation: Invitation, path: Path, *, new: bool, force: bool) ->
         return []
     if overlaps(invitation.network, certified.overlay_of(_certificate(offered))):
         raise _refused(f"the control prefix {invitation.network} overlaps the overlay")
+    _check_control_prefix(invitation.network, path)
     state_dir = config.place(path).state_dir
     # A host that was enrolled by hand has no identity, but it has tunnels and a state.
     has_joined = any((state_dir / name).exists() for name in (config.IDENTITY, store.STATE))
@@ -53,17 +55,27 @@ def candidates(invitation: Invitation, path: Path, *, new: bool, force: bool) ->
     return [offered, kept] if is_newer else [kept]
 
 
-def accept(answer: str, usable: list[Credentials]) -> tuple[str, Credentials | None]:
+def accept(answer: str, usable: list[Credentials], path: Path) -> tuple[str, Credentials | None]:
     """Return the identity to save, and the first credentials that allow it. Raises ConfigError."""
     claims = certified.Claims.of(parse(answer.encode(), config.Identity, "the map server's answer"))
     if not usable:
         return answer, None
+    _check_control_prefix(claims.control_prefix, path)
     identity = tomllib.loads(answer)
     identity["agent"]["signed"] = True
     for credentials in usable:
         if not certified.refusal(_certificate(credentials), claims):
             return to_toml(identity), credentials
     raise _refused(certified.refusal(_certificate(usable[0]), claims))
+
+
+def _check_control_prefix(prefix: IPNetwork, path: Path) -> None:
+    """Refuse a prefix of the servers' choice: they would get the host's packets to that network."""
+    if prefix != config.control_prefix(path):
+        raise ConfigError(
+            f"the map servers want {prefix} in their tunnels, which no certificate covers."
+            f" If your records have that prefix, set control.prefix in {path}"
+        )
 
 
 def _certificate(credentials: Credentials) -> Certificate:

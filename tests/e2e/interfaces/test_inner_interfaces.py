@@ -194,11 +194,18 @@ def host() -> Iterator[Host]:
         yield Host(namespace, stack)
 
 
-def agent_rules(interface: str = "tunnel", *, is_gateway: bool = False) -> str:
+def agent_rules(
+    interface: str = "tunnel", *, is_gateway: bool = False, is_signed: bool = False
+) -> str:
     server = {"name": "ms1", "control_key": KEY.public, "endpoint": "192.0.2.1"}
     config = AgentConfig.model_validate(
         {
-            "agent": {"name": "a1", "prefixes": ["10.66.0.1"], "overlay": ["10.66.0.0/16"]},
+            "agent": {
+                "name": "a1",
+                "prefixes": ["10.66.0.1"],
+                "overlay": ["10.66.0.0/16"],
+                "signed": is_signed,
+            },
             "control": {"interface": interface},
             "gateway": {"key_file": "gateway.key"} if is_gateway else {},
             "server": [server | {"control_address": str(ADDRESSES["server"])}],
@@ -243,6 +250,14 @@ def test_only_a_question_of_the_daemon_opens_its_port(host: Host, agent_table: T
         host.sends(user, "agent", "server", "query")
         assert host.admits("tunnel", "server", "agent", "answer") == is_open
     assert not host.admits("tunnel", "far_relay", "agent", "answer")
+
+
+def test_a_signed_host_sends_only_its_tunnels_to_a_relay(host: Host, agent_table: Table) -> None:
+    for is_signed in (False, True):
+        agent_table.write_rules(agent_rules(is_signed=is_signed))
+        assert host.sends("root", "relay", "far_relay", "query") != is_signed
+        assert host.sends("daemon", "relay", "far_relay", "handshake")
+        assert host.sends("daemon", "agent", "server", "query")
 
 
 def test_no_message_follows_a_route_to_the_uplink(host: Host, agent_table: Table) -> None:
@@ -293,7 +308,7 @@ async def test_the_traffic_of_any_user_can_be_relayed(backend: Backend) -> None:
             await device.close()
             namespace.ip("addr", "add", f"fd66::{own + 1}/64", "dev", device.name, "nodad")
             namespace.ip("link", "set", device.name, "up")
-        ends[0].run("nft", f"table inet agent {{ {agent_rules(links[0])} }}")
+        ends[0].run("nft", f"table inet agent {{ {agent_rules(links[0], is_signed=True)} }}")
         with ends[1].entered():
             receiver = udp_socket("root")
         with receiver, ends[0].entered(), udp_socket("user") as sender:

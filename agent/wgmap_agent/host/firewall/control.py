@@ -49,6 +49,24 @@ def control_chains(
         interface.chains(admitted, [relayed_data])
         + _answer_chains(name, address, own_ports)
         + _opener_chain(name)
+        + (_relay_chain(config) if config.agent.signed else "")
+    )
+
+
+def _relay_chain(config: AgentConfig) -> str:
+    """Return the chain that lets only the data port's packets go to a relay prefix.
+
+    The servers choose the keys and the instance ID from which these prefixes follow. So a thief can
+    make one equal to a network that this host uses without wgmap.
+    """
+    return base_chain(
+        "control_relayed",
+        "output",
+        "filter",
+        f'oifname != "{config.control.interface}" accept',
+        f"ip6 daddr {config.control.prefix} accept",
+        f"udp sport {config.data.port} accept",
+        "drop",
     )
 
 

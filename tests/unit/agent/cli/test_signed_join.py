@@ -22,6 +22,7 @@ from wgmap.protocol.trust import Credentials
 from wgmap.wg import keyfile
 from wgmap_agent import config
 from wgmap_agent.cli import formatting, join
+from wgmap_agent.core.types import CONTROL_PREFIX
 from wgmap_agent.daemon import process
 from wgmap_agent.daemon.control_socket import ControlSocket
 from wgmap_agent.daemon.service import Service
@@ -29,7 +30,7 @@ from wgmap_agent.host import metrics
 from wgmap_agent.host.store import TRUST
 
 SERVER = InvitedServer(b"k" * 32, (HostPort("192.0.2.1", 1),), 1)
-UNSIGNED = Invitation(bytes(16), 0, 1, 0xFD77 << 48, (SERVER,))
+UNSIGNED = Invitation(bytes(16), 0, 1, int(CONTROL_PREFIX[0]) >> 64, (SERVER,))
 SIGNED = UNSIGNED.signed(own_trust().credentials)
 RENEWED = own_trust(serial=SERIAL + 1).credentials
 
@@ -97,6 +98,23 @@ def test_the_temporary_tunnel_gets_no_part_of_the_overlay(host: Host) -> None:
     with pytest.raises(ConfigError, match="overlaps the overlay"):
         host.join(replace(SIGNED, prefix=0xFD66 << 48))
     host.servers.assert_not_called()
+
+
+@pytest.mark.parametrize("mode", ["join", "join_once"])
+def test_no_server_chooses_the_control_prefix(host: Host, mode: str) -> None:
+    """The prefix is routed to the servers, and could be that of the host's resolver."""
+    enrol = getattr(host, mode)
+    lan = "fd00::/64"
+    invitation = replace(SIGNED, prefix=0xFD00 << 48)
+    lie = identity() | {"control": {"prefix": lan}}
+    host.servers.return_value = Answer(Status.JOINED, to_toml(lie))
+    for questions, each in enumerate((invitation, SIGNED)):
+        with pytest.raises(ConfigError, match=r"set control\.prefix"):
+            enrol(each)
+        assert host.servers.call_count == questions
+    join.set_option(host.path, "prefix", lan, section="control")
+    enrol(invitation)
+    assert str(config.load(host.path).control.prefix) == lan
 
 
 def test_a_refusal_cannot_drive_the_terminal(host: Host) -> None:
