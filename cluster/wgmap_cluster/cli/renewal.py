@@ -26,6 +26,7 @@ class Outcome:
     forgotten: list[str] = field(default_factory=list)
     taken_back: list[str] = field(default_factory=list)
     unknown: list[str] = field(default_factory=list)  # at the servers, but not in the ledger
+    unproven: list[str] = field(default_factory=list)  # still with the keys of their invitations
     other_fence: list[str] = field(default_factory=list)  # by their tags at the servers
     failed: dict[str, str] = field(default_factory=dict)  # with the reasons
 
@@ -142,6 +143,8 @@ class Renewal:
             signed = self._signer.renew(entry.name, unix_time(), proof, decode(view["data_key"]))
             self._registrar.deliver(signed, name)
         self._outcome.renewed += 1
+        if self._signer.is_unproven(signed.entry):
+            self._outcome.unproven.append(entry.name)
         if self._signer.fence_after(Change(tags=tuple(view["tags"]))) != entry.certificate.fence:
             self._outcome.other_fence.append(entry.name)
 

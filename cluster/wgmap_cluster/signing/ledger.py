@@ -65,6 +65,7 @@ class Entry(Struct, frozen=True):
     delivered: int = 0  # the serial of the last certificate that the servers have accepted
     former_name: str = ""  # until the servers have accepted a new name
     invited_until: float = 0  # Unix time; 0 once its host is known to have joined
+    own_key: bytes = b""  # the last holder that came from a host's proof, not from an invitation
 
     @property
     def name(self) -> str:

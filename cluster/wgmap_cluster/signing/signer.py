@@ -199,17 +199,22 @@ class Signer:
         """Sign for a peer again. With its proof, a host's own key replaces its invitation's."""
         with self.ledger.transaction():
             entry = self.require(name)
-            holder = self._next_holder(entry.certificate.holder, proof, data_key)
-            certificate = replace(entry.certificate, holder=holder)
-            entry = replace(entry, certificate=certificate, invited_until=0)
-            return self._sign(entry, now, is_renewal=True)
+            if own_key := self._proven_key(entry.certificate.holder, proof, data_key):
+                certificate = replace(entry.certificate, holder=own_key)
+                entry = replace(entry, certificate=certificate, own_key=own_key)
+            return self._sign(replace(entry, invited_until=0), now, is_renewal=True)
 
-    def _next_holder(self, holder: bytes, proof: bytes, data_key: bytes) -> bytes:
+    def is_unproven(self, entry: Entry) -> bool:
+        """Return whether the key in a host's invitation may still be the certified one."""
+        was_invited = entry.certificate.kind is Kind.HOST and not self.is_seat(entry)
+        return was_invited and entry.certificate.holder != entry.own_key
+
+    def _proven_key(self, holder: bytes, proof: bytes, data_key: bytes) -> bytes | None:
         try:
             proven = trust.verify_proof(self.public_key, proof, data_key).certificate
-            return trust.own_key_in(proof) if proven.holder == holder else holder
+            return trust.own_key_in(proof) if proven.holder == holder else None
         except UntrustedError:
-            return holder
+            return None
 
     def _number_of(self, certificate: Certificate) -> int:
         """Return the number for a lost certificate. A renamed group must keep its devices."""

@@ -295,6 +295,34 @@ async def test_a_renewal_takes_a_key_only_from_the_host_itself(operator: Operato
         assert operator.certificate("a").holder == expected
 
 
+async def test_a_renewal_names_the_hosts_whose_invitations_stay_valid(operator: Operator) -> None:
+    await operator.run(ADD_GROUP)
+    credentials = await operator.join("a")
+    outcome = await operator.run("trust renew")  # The servers show no proof.
+    assert operator.certificate("a").holder == trust.public_key(credentials.secret)
+    assert outcome["unproven"] == ["a"]
+    proof = trust.Trust(credentials, state_machine.key(2)).prove(state_machine.key(1))
+    with pytest.MonkeyPatch.context() as patch:
+        lie(patch, lambda view: view.update(proof=b64encode(proof).decode(), data_key=key(1)))
+        assert not (await operator.run("trust renew"))["unproven"]
+    assert not (await operator.run("trust renew"))["unproven"]
+    await operator.join("a --replace")
+    assert (await operator.run("trust renew"))["unproven"] == ["a"]
+
+
+@pytest.mark.parametrize("command", ["invite db", "device add phone"])
+async def test_a_hidden_peer_loses_its_name_with_a_warning(
+    operator: Operator, command: str
+) -> None:
+    await operator.run(ADD_GROUP)
+    await operator.join("db")
+    await operator.run("device add phone")
+    assert "the name is taken" in await operator.refusal(command)
+    await operator.run_without_key(f"peer delete {command.rpartition(' ')[2]}")
+    warnings = (await operator.run(command))["warnings"]
+    assert "takes the name" in warnings[-1]
+
+
 async def test_a_server_cannot_prolong_an_invitation(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
