@@ -14,6 +14,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from wgmap.errors import WgmapError
+from wgmap.net import conntrack
 from wgmap.wg.process import exists
 from wgmap_agent.host import forwarding
 from wgmap_agent.host.store import CONTROL_KEY, TRUST
@@ -67,6 +68,8 @@ class Slots:
 
         self._make_namespaces(slot)
         link = link_of(slot)
+        # The slot's former tenant had the same address, and NAT would pass its connections on.
+        conntrack.delete_from(link.tenant_address)
         _ip(link.machine_commands(self._netns(slot).name))
         with _entered(self._netns(slot)):
             _ip(link.tenant_commands())

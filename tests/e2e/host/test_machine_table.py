@@ -10,6 +10,8 @@ import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from ipaddress import IPv4Address, ip_network
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,8 +23,10 @@ from wgmap.net.rawport import build_packet
 from wgmap.protocol.shared_gateways import TenantBytes
 from wgmap_agent.tenants import neighbours
 from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
+from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
 from wgmap_agent.tenants.machine_table import NAME, MachineTable
+from wgmap_agent.tenants.slots import Slots
 from wgmap_chaos.lab.namespace import socket_in
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -383,6 +387,28 @@ def test_a_tenant_sends_icmp_errors_only_about_its_own_connections(site: Site) -
         site.settle()
         is_broken = server.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
         assert is_broken == (tenant == BOLT)
+
+
+def test_the_next_tenant_in_a_slot_inherits_no_connection(site: Site, tmp_path: Path) -> None:
+    """Stolen servers can give a signed tenant's slot to their own tenant, even under its ID."""
+    server = site.listen(site.outside, 7000)
+    sources = {}
+    for tenant in (ACME, BOLT):
+        site.send_as(tenant, 40000, INTERNET, b"request")
+        sources[tenant] = source_of(server)
+    bystander = site.listen(site.inside[BOLT], 40000)
+    prefix = f"{site.machine.name}-"
+    slots = Slots(Mock(TenantsConfig, directory=tmp_path, first_uid=65534, netns_prefix=prefix))
+    with site.machine.entered():
+        slots.disconnect(ACME.slot)
+        site.stack.callback(slots.remove, ACME.slot)
+        slots.create(ACME.slot)
+    with socket_in(f"{prefix}{ACME.slot}", socket.AF_INET) as thief:
+        thief.bind(("", 40000))
+        for source in sources.values():
+            site.send(site.outside, INTERNET, source, b"secret")
+        assert drain(bystander) == [b"secret"]
+        assert drain(thief) == []
 
 
 def test_sessions_outlast_a_flush_and_the_counters_get_a_new_epoch(site: Site) -> None:
