@@ -1,10 +1,11 @@
 """The pause in a flow of 100 packets per second when hosts change their addresses.
 
-The underlay has a one-way delay of 20 ms. A pause is the longest time without an arriving packet.
+A pause is the longest time without an arriving packet. The underlay has a one-way delay of 20 ms,
+except in the case "handover", which has none, like the paper's experiment.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
@@ -86,11 +87,11 @@ SCENARIOS = (
 )
 
 
-def measure_moves(run: Run) -> Iterator[Sample]:
+def measure_moves(run: Run, scenarios: Sequence[Scenario], delay_ms: float) -> Iterator[Sample]:
     """Move hosts under two flows: one through wgmap, one through WireGuard configured by hand."""
-    with run.lab(agents=2, delay_ms=DELAY_MS) as lab:
+    with run.lab(agents=2, delay_ms=delay_ms) as lab:
         by_hand = TunnelByHand(lab)
-        for scenario in SCENARIOS:
+        for scenario in scenarios:
             for _ in range(run.size(10, short=1)):
                 leader = lab.wait_until_healthy()
                 run.prioritize(lab, by_hand.pids)
@@ -164,7 +165,7 @@ async def time_nat_change(
 
 BENCHMARK = Benchmark(
     "The pause in a flow when hosts change their addresses",
-    cases={"moves": measure_moves, "nat": measure_nats},
+    cases={"moves": partial(measure_moves, scenarios=SCENARIOS, delay_ms=DELAY_MS), "handover": partial(measure_moves, scenarios=SCENARIOS[:1], delay_ms=0), "nat": measure_nats,},
     targets=[
         Target(f"moves/{name}/wgmap", f"moves/{name}/round trip", "pause", max_round_trips)
         for name, _, _, max_round_trips in SCENARIOS

@@ -418,7 +418,6 @@ def _returns() -> str:
     results = _Results("server_scale")
     rows = []
     for fleet, title in (("tunnels", "30,000 tunnels"), ("peers", "100,000 without tunnels")):
-        model_s = results.median(f"{fleet}/model", "all registered")
         for outage in ("all hosts start", "the server returns"):
             median_of = partial(results.median, f"{fleet}/{outage}")
             lost = "not measured"
@@ -428,8 +427,8 @@ def _returns() -> str:
                 )
             metrics = ("half registered", "all registered", "lag of the agents' timers")
             half, everybody, lag = (f"{median_of(metric):.0f} s" for metric in metrics)
-            rows.append((title, outage, half, everybody, f"{model_s:.0f} s", lost, lag))
-    head = ("agents", "event", "half", "all", "model", "lost in a direct tunnel", "lag")
+            rows.append((title, outage, half, everybody, lost, lag))
+    head = ("agents", "event", "half", "all", "lost in a direct tunnel", "lag")
     return results.table(head, rows)
 
 
