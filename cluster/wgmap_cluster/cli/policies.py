@@ -128,11 +128,12 @@ def explain_connection(
 
 
 def describe_decision(view: "WhyView") -> list[str]:
-    """Return the verdict about a connection, and then a line for each of the nearest rules."""
+    """Return the verdict about a connection, and then its exception or the nearest rules."""
     if not view["has_policy"]:
         return ["allowed: this tenant has no policy"]
     if view["allowed"]:
-        return [f"allowed by {', '.join(view['rules'])}" if view["rules"] else "allowed: one peer"]
+        verdict = f"allowed by {', '.join(view['rules'])}" if view["rules"] else "allowed: one peer"
+        return [verdict, f"but {view['exception']}"] if view["exception"] else [verdict]
     service = view["service"] or "anything"
     verdict = f"denied: no rule lets {view['source']} open {service} at {view['destination']}"
     return [verdict, *(f"{near['rule']}: {'; '.join(near['lacks'])}" for near in view["nearest"])]

@@ -27,6 +27,9 @@ class Explanation(NamedTuple):
 
     allowed_by: list[str]
     nearest: list[NearRule]
+    # Only rules for a network around the address allow it. A router leaves its own addresses out of
+    # such a network, and no server knows those.
+    is_for_network: bool = False
 
 
 def explain(access: Access, source: End, destination: End, service: Service | None) -> Explanation:
@@ -53,7 +56,10 @@ def explain(access: Access, source: End, destination: End, service: Service | No
             reason = f"earlier rules give this pair {MAX_GRANTS} grants, the most; use ranges"
             others.insert(0, NearRule(rule.name, [reason]))
     if allowed_by:
-        return Explanation(allowed_by[:MAX_RULES], [])
+        is_for_network = all(
+            flow.destination not in (OWN, destination.address) for flow in allowing
+        )
+        return Explanation(allowed_by[:MAX_RULES], [], is_for_network)
     return Explanation([], heapq.nsmallest(MAX_RULES, others, key=lambda near: len(near.lacks)))
 
 

@@ -33,7 +33,7 @@ from wgmap_cluster.policy import file
 from wgmap_cluster.policy.ends import End, peer_with
 from wgmap_cluster.policy.explain import Explanation
 from wgmap_cluster.policy.rules import Document, RuleSet
-from wgmap_cluster.state import policies
+from wgmap_cluster.state import policies, prefixes
 from wgmap_cluster.state.commands import Origin, PutPolicyPiece, SetPolicy
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import host
@@ -113,6 +113,7 @@ class WhyView(TypedDict):
     has_policy: bool
     allowed: bool
     rules: list[str]  # up to three that allow it
+    exception: str | None  # a case in which those rules do not apply, and which no server can see
     nearest: list[NearRuleView]  # up to three, if it is denied
 
 
@@ -320,6 +321,7 @@ class Policies:
             "has_policy": policy is not None,
             "allowed": True,
             "rules": [],
+            "exception": None,
             "nearest": [],
         }
         if policy is None or ends[0].name == ends[1].name:
@@ -328,6 +330,11 @@ class Policies:
         result = await self._children.run(caller.tenant, job, Explanation)
         view["allowed"] = bool(result.allowed_by)
         view["rules"] = result.allowed_by
+        if result.is_for_network and not (exit_node or far_end.spec.is_device):
+            view["exception"] = (
+                f"denied if {far_end.name} itself has this address;"
+                f" a rule must then name {prefixes.text(far_end.address)}"
+            )
         view["nearest"] = [{"rule": near.rule, "lacks": near.lacks} for near in result.nearest]
         return view
 

@@ -55,9 +55,10 @@ function serviceName(text) {
   return /^\d+$/.test(text) ? `tcp/${text}` : text;
 }
 
-function verdict({ source, destination, service, has_policy: hasPolicy, allowed, rules, nearest }) {
+function verdict({ source, destination, service, has_policy: hasPolicy, allowed, rules, exception, nearest }) {
   if (!hasPolicy) return [outcome("good", "Allowed: there is no policy.")];
   if (allowed && !rules.length) return [outcome("good", `Allowed: both ends are ${source}.`)];
+  if (exception) return [outcome("warn", `Allowed by ${rules.join(", ")}, but ${exception}.`)];
   if (allowed) return [outcome("good", `Allowed by ${rules.join(", ")}: ${source} may open ${service ?? "something"} at ${destination}.`)];
   const denial = outcome("bad", `Denied: no rule lets ${source} open ${service ?? "anything"} at ${destination}.`);
   if (!nearest.length) return [denial];

@@ -140,6 +140,19 @@ async def test_why(cluster: Cluster, arguments: str, code: int, words: str) -> N
     assert words in ended.out
 
 
+async def test_why_excepts_a_router_from_its_network_unless_a_rule_names_its_address(
+    cluster: Cluster,
+) -> None:
+    assert (await wgmap(cluster, "peer", "set", "db1", "--route", "10.66.7.0/24")).code == 0
+    lan = rule("lan", "web", "db 10.66.7.0/24", "tcp/22", "tcp/80")
+    await apply(cluster, lan + rule("ssh", "web", "db 10.66.7.1/32", "tcp/22"))
+    ended = await wgmap(cluster, "policy", "why", "web1", "10.66.7.1:80")
+    assert "but denied if db1 itself has this address" in ended.out
+    assert "10.66.7.1/32" in ended.out
+    ended = await wgmap(cluster, "policy", "why", "web1", "10.66.7.1:22")
+    assert ended.out.strip() == "allowed by lan, ssh"
+
+
 async def test_trace_names_the_nearest_rule(cluster: Cluster) -> None:
     await apply(cluster, DATABASE)
     for number in (2, 3):

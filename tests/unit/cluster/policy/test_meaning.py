@@ -121,7 +121,7 @@ def test_the_nearest_rules_say_what_they_lack() -> None:
 def test_grants_beyond_the_limit_are_denied_and_explained() -> None:
     text = "".join(rule(f"r{n}", "web", "db", f"tcp/{n}") for n in range(1, MAX_GRANTS + 2))
     assert why(text, "web", "db", f"tcp/{MAX_GRANTS}").allowed_by
-    allowed_by, nearest = why(text, "web", "db", f"tcp/{MAX_GRANTS + 1}")
+    allowed_by, nearest, _ = why(text, "web", "db", f"tcp/{MAX_GRANTS + 1}")
     assert allowed_by == []
     assert "use ranges" in nearest[0].lacks[0]
 
