@@ -72,7 +72,7 @@ settings = combine(
         "--max-bytes",
         type=int,
         metavar="N",
-        help="Memory of rows on each server. 0 means 100 KB times --max-peers but at least 100 MB,"
+        help="Memory of rows on each server. 0 means 125 KB times --max-peers but at least 125 MB,"
         " or no limit in the default tenant.",
     ),
     click.option(

@@ -82,7 +82,7 @@ class TenantChange(Section):
     """Changes to a tenant. Absent fields keep their values; empty or 0 selects the default.
 
     The defaults are the cluster's overlay, the overlay's first prefix of each family as the pool,
-    1,000 peers at most, 100 KB for each allowed peer but at least 100 MB (neither limit in
+    1,000 peers at most, 125 KB for each allowed peer but at least 125 MB (neither limit in
     the default tenant), and the domain "wgmap".
     """
 

@@ -408,7 +408,7 @@ def test_a_tenant_evicts_only_its_own_cached_bytes() -> None:
     [
         (Tenant(TENANT), 10),
         (Tenant(TENANT, max_peers=3000), 30),
-        (Tenant(TENANT, max_bytes=500_000_000), 50),
+        (Tenant(TENANT, max_bytes=625_000_000), 50),
     ],
 )
 def test_a_larger_tenant_has_more_room(

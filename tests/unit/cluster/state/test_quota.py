@@ -85,10 +85,12 @@ def test_a_full_tenant_ends_access_but_cannot_pile_up_revocations(full: Driver) 
 
 
 @pytest.mark.parametrize("max_peers", [0, 100_000])
-def test_the_default_has_room_for_all_allowed_peers_if_they_are_ordinary(max_peers: int) -> None:
+def test_the_default_has_room_for_a_policy_and_all_allowed_signed_hosts(max_peers: int) -> None:
     tenant = rows.Tenant(ACME, max_peers=max_peers)
     total = footprint.Footprint()
-    total.count(peer(1, PeerSpec(networks(1, 2), tags=tags(1)[:5])), quota.peer_limit(tenant) or 0)
+    spec = PeerSpec(networks(1, 2), tags=tags(1)[:5], certificate=bytes(400))
+    total.count(peer(1, spec), quota.peer_limit(tenant) or 0)
+    total.count(rows.Policy(ACME, bytes(32), "", ""), 1)
     assert 0 < total.size <= (quota.byte_limit(tenant) or 0)
 
 
