@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.state.commands import NewerCommandError, require_readable, version_of_rows
-from wgmap_cluster.state.peers import revocation_of
+from wgmap_cluster.state.peers import as_revoked, revocation_of
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import (
     DEFAULT_TENANT,
@@ -450,8 +450,6 @@ class RowConverter:
                 self._last_revocation += 1
                 key = self._revoked_keys[peer.number]
                 yield revocation_of(peer, self._last_revocation, key, Cause.REVOKED)
-                yield replace(
-                    peer, revoked=True, suspended=False, locked=False, revision=peer.revision + 1
-                )
+                yield as_revoked(peer)
             else:
                 yield peer

@@ -232,7 +232,7 @@ class Fleet:
                 self._mark_peers(tenant, [owner.number])
         for row in filter_rows(rows, (Tenant,)):
             self._pools.pop(row.key, None)  # Its pool or its suspension may have changed.
-            self._mark_peers(row.key, state.names.get(row.key, {}).values())
+            self._mark_peers(row.key, state.numbers_in(row.key))
 
     def _update(self, number: int) -> None:
         peer = self._machine.state.peers.get(number)

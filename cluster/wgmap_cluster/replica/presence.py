@@ -125,7 +125,7 @@ class PresenceJudge:
 
     def _is_remote_host(self, state: State, number: int) -> bool:
         """Return whether a peer is registered, and not at the address of a server."""
-        mapping = next(iter(state.peer_mappings.get(number, {}).values()), None)
+        mapping = next(iter(state.mappings_of(number)), None)
         return mapping is not None and all(
             self._server_addresses.isdisjoint((locator.address, locator.private_address))
             for locator in mapping.locators

@@ -178,10 +178,6 @@ class Tables(State):
         peer = self.peers.get(number)
         return peer.tenant if peer else 0
 
-    def numbers_in(self, tenant: int) -> list[int]:
-        """Return the numbers of a tenant's peers."""
-        return list(self.names.get(tenant, {}).values())
-
     def gateway_of(self, peer: Peer) -> Peer | None:
         """Return a peer's group if that is a gateway for devices."""
         group = self.group_of(peer)
@@ -213,10 +209,6 @@ class Tables(State):
         """Yield a tenant's revocations after a number, the oldest first."""
         if numbers := self.revocation_numbers.get(tenant):
             yield from (self.revocations[later] for later in numbers.irange(number + 1))
-
-    def mappings_of(self, peer: int) -> Collection[Mapping]:
-        """Return the mappings that a peer has registered."""
-        return self.peer_mappings.get(peer, {}).values()
 
     def supports_keys(self, peer: Peer) -> bool:
         """Return whether a peer understands locators with keys (RFC 8060, section 4.7).

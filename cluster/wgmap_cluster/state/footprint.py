@@ -3,7 +3,7 @@
 The prices are bytes in all processes together, with their indexes, in the worst case. They are
 constants because all servers must decide alike. ``test_quota.py`` compares them with real memory.
 
-A peer pays in advance for all that must never be refused: its registration, proof and report, a
+A peer pays in advance for the rows that are never refused: its registration, proof and report, a
 mapping with the most locators for each prefix, the version floors that these leave, and its
 revocation. So no footprint grows when a host moves or returns, or when a peer is suspended, revoked
 or deleted.

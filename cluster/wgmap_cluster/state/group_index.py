@@ -147,10 +147,6 @@ class GroupIndex:
         """Return the device with a prefix that contains or equals this one, or 0."""
         return self.device_prefixes.at(place)
 
-    def overlapping_device(self, place: Place, ignored: int = 0) -> int:
-        """Return a device other than ``ignored`` that shares an address with a prefix, or 0."""
-        return self.device_prefixes.overlapping(place, ignored)
-
 
 def _prefix_of(key: tuple[int, int, bytes, int]) -> bytes:
     _, _, address, length = key

@@ -224,9 +224,9 @@ class Admission:
             self._earlier_prefixes.put(peer)
 
     def _check_no_device(self, place: Place, ignored: int = 0) -> None:
-        if device := self._state.groups.overlapping_device(place, ignored):
+        if device := self._state.groups.device_prefixes.overlapping(place, ignored):
             raise self._overlap(place[1], device)
-        if self._earlier.overlapping_device(place):
+        if self._earlier.device_prefixes.overlapping(place):
             raise self._overlap(place[1], 0)
 
     def _overlap(self, prefix: bytes, other: int) -> RefusedError:

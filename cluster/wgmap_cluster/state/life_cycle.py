@@ -17,11 +17,11 @@ from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Origin, Reason, RefusedError
 from wgmap_cluster.state.invitations import withdraw_for
-from wgmap_cluster.state.peers import check_revision, cut_off, with_new_id
+from wgmap_cluster.state.peers import as_revoked, check_revision, cut_off, with_new_id
 from wgmap_cluster.state.registration import expires_at
 from wgmap_cluster.state.rows import Cause, Peer, Row, tombstone
 from wgmap_cluster.state.state import State
-from wgmap_cluster.state.suspension import tenant_of
+from wgmap_cluster.state.suspension import acting_tenant
 
 EPHEMERAL_GRACE_S = 900.0  # An agent renews its registration three times in this period.
 _ACTIONS = {Cause.REVOKED: "revoke", Cause.SUSPENDED: "suspend", Cause.DELETED: "delete"}
@@ -33,8 +33,7 @@ def revoke(state: State, command: commands.Revoke) -> Applied:
     if peer.revoked:
         return Applied(subjects=0)
     check_revision(peer, command.if_match)
-    revoked = replace(peer, revoked=True, suspended=False, locked=False, revision=peer.revision + 1)
-    return _end(state, peer, revoked, Cause.REVOKED, command.origin)
+    return _end(state, peer, as_revoked(peer), Cause.REVOKED, command.origin)
 
 
 def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
@@ -42,7 +41,7 @@ def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
     peer = _find(state, command.name, command.tenant)
     if peer.revoked:
         raise RefusedError(Reason.REVOKED, f"{peer.name}; invite its host again")
-    locked = command.suspended and (peer.locked or tenant_of(state, command) is None)
+    locked = command.suspended and (peer.locked or acting_tenant(state, command) is None)
     if (peer.suspended, peer.locked) == (command.suspended, locked):
         return Applied(subjects=0)
     check_revision(peer, command.if_match)

@@ -293,7 +293,7 @@ def decide(state: State, command: commands.Command) -> Applied:
         raise RefusedError(Reason.TOKEN_REVOKED)
     if origin is not None and origin.person and tokens.has_lost_tenant(state, origin.person):
         raise RefusedError(Reason.TOKEN_REVOKED, "its tenant was deleted")
-    tenant = suspension.tenant_of(state, command)
+    tenant = suspension.acting_tenant(state, command)
     if tenant is not None:
         suspension.check_tenant(state, tenant)
     applied = RULES[type(command)](state, command)

@@ -222,7 +222,7 @@ def _with_mappings(state: State, old: Peer, new: Peer) -> list[Row]:
     held = holding.group_mappings(state, old)
     if not held:
         return [*withdraw(state, ended), new]
-    # The copies replace these. One that equals the present row is not written, so that must stay.
+    # The group's prefixes keep their mappings, because an unchanged copy is not written again.
     ended = [mapping for mapping in ended if mapping.prefix not in new.spec.prefixes]
     return [*withdraw(state, ended), new, *holding.copies_for_group(state, new, held[0])]
 
@@ -282,7 +282,7 @@ def cut_off(state: State, peer: Peer, cause: Cause) -> tuple[list[Row], Cluster]
     if cause is not Cause.SUSPENDED:
         groups.check_unused(state, peer)
         rows += groups.forget_allocation(state, peer)
-    rows += withdraw(state, state.peer_mappings.get(peer.number, {}).values())
+    rows += withdraw(state, state.mappings_of(peer.number))
     rows += withdraw(state, holding.group_mappings(state, peer))
     registration = state.registrations.get(peer.number)
     if registration is not None and cause is Cause.SUSPENDED:  # The data key stays reserved.
@@ -292,6 +292,11 @@ def cut_off(state: State, peer: Peer, cause: Cause) -> tuple[list[Row], Cluster]
     number = state.cluster.last_revocation + 1
     rows.append(revocation_of(peer, number, registration.data_key if registration else b"", cause))
     return rows, replace(state.cluster, last_revocation=number)
+
+
+def as_revoked(peer: Peer) -> Peer:
+    """Return the row of a peer after its revocation."""
+    return replace(peer, revoked=True, suspended=False, locked=False, revision=peer.revision + 1)
 
 
 def revocation_of(peer: Peer, number: int, data_key: bytes, cause: Cause) -> Revocation:

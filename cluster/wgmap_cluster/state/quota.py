@@ -1,4 +1,4 @@
-"""The limits of a tenant's size: its number of peers, and the ``footprint`` of its rows.
+"""The limits of a tenant's size: its peers, its mappings, and the ``footprint`` of its rows.
 
 No rule checks the footprint. ``machine.decide`` passes the rows of every command to ``check``.
 """
@@ -19,6 +19,8 @@ TENANT_PEERS = 1000
 TENANT_BYTES = 125_000_000
 BYTES_PER_PEER = TENANT_BYTES // TENANT_PEERS
 
+TENANT_MAPPINGS = 1_000_000  # the default limit of every tenant
+
 
 def peer_limit(tenant: Tenant) -> int | None:
     """Return how many peers a tenant may have, or None if there is no limit."""
@@ -29,6 +31,12 @@ def byte_limit(tenant: Tenant) -> int | None:
     """Return the largest footprint that a tenant may have, or None if there is no limit."""
     default = max(TENANT_BYTES, BYTES_PER_PEER * tenant.max_peers)
     return tenant.max_bytes or (default if tenant.number else None)
+
+
+def mapping_limit(state: State, tenant: int) -> int:
+    """Return how many mappings a tenant may have."""
+    row = state.tenants.get(tenant)
+    return (row.max_mappings if row else 0) or TENANT_MAPPINGS
 
 
 def scale(state: State, number: int) -> float:

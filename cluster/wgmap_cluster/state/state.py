@@ -302,7 +302,7 @@ class State:
             self._numbers.discard(peer.number)
         else:
             self._numbers.add(peer.number)
-        name = peer.name if peer.name.islower() else peer.name.lower()  # This saves a copy.
+        name = peer.name if peer.name.islower() else peer.name.lower()  # ``lower`` always copies.
         indexes: tuple[tuple[dict[Any, int], str | bytes], ...] = (
             (self.names.setdefault(peer.tenant, {}), name),
             (self.addresses, peer.control_address),
@@ -386,6 +386,14 @@ class State:
         """Return the peer of a tenant with a name, ignoring case. It may be revoked."""
         number = self.names.get(tenant, {}).get(name.lower())
         return None if number is None else self.peers[number]
+
+    def numbers_in(self, tenant: int) -> list[int]:
+        """Return the numbers of a tenant's peers, also of revoked ones."""
+        return list(self.names.get(tenant, {}).values())
+
+    def mappings_of(self, peer: int) -> Collection[Mapping]:
+        """Return the mappings that a peer has registered."""
+        return self.peer_mappings.get(peer, {}).values()
 
     def holder(self, group: Peer) -> Peer | None:
         """Return the member that holds a group's prefixes, and thus has their mappings, if any."""

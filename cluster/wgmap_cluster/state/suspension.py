@@ -1,6 +1,6 @@
 """The last word of the cluster's operators: a suspended tenant, and a locked peer (ADR 24).
 
-To suspend a tenant changes only its own row. Whoever serves a peer asks ``State.is_active``, and
+To suspend a tenant changes only its own row. Code that serves a peer asks ``State.is_active``, and
 each host drops its tunnels when its assignment says that it is suspended.
 
 A tenant undoes neither suspension. ``check_rows`` judges the rows that a command would change, and
@@ -38,7 +38,7 @@ def suspend_tenant(state: State, command: commands.SuspendTenant) -> Applied:
     return Applied((new, *record(state, command.origin, (action, old.name, "", old.number))))
 
 
-def tenant_of(state: State, command: commands.Command) -> int | None:
+def acting_tenant(state: State, command: commands.Command) -> int | None:
     """Return the tenant whose token, person or invitation gives a command; None for all others."""
     if isinstance(command, commands.Join):
         invitation = state.invitations.get(command.invitation)

@@ -43,7 +43,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine, decide
 from wgmap_cluster.state.state import State
-from wgmap_cluster.state.suspension import tenant_of
+from wgmap_cluster.state.suspension import acting_tenant
 from wgmap_cluster.stream.log_share import LogShare, price_of
 from wgmap_cluster.stream.proposer import Proposer
 
@@ -95,7 +95,7 @@ class Executor:
         while a tenant has used up its share of the log.
         """
         await _read_barrier(self._log)
-        tenant = tenant_of(self._machine.state, command) or 0
+        tenant = acting_tenant(self._machine.state, command) or 0
         lock = self._locks.setdefault(tenant, asyncio.Lock()) if tenant else nullcontext()
         result: Done | Refused = Refused(Reason.RACED)
         for _ in range(MAX_ATTEMPTS):

@@ -198,8 +198,8 @@ class Mappings:
 
 def _mappings_of(state: State, tenant: int) -> Iterator[Mapping]:
     """Yield the mappings of a tenant. Its peers may change or move away meanwhile."""
-    for peer in list(state.names.get(tenant, {}).values()):
-        rows = state.peer_mappings.get(peer, {}).values()
+    for peer in state.numbers_in(tenant):
+        rows = state.mappings_of(peer)
         yield from [row for row in rows if row.tenant == tenant]
 
 

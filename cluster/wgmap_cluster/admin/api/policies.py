@@ -183,7 +183,7 @@ class Policies:
             state = self._machine.state
             etag = policies.etag(state.policies.get(number))
             old = self._document(number)
-            peers = (state.peers[peer] for peer in state.names.get(number, {}).values())
+            peers = (state.peers[peer] for peer in state.numbers_in(number))
             enrolled = [peer for peer in peers if not peer.revoked]
             compare = partial(self._children.run, caller.tenant, result_type=Compared)
             losses = policy_diff.Losses(state, number, self._content(number), data, compare)

@@ -49,8 +49,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.placements import can_be_placed, is_leaving
-from wgmap_cluster.state.quota import byte_limit, peer_limit
-from wgmap_cluster.state.registration import tenant_limit
+from wgmap_cluster.state.quota import byte_limit, mapping_limit, peer_limit
 from wgmap_cluster.state.rows import DEFAULT_TENANT, Role, Tenant
 from wgmap_cluster.state.tenants import etag
 
@@ -395,7 +394,7 @@ class Tenants:
             "bytes": state.footprint(number).size,
             "max_bytes": byte_limit(row),
             "mappings": state.mapping_counts[number],
-            "max_mappings": tenant_limit(state, number),
+            "max_mappings": mapping_limit(state, number),
             "early_packets": row.early_packets,
             "domain": row.domain or None,
             "description": row.description,
