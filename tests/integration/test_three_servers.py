@@ -23,7 +23,7 @@ from wgmap_cluster.log.interface import Outcome
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.state.commands import Origin, encode
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 WHO = Origin("ms1", "root", "now")
 

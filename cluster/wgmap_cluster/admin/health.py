@@ -17,7 +17,7 @@ from wgmap_cluster.log.raft.settings import MIB, Settings
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state_dir import NO_BACKUP
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 # The Raft log and a snapshot each exist twice while they are rewritten.
 MIN_FREE_BYTES = 4 * Settings().snapshot_bytes

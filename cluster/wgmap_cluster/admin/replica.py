@@ -31,7 +31,7 @@ from wgmap_cluster.stream.messages import (
     connect,
     no_counters,
 )
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 GRACE_S = 2.0  # the time to wait for an answer beyond the call's own deadline
 LOST = "this server's replica did not confirm {}: check on another server"

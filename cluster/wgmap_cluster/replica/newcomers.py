@@ -12,7 +12,7 @@ from contextlib import suppress
 from wgmap.daemon.log import Log
 from wgmap_cluster.log.interface import LogStatus
 from wgmap_cluster.log.voters import OperatorsVoters, RefusedError, voter_names
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote, connected_notes
 
 CHECK_INTERVAL_S = 3.0  # Two checks must agree, so the leader has this long for its own handshake.
 MAX_NAMES = 4  # in a note, whose size is limited
@@ -45,8 +45,7 @@ async def bridge(
 
 
 def _follower_with_newcomers(status: LogStatus) -> str | None:
-    for name, other in status.others.items():
-        note = ServerNote.decode(other.note)
-        if other.connected and note is not None and note.authoritative and note.newcomers:
+    for name, note in connected_notes(status).items():
+        if note.authoritative and note.newcomers:
             return name
     return None

@@ -43,13 +43,8 @@ from wgmap_cluster.state.usage import usage_commands
 from wgmap_cluster.state_dir import MESH_KEY, backup_time, free_bytes, load_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
-from wgmap_cluster.stream.proposer import (
-    ClusterTime,
-    Proposer,
-    ServerNote,
-    UpgradeRequiredError,
-    connected_notes,
-)
+from wgmap_cluster.stream.notes import ClusterTime, ServerNote, connected_notes
+from wgmap_cluster.stream.proposer import Proposer, UpgradeRequiredError
 
 PUBLISH_S = 0.1
 ADDRESSES_INTERVAL_S = 1.0

@@ -21,7 +21,7 @@ from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state.commands import Command, SetTenant, encode
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state_dir import make_keys
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 STALENESS_S = 0.2
 WGMAP = Path(sys.executable).with_name("wgmap")

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from support.fakes.log import MemoryLog
 from wgmap_cluster.log.interface import LogStatus, MemberStatus, Outcome, Proposal, StateMachine
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 
 class ClusterLog(MemoryLog):

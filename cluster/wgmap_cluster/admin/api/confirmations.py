@@ -12,7 +12,7 @@ from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.state.commands import Command
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 POLL_S = 0.02  # between two checks of the servers' notes, whose arrival raises no event
 Notes: TypeAlias = dict[str, ServerNote | None]  # by the name of the server

@@ -29,7 +29,7 @@ from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Event, Role
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 from wgmap_cluster.stream.watch import follow
 
 MAX_RECENT = 1000  # events in the answer to a request without a position

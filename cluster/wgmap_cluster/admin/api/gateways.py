@@ -49,7 +49,7 @@ from wgmap_cluster.state.rows import (
     SeatProblems,
     Tenant,
 )
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 DEFAULT_MAX_TENANTS = 250
 MAX_REPORT_BYTES = 1 << 20

@@ -13,7 +13,7 @@ from wgmap_cluster.admin.api.fields import Number
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.messages import CountersView, no_counters, sum_counters
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 SAMPLE_S = 5.0  # between two samples
 MAX_SAMPLES = 720  # one hour

@@ -24,7 +24,7 @@ from wgmap_cluster.state.invitations import end_reason, tenant_of
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Role
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 MAX_VALID_DAYS = 366
 MAX_USES = 1 << 20

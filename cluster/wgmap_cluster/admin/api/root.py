@@ -39,7 +39,7 @@ from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.messages import CountersView, no_counters
-from wgmap_cluster.stream.proposer import ClusterTime, ServerNote
+from wgmap_cluster.stream.notes import ClusterTime, ServerNote
 
 
 class AdminApi:

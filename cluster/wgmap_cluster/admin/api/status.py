@@ -25,7 +25,7 @@ from wgmap_cluster.log.voters import OperatorsVoters, voter_names
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.rows import DEFAULT_TENANT, Role
 from wgmap_cluster.stream.messages import CountersView
-from wgmap_cluster.stream.proposer import ClusterTime, ServerNote
+from wgmap_cluster.stream.notes import ClusterTime, ServerNote
 
 
 class StatusView(TypedDict):

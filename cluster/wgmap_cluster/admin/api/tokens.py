@@ -24,7 +24,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role, Token
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 MAX_VALID_DAYS = 3660
 _NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9_-]{0,62}"  # A dot ends the name in the token's text.

@@ -25,7 +25,7 @@ from wgmap_cluster.state.rows import EPOCH_ID_BYTES, Peer, Role, Traffic
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.usage import totals_of, usage_commands
 from wgmap_cluster.stream.messages import DeviceUsage, DeviceUsageQuery, DeviceUsageReply
-from wgmap_cluster.stream.proposer import connected_notes
+from wgmap_cluster.stream.notes import connected_notes
 
 DEVICES_PER_QUERY = 1000  # A reply has up to 46 bytes for each, and must fit into 64 KiB.
 

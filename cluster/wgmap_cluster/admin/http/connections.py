@@ -29,7 +29,7 @@ from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.certificates import Certificate
 from wgmap_cluster.rate_limit import ProcessorBudget, source_of
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 MAX_ANONYMOUS = 256  # each takes a TLS buffer of 256 KB
 MAX_PER_TOKEN = 16  # a browser opens six

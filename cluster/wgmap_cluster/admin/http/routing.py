@@ -34,7 +34,7 @@ from wgmap_cluster.admin.tokens import Holder, Person
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.rows import Author, Role, Token
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 ROWS_PER_PIECE = 200  # of a long array; other requests are served between the pieces
 PIECE_BYTES = 32 * 1024  # A piece also ends at this size, because a tenant can make its rows long.

@@ -30,7 +30,7 @@ from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
 from wgmap_cluster.certificates import Certificate
 from wgmap_cluster.config import AdminSection
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests

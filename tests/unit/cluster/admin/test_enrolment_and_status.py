@@ -20,7 +20,7 @@ from wgmap_cluster.log.interface import LogStatus, Proposal
 from wgmap_cluster.state.commands import Origin, RestoreBegin, RestoreRows
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Mapping, Revocation, pack
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 WALL = "2026-11-22T18:00:00+00:00"
 ORIGIN = Origin("ms1", "root", WALL)

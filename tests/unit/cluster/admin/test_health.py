@@ -13,7 +13,7 @@ from wgmap_cluster.admin.health import (
     summarize,
 )
 from wgmap_cluster.log.interface import Cause, Problem, Refusal
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 HEALTHY = ServerNote(90, True, 4, free_bytes=1 << 30, wall_s=5000)
 

@@ -12,7 +12,7 @@ from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.log.interface import LogStatus
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.messages import CountersView, ReplicaStatus, no_counters
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.server import make_app
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 
 @pytest.fixture

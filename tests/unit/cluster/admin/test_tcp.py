@@ -30,7 +30,7 @@ from wgmap_cluster.admin.http.connections import Connections
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.config import AdminSection
 from wgmap_cluster.state.commands import RevokeToken
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 A1 = {
     "name": "a1",

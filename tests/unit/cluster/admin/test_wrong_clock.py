@@ -10,7 +10,7 @@ import pytest
 
 from support.builders.tls_api import Opened, opening
 from wgmap_cluster.log.interface import MemberStatus
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 
 @pytest.fixture

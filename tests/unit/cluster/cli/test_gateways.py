@@ -36,7 +36,7 @@ from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Audit, Event
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.proposer import ClusterTime
+from wgmap_cluster.stream.notes import ClusterTime
 
 SECRET = PrivateKey(bytes(range(32)))
 KEY = PublicKey(state_machine.key(77))

@@ -7,7 +7,7 @@ import pytest
 from wgmap_cluster.log.interface import LogStatus, MemberStatus
 from wgmap_cluster.log.voters import Member
 from wgmap_cluster.replica import newcomers
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.stream.notes import ServerNote
 
 
 class Cluster:

@@ -14,7 +14,8 @@ from wgmap_cluster.state import commands, rows
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine, SnapshotError
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.stream.proposer import ServerNote, require_version_support
+from wgmap_cluster.stream.notes import ServerNote
+from wgmap_cluster.stream.proposer import require_version_support
 
 _TOO_NEW = f"version {commands.VERSION + 1}; this server reads up to {commands.VERSION}: start the"
 NEW = bytes((commands.VERSION + 1,)) + b"what a later version means by it"

@@ -6,7 +6,8 @@ from support.fakes.cluster_log import ClusterLog
 from wgmap_cluster.log.interface import MemberStatus
 from wgmap_cluster.state.commands import Expire, decode
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.proposer import Proposer, ServerNote
+from wgmap_cluster.stream.notes import ServerNote
+from wgmap_cluster.stream.proposer import Proposer
 
 
 @pytest.mark.parametrize("wall_s", [1000, 2**40], ids=["it is ahead", "it is behind"])
