@@ -4,9 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Literal, TypeAlias
 
-import msgspec
-
-from wgmap_cluster.admin import metering
+from wgmap_cluster.admin import metering, responders
 from wgmap_cluster.admin.policy_jobs import Compare, Compared, LossView, Subject
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy.ends import End
@@ -19,7 +17,6 @@ from wgmap_cluster.stream.messages import PairsQuery, PairsReply
 MAX_LISTED = 1000  # pairs that lose something; further ones are only counted
 MAX_LISTED_GRANTS = 20_000  # of those pairs together; one pair can have thousands
 MAX_WARNED = 10  # names in one warning
-PAGE_TIMEOUT_S = 1.0
 PAIRS_PER_TURN = 64  # Then other requests are served.
 ITEMS_PER_JOB = 40_000  # peers, prefixes and tags of the pairs that one child compares
 
@@ -139,11 +136,10 @@ class Losses:
     async def _pairs(self, log: OperatorsLog, server: str) -> AsyncIterator[tuple[int, int]]:
         after: tuple[int, int] | None = (0, 0)
         while after is not None:
-            request = msgspec.msgpack.encode(PairsQuery(0, self._tenant, after))
-            answer = await log.ask(server, request, PAGE_TIMEOUT_S)
-            try:
-                page = msgspec.msgpack.decode(answer or b"", type=PairsReply)
-            except msgspec.DecodeError:
+            query = PairsQuery(0, self._tenant, after)
+            replies = await responders.ask(log, [server], query, PairsReply)
+            page = replies.get(server)
+            if page is None:
                 self.unreachable_servers.append(server)
                 return
             for pair in page.pairs:

@@ -12,11 +12,9 @@ of the replica's state is also true of the follower's tables when it arrives.
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
-from contextlib import suppress
 from ipaddress import ip_address
 from itertools import count
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
 
@@ -53,14 +51,11 @@ from wgmap_cluster.stream.messages import (
     BarrierDone,
     Call,
     Cloned,
-    ContactsQuery,
     ContactsReply,
-    DeviceUsageQuery,
     DeviceUsageReply,
     Frame,
     Lease,
     Link,
-    PairsQuery,
     PairsReply,
     Propose,
     ProposeResult,
@@ -85,23 +80,11 @@ CHANGE_ROWS = 16
 MAX_SESSIONS = 16
 MAX_WAITING = 10_000  # messages that wait for the changes to be sent; more are dropped
 BARRIER_TIMEOUT_S = 1.0
-QUERY_TIMEOUT_S = 0.5  # for a responder's reply to a ContactsQuery
+QUERY_TIMEOUT_S = 0.5  # for a responder's reply to a Query
 REPORT_TIMEOUT_S = 3.0  # A responder that has not reported for this long counts as hung.
 CLONE_REPORT_INTERVAL_S = 600.0  # the minimum time between two audit entries about one cloned peer
-_QUERY_DECODER = msgspec.msgpack.Decoder(tuple[int, int, Annotated[int, msgspec.Meta(ge=0)]])
-_PAGE_DECODER: msgspec.msgpack.Decoder[Query] = msgspec.msgpack.Decoder(
-    PairsQuery | DeviceUsageQuery
-)
+_QUERY_DECODER: msgspec.msgpack.Decoder[Query] = msgspec.msgpack.Decoder(Query)
 _LOG = Log("replica.feed")
-
-
-def _decode_query(request: bytes) -> Query | None:
-    """Return the query in another server's request, or None if that runs another version."""
-    with suppress(msgspec.DecodeError):
-        return _PAGE_DECODER.decode(request)
-    with suppress(msgspec.DecodeError):
-        return ContactsQuery(0, *_QUERY_DECODER.decode(request))
-    return None
 
 
 class Session:
@@ -413,25 +396,16 @@ class Publisher:
         )
 
     async def answer_query(self, request: bytes) -> bytes:
-        """Answer a server's request to its responder, or return b"" if no responder replies.
-
-        A ``Query`` gets its ``Reply``. For a ``ContactsQuery`` the request is msgpack
-        [peer, other, limit], and the reply a list of contacts, each with its age: this host's clock
-        means nothing to another server.
-        """
-        query = _decode_query(request)
-        if query is None:
+        """Return the responder's ``Reply`` to a server's ``Query``, or b"" if there is none."""
+        try:
+            query = _QUERY_DECODER.decode(request)
+        except (
+            msgspec.DecodeError
+        ):  # The sender runs another version, or only tests the connection.
             return b""
         queries = (session.query(query) for session in self.responders if session.is_streaming)
-        match next(filter(None, await asyncio.gather(*queries)), None):
-            case ContactsReply(_, contacts):
-                time = now()
-                aged = [msgspec.structs.replace(row, at=time - row.at) for row in contacts]
-                return msgspec.msgpack.encode(aged)
-            case PairsReply() | DeviceUsageReply() as page:
-                return msgspec.msgpack.encode(page)
-            case _:
-                return b""
+        reply = next(filter(None, await asyncio.gather(*queries)), None)
+        return b"" if reply is None else msgspec.msgpack.encode(reply)
 
     def send_lease(self, until: float) -> None:
         """Tell all followers that answers are authoritative until ``until`` (CLOCK_BOOTTIME)."""

@@ -601,8 +601,9 @@ class Notifier:
         subscriptions.sort(key=lambda subscription: -subscription.started_at)
         contacts = []
         for subscription in subscriptions[:limit]:
-            key = (subscription.agent, subscription.subject, subscription.started_at)
-            contacts.append(Contact(*key, self.outboxes.delivery_state(*key)))
+            pair = subscription.agent, subscription.subject
+            state = self.outboxes.delivery_state(*pair, subscription.started_at)
+            contacts.append(Contact(*pair, now - subscription.started_at, state))
         return ContactsReply(query.number, tuple(contacts))
 
     def list_pairs(self, query: PairsQuery) -> PairsReply:

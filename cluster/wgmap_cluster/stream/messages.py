@@ -12,7 +12,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Annotated, Any, Generic, TypeAlias, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -118,7 +118,7 @@ class Contact(Struct, frozen=True, array_like=True):
 
     agent: int
     subject: int
-    at: float  # CLOCK_BOOTTIME seconds; between servers, the age in seconds
+    age_s: float
     state: str  # acknowledged, pending or timed_out
 
 
@@ -128,7 +128,7 @@ class ContactsQuery(Message, frozen=True, tag=8):
     number: int
     peer: int
     other: int
-    limit: int
+    limit: Annotated[int, msgspec.Meta(ge=0)]
 
 
 class ContactsReply(Message, frozen=True, tag=9):

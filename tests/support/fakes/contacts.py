@@ -7,6 +7,8 @@ import msgspec
 
 from wgmap_cluster.stream.messages import (
     Contact,
+    ContactsQuery,
+    ContactsReply,
     DeviceUsage,
     DeviceUsageQuery,
     DeviceUsageReply,
@@ -40,10 +42,11 @@ class Responders:
         with suppress(msgspec.ValidationError):
             msgspec.msgpack.decode(request, type=DeviceUsageQuery)
             return msgspec.msgpack.encode(DeviceUsageReply(0, self.device_usage))
-        peer, other, most = msgspec.msgpack.decode(request)
+        query = msgspec.msgpack.decode(request, type=ContactsQuery)
         matching = [
             contact
             for contact in self.known
-            if {peer, other} - {0} <= {contact.agent, contact.subject}
+            if {query.peer, query.other} - {0} <= {contact.agent, contact.subject}
         ]
-        return msgspec.msgpack.encode(sorted(matching, key=lambda contact: contact.at)[:most])
+        matching.sort(key=lambda contact: contact.age_s)
+        return msgspec.msgpack.encode(ContactsReply(0, tuple(matching[: query.limit])))

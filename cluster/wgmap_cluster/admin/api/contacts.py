@@ -4,30 +4,25 @@ Each server knows only the notifications that it sent, so a request asks all ser
 their reports.
 """
 
-import asyncio
-import contextlib
 from operator import itemgetter
 from typing import Annotated, TypeAlias
 
-import msgspec
 from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap.errors import ConfigError, NotFoundError
+from wgmap_cluster.admin import responders
 from wgmap_cluster.admin.api.caller import ROOT
-from wgmap_cluster.admin.api.fields import TenantRef
+from wgmap_cluster.admin.api.fields import PeerName, TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
-from wgmap_cluster.stream.messages import Contact
+from wgmap_cluster.stream.messages import ContactsQuery, ContactsReply
 
 MAX_PAIRS = 500  # in one response
-REPORT_TIMEOUT_S = 1.0  # for each server, which gives its responder half of it
 ANY_PEER = 0  # in a request to a server, matches every peer
 UNKNOWN_PEER = -1  # matches no peer
-_REPORT = msgspec.msgpack.Decoder(list[Contact])
-PeerName: TypeAlias = Annotated[str, Field(max_length=63, description="Name of a peer.")]
 Pairs: TypeAlias = Annotated[int, Field(ge=0, le=MAX_PAIRS, description="Maximum number of pairs.")]
 
 
@@ -84,17 +79,10 @@ class Contacts:
         if other and not peer:
             raise ConfigError("other: requires peer")
         numbers = self._peer_number(peer, tenant), self._peer_number(other, tenant)
-        request = msgspec.msgpack.encode((*numbers, limit))
+        query = ContactsQuery(0, *numbers, limit)
         others = self._log.status().others
         servers = [self._name, *(name for name, status in others.items() if status.connected)]
-        answers = await asyncio.gather(
-            *(self._log.ask(server, request, REPORT_TIMEOUT_S) for server in servers)
-        )
-        reports = {}
-        for server, answer in zip(servers, answers, strict=True):
-            # The server may not have answered, or may run a version with another format.
-            with contextlib.suppress(msgspec.DecodeError):
-                reports[server] = _REPORT.decode(answer or b"")
+        reports = await responders.ask(self._log, servers, query, ContactsReply)
         return {
             "servers": sorted(reports),
             "unreachable_servers": sorted({self._name, *others} - reports.keys()),
@@ -107,14 +95,14 @@ class Contacts:
         except NotFoundError:
             return UNKNOWN_PEER
 
-    def _merge(self, reports: dict[str, list[Contact]]) -> list[ContactView]:
+    def _merge(self, reports: dict[str, ContactsReply]) -> list[ContactView]:
         """Merge the servers' reports by pair of peers, the newest pair first."""
         pairs: dict[tuple[int, int], list[NotificationView]] = {}
-        for server, contacts in reports.items():
-            for contact in contacts:
+        for server, report in reports.items():
+            for contact in report.contacts:
                 notification: NotificationView = {
                     "server": server,
-                    "age_s": round(contact.at, 3),
+                    "age_s": round(contact.age_s, 3),
                     "state": contact.state,
                 }
                 pairs.setdefault((contact.agent, contact.subject), []).append(notification)

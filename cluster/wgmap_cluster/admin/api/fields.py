@@ -21,6 +21,7 @@ from wgmap_cluster.state.state import State
 
 Number: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 63)]  # of a row or a sample
 Prefixes: TypeAlias = Annotated[tuple[NetworkField, ...], Field(max_length=MAX_PREFIXES)]
+PeerName: TypeAlias = Annotated[str, Field(max_length=63, description="Name of a peer.")]
 GatewayName: TypeAlias = Annotated[
     str,
     StringConstraints(strict=True, pattern="^[a-z0-9][a-z0-9-]{0,60}$"),

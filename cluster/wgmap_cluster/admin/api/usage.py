@@ -3,19 +3,16 @@
 A gateway reports a device's bytes to any one server, so a request for them asks all servers.
 """
 
-import asyncio
 from collections.abc import Iterator
-from contextlib import suppress
 from hashlib import sha256
 
-import msgspec
 from typing_extensions import TypedDict
 
 from wgmap.protocol.shared_gateways import SeatReport
+from wgmap_cluster.admin import responders
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.contacts import REPORT_TIMEOUT_S, PeerName
 from wgmap_cluster.admin.api.executor import catch_up
-from wgmap_cluster.admin.api.fields import TenantRef
+from wgmap_cluster.admin.api.fields import PeerName, TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.tenant_lists import placed_tenants
 from wgmap_cluster.log.interface import OperatorsLog
@@ -123,16 +120,14 @@ class UsageReports:
         return (_device_view(state, device, reports.get(device.number)) for device in devices)
 
     async def _newest_reports(self, devices: list[int]) -> dict[int, DeviceUsage]:
-        request = msgspec.msgpack.encode(DeviceUsageQuery(0, tuple(devices)))
+        query = DeviceUsageQuery(0, tuple(devices))
         servers = [self._name, *connected_notes(self._log.status())]
-        requests = (self._log.ask(server, request, REPORT_TIMEOUT_S) for server in servers)
+        replies = await responders.ask(self._log, servers, query, DeviceUsageReply)
         newest: dict[int, DeviceUsage] = {}
-        for answer in await asyncio.gather(*requests):
-            with suppress(msgspec.DecodeError):  # The server has not answered.
-                reply = msgspec.msgpack.decode(answer or b"", type=DeviceUsageReply)
-                for device, report in reply.by_device.items():
-                    if device not in newest or report.at < newest[device].at:
-                        newest[device] = report
+        for reply in replies.values():
+            for device, report in reply.by_device.items():
+                if device not in newest or report.at < newest[device].at:
+                    newest[device] = report
         return newest
 
 

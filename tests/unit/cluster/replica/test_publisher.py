@@ -23,7 +23,6 @@ from support.builders.state_machine import (
 from support.fakes.log import MemoryLog
 from support.fakes.responder import Client
 from support.waiting import TIMEOUT_S, eventually
-from wgmap.clock import now
 from wgmap_cluster.log.interface import LogStatus
 from wgmap_cluster.log.voters import Member
 from wgmap_cluster.replica import publisher
@@ -39,6 +38,8 @@ from wgmap_cluster.stream.messages import (
     Attach,
     Cloned,
     Contact,
+    ContactsQuery,
+    ContactsReply,
     Frame,
     ProposeResult,
     ReplicaStatus,
@@ -372,13 +373,12 @@ async def test_responders_report_their_notifications(
     bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(publisher, "QUERY_TIMEOUT_S", 0.2)
-    asked = msgspec.msgpack.encode((0, 0, 9))
+    asked = msgspec.msgpack.encode(ContactsQuery(0, 0, 0, 9))
     assert await bench.publisher.answer_query(asked) == b"", "it does not answer"
-    client.known = (Contact(1, 2, now() - 1.5, "acknowledged"),)
-    (told,) = msgspec.msgpack.decode(await bench.publisher.answer_query(asked), type=list[Contact])
-    assert (told.agent, told.subject, told.state) == (1, 2, "acknowledged")
-    assert 1.5 <= told.at < 60
-    for nonsense in (b"", b"\xc1", msgspec.msgpack.encode((0, 0, -1))):
+    client.known = (Contact(1, 2, 1.5, "acknowledged"),)
+    reply = msgspec.msgpack.decode(await bench.publisher.answer_query(asked), type=ContactsReply)
+    assert reply.contacts == client.known
+    for nonsense in (b"", b"\xc1", msgspec.msgpack.encode(ContactsQuery(0, 0, 0, -1))):
         assert await bench.publisher.answer_query(nonsense) == b""
     await client.close()
     await eventually(lambda: not bench.publisher.responders)

@@ -39,7 +39,7 @@ def test_the_initiator_counts_as_notified_and_the_destination_once_it_acknowledg
     network.acknowledge(pushed)
     network.now += 3
     assert states(known(network)) == {(1, 2): "acknowledged", (2, 1): "acknowledged"}
-    assert {contact.at for contact in known(network)} == {network.now - 3}
+    assert {contact.age_s for contact in known(network)} == {3}
 
 
 def test_who_never_acknowledged_did_not_hear_until_it_asks_itself() -> None:
@@ -99,7 +99,7 @@ def test_an_answer_is_bounded_whoever_asks() -> None:
         network.send(name, request("10.66.2.1/32"))
     for contacts in (known(network, most=1 << 31), known(network, 2, most=1 << 31)):
         assert len(contacts) == MAX_CONTACTS
-        assert contacts[0].at == network.now
+        assert contacts[0].age_s == 0
     assert set(states(known(network, 10))) == {(10, 2), (2, 10)}
 
 
