@@ -13,5 +13,5 @@ With ``control.tls_port`` there is a fifth, ``tls``, for agents whose networks b
 
 ``stream`` carries the replica's changes to the responder and the admin process. ``interfaces``
 manages the server's WireGuard interfaces, ``policy`` evaluates access rules, and ``cli`` is the
-operators' command line.
+operators' command line. ``signing`` holds a tenant's key there, and never runs in a server.
 """

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster.config import ServerSection
 from wgmap_cluster.state.commands import NewerCommandError, require_readable, version_of_rows
 from wgmap_cluster.state.peers import as_revoked, revocation_of
 from wgmap_cluster.state.prefixes import text
@@ -58,6 +59,7 @@ from wgmap_cluster.state.rows import (
     unpack,
 )
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
 MAGIC: Final = b"wgmap backup, format 6\n"
 ROWS_BYTES: Final = 24 * 1024
@@ -173,6 +175,14 @@ class Encryption(NamedTuple):
 
     recipient: PublicKey
     keys: Keys
+
+
+def load_encryption(server: ServerSection, recipient: PublicKey | None) -> Encryption | None:
+    """Load the server's private keys for a recipient, if there is one. Raises ConfigError."""
+    if recipient is None:
+        return None
+    keys = {name: load_key(server.state_dir, name).reveal() for name in (CONTROL_KEY, MESH_KEY)}
+    return Encryption(recipient, Keys(server.name, keys))
 
 
 def write(

@@ -15,7 +15,6 @@ from wgmap.daemon.log import Log
 from wgmap.errors import WgmapError
 from wgmap_cluster import state_dir
 from wgmap_cluster.admin import backup, backup_store
-from wgmap_cluster.admin.api.backup import load_encryption
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.state.machine import Machine
@@ -57,7 +56,7 @@ class DailyBackups:
         is_whole = state.cluster.id and not state.cluster.restoring and self._is_current()
         if not is_whole or not self._is_due(time):
             return
-        encryption = load_encryption(self._server, self._settings.encrypt_to)
+        encryption = backup.load_encryption(self._server, self._settings.encrypt_to)
         wall = time.isoformat(timespec="seconds")
         pieces = backup.write(state, self._machine.index, wall, self._server.name, encryption)
         path = self._folder / f"{time:%Y-%m-%dT%H%M%SZ}-{self._series()}.backup"

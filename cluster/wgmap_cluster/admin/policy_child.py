@@ -48,7 +48,7 @@ class PolicyChildren:
             if tenant is None:
                 return await run_child(job, OPERATOR_ALLOWANCE)
             await asyncio.sleep(self._meter.debt_s(tenant))
-            used_s = TENANT_ALLOWANCE.processor_s  # unless the child lives to tell
+            used_s = TENANT_ALLOWANCE.processor_s  # the price of a child that gives no answer
             try:
                 async with self._tenants_turn:
                     answer = await run_child(job, TENANT_ALLOWANCE)

@@ -20,7 +20,7 @@ class _Recent(msgspec.Struct):
 
 
 def save(api: AdminApi, directory: Path) -> None:
-    """Write the file. A failure is logged, and loses nothing that matters."""
+    """Write the file. A failure is logged, and only leaves a gap in the charts."""
     cluster_id = api.machine.state.cluster.id
     recent = _Recent(cluster_id, list(api.events.observations), api.history.list_samples())
     state_dir.write(directory / FILE, msgspec.json.encode(recent).decode(), durable=False)

@@ -28,8 +28,12 @@ class Person(NamedTuple):
     """The holder of a verified ID token (``oidc``), who has the same limits as an API token."""
 
     id: PersonId
-    role: Role
     expires_at: int  # Unix time
+
+    @property
+    def role(self) -> Role:
+        """The role of the first entry in ``admin.oidc.roles`` that has matched."""
+        return self.id.role
 
     @property
     def tenant(self) -> int | None:

@@ -212,7 +212,8 @@ class Refreshes:
         if now < self._next_barrier_at():
             return []
         for tenant in {tenant for _, _, tenant in self._next_batch if tenant}:
-            if not self._tenant_barriers.debt_s(tenant, now + _ROUNDING_S):  # Others ride along.
+            # A tenant in debt has not caused this barrier, and shares it for free.
+            if not self._tenant_barriers.debt_s(tenant, now + _ROUNDING_S):
                 self._tenant_barriers.charge(tenant, now, 1)
         self._last_number += 1
         self._barriers[self._last_number] = (now, self._next_batch)

@@ -3,14 +3,13 @@
 import asyncio
 from bisect import bisect_left
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from typing import Annotated, TypeAlias
 
 from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import Number, TenantRef
+from wgmap_cluster.admin.api.fields import Number, TenantRef, format_time
 from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, ROWS_PER_TURN, Page, PageSize
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.state.machine import Machine
@@ -70,7 +69,7 @@ class AuditTrail:
         state = self._machine.state
         trail = state.audit_trail(since or 0, caller.select_tenant(state, tenant))
         if since_time is not None:
-            wall = datetime.fromtimestamp(since_time, UTC).isoformat()
+            wall = format_time(since_time)
             start = bisect_left(
                 trail.numbers, wall, trail.start, key=lambda number: state.audit[number].wall
             )

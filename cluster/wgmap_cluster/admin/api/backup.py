@@ -19,7 +19,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import backup
 from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.admin.api.route import BYTES, Pieces, Route, parse
-from wgmap_cluster.admin.backup import Encryption, Envelope, Head, Keys, Rows
+from wgmap_cluster.admin.backup import Envelope, Head, Rows
 from wgmap_cluster.config import ServerSection
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
@@ -34,7 +34,6 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import NAME_PATTERN
 from wgmap_cluster.state.rows import Role, Row, pack
-from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
 from wgmap_cluster.stream.proposer import UpgradeRequiredError
 
 MAX_BACKUPS = 2  # at one time, because each holds a copy of the tables until its client is done
@@ -105,7 +104,7 @@ class Backups:
         try:
             confirmed = await self._log.read_barrier(BARRIER_TIMEOUT_S) is not None
             require_complete(self._machine.state)
-            encryption = load_encryption(self._server, encrypt_to)
+            encryption = backup.load_encryption(self._server, encrypt_to)
             if confirmed:
                 await self._audit_backup(origin, encrypt_to)
             else:
@@ -202,14 +201,6 @@ class Backups:
                 name for name, key in head.servers if control_keys.get(name, key) != key
             ],
         }
-
-
-def load_encryption(server: ServerSection, recipient: PublicKey | None) -> Encryption | None:
-    """Load the server's private keys for a recipient, if there is one. Raises ConfigError."""
-    if recipient is None:
-        return None
-    keys = {name: load_key(server.state_dir, name).reveal() for name in (CONTROL_KEY, MESH_KEY)}
-    return Encryption(recipient, Keys(server.name, keys))
 
 
 def _log_unaudited(origin: Origin, reason: str) -> None:

@@ -11,7 +11,6 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from operator import itemgetter
 from typing import Annotated, NamedTuple, TypeAlias
 
@@ -21,7 +20,7 @@ from typing_extensions import TypedDict
 from wgmap.errors import GoneError, UnavailableError
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import catch_up
-from wgmap_cluster.admin.api.fields import TenantRef
+from wgmap_cluster.admin.api.fields import TenantRef, format_time
 from wgmap_cluster.admin.api.route import JSON_LINES, Pieces, Route
 from wgmap_cluster.admin.feed import Feed
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
@@ -243,7 +242,7 @@ class EventHub:
 def _view(feed: Feed, event: Event) -> EventView:
     return EventView(
         id=feed.position(event),
-        time=event.wall if isinstance(event.wall, str) else _isoformat(event.wall),
+        time=event.wall if isinstance(event.wall, str) else format_time(event.wall),
         event=event.kind,
         subject=event.subject,
         detail=_detail(event),
@@ -253,12 +252,8 @@ def _view(feed: Feed, event: Event) -> EventView:
 
 def _detail(event: Event) -> str:
     if event.seen_s is not None:
-        return f"last seen {_isoformat(event.seen_s)}"
+        return f"last seen {format_time(event.seen_s)}"
     return " ".join(filter(None, (*map(text, event.prefixes), event.detail)))
-
-
-def _isoformat(unix_time: int) -> str:
-    return datetime.fromtimestamp(unix_time, UTC).isoformat()
 
 
 def _json_lines(events: Iterable[object]) -> bytes:

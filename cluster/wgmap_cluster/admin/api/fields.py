@@ -3,6 +3,7 @@
 import base64
 import re
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from typing import Annotated, TypeAlias
 
 from pydantic import AfterValidator, Field, PlainValidator, StringConstraints, WithJsonSchema
@@ -104,6 +105,11 @@ def format_prefixes(prefixes: Iterable[bytes]) -> list[str]:
 def format_key(key: bytes) -> str | None:
     """Return a public key, a certificate or a proof in base64, or None if it is empty."""
     return base64.b64encode(key).decode() if key else None
+
+
+def format_time(unix_time: int) -> str:
+    """Convert a Unix time to RFC 3339."""
+    return datetime.fromtimestamp(unix_time, UTC).isoformat()
 
 
 def peer_name(state: State, number: int) -> str:

@@ -1,6 +1,5 @@
 """Shared gateways: add, list, change and delete them, and talk to their machines."""
 
-from datetime import UTC, datetime
 from ipaddress import ip_address
 from typing import Annotated, Literal, TypeAlias
 
@@ -23,7 +22,7 @@ from wgmap.protocol.shared_gateways import (
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import Execute, catch_up
-from wgmap_cluster.admin.api.fields import Certificate, GatewayName, TenantRef
+from wgmap_cluster.admin.api.fields import Certificate, GatewayName, TenantRef, format_time
 from wgmap_cluster.admin.api.route import Polled, Route
 from wgmap_cluster.admin.api.usage import seat_usage_commands
 from wgmap_cluster.admin.gateway_health import Fault, GatewayHealth, SeatState, seat_state
@@ -295,7 +294,7 @@ class Gateways:
             "seat": number,
             "state": seat_state(seat, self._time.unix_time()),
             "machine": seat.machine if seat else None,
-            "last_seen": datetime.fromtimestamp(seat.seen_s, UTC).isoformat() if seat else None,
+            "last_seen": format_time(seat.seen_s) if seat else None,
         }
 
 

@@ -64,7 +64,7 @@ class ResolveView(TypedDict):
     key: str | None
     endpoints: list[LocatorView]
     prefix: str | None
-    peer: str | None  # who has registered the mapping, or else may register it
+    peer: str | None  # the peer that has registered the mapping, or else may register it
     owner: str | None  # the host, group or device for which the address is enrolled
 
 

@@ -208,7 +208,6 @@ class Policies:
     ) -> TagDiffView:
         """Show the pairs in contact that a change of a peer's or a group's tags would cut."""
         await catch_up(self._machine, self._log)
-        require_complete(self._machine.state)
         peer = caller.find_peer(self._machine.state, name, tenant)
         tags = body.retag(peer.spec).tags
         view: TagDiffView = {

@@ -53,7 +53,7 @@ class RevocationsView(TypedDict):
 class AccessView(ConfirmedView):
     """The result of suspending, resuming, revoking or deleting a peer."""
 
-    warnings: list[str]  # what was accepted, but cannot work
+    warnings: list[str]  # about groups that have no active member
 
 
 class Revocations:

@@ -38,7 +38,7 @@ class StatusView(TypedDict):
     term: int | None  # Raft's; null on etcd
     cluster_id: str | None
     servers: list[ServerView]
-    warnings: list[WarningView]  # What is yet to fail, or is a tenant's, leaves the health alone.
+    warnings: list[WarningView]  # risks, and faults of tenants; they do not affect the health
     peers: int
     online: int
     signed: int  # peers with a certificate

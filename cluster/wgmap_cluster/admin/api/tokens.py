@@ -1,7 +1,6 @@
 """Tokens for the API over TCP: create, list and revoke them, and show the caller's own."""
 
 import re
-from datetime import UTC, datetime
 from typing import Annotated, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, Field, model_validator
@@ -12,7 +11,7 @@ from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, catch_up
-from wgmap_cluster.admin.api.fields import GatewayName, TenantRef, validity
+from wgmap_cluster.admin.api.fields import GatewayName, TenantRef, format_time, validity
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
@@ -154,7 +153,7 @@ class Tokens:
         expires_at = token.expires_at
         return {
             **self._rights_view(token.name, token.role, token.tenant),
-            "expires": datetime.fromtimestamp(expires_at, UTC).isoformat() if expires_at else None,
+            "expires": format_time(expires_at) if expires_at else None,
             "expired": tokens.has_expired(token, self._time.unix_time()),
             "gateway": token.gateway or None,
         }

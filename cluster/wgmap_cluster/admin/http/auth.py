@@ -32,7 +32,7 @@ REQUESTS = (50.0, 200)  # per second and burst, for each token
 TENANT_REQUESTS = (100.0, 400)  # likewise for all tokens of one tenant
 FAILURES = (0.5, 10)  # likewise for each source's requests without a valid token; then 429
 LOGGED_FAILURES = ((0.1, 10), (1.0, 100))  # lines in the journal: of each source, and of all
-# A server without a quorum cannot know that a token is still valid, and shows only its own plight.
+# A server without a quorum cannot know that a token is still valid, and shows only its own status.
 DIAGNOSTIC_PATHS = frozenset(
     f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
 )

@@ -60,12 +60,12 @@ def verify(text: str, keys: Keys, config: OidcSection, state: State, unix_time: 
     if rule is None:
         raise TokenError(f"{name} has no role here; ask an operator for one in admin.oidc.roles")
     if rule.tenant is None:
-        return Person(PersonId(name, role=ROLES[rule.role]), ROLES[rule.role], expires_at)
+        return Person(PersonId(name, role=ROLES[rule.role]), expires_at)
     tenant = state.tenant_named(rule.tenant)
     if tenant is None:
         raise TokenError(f"{name} has a role in the tenant {rule.tenant}, which does not exist")
     person = PersonId(name, tenant.number, tenant.first_audit, ROLES[rule.role])
-    return Person(person, person.role, expires_at)
+    return Person(person, expires_at)
 
 
 def _signed_claims(text: str, keys: Keys, config: OidcSection) -> Claims:
