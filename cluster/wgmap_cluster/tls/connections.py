@@ -158,7 +158,8 @@ class Connections:
             if connection.endpoint is None or connection.endpoint not in tenants:
                 continue
             self._unclaimed.discard(connection)
-            tenant = connection.tenant = tenants[connection.endpoint]
+            tenant = tenants[connection.endpoint]
+            connection.tenant = tenant
             held[tenant] += 1
             if tenant and TENANT_SHARE * held[tenant] > self._max_admitted:
                 self._end(connection)

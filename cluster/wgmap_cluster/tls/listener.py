@@ -2,7 +2,7 @@
 
 A client cannot choose another destination. Its messages come from loopback, which gives it no
 right: only WireGuard's own types pass, so it gets no answer to a NAT probe, and no cookie with
-which it could register an endpoint. What leaves the tunnel meets the control interface's firewall.
+which it could register an endpoint. Decrypted packets meet the control interface's firewall.
 """
 
 import asyncio

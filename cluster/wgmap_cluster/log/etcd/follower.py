@@ -28,7 +28,7 @@ SILENCE_S = 2.0  # A working watch delivers at least this server's own note twic
 MAX_LAG_S = 1.0  # of the watch, behind an entry that a read barrier has seen
 LOSS_RECHECK_S = 1.0
 SLICE_S = 0.01  # of work between two turns of the event loop
-ENTRY_OVERHEAD_BYTES = 200  # what etcd stores for an entry beside its value
+ENTRY_OVERHEAD_BYTES = 200  # the bytes that etcd stores for an entry beside its value
 _LOG = Log("etcd")
 
 
@@ -60,7 +60,7 @@ class Follower:
         self.generation = 0
         self.log_bytes = 0  # of the entries since the last snapshot
         self.is_current = False  # True from a successful listing until its watch ends
-        self.loss = ""  # what differs, while etcd does not hold the log that this server knows
+        self.loss = ""  # the difference, while etcd does not hold the log that this server knows
         self.removed = False
         self.counters = Counter({"etcd_listings": 0, "snapshots_installed": 0})
         self._client = client
@@ -76,7 +76,7 @@ class Follower:
         self._watching: asyncio.Task[None] | None = None
 
     async def run(self, saved: Position) -> None:
-        """Follow etcd until this server is removed. ``saved`` is what it saw before its restart.
+        """Follow etcd until this server is removed. ``saved`` is its position before its restart.
 
         Raises LogError, perhaps in an ExceptionGroup.
         """
