@@ -165,7 +165,11 @@ async def time_nat_change(
 
 BENCHMARK = Benchmark(
     "The pause in a flow when hosts change their addresses",
-    cases={"moves": partial(measure_moves, scenarios=SCENARIOS, delay_ms=DELAY_MS), "handover": partial(measure_moves, scenarios=SCENARIOS[:1], delay_ms=0), "nat": measure_nats,},
+    cases={
+        "moves": partial(measure_moves, scenarios=SCENARIOS, delay_ms=DELAY_MS),
+        "handover": partial(measure_moves, scenarios=SCENARIOS[:1], delay_ms=0),
+        "nat": measure_nats,
+    },
     targets=[
         Target(f"moves/{name}/wgmap", f"moves/{name}/round trip", "pause", max_round_trips)
         for name, _, _, max_round_trips in SCENARIOS
