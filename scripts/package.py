@@ -200,7 +200,7 @@ def variables(package: Package) -> dict[str, Any]:
 
 
 def debian_version(version: str, system: dict[str, str]) -> str:
-    """Return a package's version, such as ``0.2.0-1~debian12``, for a version of PEP 440.
+    """Return a package's version, such as ``0.3.0-1~debian12``, for a version of PEP 440.
 
     ``system`` has the fields of os-release(5). With them, an upgrade of the distribution also
     upgrades the package. A tilde sorts a pre-release before its release (deb-version(7)).

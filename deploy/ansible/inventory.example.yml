@@ -4,7 +4,7 @@
 all:
   vars:
     # ansible_user: admin
-    common_wheelhouse: /path/to/dist/wgmap-wheelhouse-0.2.0-cp311-linux_x86_64.tar
+    common_wheelhouse: /path/to/dist/wgmap-wheelhouse-0.3.0-cp311-linux_x86_64.tar
     common_overlay: [10.66.0.0/16, "fd66::/64"]
   children:
     map_servers:

@@ -1,6 +1,6 @@
 ---
 # Required: the file that `make wheelhouse` wrote, on the control host.
-# common_wheelhouse: dist/wgmap-wheelhouse-0.2.0-cp311-linux_x86_64.tar
+# common_wheelhouse: dist/wgmap-wheelhouse-0.3.0-cp311-linux_x86_64.tar
 
 # The directory of the installed releases. `current` links to the active release.
 common_root: /opt/wgmap
