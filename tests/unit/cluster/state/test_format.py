@@ -17,9 +17,7 @@ good. A line that has been released must never change or disappear. To add somet
 2. A new field comes last, has a default that means "as before", and is named in the ADDED of its
    own struct: ADDED: ClassVar = {{"field": version}}. A new command or row sets SINCE instead.
 3. A command of an older version must still produce the same rows, with the new fields' defaults.
-4. Add the new lines, which are shown below, to {PINNED.name}.
-
-Before the first release, step 4 is enough."""
+4. Add the new lines, which are shown below, to {PINNED.name}."""
 
 
 def structs_in(kind: inspect.Type) -> Iterator[inspect.StructType]:
