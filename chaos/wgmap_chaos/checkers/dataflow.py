@@ -78,7 +78,8 @@ def bursts(lost: Sequence[float], interval_s: float) -> Iterator[list[float]]:
 
 def _disturbs(fault: Fault, flow: Flow) -> bool:
     hits_server = any(name.startswith(SERVER_PREFIX) for name in fault.targets)
-    return fault.data or (flow.is_relayed and hits_server)
+    is_suspended = fault.suspends_tenant and flow.source in fault.targets
+    return fault.data or is_suspended or (flow.is_relayed and hits_server)
 
 
 def _other_ends(run: Run, flow: Flow, agent: str) -> set[str]:

@@ -19,6 +19,7 @@ import tomli_w
 
 from wgmap.errors import WgmapError
 from wgmap.lisp.records import DEFAULT_PORT
+from wgmap_agent.config import IDENTITY
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.daemon.service import CLOCK_S
 from wgmap_agent.host.control_client import request
@@ -146,10 +147,12 @@ async def reinstall(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 def _update_server_keys(lab: Lab, agent: AgentEntry) -> None:
     """Write the keys of replaced servers into an agent's configuration, as an operator does."""
-    document = tomllib.loads(agent.config.read_text())
+    identity = agent.state_dir / IDENTITY  # Only a host that has joined has this file.
+    path = identity if identity.exists() else agent.config
+    document = tomllib.loads(path.read_text())
     for server in document["server"]:
         server["control_key"] = lab.new_keys.get(server["name"], server["control_key"])
-    agent.config.write_text(tomli_w.dumps(document))
+    path.write_text(tomli_w.dumps(document))
 
 
 @asynccontextmanager
@@ -354,7 +357,7 @@ KINDS = (
     FaultType(
         "an agent is reinstalled",
         "agents",
-        against(victims.any_agent, reinstall),
+        against(victims.unsigned_agent, reinstall),
         servers=1,
         agents=1,
     ),

@@ -18,6 +18,7 @@ from wgmap_chaos.faults import (
     nats,
     networks,
     servers,
+    tenants,
     upgrades,
 )
 from wgmap_chaos.faults.fault import FaultType
@@ -38,10 +39,11 @@ KINDS = (
     *agents.KINDS,
     *hosts.KINDS,
     *gateways.KINDS,
+    *tenants.KINDS,
 )
 
 
-def choose(  # the size of a lab
+def choose(  # noqa: PLR0913  # the size of a lab
     names: Sequence[str],
     server_count: int,
     agent_count: int,
@@ -49,6 +51,7 @@ def choose(  # the size of a lab
     engine: Engine = Engine.EMBEDDED,
     *,
     device_count: int = 0,
+    signed_count: int = 0,
 ) -> list[FaultType]:
     """Return the named fault types (default: all) that a lab of this size and engine allows.
 
@@ -70,6 +73,7 @@ def choose(  # the size of a lab
         and kind.agents <= agent_count
         and kind.nats <= nat_count
         and kind.devices <= device_count
+        and kind.signed_agents <= signed_count
     ]
     if not possible:
         raise ConfigError(

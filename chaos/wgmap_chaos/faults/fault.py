@@ -30,6 +30,7 @@ class Effect:
     rekeys_server: bool = False  # whether a server has new keys once it is healed
     is_failover: bool = False  # whether the group's address has moved to a working member
     revokes_device: bool = False  # whether its target is a device that is revoked meanwhile
+    suspends_tenant: bool = False  # whether its targets, and no others, lose their tunnels
 
 
 Inject: TypeAlias = Callable[[Lab, Random], AbstractAsyncContextManager[Effect]]
@@ -44,6 +45,7 @@ class FaultType:
     inject: Inject
     servers: int = 3  # the smallest lab that it needs: servers, agents, NATs and devices
     agents: int = 0
+    signed_agents: int = 0
     nats: int = 0
     devices: int = 0
     engines: tuple[Engine, ...] = tuple(Engine)  # those on which it exists

@@ -3,6 +3,7 @@
 from random import Random
 
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.topology import DEFAULT_TENANT
 
 
 async def any_server(lab: Lab, rng: Random) -> str:
@@ -41,10 +42,16 @@ async def any_agent(lab: Lab, rng: Random) -> str:
     return rng.choice(lab.agent_names)
 
 
+async def unsigned_agent(lab: Lab, rng: Random) -> str:
+    """Choose an agent of the default tenant at random."""
+    return rng.choice(lab.agents_of(DEFAULT_TENANT))
+
+
 async def two_hosts(lab: Lab, rng: Random) -> list[str]:
-    """Choose two different agents at random that are no gateways."""
+    """Choose two agents of the default tenant at random that are no gateways."""
     plan = lab.plan
-    return rng.sample([agent.name for agent in plan.agents if not plan.is_member(agent)], 2)
+    members = {agent.name for agent in plan.agents if plan.is_member(agent)}
+    return rng.sample([name for name in lab.agents_of(DEFAULT_TENANT) if name not in members], 2)
 
 
 async def flow_ends(lab: Lab, rng: Random) -> list[str]:

@@ -26,6 +26,7 @@ class Op(StrEnum):
     REVOKE = "revoke"
     BACKUP = "backup"
     ROTATE = "rotate"  # an agent's data key; key: the agent's name
+    RENEW = "renew"  # all certificates of a tenant; key: its name
     OPEN = "open"  # a policy that allows a port; key: the port
     CLOSE = "close"  # a policy that does not
 
@@ -108,6 +109,7 @@ class Fault(_Record):
     is_outage: bool = False  # whether it keeps an agent from every quorum of servers
     is_failover: bool = False  # whether the group's address has moved to a working member
     revokes_device: bool = False  # whether its target is a device that is revoked meanwhile
+    suspends_tenant: bool = False  # whether its targets, and no others, lose their tunnels
     begun: float
     effective: float  # when its effect was verified
     healing: float

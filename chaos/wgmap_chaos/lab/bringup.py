@@ -17,6 +17,7 @@ from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.settings import agent_settings, etcd_cluster, server_settings
 from wgmap_chaos.lab.topology import (
     CONTROL_PREFIX,
+    SIGNED_TENANT,
     UNDERLAY4,
     UNDERLAY6,
     Agent,
@@ -61,6 +62,10 @@ def _bring_up(
     _start_cluster(topology, daemons)
     if topology.is_signed:
         admin.wgmap(topology, "trust", "init")
+    if topology.signed_agents:
+        admin.wgmap(topology, "tenant", "add", SIGNED_TENANT)
+        signed = topology.for_tenant(SIGNED_TENANT)
+        admin.wgmap(signed, "trust", "init", f"--tenant={SIGNED_TENANT}")
     gateways.enrol_group(topology)
     keys = agent_keys()
     submit_all(lambda host: _enrol(host, keys[host.name], topology), topology.agents)()
@@ -105,7 +110,8 @@ def _keygen(agent: Agent, topology: Topology) -> PublicKey:
 
 
 def _enrol(agent: Agent, control_key: PublicKey, topology: Topology) -> None:
-    """Enrol an agent, or in a signed lab invite it, and write its configuration."""
+    """Enrol an agent, or in a signed tenant invite it, and write its configuration."""
+    topology = topology.for_tenant(topology.tenant_of(agent))
     peer = [agent.name, *(f"--prefix={eid}" for eid in agent.eids)]
     peer += [f"--allowed-endpoint={network}" for network in (UNDERLAY4, UNDERLAY6)]
     if topology.group and topology.is_member(agent):

@@ -50,6 +50,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     no_udp: Sequence[str] = (),
     is_patient: bool = False,
     is_signed: bool = False,
+    signed_agents: int = 0,
 ) -> Inventory:
     """Create a lab and leave it running; undo everything if that fails.
 
@@ -58,7 +59,9 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     ConflictError if the directory has a lab already, and LabError.
     """
     topology = topologies.plan(directory, servers, agents, nats, hosts, engine, group=group)
-    topology = replace(topology, is_patient=is_patient, is_signed=is_signed)
+    topology = replace(
+        topology, is_patient=is_patient, is_signed=is_signed, signed_agents=signed_agents
+    )
     if no_udp:
         topology = replace(topology, no_udp=tuple(_select(_clients(topology), no_udp)))
     _require_root()
@@ -277,7 +280,7 @@ def planned(directory: Path, lab: Inventory) -> Topology:
         has_lan = entry.lan_netns is not None
         group = GroupOptions(entry.name, entry.members, len(lab.devices), has_lan, entry.is_exit)
     topology = topologies.plan(directory, servers, agents, lab.nats, hosts, engine, group=group)
-    return replace(topology, is_signed=lab.is_signed)
+    return replace(topology, is_signed=lab.is_signed, signed_agents=lab.signed_agents)
 
 
 def _select(hosts: Iterable[HostT], names: Sequence[str]) -> list[HostT]:

@@ -12,7 +12,7 @@ from wgmap_chaos.lab import environment, interruption, observation, removal, she
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.founding import INVITE_PATH
 from wgmap_chaos.lab.settings import etcd_cluster
-from wgmap_chaos.lab.topology import RESOLVERS, Agent, Host, Paths, Server, Topology
+from wgmap_chaos.lab.topology import DEFAULT_TENANT, RESOLVERS, Agent, Host, Paths, Server, Topology
 from wgmap_chaos.lab.waiting import POLL_S, Deadline
 
 ORPHAN_GRACE_S = 3.0
@@ -87,11 +87,12 @@ class Daemons:
     def wait_resolved(self, agents: Iterable[Agent]) -> None:
         """Wait until every server has a mapping for every EID of these agents."""
         for agent in agents:
+            tenant = self._topology.tenant_of(agent)
             for server in self._topology.servers:
                 for eid in agent.eids:
                     self._wait(
                         server,
-                        partial(self._resolves, server, str(eid.network_address)),
+                        partial(self._resolves, server, str(eid.network_address), tenant),
                         f"it resolves {eid}",
                     )
 
@@ -189,8 +190,8 @@ class Daemons:
         status = self._get(server, "/v1/status")
         return bool(status) and all(row["state"] != "unreachable" for row in status["servers"])
 
-    def _resolves(self, server: Server, eid: str) -> bool:
-        return bool((self._get(server, "/v1/resolve", eid=eid) or {}).get("found"))
+    def _resolves(self, server: Server, eid: str, tenant: str = DEFAULT_TENANT) -> bool:
+        return bool((self._get(server, "/v1/resolve", eid=eid, tenant=tenant) or {}).get("found"))
 
     def _get(self, server: Server, resource: str, **query: str) -> Any:
         with suppress(UnavailableError):

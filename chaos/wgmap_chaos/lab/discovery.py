@@ -43,6 +43,7 @@ def take(
         groups=_groups(topology),
         devices=tuple(devices),
         is_signed=topology.is_signed,
+        signed_agents=topology.signed_agents,
         underlay_bridge=UnderlayBridge(netns=topology.netns, name=topology.bridge),
     )
 
@@ -108,6 +109,7 @@ def _agent(agent: Agent, topology: Topology, control: IPv6Address) -> AgentEntry
         control_interface=agent.control_interface,
         tun=agent.tun,
         nat=agent.nat,
+        tenant=topology.tenant_of(agent),
         pids={"agent": observation.agent_pid(agent.netns, paths.config(agent.name))},
         wireguard=_wireguard(agent.control_interface, agent.data_interface),
         state_dir=paths.state(agent.name),

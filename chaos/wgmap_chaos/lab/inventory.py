@@ -9,7 +9,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from wgmap.errors import NotFoundError
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.lab.topology import Nat, NatGroup
+from wgmap_chaos.lab.topology import DEFAULT_TENANT, Nat, NatGroup
 
 EntryT = TypeVar("EntryT", "ServerEntry", "AgentEntry", "DeviceEntry")
 # Pids are null where nothing runs.
@@ -59,6 +59,7 @@ class AgentEntry(HostEntry):
     tun: str
     nat: Nat | None
     socket: Path
+    tenant: str = DEFAULT_TENANT
     gateway_interface: str | None = None  # Only a member of the group has one.
 
     @property
@@ -122,6 +123,7 @@ class Inventory(_Entry):
     groups: tuple[GroupEntry, ...] = ()  # at most one
     devices: tuple[DeviceEntry, ...] = ()
     is_signed: bool = False
+    signed_agents: int = 0
     underlay_bridge: UnderlayBridge
 
     @property

@@ -69,6 +69,7 @@ class Lab:
         delay_ms: float = 0.0,
         environments: Environments = environment.nothing,
         is_signed: bool = False,
+        signed_agents: int = 0,
     ) -> None:
         """Describe a lab. Without ``directory`` it gets a temporary one when it is entered.
 
@@ -87,6 +88,7 @@ class Lab:
             quality=Quality(delay_ms),
             environments=environments,
             is_signed=is_signed,
+            signed_agents=signed_agents,
         )
         self._cleanup = ExitStack()
         self._serials = itertools.count(1)
@@ -151,6 +153,10 @@ class Lab:
     def agent_names(self) -> list[str]:
         """The names of the agents."""
         return [agent.name for agent in self.plan.agents]
+
+    def agents_of(self, tenant: str) -> list[str]:
+        """Return the names of a tenant's agents."""
+        return [agent.name for agent in self.plan.agents if self.plan.tenant_of(agent) == tenant]
 
     def server(self, name: str) -> ServerEntry:
         """Return a server by name; raises NotFoundError."""
@@ -356,8 +362,9 @@ class Lab:
         """Describe a server whose mapping of an agent is stale; return "" if all are current."""
         expected = {str(address) for address in self.public_addresses(name)}
         private = {str(address) for address in self.addresses(name)} - expected
-        for server, eid in itertools.product(self.server_names, self.agent(name).eids):
-            mapping = await self.get(server, "/v1/resolve", eid=str(eid))
+        agent = self.agent(name)
+        for server, eid in itertools.product(self.server_names, agent.eids):
+            mapping = await self.get(server, "/v1/resolve", eid=str(eid), tenant=agent.tenant)
             if mapping is None or not mapping["authoritative"]:
                 return f"{server} has no authoritative answer for {eid}"
             actual = {endpoint["address"] for endpoint in mapping["endpoints"]}

@@ -55,6 +55,8 @@ OVERLAY: tuple[IPNetwork, ...] = (IPv4Network("10.66.0.0/16"), IPv6Network("fd66
 HOME = IPv4Network("192.168.1.0/24")  # the same behind every home router, as in real life
 CARRIER = IPv4Network("100.64.0.0/24")  # RFC 6598
 DATA_PORT = 51820  # of every agent's data interface
+DEFAULT_TENANT = "default"
+SIGNED_TENANT = "signed"
 RUN_ROOT = Path("/run")
 
 MAX_AGENTS_WITH_GROUP = 39  # More would take the addresses below, at the latest when they move.
@@ -301,6 +303,16 @@ class Topology:
     no_udp: tuple[Host, ...] = ()  # hosts that start without UDP; with any, the servers offer TLS
     is_patient: bool = False  # A stall of a few seconds ends no leadership and no lease.
     is_signed: bool = False  # The agents join with signed invitations.
+    signed_agents: int = 0  # In an unsigned lab, the last agents may form SIGNED_TENANT.
+
+    def tenant_of(self, agent: Agent) -> str:
+        """Return the name of an agent's tenant."""
+        first_signed = len(self.agents) - self.signed_agents
+        return SIGNED_TENANT if agent in self.agents[first_signed:] else DEFAULT_TENANT
+
+    def for_tenant(self, tenant: str) -> Self:
+        """Return the plan for the operator of a tenant, who may have a signing key."""
+        return replace(self, is_signed=self.is_signed or tenant == SIGNED_TENANT)
 
     @property
     def engine(self) -> Engine:

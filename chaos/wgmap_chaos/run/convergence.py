@@ -10,7 +10,9 @@ from wgmap_chaos.history.records import Call, Final, Op, Record, Settled
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.ping import first_reply_ms
+from wgmap_chaos.lab.topology import DEFAULT_TENANT, SIGNED_TENANT
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
+from wgmap_chaos.workloads.renewals import proof_problem
 
 WAIT_FACTOR = 2  # wait this many times the bound, to report by how much it was missed
 POLL_S = 0.5
@@ -45,8 +47,11 @@ def _conditions(lab: Lab) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
     yield "the servers are authoritative and hold the same", lambda: _compare_servers(lab)
     for name in lab.agent_names:
         yield f"{name} is known where it is", partial(lab.mapping_problem, name)
-    for source, target in itertools.permutations(lab.agent_names, 2):
-        yield f"{source} reaches {target}", partial(_ping_problem, lab, source, target)
+    if lab.agents_of(SIGNED_TENANT):
+        yield "the signed agents prove their newest certificates", partial(proof_problem, lab)
+    for tenant in (DEFAULT_TENANT, SIGNED_TENANT):
+        for source, target in itertools.permutations(lab.agents_of(tenant), 2):
+            yield f"{source} reaches {target}", partial(_ping_problem, lab, source, target)
     for device in lab.devices:
         host = lab.agent_names[0]
         yield f"{device.name} reaches {host}", partial(_ping_problem, lab, device.name, host)

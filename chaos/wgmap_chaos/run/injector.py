@@ -72,6 +72,7 @@ class Injector:
             is_outage=effect.is_outage,
             is_failover=effect.is_failover,
             revokes_device=effect.revokes_device,
+            suspends_tenant=effect.suspends_tenant,
             begun=begun,
             effective=effective,
             healing=healing,

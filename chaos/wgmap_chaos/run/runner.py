@@ -34,6 +34,7 @@ from wgmap_chaos.workloads.hostile import HostilePeers
 from wgmap_chaos.workloads.hostile_tenant.workload import ATTACK_NAMES, HostileTenant
 from wgmap_chaos.workloads.operators import Operators
 from wgmap_chaos.workloads.policies import Policies
+from wgmap_chaos.workloads.renewals import Renewals
 from wgmap_chaos.workloads.replication import Digests, Writes
 
 STALENESS_S = 1.0  # the servers' default staleness bound
@@ -69,6 +70,7 @@ def _fault_types(scenario: Scenario) -> list[FaultType]:
         nats,
         settings.engine,
         device_count=DEVICES if settings.group else 0,
+        signed_count=settings.signed_agents,
     )
 
 
@@ -98,7 +100,8 @@ def _lab(out: Path, scenario: Scenario) -> Iterator[Lab]:
         lab = Lab(
             directory,
             servers=settings.servers,
-            agents=settings.agents,
+            agents=settings.agents + settings.signed_agents,
+            signed_agents=settings.signed_agents,
             nats=settings.nat,
             engine=settings.engine,
             group=replace(settings.group, devices=DEVICES) if settings.group else None,
@@ -262,6 +265,7 @@ class _Run:
         operators = Operators(self._lab, self._fleet, self._client, rng, self._record)
         contacts = agents.Contacts(self._lab, self._rng("contacts"), self._record)
         rotations = agents.Rotations(self._lab, self._rng("rotations"), self._record)
+        renewals = Renewals(self._lab, self._rng("renewals"), self._record)
         writes = Writes(self._lab, self._rng("writes"), self._record)
         digests = Digests(self._lab, self._record)
         async with asyncio.TaskGroup() as tasks:
@@ -271,6 +275,7 @@ class _Run:
             tasks.create_task(operators.run(load.operators))
             tasks.create_task(contacts.run(load.contacts))
             tasks.create_task(rotations.run(load.rotations))
+            tasks.create_task(renewals.run(load.renewals))
             tasks.create_task(self._hostile.run(load.hostile))
             tasks.create_task(self._policies.run())
             try:
@@ -283,6 +288,7 @@ class _Run:
                     operators,
                     contacts,
                     rotations,
+                    renewals,
                     self._hostile,
                     self._policies,
                 ):

@@ -4,7 +4,7 @@ The built-in scenarios are in ``scenarios/``. An unknown key is an error that na
 """
 
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
@@ -35,6 +35,7 @@ class RunSection(Section):
     minutes: Annotated[float, Field(gt=0, le=24 * 60)] = 5.0
     servers: Annotated[int, Field(ge=1, le=9)] = 3
     agents: Annotated[int, Field(ge=0, le=40)] = 3
+    signed_agents: Literal[0, 2] = 0  # further agents, in a signed tenant of their own
     nat: tuple[NatField, ...] = ()  # as in ``lab up --nat``: "a2,a3=keep"
     group: GroupField | None = None  # as in ``lab up --group``: "access=a2,a3"; it gets devices
     warm_s: Seconds = 15.0  # load without faults at the start
@@ -81,6 +82,7 @@ class LoadSection(Section):
     flow: Rate = 20.0  # packets of each flow
     contacts: Rate = 0.5
     rotations: Rate = 0.05  # of agents' data keys
+    renewals: Rate = 0.03  # of the signed agents' certificates
     hostile: Rate = 20.0  # datagrams of a hostile peer; a flood counts as one
     hostile_tenant: Rate = 0.0  # volleys of its token; its hosts send twice as many
     access: Rate = 5.0  # probes of each port while policies change; 0 means no policy at all

@@ -13,6 +13,7 @@ from wgmap_agent.host.control_client import request
 from wgmap_agent.host.store import NEXT_KEY
 from wgmap_chaos.history import records
 from wgmap_chaos.lab.lab import Lab, forget
+from wgmap_chaos.lab.topology import DEFAULT_TENANT
 from wgmap_chaos.workloads import first_packet
 from wgmap_chaos.workloads.flow_process import pairs
 
@@ -76,10 +77,11 @@ class Contacts:
         self._lab = lab
         self._rng = rng
         self._record = record
-        busy = {frozenset((pair.source, pair.target)) for pair in pairs(lab.agent_names)}
+        names = lab.agents_of(DEFAULT_TENANT)
+        busy = {frozenset((pair.source, pair.target)) for pair in pairs(names)}
         for group in lab.file.groups:  # The flows of devices pass through any member.
-            busy |= {frozenset((lab.agent_names[0], member)) for member in group.members}
-        all_pairs = itertools.permutations(lab.agent_names, 2)
+            busy |= {frozenset((names[0], member)) for member in group.members}
+        all_pairs = itertools.permutations(names, 2)
         self._pairs = [pair for pair in all_pairs if frozenset(pair) not in busy]
         self._stopped = asyncio.Event()
 

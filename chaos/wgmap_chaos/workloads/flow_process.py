@@ -17,6 +17,7 @@ from wgmap.clock import now
 from wgmap_chaos.history import file, records
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.ping import first_reply_ms
+from wgmap_chaos.lab.topology import DEFAULT_TENANT, SIGNED_TENANT
 from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads import first_packet, nat_paths, worker
 from wgmap_chaos.workloads.flow import FLOW_PORT, Flow, FlowRecord
@@ -55,9 +56,9 @@ def pairs(agents: list[str]) -> list[Pair]:
     ][:4]
 
 
-def all_pairs(lab: Lab) -> list[Pair]:
-    """Return the flows between agents, and those of two devices. No two have one destination."""
-    between_agents = pairs(lab.agent_names)
+def default_pairs(lab: Lab) -> list[Pair]:
+    """Return the default tenant's flows, of agents and two devices, each to another address."""
+    between_agents = pairs(lab.agents_of(DEFAULT_TENANT))
     if not lab.devices:
         return between_agents
     host = lab.agent_names[0]
@@ -87,9 +88,9 @@ async def flows(
     The worker writes its records to ``out``; they are passed to ``record`` at the end. Raises
     LabError.
     """
+    all_pairs = default_pairs(lab) + pairs(lab.agents_of(SIGNED_TENANT))
     courses = [
-        await _establish(lab, pair, FLOW_PORT + number)
-        for number, pair in enumerate(all_pairs(lab))
+        await _establish(lab, pair, FLOW_PORT + number) for number, pair in enumerate(all_pairs)
     ]
     running, _ = await worker.Worker.start(__name__, [str(out), rate, courses])
     try:

@@ -25,6 +25,7 @@ from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.topology import DEFAULT_TENANT
 from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.attacks import Attacker, Datagram, Knowledge
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
@@ -173,7 +174,7 @@ class HostilePeers:
     def _new_client(self, number: int, rng: Random) -> HostileClient:
         subnets = SUBNETS4[number % len(SUBNETS4)], SUBNETS6[number % len(SUBNETS6)]
         identity = Identity(f"x{number}", subnets[0][0], client_host.ADDRESS)
-        agents = self._lab.file.agents
+        agents = [self._lab.agent(name) for name in self._lab.agents_of(DEFAULT_TENANT)]
         knowledge = Knowledge(
             name=identity.name,
             control=identity.control,

@@ -17,9 +17,10 @@ from wgmap.cli.api_client import Client
 from wgmap.clock import now
 from wgmap_chaos.history.records import Op, PortProbes, Record
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.topology import DEFAULT_TENANT
 from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads.flow import FLOW_PORT, FlowRecord, OneWayFlow
-from wgmap_chaos.workloads.flow_process import Pair, all_pairs, ends
+from wgmap_chaos.workloads.flow_process import Pair, default_pairs, ends
 from wgmap_chaos.workloads.gateways import PROBE_PORT
 from wgmap_chaos.workloads.operators import insist, operate
 
@@ -66,8 +67,11 @@ class Policies:
         self._rate = rate
         self._rng = rng
         self._record = record
-        self._pairs = all_pairs(lab) if rate else []
-        self._tagged = [*lab.agent_names, *(device.name for device in lab.devices[:1])]
+        self._pairs = default_pairs(lab) if rate else []
+        self._tagged = [
+            *lab.agents_of(DEFAULT_TENANT),
+            *(device.name for device in lab.devices[:1]),
+        ]
         self._probes: dict[tuple[Pair, int], FlowRecord] = {}
         self._serials = itertools.count()
         self._stopped = asyncio.Event()

@@ -416,6 +416,15 @@ def test_only_a_relayed_flow_depends_on_servers(target: str, word: str) -> None:
     assert dataflow.check(told(flow(41.0), killed)).broken
 
 
+@pytest.mark.parametrize(("targets", "is_broken"), [(("a1", "a2"), False), (("a3", "a4"), True)])
+def test_a_suspension_excuses_only_its_own_tenant(
+    targets: tuple[str, ...], is_broken: bool
+) -> None:
+    scope = {"targets": targets, "suspends_tenant": True}
+    suspension = fault("suspended", 40.0).model_copy(update=scope)
+    assert dataflow.check(told(flow(41.0), suspension)).broken is is_broken
+
+
 def rotated(who: str, begun: float, ended: float | None) -> Call:
     outcome = Outcome.UNKNOWN if ended is None else Outcome.OK
     return Call(who="o", op=Op.ROTATE, key=who, begun=begun, ended=ended, outcome=outcome)

@@ -145,7 +145,13 @@ def test_the_lab_of_a_release_allows_every_fault_of_its_engine(engine: Engine) -
     assert scenario.Scenario.model_validate(loaded.model_dump()) == loaded
     run = loaded.run
     chosen = catalogue.choose(
-        loaded.faults.kinds, run.servers, run.agents, len(run.nat), engine, device_count=3
+        loaded.faults.kinds,
+        run.servers,
+        run.agents,
+        len(run.nat),
+        engine,
+        device_count=3,
+        signed_count=run.signed_agents,
     )
     wanted = [kind for kind in catalogue.KINDS if engine in kind.engines and not kind.missing()]
     assert chosen == wanted

@@ -48,7 +48,10 @@ def test_kinds_are_chosen_by_name_and_size() -> None:
 
 def test_each_engine_has_its_own_faults_and_the_common_ones() -> None:
     embedded, etcd = (
-        {kind.name for kind in catalogue.choose([], 5, 3, 2, engine, device_count=3)}
+        {
+            kind.name
+            for kind in catalogue.choose([], 5, 3, 2, engine, device_count=3, signed_count=2)
+        }
         for engine in Engine
     )
     assert embedded | etcd == {kind.name for kind in catalogue.KINDS}

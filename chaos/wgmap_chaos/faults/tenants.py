@@ -1,0 +1,41 @@
+"""The suspension of a tenant that has real agents."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from wgmap_chaos.faults.fault import Effect, FaultType
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.topology import SIGNED_TENANT
+from wgmap_chaos.lab.waiting import until
+
+
+@asynccontextmanager
+async def suspended(lab: Lab, tenant: str) -> AsyncIterator[Effect]:
+    """Suspend a tenant, and wait until its agents have closed their tunnels."""
+    names = lab.agents_of(tenant)
+
+    def are_closed() -> bool:
+        return not any(
+            lab.run(agent.netns, "wg", "show", agent.data_interface, "peers").strip()
+            for agent in map(lab.agent, names)
+        )
+
+    await lab.change("POST", f"/v1/tenants/{tenant}/suspend")
+    await until(lambda: asyncio.to_thread(are_closed), f"tenant {tenant} has no tunnels")
+    yield Effect(tuple(names), suspends_tenant=True)
+    await lab.change("POST", f"/v1/tenants/{tenant}/resume")
+    for name in names:
+        await lab.wait_until_registered(name)
+
+
+KINDS = (
+    FaultType(
+        "a tenant is suspended",
+        "agents",
+        lambda lab, _rng: suspended(lab, SIGNED_TENANT),
+        servers=1,
+        signed_agents=2,
+        also="servers",  # A paused server could perform the suspension again after its end.
+    ),
+)
