@@ -46,4 +46,5 @@ def _with_names(value: object) -> Any:
             return value.name
         case bytes():
             return value.hex()
-    return value
+        case _:
+            return value

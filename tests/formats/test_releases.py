@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 from aetcd import rpc
-from google.protobuf import json_format
+from google.protobuf import json_format  # type: ignore[import-untyped]
 
 from formats import stored
 from support.builders.state_machine import ORIGIN, Driver

@@ -422,7 +422,7 @@ def test_a_suspension_excuses_only_its_own_tenant(
 ) -> None:
     scope = {"targets": targets, "suspends_tenant": True}
     suspension = fault("suspended", 40.0).model_copy(update=scope)
-    assert dataflow.check(told(flow(41.0), suspension)).broken is is_broken
+    assert bool(dataflow.check(told(flow(41.0), suspension)).broken) is is_broken
 
 
 def rotated(who: str, begun: float, ended: float | None) -> Call:

@@ -26,7 +26,7 @@ def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_pat
     inventory.write(path, planned)
     document = json.loads(path.read_text())
     lists = {"servers", "agents", "nats", "hosts", "etcd", "groups", "devices"}
-    assert set(document) == {*lists, "is_signed", "underlay_bridge"}
+    assert set(document) == {*lists, "is_signed", "signed_agents", "underlay_bridge"}
     host = {"name", "netns", "underlay", "state_dir"}
     assert [set(host) for host in document["hosts"]] == [host]
     assert set(document["underlay_bridge"]) == {"netns", "name"}
@@ -70,6 +70,7 @@ def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_pat
         "socket": str(lab.paths.socket("a2")),
         "config": str(tmp_path / "config/a2.toml"),
         "gateway_interface": None,
+        "tenant": "default",
     }
 
 
