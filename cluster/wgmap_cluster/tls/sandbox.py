@@ -3,7 +3,7 @@
 The listener has the server's user, because the unit may not change users. That user can read the
 keys, use the admin socket, signal the other processes, and speak for this server in the mesh. So
 no call is allowed that names a file or a process, and the only new socket is UDP over IPv4, which
-neither the mesh nor the control tunnels carry. All other calls fail with EPERM.
+neither the mesh nor the control tunnels carry. All other calls fail with EPERM, and so does the
 import of a module that is not loaded yet.
 
 libseccomp, which systemd needs too, knows the numbers of the calls on each architecture.
