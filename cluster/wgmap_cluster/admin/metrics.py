@@ -166,12 +166,7 @@ ETCD = (
     MetricSpec(
         "is_leader", "1 if this server keeps the clock and writes snapshots.", is_gauge=True
     ),
-    MetricSpec(
-        "last_applied",
-        "Entries in etcd that are applied here.",
-        is_gauge=True,
-        name="applied_index",
-    ),
+    MetricSpec("applied_index", "Entries in etcd that are applied here.", is_gauge=True),
     MetricSpec("log_bytes", "Size of the entries in etcd since the last snapshot.", is_gauge=True),
     MetricSpec("snapshot_bytes", "Size of the last snapshot in etcd.", is_gauge=True),
     MetricSpec(
@@ -197,7 +192,7 @@ ETCD = (
     ),
     MetricSpec("etcd_failovers", "Changes to another endpoint of etcd.", name="failovers"),
     MetricSpec("etcd_listings", "Listings of the log, each before a new watch.", name="listings"),
-    MetricSpec("snapshots_taken", "Snapshots written to etcd.", name="snapshots_written"),
+    MetricSpec("snapshots_written", "Snapshots written to etcd."),
     MetricSpec("snapshots_installed", "Snapshots loaded from etcd."),
 )
 

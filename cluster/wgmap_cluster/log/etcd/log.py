@@ -87,7 +87,7 @@ class EtcdLog:
         self._task: asyncio.Task[None] | None = None  # None while the log is not running
         self._leader: str | None = None
         self._term = 0
-        self._snapshots_taken = 0
+        self._snapshots_written = 0
 
     async def start(self) -> None:
         """Begin to follow etcd, without waiting for it."""
@@ -152,7 +152,7 @@ class EtcdLog:
         is_written = await snapshots.write(
             self._client, self._keys, state, follower.position, follower.generation
         )
-        self._snapshots_taken += is_written
+        self._snapshots_written += is_written
         return is_written
 
     # The methods of follower.Listener.
@@ -236,10 +236,10 @@ class EtcdLog:
         expiry = self._probes.expiry
         return {
             "is_leader": int(self.status().leader == self._roster.name),
-            "last_applied": follower.position.commands,
+            "applied_index": follower.position.commands,
             "log_bytes": follower.log_bytes,
             "snapshot_bytes": follower.snapshot.size,
-            "snapshots_taken": self._snapshots_taken,
+            "snapshots_written": self._snapshots_written,
             "etcd_writable": int(self._is_writable()),
             "etcd_history_lost": int(bool(follower.loss)),
             "etcd_members_silent": len(self._probes.silent_members()),
