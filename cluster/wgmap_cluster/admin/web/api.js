@@ -90,6 +90,10 @@ export function peerPath({ name, tenant }, action = "") {
   return `/v1/peers/${encodeURIComponent(name)}${action}?tenant=${encodeURIComponent(tenant)}`;
 }
 
+export function tenantPath(name) {
+  return `/v1/tenants/${encodeURIComponent(name)}`;
+}
+
 // Fetch one page of a list: its rows, the total count (or null), and the URL of the next page (or null).
 export async function page(path, options) {
   const response = await ask(path, options);

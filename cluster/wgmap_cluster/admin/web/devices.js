@@ -2,7 +2,7 @@
 //
 // The key pair is made here. Only the public key is sent; the private key leaves the page with the dialog.
 
-import { change, get, peerPath } from "./api.js";
+import { change, get, peerPath, tenantPath } from "./api.js";
 import { ask, closed, field, outcome, tell, textInput } from "./dialogs.js";
 import { draw, make, select, splitWords } from "./dom.js";
 import * as session from "./session.js";
@@ -29,7 +29,7 @@ export function addDeviceButton() {
 async function findGateways() {
   const chosen = session.chosen();
   const groups = await get(`/v1/groups?${session.query()}`);
-  const tenants = chosen === null ? await get("/v1/tenants") : [await get(`/v1/tenants/${encodeURIComponent(chosen)}`)];
+  const tenants = chosen === null ? await get("/v1/tenants") : [await get(tenantPath(chosen))];
   const present = groups.filter((group) => group.gateway_key && group.state !== "revoked");
   const served = new Set(present.map((group) => group.tenant));
   const awaited = tenants.filter((tenant) => tenant.can_be_placed && (tenant.gateway !== "auto" || !served.has(tenant.name)));

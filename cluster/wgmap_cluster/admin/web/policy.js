@@ -18,7 +18,7 @@ export class AccessRules {
   }
 
   show() {
-    const tenant = session.chosen() ?? (session.seesSeveral ? null : session.DEFAULT_TENANT);
+    const tenant = session.chosenOrOnly();
     if (tenant === null) {
       this.page = null;
       const advice = "Each tenant has rules of its own. Choose one in the field at the top.";

@@ -40,6 +40,11 @@ export function chosen() {
   return rights.tenant ?? (address.get("tenant") || null);
 }
 
+// Return the chosen tenant or else the only one, or null if the caller has yet to choose.
+export function chosenOrOnly() {
+  return chosen() ?? (seesSeveral ? null : DEFAULT_TENANT);
+}
+
 // Return whether the views show the rows of a tenant.
 export function includes(tenant) {
   return chosen() === null || tenant === chosen();

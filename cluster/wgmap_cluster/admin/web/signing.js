@@ -1,6 +1,6 @@
 // The advice of forms in a signed tenant. A server delivers this page, so the signing key must never come near it.
 
-import { get } from "./api.js";
+import { get, tenantPath } from "./api.js";
 import { outcome, tell } from "./dialogs.js";
 import { make } from "./dom.js";
 import * as session from "./session.js";
@@ -13,8 +13,8 @@ export function signingAdvice(subject, command) {
 
 // Show a form, or else the command to use if the chosen tenant is signed. Without a chosen one, the API's refusal says it.
 export async function unlessSigned(title, command, showForm) {
-  const name = session.chosen() ?? (session.seesSeveral ? null : session.DEFAULT_TENANT);
-  const tenant = name && (await get(`/v1/tenants/${encodeURIComponent(name)}`).catch(() => null));
+  const name = session.chosenOrOnly();
+  const tenant = name && (await get(tenantPath(name)).catch(() => null));
   if (tenant?.signed) tell(title, signingAdvice("a new peer", command));
   else showForm();
 }

@@ -1,7 +1,7 @@
 // The list of tenants, the facts of one, and the dialogs that add and change one.
 
 import * as address from "./address.js";
-import { change, get } from "./api.js";
+import { change, get, tenantPath } from "./api.js";
 import { ask, close, confirmations, field, outcome, tell, textInput } from "./dialogs.js";
 import { chip, described, facts, make, number, select, splitWords, words } from "./dom.js";
 import * as session from "./session.js";
@@ -43,10 +43,6 @@ export class Tenants extends List {
 
 function visit({ name }) {
   address.go("fleet", { tenant: name });
-}
-
-function tenantPath(name) {
-  return `/v1/tenants/${encodeURIComponent(name)}`;
 }
 
 export function fetchTenant(name) {
