@@ -4,6 +4,7 @@ These tests have machines of their own, so this file also runs alone.
 """
 
 import shlex
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,12 @@ import pytest
 
 from rollout.fleet import SPARE, Fleet
 from rollout.site import NETWORK, Site
+from wgmap_agent.tenants.core import MAX_SILENCE_S
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 ADDRESS = f"{NETWORK}.100"
 SEATS = {"a2": 1, "a3": 2}
+ONLY_GATEWAYS = "--tags", "shared_gateways"
 AGENT_PID = "systemctl show --value --property=MainPID wgmap-tenant-agent@0"
 
 
@@ -58,6 +61,12 @@ def check_device(fleet: Fleet) -> None:
     fleet.until(lambda: fleet.on(SPARE, "ping -nc1 -W2 10.66.255.1"), "the gateway answers")
 
 
+def wait_for_release(fleet: Fleet, release: str) -> None:
+    """Wait until the tenant's agent has loaded the libraries of a release, on both machines."""
+    command = f"grep -m1 -F /releases/{release}/ /proc/$({AGENT_PID})/maps"
+    fleet.until(lambda: all(fleet.on(name, command, check=False) for name in SEATS), release)
+
+
 def test_a_new_tenants_device_connects_to_a_deployed_pair(fleet: Fleet) -> None:
     output = fleet.play("shared_gateways").output
     for secret in fleet.on("a2", "cat /etc/wgmap/tenants.key /etc/wgmap/tenants.token").split():
@@ -90,9 +99,45 @@ def test_an_upgrade_keeps_the_interfaces_and_replaces_a_lost_token(
     assert owners(fleet) == [owner]
 
 
+def test_a_frozen_agent_is_restarted(fleet: Fleet) -> None:
+    [owner] = owners(fleet)
+    pid = fleet.on(owner, AGENT_PID)
+    fleet.on(owner, f"kill -STOP {pid}")
+    time.sleep(MAX_SILENCE_S)
+    fleet.until(lambda: fleet.on(owner, AGENT_PID) not in ("0", pid), "a new agent")
+    check_device(fleet)
+
+
+def test_the_playbooks_upgrade_and_roll_back_both_machines(
+    fleet: Fleet, wheelhouses: tuple[Path, Path]
+) -> None:
+    old, new = (wheelhouse.name.split("-")[2] for wheelhouse in wheelhouses)
+    fleet.wheelhouse = wheelhouses[1]
+    fleet.play("upgrade", *ONLY_GATEWAYS)
+    wait_for_release(fleet, new)
+    assert not any(fleet.play("upgrade", *ONLY_GATEWAYS).changed.values())
+    fleet.play("rollback", *ONLY_GATEWAYS)
+    wait_for_release(fleet, old)
+    check_device(fleet)
+
+
 def test_the_address_leaves_a_machine_that_is_retired(fleet: Fleet) -> None:
     [owner] = owners(fleet)
     fleet.on(owner, "wgmap-agent disable-tenants")
     assert fleet.on(owner, "pgrep -l 'wireguard|dnsmasq|wgmap'; ip netns", check=False) == ""
     fleet.until(lambda: owners(fleet) not in ([], [owner], [*SEATS]), "the address moves")
     check_device(fleet)
+
+
+def test_uninstalling_leaves_nothing_on_a_serving_or_a_retired_machine(fleet: Fleet) -> None:
+    assert "confirm: " in fleet.try_play("uninstall", "--limit", "shared_gateways").output
+    arguments = *ONLY_GATEWAYS, "-e", "confirm=yes"
+    fleet.play("uninstall", *arguments)
+    remains = (
+        "pgrep -l 'wireguard|dnsmasq|wgmap|keepalived'; ip netns; nft list tables | grep wgmap;"
+        " find /etc /opt /usr/local /var/lib -maxdepth 4 -name 'wgmap*'"
+    )
+    for name in SEATS:
+        assert fleet.on(name, remains, check=False) == ""
+    assert owners(fleet) == []
+    assert not any(fleet.play("uninstall", *arguments).changed.values())

@@ -35,6 +35,26 @@
         common_wanted: "{{ release | default('') }}"
       tags: [agents]
 
+- name: Find the previous release of the shared gateways
+  hosts: shared_gateways
+  become: true
+  gather_facts: false
+  tags: [shared_gateways]
+  tasks:
+    - name: Set the common facts on this host
+      ansible.builtin.include_role:
+        name: wgmap.rollout.common
+        tasks_from: facts
+        apply: {tags: [shared_gateways]}
+
+    - name: Look for the release to roll back to
+      ansible.builtin.include_role:
+        name: wgmap.rollout.common
+        tasks_from: previous
+        apply: {tags: [shared_gateways]}
+      vars:
+        common_wanted: "{{ release | default('') }}"
+
 - name: Put the followers first
   hosts: map_servers
   become: true
@@ -99,3 +119,19 @@
       vars:
         agent_release_dir: "{{ common_rollback_dir }}"
       tags: [agents]
+
+- name: Roll back the shared gateways, one machine at a time
+  hosts: shared_gateways
+  become: true
+  gather_facts: false
+  serial: 1
+  any_errors_fatal: true
+  tags: [shared_gateways]
+  tasks:
+    - name: Roll back this host
+      ansible.builtin.include_role:
+        name: wgmap.rollout.shared_gateway
+        tasks_from: upgrade
+        apply: {tags: [shared_gateways]}
+      vars:
+        shared_gateway_release_dir: "{{ common_rollback_dir }}"

@@ -1,11 +1,12 @@
 ---
 # Removes everything that was installed, the state and the keys as well: -e confirm=yes, with
-# --limit to select hosts, and --tags agents or servers to remove only those. This closes their tunnels.
+# --limit to select hosts, and --tags agents, shared_gateways or servers to remove only those.
+# This closes their tunnels.
 - name: Set the common facts
   import_playbook: facts.yml
 
 - name: Require a confirmation
-  hosts: map_servers:agents
+  hosts: map_servers:agents:shared_gateways
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -31,6 +32,24 @@
         name: wgmap.rollout.agent
         tasks_from: uninstall
         apply: {tags: [agents]}
+
+- name: Remove the shared gateways
+  hosts: shared_gateways
+  become: true
+  gather_facts: false
+  tags: [shared_gateways]
+  tasks:
+    - name: Set the common facts on this host
+      ansible.builtin.include_role:
+        name: wgmap.rollout.common
+        tasks_from: facts
+        apply: {tags: [shared_gateways]}
+
+    - name: Uninstall wgmap from this host
+      ansible.builtin.include_role:
+        name: wgmap.rollout.shared_gateway
+        tasks_from: uninstall
+        apply: {tags: [shared_gateways]}
 
 - name: Remove the map servers
   hosts: map_servers

@@ -1,6 +1,7 @@
 ---
 # Upgrades to another release: one map server at a time, the leader last, then the
-# agents in batches. Stops at the first problem; the same command resumes from there.
+# agents in batches, then the shared gateways. Stops at the first problem; the same
+# command resumes from there.
 - name: Validate the inventory
   import_playbook: validate.yml
 
@@ -84,3 +85,19 @@
         tasks_from: upgrade
         apply: {tags: [agents]}
       tags: [agents]
+
+- name: Upgrade the shared gateways, one machine at a time
+  hosts: shared_gateways
+  become: true
+  gather_facts: false
+  serial: 1
+  any_errors_fatal: true
+  tags: [shared_gateways]
+  roles:
+    - role: wgmap.rollout.common
+  tasks:
+    - name: Upgrade this host
+      ansible.builtin.include_role:
+        name: wgmap.rollout.shared_gateway
+        tasks_from: upgrade
+        apply: {tags: [shared_gateways]}

@@ -40,7 +40,7 @@ argument_specs:
     short_description: Make the release of the wheelhouse the one in use.
     options: *options
   units:
-    short_description: What the daemons of map servers and agents have in common.
+    short_description: The units and settings that map servers and agents have in common.
     options:
       common_service:
         type: str
@@ -49,7 +49,7 @@ argument_specs:
       common_user:
         type: str
         required: true
-        description: Who it and wireguard-go run as.
+        description: The user of the service and of wireguard-go.
       common_interfaces:
         type: list
         elements: str
@@ -66,6 +66,10 @@ argument_specs:
         type: path
         required: true
         description: Its configuration.
+      common_other_files:
+        type: list
+        elements: path
+        description: Further files or links whose change needs a restart.
   restart:
     short_description: Restart a service, and wait until the old run is over.
     options:
@@ -96,7 +100,7 @@ argument_specs:
       common_user:
         type: str
         required: true
-        description: Who it ran as.
+        description: Its user.
       common_config:
         type: path
         required: true
@@ -110,11 +114,14 @@ argument_specs:
         elements: str
         required: true
         description: Its interfaces.
+  remove_shared:
+    short_description: Remove the releases and /etc/wgmap, unless a service remains.
+    options: {}
   machine:
-    short_description: What the machine has.
+    short_description: Detect the machine's capabilities.
     options: *options
   facts:
-    short_description: What other roles and later plays go by.
+    short_description: Set the facts for other roles and later plays.
     options: {}
   distrust:
     short_description: Refuse to run while a host's facts can override variables.

@@ -17,10 +17,12 @@
   ansible.builtin.stat:
     path: "{{ item }}"
     get_checksum: false
-  loop:
-    - "{{ common_config }}"
-    - "/etc/systemd/system/{{ common_service }}.service"
-    - "/etc/systemd/system/{{ common_service }}.service.d/10-hardening.conf"
+  loop: "{{ common_own_files + common_other_files | default([]) }}"
+  vars:
+    common_own_files:
+      - "{{ common_config }}"
+      - "/etc/systemd/system/{{ common_service }}.service"
+      - "/etc/systemd/system/{{ common_service }}.service.d/10-hardening.conf"
   register: common_files
 
 - name: Decide whether the service needs a restart

@@ -6,6 +6,7 @@
   vars:
     common_service: wgmap-tenants
     common_config: /etc/wgmap/tenants.toml
+    common_other_files: ["{{ common_root }}/current"]
 
 - name: Start or restart the supervisor, keeping its tenants' tunnels
   ansible.builtin.systemd_service:
