@@ -14,6 +14,7 @@ MAX_STARTING = 4  # agents at a time, because each start takes a processor for a
 START_S = 15.0  # After this time, an agent that does not answer makes room for the next.
 RETRY_S = 5.0  # between two starts of one tenant
 CHECK_S = 10.0  # between two checks of an agent, once its start is over
+MAX_SILENCE_S = 60.0  # An agent that answers no check for this long is restarted.
 STARTING = "its agent is starting"
 
 
@@ -30,7 +31,8 @@ class Start(Enum):
 
     CREATE = auto()  # its namespace, files and programs
     UPDATE = auto()  # its files and programs
-    RESUME = auto()  # its programs
+    RESTART = auto()  # the same, because its agent is frozen
+    RESUME = auto()  # those of its programs that have ended
 
 
 @dataclass
@@ -42,6 +44,7 @@ class _Tenant:
     is_starting: bool = False
     started_at: float = -inf
     checked_at: float = -inf
+    silent_since: float = inf  # the first unanswered check since its last answer or start
 
     def can_use(self, installed: Version) -> bool:
         """Return whether a slot may keep its namespace and state for this tenant."""
@@ -89,10 +92,11 @@ class Core:
         )
         starts: dict[int, Start] = {}
         for slot, tenant in sorted(self._tenants.items(), key=lambda item: item[1].started_at):
-            start = _needed_start(tenant, installed.get(slot), slot in running)
+            start = _needed_start(now, tenant, installed.get(slot), slot in running)
             if start is not None and len(starts) < room and now >= tenant.started_at + RETRY_S:
                 starts[slot] = start
                 tenant.started_at = now
+                tenant.silent_since = inf
                 tenant.is_starting = True
                 tenant.complaint = STARTING
                 tenant.failure = ""
@@ -116,12 +120,14 @@ class Core:
         """Note an agent's answer. ``complaint`` is empty if it serves its tenant."""
         tenant = self._tenants[slot]
         tenant.checked_at = now
+        tenant.silent_since = inf
         tenant.complaint = complaint
         tenant.is_starting = False
 
     def on_silence(self, now: float, slot: int) -> None:
         """Note that an agent has not answered."""
         tenant = self._tenants[slot]
+        tenant.silent_since = min(tenant.silent_since, now)
         if not tenant.is_starting or now >= tenant.started_at + START_S:
             tenant.complaint = "its agent does not answer"
 
@@ -131,7 +137,9 @@ class Core:
         return tenant.refusal or tenant.failure or tenant.complaint
 
 
-def _needed_start(tenant: _Tenant, installed: Version | None, is_running: bool) -> Start | None:
+def _needed_start(
+    now: float, tenant: _Tenant, installed: Version | None, is_running: bool
+) -> Start | None:
     if tenant.refusal:
         return None
     if installed is None:
@@ -140,4 +148,6 @@ def _needed_start(tenant: _Tenant, installed: Version | None, is_running: bool) 
         return None  # The slot must be emptied first.
     if installed != tenant.wanted:
         return Start.UPDATE
+    if now >= tenant.silent_since + MAX_SILENCE_S:
+        return Start.RESTART
     return None if is_running and not tenant.failure else Start.RESUME

@@ -2,6 +2,7 @@
 
 from wgmap_agent.tenants.core import (
     CHECK_S,
+    MAX_SILENCE_S,
     MAX_STARTING,
     RETRY_S,
     START_S,
@@ -59,6 +60,22 @@ def test_agents_that_never_answer_do_not_hold_the_others_up() -> None:
     assert core.problem(0) == "its agent does not answer"
     second = core.starts(START_S, {}, ())
     assert [*first, *second] == list(range(2 * MAX_STARTING))
+
+
+def test_an_agent_that_stays_silent_is_restarted() -> None:
+    core = core_with(2)
+    installed = versions(2)
+    restarts = {}
+    limit = int(MAX_SILENCE_S)
+    for second in range(3 * limit):
+        core.on_silence(second, 0)
+        if second % (limit // 2):
+            core.on_silence(second, 1)
+        else:
+            core.on_status(second, 1, "its agent is not registered")
+        if starts := core.starts(second, installed, installed):
+            restarts[second] = starts
+    assert restarts == {limit: {0: Start.RESTART}, 2 * limit + 1: {0: Start.RESTART}}
 
 
 def test_a_failure_is_named_until_it_is_retried() -> None:
