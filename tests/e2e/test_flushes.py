@@ -2,11 +2,12 @@
 
 from pathlib import Path
 
+import psutil
 import pytest
 
 from support.builders.policies import rule
 from support.lab import running_lab
-from support.netns import Namespace
+from support.netns import Namespace, paused
 from support.waiting import TIME_SCALE, TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600 * TIME_SCALE)]
@@ -51,3 +52,17 @@ def test_every_table_returns_after_each_flush(tmp_path: Path) -> None:
         # Elements follow the rules. The gateway rejects a reply to a device that its set lacks.
         target = lab.agent("a2").eids[0]
         wait_until(lambda: lab.devices[0].ping(target, 1.0), "the gateway's elements are back")
+
+        pid = lab.agent("a1").pids["agent"]
+        owned = {table for table in wanted[gateway.name] if table.endswith("_owned")}
+        # The agent finds the loss and the signal together. The host's own tables stay, because
+        # their repair would delay the exit.
+        with paused(pid):
+            for table in wanted[gateway.name]:
+                if table.endswith(("_gateway", "_pairs")):
+                    gateway.run("nft", f"delete table inet {table}")
+            psutil.Process(pid).terminate()
+        wait_until(lambda: not owned & tables_with_rules(gateway), "the owned twins end")
+        assert missing() == owned
+        [name] = (table for table in wanted[gateway.name] if table.endswith("_gateway"))
+        assert "elements" in gateway.run("nft", f"list set inet {name} present4_32")

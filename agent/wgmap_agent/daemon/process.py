@@ -49,6 +49,7 @@ async def run(path: Path) -> None:
                     tasks.create_task(collector.trim()),
                 ]
                 await service.run()
+                await service.gateway.repair_before_stop()
                 for task in background:
                     task.cancel()
         notify("STOPPING=1")

@@ -125,11 +125,12 @@ class PairFilter:
     async def maintain(self, network: Network) -> NoReturn:
         """Repair the tables and the path through the agent, and let unused pairs expire."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._keeper.run(self._repair_tables, log_failed_repair))
+            tasks.create_task(self._keeper.run(self.repair_tables, log_failed_repair))
             await self._check_forever(network)
         raise AssertionError
 
-    async def _repair_tables(self) -> None:
+    async def repair_tables(self) -> None:
+        """Write the tables again if another program has changed them. Raises NetworkError."""
         if not await self._read_tables(self._tables.is_intact):
             self._is_current = False
             self._flush()

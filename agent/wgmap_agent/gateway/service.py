@@ -12,13 +12,14 @@ from typing import NoReturn
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, WgmapError, first_error
+from wgmap.net.errors import NetworkError
 from wgmap.wg import keyfile, probe, process
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError, WireGuardInterface
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.problems import Note, Problem, Problems
 from wgmap_agent.core.types import GatewayStatus
-from wgmap_agent.gateway.pair_filter import remove_tables
+from wgmap_agent.gateway.pair_filter import log_failed_repair, remove_tables
 from wgmap_agent.gateway.runner import Runner, Surroundings
 from wgmap_agent.gateway.settings import Settings, gateway_table, make_settings
 from wgmap_agent.gateway.table import Table
@@ -109,6 +110,14 @@ class GatewayService:
                 self._report(first_error(errors))
                 self._failed_starts += 1
                 await asyncio.sleep(RETRY_S)  # The cause may go away.
+
+    async def repair_before_stop(self) -> None:
+        """Bring back tables that were flushed a moment ago. Their twins end with the process."""
+        if self._runner is not None:
+            try:
+                await self._runner.repair_tables()
+            except NetworkError as error:
+                log_failed_repair(error)
 
     async def _serve(self, settings: Settings | None) -> None:
         """Run or remove the gateway, until its settings need a restart."""

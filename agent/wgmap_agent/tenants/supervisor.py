@@ -155,8 +155,12 @@ class Supervisor:
                 await stopped.wait()
                 for task in tasks:
                     task.cancel()
+            # The table's twin ends with the process, so a recent flush must be undone. Silent
+            # servers can delay the report until systemd kills us, or until a further flush.
+            await self._fit_table()
             with suppress(WgmapError):
                 await self._report(self._table.read_counters())
+            await self._fit_table()
 
     async def _repeat(
         self, name: str, job: Callable[[], Awaitable[None]], pause_s: float = INTERVAL_S
