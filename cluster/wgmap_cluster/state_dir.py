@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ConflictError
+from wgmap.files import sync_directory
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 
@@ -123,7 +124,7 @@ def set_aside(directory: Path) -> Path | None:
         aside.mkdir(mode=0o700)
         for path in paths:
             path.rename(aside / path.name)
-        keyfile.sync_directory(aside)
+        sync_directory(aside)
     except OSError as error:
         raise ConfigError(f"cannot move {error.filename} to {aside}: {error.strerror}") from error
     return aside

@@ -4,7 +4,6 @@ The package's units for the interface, the resolver and the sysctl follow the fi
 here. Running the command again is safe, and adapts the resolver to a new pool, overlay or domain.
 """
 
-import os
 import shutil
 import time
 from collections.abc import Iterable
@@ -15,7 +14,7 @@ from pathlib import Path
 from wgmap.cli import unit
 from wgmap.clock import now
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
-from wgmap.wg import keyfile
+from wgmap.files import replace_file
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config, paths
 from wgmap_agent.cli.join import POLL_INTERVAL_S, REGISTRATION_TIMEOUT_S, UNIT, set_option
@@ -52,7 +51,8 @@ def enable(path: Path, key_text: str) -> Json:
 
     key_file = settings.gateway.key_file or path.with_name(KEY_FILE)
     try:
-        _save_key(key_file, key, owner=settings.agent.state_dir.stat())
+        owner = settings.agent.state_dir.stat()
+        replace_file(key_file, f"{key.encode()}\n".encode(), owner=(owner.st_uid, owner.st_gid))
     except OSError as error:
         raise ConfigError(f"{key_file}: {error.strerror}") from error
     set_option(path, "key_file", str(key_file), section="gateway")
@@ -96,16 +96,6 @@ def _check_key(key: PrivateKey, group: Json) -> None:
         f"this is not the key of {name}: its public key is {key.public}, not {expected}."
         f" Give the group's key; or, to change that for all devices, {command}"
     )
-
-
-def _save_key(path: Path, key: PrivateKey, owner: os.stat_result) -> None:
-    """Replace a key file atomically. Raises OSError or ConfigError."""
-    temporary = path.with_name(f"{path.name}.new")
-    temporary.unlink(missing_ok=True)  # An interrupted run may have left another key.
-    keyfile.load_or_create(temporary, key)
-    os.chown(temporary, owner.st_uid, owner.st_gid, follow_symlinks=False)
-    temporary.replace(path)
-    keyfile.sync_directory(path.parent)
 
 
 def _write_public(path: Path, text: str) -> None:

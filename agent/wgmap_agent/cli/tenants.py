@@ -14,11 +14,11 @@ from wgmap.cli import unit
 from wgmap.clock import now
 from wgmap.config import check, load, read, to_toml
 from wgmap.errors import ConfigError, UnavailableError
+from wgmap.files import replace_file
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.tenants import status, supervisor
 from wgmap_agent.tenants.api import Api, read_text
 from wgmap_agent.tenants.config import TenantsConfig
-from wgmap_agent.tenants.slots import replace_file
 from wgmap_agent.tenants.surroundings import system_resolvers
 
 START_TIMEOUT_S = 60.0

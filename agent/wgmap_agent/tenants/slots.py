@@ -14,6 +14,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from wgmap.errors import WgmapError
+from wgmap.files import replace_file
 from wgmap.net import conntrack
 from wgmap.wg.process import exists
 from wgmap_agent.host import forwarding
@@ -78,17 +79,18 @@ class Slots:
     def write(self, slot: int, files: Files) -> None:
         """Replace a slot's files, except its credentials, which only its agent renews."""
         directory = self.directory(slot)
+        owner = self.uid(slot), self.uid(slot)
         for name, text in files.items():
             if name != TRUST:
-                replace_file(directory / name, text.encode(), self.uid(slot))
+                replace_file(directory / name, text.encode(), owner=owner, is_durable=False)
         if TRUST in files and not (directory / TRUST).exists():
             with suppress(FileExistsError):  # The tenant has no process yet.
                 (directory / STATE / TRUST).symlink_to(Path("..", TRUST))
-            replace_file(directory / TRUST, files[TRUST].encode(), self.uid(slot))
+            replace_file(directory / TRUST, files[TRUST].encode(), owner=owner, is_durable=False)
 
     def mark(self, slot: int, version: Version) -> None:
         """Record the content of a slot."""
-        replace_file(self.directory(slot) / _VERSION, " ".join(version).encode())
+        replace_file(self.directory(slot) / _VERSION, " ".join(version).encode(), is_durable=False)
 
     def set_floating(self, slot: int, address: IPv4Address | None) -> None:
         """Give a slot this floating address, or none."""
@@ -152,15 +154,6 @@ class Slots:
             for name in ("uid_map", "gid_map"):
                 Path(f"/proc/{child.pid}/{name}").write_text(f"0 {self.uid(slot)} 1")
             _ip([f"netns attach {self._netns(slot).name} {child.pid}"])
-
-
-def replace_file(path: Path, content: bytes, owner: int = -1) -> None:
-    """Atomically write a file that only its owner may read. Raises OSError."""
-    temporary = path.with_name(f"{path.name}.new")
-    temporary.touch(0o600)
-    temporary.write_bytes(content)
-    os.chown(temporary, owner, owner)
-    temporary.replace(path)
 
 
 def _kill_processes(netns: str) -> None:

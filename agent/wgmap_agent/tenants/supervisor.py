@@ -20,6 +20,7 @@ from wgmap.daemon.log import Log
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.daemon.systemd import notify
 from wgmap.errors import ConfigError, ConflictError, WgmapError
+from wgmap.files import replace_file
 from wgmap.net.errors import named_errors
 from wgmap.net.iproute import Network
 from wgmap.protocol.shared_gateways import (
@@ -40,7 +41,7 @@ from wgmap_agent.tenants.launcher import Launcher
 from wgmap_agent.tenants.machine_rules import Machine, Tenant
 from wgmap_agent.tenants.machine_table import MachineTable
 from wgmap_agent.tenants.processes import ProcessLauncher
-from wgmap_agent.tenants.slots import Slots, replace_file
+from wgmap_agent.tenants.slots import Slots
 from wgmap_agent.tenants.surroundings import find_machine
 from wgmap_agent.tenants.units import UnitLauncher
 
@@ -192,7 +193,9 @@ class Supervisor:
         """Ask for a new list. Two machines in one seat would have the same keys, so that waits."""
         if self._has_seat and (listed := await asyncio.to_thread(self._lists.new_list)):
             self._listed = listed
-            replace_file(self._config.directory / LIST_FILE, msgspec.json.encode(listed))
+            replace_file(
+                self._config.directory / LIST_FILE, msgspec.json.encode(listed), is_durable=False
+            )
 
     async def _update_plan(self) -> None:
         listed = self._listed
@@ -356,4 +359,4 @@ class Supervisor:
         new = status.MachineStatus(
             config.gateway, config.seat, self._floating.is_here, problems, tenants
         )
-        replace_file(config.directory / status.FILE, msgspec.json.encode(new))
+        replace_file(config.directory / status.FILE, msgspec.json.encode(new), is_durable=False)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wgmap.errors import ConfigError, ConflictError
-from wgmap.wg import keyfile
+from wgmap.files import sync_directory
 from wgmap_cluster.admin.backup import Envelope, Frame, Head, Rows, Summary, read, summarize
 from wgmap_cluster.state.rows import Peer
 
@@ -49,7 +49,7 @@ def save(path: Path, chunks: Iterable[bytes]) -> Saved:
             temporary.rename(path)
         finally:
             temporary.unlink(missing_ok=True)
-        keyfile.sync_directory(path.parent)
+        sync_directory(path.parent)
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror or error}") from error
     return saved

@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from wgmap.errors import ConfigError, WgmapError
+from wgmap.files import sync_directory
 from wgmap.wg import keyfile
 from wgmap_cluster.signing.ledger import Ledger
 from wgmap_cluster.signing.signer import Signer
@@ -21,7 +22,7 @@ def create(directory: Path) -> None:
         if (directory / LEDGER).exists() and not (directory / KEY).exists():
             raise ConfigError(f"{directory} has a ledger but no key; restore the file {KEY}")
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        keyfile.sync_directory(directory.parent)
+        sync_directory(directory.parent)
         keyfile.load_or_create(directory / KEY)
         (directory / LEDGER).touch(mode=0o600)
     except OSError as error:

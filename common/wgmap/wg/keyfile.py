@@ -6,6 +6,7 @@ import tempfile
 from pathlib import Path
 
 from wgmap.errors import ConfigError
+from wgmap.files import sync_directory
 from wgmap.wg.keys import PrivateKey
 
 MAX_BYTES = 4096
@@ -83,12 +84,3 @@ def _create(path: Path, key: PrivateKey) -> None:
     finally:
         temporary.unlink()
     sync_directory(path.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Flush a directory to disk, so that new and renamed files survive a power loss."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from wgmap.wg.keyfile import sync_directory
+from wgmap.files import sync_directory
 from wgmap_cluster.log.interface import LogError, TemporaryError
 
 _DISK_FULL = {errno.ENOSPC, errno.EDQUOT}

@@ -19,7 +19,6 @@ from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.protocol import following, joining
 from wgmap.protocol.joining import Answer, Invitation, InvitationError, InvitedServer, Status
 from wgmap.protocol.trust import Credentials
-from wgmap.wg import keyfile
 from wgmap_agent import config
 from wgmap_agent.cli import formatting, join
 from wgmap_agent.core.types import CONTROL_PREFIX
@@ -169,7 +168,7 @@ def test_an_interrupted_join_ends_only_signed(host: Host, monkeypatch: pytest.Mo
             raise InterruptedError
 
     with monkeypatch.context() as patch:
-        patch.setattr(keyfile, "sync_directory", crash_after_credentials)
+        patch.setattr("wgmap.files.sync_directory", crash_after_credentials)
         with pytest.raises(InterruptedError):
             host.join_once(SIGNED)
     with pytest.raises(ConfigError, match="the invitation is not"):
