@@ -24,12 +24,12 @@ from support.owned_twins import empty_twin_chain
 from support.signals import kill
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import Endpoint
+from wgmap.clock import wall_time
 from wgmap.net.rawport import build_packet
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import table
 from wgmap_agent.host.firewall.table import table_name
-from wgmap_agent.host.store import wall_time
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.lab.observation import wireguard_pids

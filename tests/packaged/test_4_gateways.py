@@ -13,7 +13,7 @@ from packaged.traffic import PORT, connected
 from support.connections import Outcome, attempt
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.cli import join
+from wgmap_agent.cli import config_file
 
 pytestmark = pytest.mark.netns
 GROUP_ADDRESS = "192.0.2.100"
@@ -53,11 +53,11 @@ def add_standby(site: Site, key: PrivateKey) -> Host:
     host = Host("standby", "192.0.2.13")
     host.plug_in()
     host.run("sysctl net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1")
-    config = join.make_config(host.directory)
+    config = config_file.make_config(host.directory)
     key_file = host.directory / "gateway.key"
     key_file.touch(mode=0o600)
     key_file.write_text(key.encode())
-    join.set_option(config, "key_file", str(key_file), section="gateway")
+    config_file.set_option(config, "key_file", str(key_file), section="gateway")
     host.join(site.wgmap("invite standby"))
     site.wgmap("peer set standby --group access")
     return host

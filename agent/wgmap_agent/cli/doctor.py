@@ -23,6 +23,7 @@ from dns.rdatatype import A
 from wgmap.addresses import Endpoint
 from wgmap.cli import firewall_check
 from wgmap.cli.checks import Finding, exit_code, failed, passed, warned
+from wgmap.clock import wall_time
 from wgmap.errors import ExitCode, UnavailableError, WgmapError
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.records import DEFAULT_PORT
@@ -41,7 +42,7 @@ from wgmap_agent.core.types import ServerInfo
 from wgmap_agent.host import control_client
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.names.dns import LISTEN
-from wgmap_agent.host.store import learned_servers, load_trust, wall_time
+from wgmap_agent.host.store import learned_servers, load_trust
 
 PROBE_ATTEMPTS = 3
 PROBE_TIMEOUT_S = 0.7  # for each attempt

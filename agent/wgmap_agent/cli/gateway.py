@@ -17,7 +17,8 @@ from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.files import replace_file
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config, paths
-from wgmap_agent.cli.join import POLL_INTERVAL_S, REGISTRATION_TIMEOUT_S, UNIT, set_option
+from wgmap_agent.cli.config_file import set_option
+from wgmap_agent.cli.join import POLL_INTERVAL_S, REGISTRATION_TIMEOUT_S, UNIT
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.gateway import dnsmasq
 from wgmap_agent.host import control_client, forwarding

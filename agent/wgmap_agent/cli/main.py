@@ -173,18 +173,18 @@ def join_cluster(  # noqa: PLR0913  # one argument for each option
 ) -> None:
     """Join a cluster with an invitation from standard input."""
     from wgmap.cli import join_client  # noqa: PLC0415  # slow to import
-    from wgmap_agent.cli import join  # noqa: PLC0415
+    from wgmap_agent.cli import config_file, join  # noqa: PLC0415
 
     if state_dir is not None:
         if click.get_current_context().get_parameter_source("config") != ParameterSource.DEFAULT:
             raise click.UsageError("Give either --config or --state-dir, not both.")
-        config = join.make_config(state_dir)
+        config = config_file.make_config(state_dir)
     invitation = join_client.read_invitation("wgmap invite")
     if control_port is not None:
-        join.set_control_port(config, control_port)
-    join.offer_routes(config, routes, is_managed=managed_routes)
-    join.keep_local(config, local_networks)
-    join.set_flags(config, masquerade=masquerade, offer_exit=offer_exit)
+        config_file.set_control_port(config, control_port)
+    config_file.offer_routes(config, routes, is_managed=managed_routes)
+    config_file.keep_local(config, local_networks)
+    config_file.set_flags(config, masquerade=masquerade, offer_exit=offer_exit)
     is_router = bool(routes) or managed_routes or offer_exit
     restart = is_router or masquerade or bool(local_networks)
     with Progress("wgmap-agent") as progress:

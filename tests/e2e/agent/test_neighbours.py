@@ -14,7 +14,7 @@ from support.flows import flow, transfer
 from support.overlay import is_up
 from support.processes.fleet import fleet
 from support.waiting import eventually
-from wgmap_agent.cli.join import keep_local
+from wgmap_agent.cli.config_file import keep_local
 from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]

@@ -24,6 +24,7 @@ from support.builders.tables import Network, give, sent
 from support.core_control import schedule_for
 from support.netns import Namespace, netbed
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually, wait_until
+from wgmap.clock import wall_time
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import udp
 from wgmap.protocol import devices
@@ -33,7 +34,6 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.gateway.runner import Runner, Surroundings
 from wgmap_agent.gateway.settings import Settings
-from wgmap_agent.host.store import wall_time
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.workloads import noise

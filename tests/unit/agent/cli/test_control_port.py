@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from wgmap_agent.cli.join import set_control_port
+from wgmap_agent.cli.config_file import set_control_port
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from wgmap.errors import ConfigError
-from wgmap_agent.cli.join import INVITATION_VARIABLE, join_once, make_config
+from wgmap_agent.cli.config_file import make_config
+from wgmap_agent.cli.join import INVITATION_VARIABLE, join_once
 from wgmap_agent.config import IDENTITY
 
 

@@ -20,7 +20,7 @@ from wgmap.protocol import following, joining
 from wgmap.protocol.joining import Answer, Invitation, InvitationError, InvitedServer, Status
 from wgmap.protocol.trust import Credentials
 from wgmap_agent import config
-from wgmap_agent.cli import formatting, join
+from wgmap_agent.cli import config_file, formatting, join
 from wgmap_agent.core.types import CONTROL_PREFIX
 from wgmap_agent.daemon import process
 from wgmap_agent.daemon.control_socket import ControlSocket
@@ -38,7 +38,7 @@ class Host:
     """A state directory, with stubs for the servers and for the start of the agent."""
 
     def __init__(self, directory: Path) -> None:
-        self.path = join.make_config(directory)
+        self.path = config_file.make_config(directory)
         self.trust_file = directory / TRUST
         self.servers = AsyncMock(return_value=Answer(Status.JOINED, to_toml(identity())))
 
@@ -111,7 +111,7 @@ def test_no_server_chooses_the_control_prefix(host: Host, mode: str) -> None:
         with pytest.raises(ConfigError, match=r"set control\.prefix"):
             enrol(each)
         assert host.servers.call_count == questions
-    join.set_option(host.path, "prefix", lan, section="control")
+    config_file.set_option(host.path, "prefix", lan, section="control")
     enrol(invitation)
     assert str(config.load(host.path).control.prefix) == lan
 
@@ -127,7 +127,7 @@ def test_a_refusal_cannot_drive_the_terminal(host: Host) -> None:
 )
 def test_a_host_without_its_credentials_stops(host: Host, content: bytes | None) -> None:
     host.join(SIGNED)
-    join.set_option(host.path, "signed", False)
+    config_file.set_option(host.path, "signed", False)
     host.trust_file.unlink()
     if content is not None:
         host.trust_file.write_bytes(content)

@@ -21,7 +21,7 @@ import pytest_asyncio
 
 from support.core_control import EPOCH, IDENTITY
 from support.waiting import TIMEOUT_S, eventually
-from wgmap.clock import now
+from wgmap.clock import now, wall_time
 from wgmap.daemon.log import Log
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import (
@@ -98,7 +98,7 @@ async def test_a_clock_behind_the_last_run_is_waited_for_and_status_says_so(
 ) -> None:
     """WireGuard peers reject handshakes from an earlier time than the last one."""
     (waiting.config.agent.state_dir / store.STATE).touch()  # its mtime marks the last run
-    monkeypatch.setattr(service, "wall_time", lambda: store.wall_time() - 1000)
+    monkeypatch.setattr(service, "wall_time", lambda: wall_time() - 1000)
     running = asyncio.create_task(waiting.run())
     await asyncio.sleep(0)
     status = await ask(waiting, "status")

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from wgmap.addresses import prefix_to_bytes
 from wgmap.errors import ConfigError
 from wgmap.protocol.following import Answer, Assignment, decode_report, encode
-from wgmap_agent.cli import join
+from wgmap_agent.cli import config_file
 from wgmap_agent.config import Files
 from wgmap_agent.host.following import ORDER_MEMORY_S, Decision, NewestAnswer, decide, make_report
 
@@ -141,8 +141,8 @@ def test_an_older_answer_counts_only_from_a_restored_cluster_or_much_later() -> 
 def test_join_saves_the_offer_in_place_of_an_earlier_one(tmp_path: Path) -> None:
     path = tmp_path / "agent.toml"
     path.write_text('[agent]\nroutes = [\n  "10.1.0.0/24",\n]\nttl_minutes = 5\n')
-    join.offer_routes(path, [LAN], is_managed=True)
+    config_file.offer_routes(path, [LAN], is_managed=True)
     expected = {"routes": [LAN], "managed_routes": True, "ttl_minutes": 5}
     assert Files.read(path).own == {"agent": expected}
     with pytest.raises(ConfigError, match="is a single address"):
-        join.offer_routes(path, ["192.168.1.1"], is_managed=False)
+        config_file.offer_routes(path, ["192.168.1.1"], is_managed=False)

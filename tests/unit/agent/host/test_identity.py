@@ -10,7 +10,7 @@ from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError
 from wgmap.protocol.joining import Invitation, InvitedServer
 from wgmap_agent.cli import join
-from wgmap_agent.cli.join import make_config
+from wgmap_agent.cli.config_file import make_config
 from wgmap_agent.config import IDENTITY, load, place
 
 IDENTITY_TEXT = """

@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from support.waiting import eventually
 from wgmap.addresses import Endpoint, HostPort
-from wgmap.clock import now
+from wgmap.clock import now, wall_time
 from wgmap.errors import ConfigError, ConflictError, UnavailableError
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PrivateKey
@@ -162,7 +162,7 @@ async def test_a_new_data_key_is_on_disk_before_it_is_used(tmp_path: Path, opene
     opened.use_next_key(new.public)
     assert opened.next_key() is None
     assert opened.data_key().public == new.public
-    assert store.wall_time() - opened.written_at(store.DATA_KEY) < 60
+    assert wall_time() - opened.written_at(store.DATA_KEY) < 60
 
 
 async def test_a_rotation_that_the_disk_could_not_finish_blocks_no_other(
