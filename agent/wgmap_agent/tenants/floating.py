@@ -52,7 +52,7 @@ class FloatingAddress:
             own = await self._network.addresses()
             self.is_here = any(each.interface.ip == self._address for each in own)
             wanted = self._address if self.is_here else None
-            complete = [slot for slot, version in self._slots.installed().items() if version.tenant]
+            complete = self._slots.complete()
             outdated = [slot for slot in complete if (slot, wanted) not in self._given.items()]
             await asyncio.gather(*(self._give(slot, wanted) for slot in outdated))
 

@@ -1,19 +1,17 @@
 """Asks a tenant's agent whether it serves. The agent and its socket may be in hostile hands."""
 
 import asyncio
-import socket
-import struct
 from contextlib import closing
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
+from wgmap.net.unix import peer_credentials
 from wgmap.protocol.shared_gateways import MAX_PROBLEM
 
 ANSWER_S = 2.0
 MAX_ANSWER_BYTES = 8 << 20  # A status has a few hundred bytes for each tunnel.
-_CREDENTIALS = struct.Struct("iII")  # struct ucred
 
 
 class _Problem(Struct):
@@ -41,18 +39,13 @@ async def ask(path: Path, uid: int) -> str | None:
         async with asyncio.timeout(ANSWER_S):
             reader, writer = await asyncio.open_unix_connection(path, limit=MAX_ANSWER_BYTES)
             with closing(writer):
-                if _peer_uid(writer.get_extra_info("socket")) != uid:
+                if peer_credentials(writer.get_extra_info("socket")).uid != uid:
                     return None  # The tenant has made the path a link to another program's socket.
                 writer.write(b'{"op": "status"}\n')
                 line = await reader.readline()
         return _complaint(msgspec.json.decode(line, type=_Answer).ok)
     except (OSError, ValueError, RecursionError, msgspec.DecodeError):
         return None
-
-
-def _peer_uid(connection: socket.socket) -> int:
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return int(_CREDENTIALS.unpack(credentials)[1])
 
 
 def _complaint(status: _Status) -> str:

@@ -5,7 +5,6 @@ all state, and a counter that was lost returns with another epoch.
 """
 
 import secrets
-import socket
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import ExitStack, closing
@@ -18,6 +17,7 @@ from wgmap.net.nftables import nftrules, nftsets
 from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.text_rules import Rules
 from wgmap.protocol.shared_gateways import SLOTS, TenantBytes
+from wgmap.wg.process import exists
 from wgmap_agent.host.desired import MAX_LINK_ROUTES
 from wgmap_agent.host.firewall import connections
 from wgmap_agent.tenants import machine_rules
@@ -66,7 +66,8 @@ class MachineTable(Rules):
             for counter in COUNTERS
         }
         new_tenants = [tenant for tenant in counters if tenant.id not in found]
-        self._initial_state = machine_rules.unknown_sessions(filter(_has_link, new_tenants))
+        linked = [tenant for tenant in new_tenants if exists(link_of(tenant.slot).name)]
+        self._initial_state = machine_rules.unknown_sessions(linked)
         # An existing counter keeps its value. These values matter if a flush precedes the write.
         for name, value in values.items():
             self._initial_state += f"counter {name} {{ packets 0 bytes {value} }}\n"
@@ -105,11 +106,3 @@ class MachineTable(Rules):
 
     def _replace_rules(self, text: str) -> None:
         super()._replace_rules(self._initial_state + text)
-
-
-def _has_link(tenant: Tenant) -> bool:
-    try:
-        socket.if_nametoindex(link_of(tenant.slot).name)
-    except OSError:
-        return False
-    return True

@@ -54,6 +54,10 @@ class Slots:
         names = (path.name for path in self._config.directory.iterdir())
         return {slot: self._version(slot) for slot in map(int, filter(str.isdecimal, names))}
 
+    def complete(self) -> list[int]:
+        """Return the slots that are neither damaged nor half made."""
+        return [slot for slot, version in self.installed().items() if version.tenant]
+
     def create(self, slot: int) -> None:
         """Make an empty slot's directory, namespaces and link. ``mark`` completes it."""
         uid = self.uid(slot)

@@ -267,8 +267,7 @@ class Supervisor:
         total = neighbours.count_all()
         self._neighbours = min(self._neighbours, total)
         if total > self._neighbours + neighbours.SHARE:
-            complete = [slot for slot, version in self._slots.installed().items() if version.tenant]
-            for slot in complete:
+            for slot in self._slots.complete():
                 if await asyncio.to_thread(self._slots.has_too_many_neighbours, slot):
                     log.warning("too many neighbours; the namespace will be replaced", slot=slot)
                     self._slots.disconnect(slot)

@@ -4,19 +4,17 @@ import socket
 from contextlib import suppress
 from http.client import HTTPS_PORT
 from ipaddress import IPv4Address
-from pathlib import Path
 from urllib.parse import urlsplit
 
 from wgmap.addresses import Endpoint, HostPort
 from wgmap.config import parse
 from wgmap.errors import ConfigError, UnavailableError
+from wgmap.net.resolver import name_servers
+from wgmap.net.udp import source_towards
 from wgmap.protocol.shared_gateways import FIRST_PORT, TenantList
 from wgmap_agent.config import Identity
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.machine_rules import Machine, Shares
-
-# The first file has the servers behind systemd-resolved, whose own address no tenant can reach.
-RESOLV_CONFS = Path("/run/systemd/resolve/resolv.conf"), Path("/etc/resolv.conf")
 
 
 def find_machine(config: TenantsConfig, listed: TenantList) -> Machine:
@@ -27,7 +25,7 @@ def find_machine(config: TenantsConfig, listed: TenantList) -> Machine:
     destinations = servers if listed.tenants else (Endpoint(floating, FIRST_PORT),)
     return Machine(
         floating_address=floating,
-        own_address=config.address or _source_towards(destinations),
+        own_address=config.address or _own_address(destinations),
         servers=servers,
         client_networks=config.client_networks,
         shares=Shares(config.megabits_per_s, config.packets_per_s, config.connections),
@@ -38,14 +36,8 @@ def find_machine(config: TenantsConfig, listed: TenantList) -> Machine:
 
 def system_resolvers() -> tuple[IPv4Address, ...]:
     """Return this machine's DNS servers, as far as a tenant can reach them."""
-    addresses = []
-    for path in filter(Path.exists, RESOLV_CONFS):
-        for line in path.read_text(errors="replace").splitlines():
-            with suppress(ValueError):
-                keyword, value = line.split()[:2]
-                if keyword == "nameserver":
-                    addresses.append(IPv4Address(value))
-    return tuple(address for address in dict.fromkeys(addresses) if not address.is_loopback)
+    addresses = (each for each in name_servers() if isinstance(each, IPv4Address))
+    return tuple(address for address in addresses if not address.is_loopback)
 
 
 def _servers(listed: TenantList) -> list[HostPort]:
@@ -70,9 +62,8 @@ def _resolve(server: HostPort) -> list[Endpoint]:
     return [Endpoint(IPv4Address(address[0]), int(address[1])) for *_, address in found]
 
 
-def _source_towards(destinations: tuple[Endpoint, ...]) -> IPv4Address:
-    for address, port in destinations:
-        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.connect((str(address), port))  # This sends nothing.
-            return IPv4Address(probe.getsockname()[0])
+def _own_address(destinations: tuple[Endpoint, ...]) -> IPv4Address:
+    for source in map(source_towards, destinations):
+        if isinstance(source, IPv4Address):
+            return source
     raise UnavailableError("no IPv4 route leads to a map server; the tenants' tunnels need one")

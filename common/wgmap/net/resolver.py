@@ -5,6 +5,7 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import TypeAlias
 
 from wgmap.addresses import Endpoint, HostPort, IPAddress, literal_address
@@ -13,8 +14,20 @@ MAX_PER_FAMILY = 2  # addresses of one name
 MAX_LOOKUPS = 8  # at the same time; each occupies a thread
 PAUSE_S = 3.0  # between the end of a lookup and the next one of the same name
 TIMEOUT_S = 6.0  # of ``resolve``; the C library asks the second DNS server after 5 s
+# The first file has the servers behind the stub of systemd-resolved.
+RESOLV_CONFS = Path("/run/systemd/resolve/resolv.conf"), Path("/etc/resolv.conf")
 Addresses: TypeAlias = tuple[IPAddress, ...]
 Resolved: TypeAlias = dict[HostPort, list[Endpoint]]
+
+
+def name_servers() -> list[IPAddress]:
+    """Return the DNS servers in this host's resolv.conf(5), each once."""
+    lines: list[list[str]] = []
+    for path in RESOLV_CONFS:
+        with suppress(OSError):
+            lines += map(str.split, path.read_text(errors="replace").splitlines())
+    texts = (words[1] for words in lines if len(words) > 1 and words[0] == "nameserver")
+    return list(dict.fromkeys(filter(None, map(literal_address, texts))))
 
 
 async def lookup(name: str) -> Addresses:

@@ -7,8 +7,6 @@ query with the tunnels' mark finds them again.
 import asyncio
 import socket
 from collections.abc import Iterable
-from contextlib import suppress
-from pathlib import Path
 
 import dns.message
 import dns.query
@@ -21,8 +19,6 @@ from wgmap.net.udp import FAMILIES
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.core.packet import is_unicast
 
-# The first file has the servers behind the stub of systemd-resolved.
-FILES = Path("/run/systemd/resolve/resolv.conf"), Path("/etc/resolv.conf")
 MAX_SERVERS = 3  # as in the C library
 TIMEOUT_S = 2.0  # for each query
 
@@ -33,24 +29,13 @@ async def lookup(name: str, mark: int) -> resolver.Addresses:
 
 
 def configured_servers() -> list[IPAddress]:
-    """Return the ``name_servers`` of this host."""
-    addresses: dict[IPAddress, None] = {}
-    for path in FILES:
-        with suppress(OSError):
-            addresses |= dict.fromkeys(name_servers(path.read_text(errors="replace")))
-    return list(addresses)
+    """Return this host's DNS servers, without local ones, which would need the exit too."""
+    return list(filter(is_unicast, resolver.name_servers()))
 
 
 def _ask_configured(name: str, mark: int) -> resolver.Addresses:
     servers = [Endpoint(address, DNS_PORT) for address in configured_servers()]
     return ask(servers[:MAX_SERVERS], name, mark)
-
-
-def name_servers(text: str) -> list[IPAddress]:
-    """Return the servers in a resolv.conf(5), without local ones, which would need the exit too."""
-    lines = (line.split() for line in text.splitlines())
-    listed = (literal_address(words[1]) for words in lines if words[:-1] == ["nameserver"])
-    return [address for address in listed if address is not None and is_unicast(address)]
 
 
 def ask(servers: Iterable[Endpoint], name: str, mark: int) -> resolver.Addresses:

@@ -3,6 +3,7 @@
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
+from pathlib import Path
 
 import dns.message
 import dns.rrset
@@ -13,9 +14,12 @@ from wgmap.addresses import Endpoint
 from wgmap_agent.host.names import underlay_dns
 
 
-def test_local_servers_are_not_asked() -> None:
+def test_local_servers_are_not_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "# x\nnameserver 127.0.0.53\nsearch example\nnameserver 192.0.2.53\nnameserver\n"
-    assert underlay_dns.name_servers(text) == [ip_address("192.0.2.53")]
+    file = tmp_path / "resolv.conf"
+    file.write_text(text)
+    monkeypatch.setattr("wgmap.net.resolver.RESOLV_CONFS", (tmp_path / "missing", file, file))
+    assert underlay_dns.configured_servers() == [ip_address("192.0.2.53")]
 
 
 @pytest.mark.netns  # Only root may set a mark.
