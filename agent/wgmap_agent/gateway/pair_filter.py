@@ -35,6 +35,7 @@ from wgmap_agent.core.problems import Problems
 from wgmap_agent.gateway.client import ChangeSet
 from wgmap_agent.gateway.pair_tables import FROM_SERVER, Layout, PairTables
 from wgmap_agent.gateway.pairs import Packet, Pairs
+from wgmap_agent.host.firewall.access_filter import REQUIREMENTS
 from wgmap_agent.host.firewall.table import table_name
 from wgmap_agent.host.packets import send_raw
 
@@ -44,10 +45,7 @@ RETRY_S = 1.0
 CHECK_INTERVAL_S = 5.0  # between two checks of the path through the agent
 EXPIRY_INTERVAL_S = 300.0  # A pair goes after one or two of these without a packet.
 NO_FILTER = "the access rules cannot be enforced, so this gateway admits no device"
-NO_FILTER_FIX = (
-    "they need Linux 5.13, and the kernel modules nfnetlink_log, nft_ct, nft_fib_inet, nft_limit,"
-    " nft_log and nft_reject_inet; the agent keeps trying"
-)
+NO_FILTER_FIX = f"they need {REQUIREMENTS}; the agent keeps trying"
 T = TypeVar("T")
 
 log = Log("agent.gateway")

@@ -44,6 +44,7 @@ from wgmap.net.nftables.nftrules import (
     new_rule,
 )
 from wgmap.net.nftables.nftsets import ADDRESS_BYTES, Message
+from wgmap.net.nftables.syntax import MAX_SENDERS
 from wgmap.net.nftables.twin_tables import COUNT_DENIED, TwinTables
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, MAX_PORT
@@ -66,7 +67,7 @@ _PAIRS = {version: AddressMap(f"pairs{version}", version, 2) for version in _VER
 _EXITS = {version: AddressMap(f"exits{version}", version, 1) for version in _VERSIONS}
 _MAPS_BY_KEY_BYTES = {4: _EXITS[4], 8: _PAIRS[4], 16: _EXITS[6], 32: _PAIRS[6]}
 _CHAINS = ChainMap("chains")
-_METERS = [Meter(f"senders{version}", version, size=65_535, timeout_s=5) for version in _VERSIONS]
+_METERS = [Meter(f"senders{version}", version, MAX_SENDERS, timeout_s=5) for version in _VERSIONS]
 _IS_MIDWAY = nftrules.has_state(State.NEW) + nftrules.is_tcp_without_syn()
 _IS_TRACKED = nftrules.has_state(State.NEW | State.ESTABLISHED)
 _IS_ERROR = [

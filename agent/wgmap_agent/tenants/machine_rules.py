@@ -15,7 +15,14 @@ from typing import NamedTuple
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.internet import NON_PUBLIC
 from wgmap.net.nftables.nftsets import PrefixSet
-from wgmap.net.nftables.syntax import ICMP_ERRORS, address_rules, base_chain, chain, over_rate
+from wgmap.net.nftables.syntax import (
+    ICMP_ERRORS,
+    address_rules,
+    base_chain,
+    chain,
+    dynamic_set,
+    over_rate,
+)
 from wgmap.net.nftables.text_rules import twinned
 from wgmap.protocol.shared_gateways import LINK_NETWORK, SLOTS, ports_of
 from wgmap_agent.host.firewall import connections
@@ -269,7 +276,7 @@ def _device_chains(shares: Shares) -> str:
     """
     too_many = over_rate(ENTRIES_PER_S, ENTRY_BURST)
     return (
-        _entries("sessions", f"ip saddr . {_INDEX}")
+        dynamic_set("sessions", f"typeof ip saddr . {_INDEX}", SESSION_S, _MAX_ENTRIES)
         + _meter("new_sessions")
         + _share_chain("gateway_in", shares, "goto count_gateway_in")
         + _share_chain("strangers_in", shares, "goto count_other_in")
@@ -385,10 +392,4 @@ def _lookup(start: str, elements: Iterable[str], end: str) -> str:
 
 
 def _meter(name: str) -> str:
-    options = f"size {2 * SLOTS}; flags dynamic, timeout; timeout {_METER_S}s"
-    return f"set {name} {{ type ipv4_addr; {options}; }}\n"
-
-
-def _entries(name: str, key: str) -> str:
-    options = f"size {_MAX_ENTRIES}; flags dynamic, timeout; timeout {SESSION_S}s"
-    return f"set {name} {{ typeof {key}; {options}; }}\n"
+    return dynamic_set(name, "type ipv4_addr", _METER_S, size=2 * SLOTS)

@@ -121,6 +121,11 @@ def nested(data: bytes, *path: int) -> bytes:
     return data
 
 
+def read_string(value: bytes) -> str:
+    """Decode a zero-terminated string."""
+    return value.partition(b"\0")[0].decode(errors="replace")
+
+
 def attribute(kind: int, value: bytes) -> bytes:
     """Encode an attribute, with its padding."""
     length = _ATTRIBUTE_HEADER.size + len(value)

@@ -76,7 +76,7 @@ class PacketLog(socket.socket):
             if frame.kind == _NFULNL_MSG_PACKET:
                 attributes = netlink.parse_attributes(frame.body, _NFGENMSG.size)
                 (hook,) = _PACKET_HEADER.unpack(attributes[_NFULA_PACKET_HDR])
-                prefix = attributes.get(_NFULA_PREFIX, b"").rstrip(b"\0").decode(errors="replace")
+                prefix = netlink.read_string(attributes.get(_NFULA_PREFIX, b""))
                 yield Logged(hook, prefix, attributes.get(_NFULA_PAYLOAD, b""))
 
 

@@ -39,6 +39,7 @@ from wgmap.net.nftables import nftrules, nftsets
 from wgmap.net.nftables.nftmaps import Meter, PortSet
 from wgmap.net.nftables.nftrules import ACCEPT, DROP, End, Hook, State, new_rule
 from wgmap.net.nftables.nftsets import Element, Message, PrefixSet
+from wgmap.net.nftables.syntax import MAX_SENDERS
 from wgmap.net.nftables.twin_tables import COUNT_DENIED, TwinTables
 from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6
 from wgmap_agent.core.packet import IPV6_HEADER_BYTES, Header, read_addresses
@@ -58,7 +59,7 @@ _AFTER_SNAT = 110  # An answer then has the source to which its connection was o
 # Answers to one address without a tunnel that the agent hears of. A stream to a peer that has lost
 # its rights must not crowd out the others.
 ANSWERS_PER_S = 5
-_METERS = [Meter(f"clients{version}", version, size=65_535, timeout_s=2) for version in (4, 6)]
+_METERS = [Meter(f"clients{version}", version, MAX_SENDERS, timeout_s=2) for version in (4, 6)]
 _NO_TUNNEL = "no_tunnel"
 _ROUTED = "routed"
 _SOURCES = "sources"

@@ -9,7 +9,7 @@ from ipaddress import IPv6Address
 from wgmap.addresses import relay_address, relay_prefix
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.nftables.inner_interface import InnerInterface, base_chain_names
-from wgmap.net.nftables.syntax import base_chain
+from wgmap.net.nftables.syntax import base_chain, dynamic_set
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.keys import PublicKey
@@ -86,12 +86,11 @@ def _answer_chains(name: str, address: IPv6Address, own_ports: str) -> str:
     The kernel chooses the ports of the DNS forwarders, so that no user can take them first. The
     question of another user is dropped before the hook ``postrouting``, and opens nothing.
     """
-    options = f"size 65536; flags dynamic, timeout; timeout {ANSWER_TIMEOUT_S}s"
     question = f'oifname "{name}" udp sport != {own_ports} udp dport {_SERVER_PORTS}'
     answer = f'iifname "{name}" ip6 daddr {address} udp dport != {own_ports}'
     remember = f"ip6 saddr {address} {question} update @askers {{ udp sport }}"
     return (
-        f"set askers {{ type inet_service; {options}; }}\n"
+        dynamic_set("askers", "type inet_service", ANSWER_TIMEOUT_S)
         + base_chain("control_questions", "postrouting", "filter", remember)
         + base_chain("control_answers", "input", "filter", f"{answer} udp dport != @askers drop")
     )

@@ -15,7 +15,7 @@ from wgmap.addresses import IPAddress
 from wgmap.net.errors import suppress_errno
 from wgmap.net.netlink import Netlink
 from wgmap.net.nftables import nftsets
-from wgmap.net.nftables.syntax import FAMILIES, chain
+from wgmap.net.nftables.syntax import FAMILIES, chain, dynamic_set
 from wgmap_agent.core.problems import Note
 
 MAX_SAMPLES = 4  # for each reason and IP version
@@ -164,12 +164,13 @@ def chains(*reasons: Reason, verdict: str = "drop") -> str:
 
 def sets(reason: Reason) -> str:
     """Return the sets for the samples of a reason."""
-    options = f"size {MAX_SAMPLES}; flags dynamic, timeout; timeout {SAMPLE_LIFETIME_S}s"
     text = ""
     for version in FAMILIES:
         address = f"ipv{version}_addr"
         key = f"ifname . {address} . {address}"
-        text += f"set {reason.name}{version} {{ type {key}; {options}; }}\n"
+        text += dynamic_set(
+            f"{reason.name}{version}", f"type {key}", SAMPLE_LIFETIME_S, MAX_SAMPLES
+        )
     return text
 
 

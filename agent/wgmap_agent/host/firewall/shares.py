@@ -7,7 +7,7 @@ root, the agent and the kernel, which take turns in the agent (``core.data.first
 
 import os
 
-from wgmap.net.nftables.syntax import MAX_SENDERS, base_chain, chain, meters, over_rate
+from wgmap.net.nftables.syntax import base_chain, chain, dynamic_set, meters, over_rate
 from wgmap_agent.host.firewall import drops
 
 PACKETS_PER_S = 2_000
@@ -34,8 +34,8 @@ def share_chains(data: str) -> str:
         + meters("paid", _PAID_S)
         + meters("source_packets", _METER_S)
         + meters("source_lookups", _METER_S)
-        + _user_meter("user_packets")
-        + _user_meter("user_lookups")
+        + dynamic_set("user_packets", "typeof meta skuid", _METER_S)
+        + dynamic_set("user_lookups", "typeof meta skuid", _METER_S)
         + chain(
             "user_share",
             f"update @user_packets {{ meta skuid {too_many_packets} }} {refuse}",
@@ -63,8 +63,3 @@ def share_chains(data: str) -> str:
             "meta iif != 0 goto source_share",
         )
     )
-
-
-def _user_meter(name: str) -> str:
-    options = f"size {MAX_SENDERS}; flags dynamic, timeout; timeout {_METER_S}s"
-    return f"set {name} {{ typeof meta skuid; {options}; }}\n"

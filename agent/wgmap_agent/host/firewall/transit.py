@@ -6,7 +6,7 @@ them, and deletes the sample of each packet that has passed. So the remaining sa
 
 from collections.abc import Collection
 
-from wgmap.net.nftables.syntax import base_chain, chain, interfaces
+from wgmap.net.nftables.syntax import base_chain, chain, dynamic_set, interfaces
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.chains import FIRST_PRIORITY, LAST_PRIORITY
 
@@ -18,11 +18,10 @@ SAMPLES_PER_S = 10
 def chains(tunnels: Collection[str]) -> str:
     """Return the chains for the packets from and to the interfaces ``tunnels``."""
     names = interfaces(*tunnels)
-    options = f"size 4; flags dynamic, timeout; timeout {PASSING_S}s"
     sample = f"limit rate {SAMPLES_PER_S}/second goto entered"
     return (
         drops.sets(drops.FIREWALL)
-        + f"set {PASSING} {{ type ifname; {options}; }}\n"
+        + dynamic_set(PASSING, "type ifname", PASSING_S, size=4)
         + chain("entered", *drops.records("add", drops.FIREWALL))
         + chain("passed", *drops.records("delete", drops.FIREWALL))
         + base_chain(

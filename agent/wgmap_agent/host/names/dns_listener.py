@@ -33,9 +33,9 @@ from wgmap.net import rawport, socket_filter, udp
 from wgmap.net.errors import named_errors
 from wgmap.net.nftables.syntax import (
     FAMILIES,
-    MAX_SENDERS,
     base_chain,
     chain,
+    dynamic_set,
     interfaces,
     meters,
     over_rate,
@@ -128,10 +128,9 @@ def chains(config: AgentConfig, bridges: Collection[str]) -> str:
 
 def _user_chains(port: int) -> str:
     """Return the chains that give each user of the host a share of the queries."""
-    options = f"size {MAX_SENDERS}; flags dynamic, timeout; timeout {METER_TIMEOUT_S}s"
     query = f"ip daddr {LISTEN} meta l4proto {{ tcp, udp }} th dport {{ {DNS_PORT}, {port} }}"
     return (
-        "".join(f"set {name} {{ type uid; {options}; }}\n" for name in ("users", "quiet_users"))
+        "".join(dynamic_set(name, "type uid", METER_TIMEOUT_S) for name in ("users", "quiet_users"))
         + _share_chains("users", {"users": "meta skuid"})
         + base_chain("user_queries", "output", "filter", f"{query} goto users")
     )

@@ -6,7 +6,7 @@ NFTA_<EXPRESSION>_* of nf_tables.h.
 
 from collections import defaultdict
 
-from wgmap.net.netlink import Netlink, iter_attributes, nested
+from wgmap.net.netlink import Netlink, iter_attributes, nested, read_string
 from wgmap.net.nftables.nftrules import Hook, list_rules
 from wgmap.net.nftables.nftsets import Family, dump
 
@@ -20,8 +20,8 @@ def find(connection: Netlink, interface: str) -> str | None:
         for reply in dump(connection, _GET_CHAIN, "", family=family):
             if int.from_bytes(nested(reply, 4, 1)) != Hook.FORWARD:
                 continue
-            table = _text(nested(reply, 1))
-            name = _text(nested(reply, 3))
+            table = read_string(nested(reply, 1))
+            name = read_string(nested(reply, 3))
             rules = defaultdict[str, list[bytes]](list)
             for rule in list_rules(connection, table, family):
                 rules[rule.chain].append(rule.expressions)
@@ -32,7 +32,7 @@ def find(connection: Netlink, interface: str) -> str | None:
 
 
 def _rejects_all(rule: bytes) -> bool:
-    kinds = {_text(nested(expression, 1)) for _, expression in iter_attributes(rule)}
+    kinds = {read_string(nested(expression, 1)) for _, expression in iter_attributes(rule)}
     return kinds - {"counter", "log"} == {"reject"}
 
 
@@ -44,11 +44,7 @@ def _mentions(rules: defaultdict[str, list[bytes]], first_chain: str, interface:
             if interface.encode() in rule:
                 return True
             expressions = (expression for _, expression in iter_attributes(rule))
-            verdicts = (each for each in expressions if _text(nested(each, 1)) == "immediate")
-            targets = {_text(nested(verdict, 2, 2, 2, 2)) for verdict in verdicts}
+            verdicts = (each for each in expressions if read_string(nested(each, 1)) == "immediate")
+            targets = {read_string(nested(verdict, 2, 2, 2, 2)) for verdict in verdicts}
             chains += targets.difference(chains)
     return False
-
-
-def _text(value: bytes) -> str:
-    return value.removesuffix(b"\0").decode(errors="replace")

@@ -34,6 +34,7 @@ from wgmap.net.nftables.nftsets import (
     Message,
     commit,
     dump,
+    list_keys,
 )
 
 MAX_ELEMENTS = 500  # in one message, whose attribute has at most 64 KiB
@@ -129,11 +130,7 @@ class EndpointSet(NamedTuple):
             for address, port in endpoints
             if address.version == self.version
         }
-        found = {
-            netlink.nested(element, 1, 1)
-            for reply in dump(connection, GET_ELEMENTS, table, encode({2: self.name}))
-            for _, element in netlink.iter_attributes(netlink.nested(reply, _ELEMENTS))
-        }
+        found = set(list_keys(connection, table, self.name))
         for kind, keys in (DELETE_ELEMENTS, found - wanted), (NEW_ELEMENTS, wanted - found):
             for message in _change_elements(kind, self.name, [{1: {1: key}} for key in keys]):
                 commit(connection, {table: [message]})

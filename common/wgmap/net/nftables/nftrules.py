@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeAlias
 
 from wgmap.addresses import IPNetwork
 from wgmap.net import netlink
-from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, string_attribute
+from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, read_string, string_attribute
 from wgmap.net.nftables.nftsets import ADDRESS_BYTES, Family, Message, PrefixSet, dump, get
 from wgmap.net.udp import FAMILIES
 
@@ -440,7 +440,9 @@ def list_rules(
         attributes = netlink.parse_attributes(reply)
         chain = attributes[_RULE_CHAIN]
         comment = attributes.get(_RULE_USERDATA, b"")[2:]  # after its type and length
-        yield ListedRule(_text(chain), attributes.get(_RULE_EXPRESSIONS, b""), _text(comment))
+        yield ListedRule(
+            read_string(chain), attributes.get(_RULE_EXPRESSIONS, b""), read_string(comment)
+        )
 
 
 def list_chains(connection: Netlink, table: str, family: Family) -> Iterator[list[bytes | None]]:
@@ -450,7 +452,7 @@ def list_chains(connection: Netlink, table: str, family: Family) -> Iterator[lis
     """
     for reply in dump(connection, _Type.GET_CHAIN, table, family=family):
         attributes = netlink.parse_attributes(reply)
-        if _text(attributes[1]) == table:  # NFTA_CHAIN_TABLE
+        if read_string(attributes[1]) == table:  # NFTA_CHAIN_TABLE
             yield [attributes.get(key) for key in CHAIN_FIELDS]
 
 
@@ -464,10 +466,6 @@ def read_counter(connection: Netlink, table: str) -> int:
 def read_bytes(connection: Netlink, table: str) -> dict[str, int]:
     """Return the bytes in each named counter of a table. Raises NetworkError."""
     return {
-        _text(netlink.nested(reply, 2)): int.from_bytes(netlink.nested(reply, 4, 1))
+        read_string(netlink.nested(reply, 2)): int.from_bytes(netlink.nested(reply, 4, 1))
         for reply in dump(connection, _Type.GET_OBJECT, table)
     }
-
-
-def _text(value: bytes) -> str:
-    return value.partition(b"\0")[0].decode(errors="replace")

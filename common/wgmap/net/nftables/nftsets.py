@@ -189,7 +189,7 @@ def list_sets(connection: Netlink, table: str) -> list[PrefixSet]:
     prefix_sets = []
     for reply in dump(connection, _NFT_MSG_GETSET, table):
         attributes = netlink.parse_attributes(reply)
-        name = attributes[_NFTA_SET_NAME].removesuffix(b"\0").decode(errors="replace")
+        name = netlink.read_string(attributes[_NFTA_SET_NAME])
         match = _SET_NAME.fullmatch(name)
         if match and int(match[3]) <= 8 * ADDRESS_BYTES[int(match[2])]:
             prefix_sets.append(PrefixSet(match[1], int(match[2]), int(match[3])))

@@ -72,11 +72,15 @@ def over_rate(per_second: int, burst: int) -> str:
     return f"limit rate over {per_second}/second burst {burst} packets"
 
 
+def dynamic_set(name: str, key: str, timeout_s: int, size: int = MAX_SENDERS) -> str:
+    """Return a set that rules fill, and whose elements expire. ``key`` is its type or typeof."""
+    return f"set {name} {{ {key}; size {size}; flags dynamic, timeout; timeout {timeout_s}s; }}\n"
+
+
 def meters(name: str, timeout_s: int, *, has_ports: bool = False) -> str:
     """Return the sets NAME4 and NAME6, in which rules keep a rate limit for each sender."""
-    options = f"size {MAX_SENDERS}; flags dynamic, timeout; timeout {timeout_s}s"
     port = " . inet_service" if has_ports else ""
     return "".join(
-        f"set {name}{version} {{ type ipv{version}_addr{port}; {options}; }}\n"
+        dynamic_set(f"{name}{version}", f"type ipv{version}_addr{port}", timeout_s)
         for version in FAMILIES
     )
