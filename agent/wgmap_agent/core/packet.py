@@ -81,7 +81,7 @@ _NOT_UNICAST = {
 }
 
 
-# Who pays for a packet: this host's prefix that has the source, the source, and whether the packet
+# A packet's payer: this host's prefix that has the source, the source, and whether the packet
 # opens a connection. Peers can cause answers at will, which must not cost a host its own turns.
 Sender: TypeAlias = tuple[IPNetwork | None, IPAddress, bool]
 

@@ -51,7 +51,7 @@ class Problems:
         self._entries[key] = _Entry(started_at, now + lasts_s, what, fix)
 
     def replace(self, now: float, check: object, findings: Iterable[Note]) -> None:
-        """Report all that a check has found, and remove what it no longer finds."""
+        """Report the findings of a check, and remove its earlier findings that are gone."""
         former = self._findings.get(check, [])
         current = list(findings)
         self._findings[check] = current

@@ -130,7 +130,7 @@ class ControlSocket:
         return address
 
     async def _forget(self, eid: IPAddress) -> Json:
-        """Remove the tunnel to an address. It is gone from the device when this returns."""
+        """Remove the tunnel to an address. It is gone from WireGuard when this returns."""
         loop = self._service.running()
         had_tunnel = loop.agent.peer_status(now(), eid) is not None
         loop.agent.forget(now(), eid)

@@ -43,7 +43,7 @@ class GatewayService:
 
     def __init__(self, config: AgentConfig, problems: Problems) -> None:
         """Nothing is changed before the first call of ``follow``."""
-        self._config = config  # Only the names are used, which a reload cannot change.
+        self._config = config  # only for interface names, which a reload cannot change
         self._surroundings: Surroundings  # from ``follow``
         self._problems = problems
         self._settings: Settings | None = None
@@ -199,10 +199,10 @@ async def remove(config: AgentConfig) -> None:
     remove_tables(interface)
 
 
-async def _disconnect(device: WireGuardInterface) -> None:
+async def _disconnect(wireguard: WireGuardInterface) -> None:
     """Remove all peers of an interface, and close it."""
     try:
-        peers = tuple(PeerConfig(key, remove=True) for key in (await device.read()).peers)
-        await device.configure(InterfaceConfig(peers=peers))
+        peers = tuple(PeerConfig(key, remove=True) for key in (await wireguard.read()).peers)
+        await wireguard.configure(InterfaceConfig(peers=peers))
     finally:
-        await device.close()
+        await wireguard.close()

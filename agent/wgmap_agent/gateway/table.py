@@ -70,7 +70,7 @@ _TRANSPORT_DATA = 4  # the type of WireGuard's messages that are no handshake
 _GROUP = "present"  # of the sets with the devices' prefixes
 _HOST_SETS = PrefixSet(_GROUP, 4, 32), PrefixSet(_GROUP, 6, 128)
 _ENDPOINT_SETS = EndpointSet("endpoints4", 4), EndpointSet("endpoints6", 6)
-_AFTER_ACCESS_RULES = LAST_PRIORITY + 1  # Only who may reach a device learns that it is absent.
+_AFTER_ACCESS_RULES = LAST_PRIORITY + 1  # Only allowed senders learn of a device's absence.
 _AFTER_MARKING = LAST_PRIORITY + 1
 
 

@@ -1,4 +1,4 @@
-"""IP packet I/O besides the TUN device: direct sending into a device, and ICMP errors.
+"""IP packet I/O besides the TUN device: direct sending into an interface, and ICMP errors.
 
 The TUN has no address and no route. Packets for destinations without an established tunnel are
 redirected to it from the data interface, and packets that are written to it arrive on the data
@@ -21,20 +21,20 @@ _ICMP = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}
 
 
 class PacketSocket(socket.socket):
-    """Sends IP packets directly into a device. They bypass nftables, and so the redirect."""
+    """Sends IP packets directly into an interface, past nftables and so past the redirect."""
 
-    def __init__(self, device: str) -> None:
+    def __init__(self, interface: str) -> None:
         """Open the socket. Raises NetworkError."""
-        with named_errors(f"packet socket for {device}, which needs CAP_NET_RAW"):
+        with named_errors(f"packet socket for {interface}, which needs CAP_NET_RAW"):
             # With protocol 0 the socket receives nothing.
             super().__init__(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, 0)
         set_send_buffer(self, SEND_BUFFER_BYTES)
-        self._device = device
+        self._interface = interface
 
     def send_packet(self, packet: bytes) -> None:
         """Send a packet without blocking. Raises OSError."""
         ip_version = packet[0] >> 4
-        self.sendto(packet, (self._device, _ETHER_TYPES[ip_version]))
+        self.sendto(packet, (self._interface, _ETHER_TYPES[ip_version]))
 
 
 def send_error(to: IPAddress, message: bytes) -> None:

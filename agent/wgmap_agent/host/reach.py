@@ -1,4 +1,4 @@
-"""Where the links of a host lead. Routes and carriers tell that; no other machine is probed."""
+"""The destinations of a host's links, by their routes and carriers; no other machine is probed."""
 
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address

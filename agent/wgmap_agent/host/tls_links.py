@@ -1,4 +1,4 @@
-"""Runs the TLS links that the core wants (``core.tls_fallback``), and reports what they do."""
+"""Runs the TLS links that the core wants (``tls_fallback``), and reports their events."""
 
 import asyncio
 import importlib

@@ -90,7 +90,7 @@ async def carry(
     it.
     """
     async with asyncio.TaskGroup() as tasks:
-        sender = tasks.create_task(_send_from_device(websocket, udp, before_sending))
+        sender = tasks.create_task(_send_from_interface(websocket, udp, before_sending))
         async for message in _receive_messages(websocket):
             await before_delivery(message)
             with suppress(OSError):  # The interface is away or busy, which is packet loss.
@@ -107,7 +107,7 @@ async def _receive_messages(websocket: WebSocket) -> AsyncIterator[bytes]:
             yield message.data
 
 
-async def _send_from_device(
+async def _send_from_interface(
     websocket: WebSocket, udp: socket.socket, before_sending: Callable[[bytes], Awaitable[None]]
 ) -> None:
     loop = asyncio.get_running_loop()

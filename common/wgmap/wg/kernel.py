@@ -116,14 +116,14 @@ class KernelInterface:
         return self._name
 
     async def configure(self, config: InterfaceConfig) -> None:
-        """See ``Interface.configure``. Many peers are split over several requests."""
+        """See ``WireGuardInterface.configure``. Many peers are split over several requests."""
         with _wireguard_errors(self._name, "cannot configure"):
             code = await self._channel.configure(self._name, config)
         if code:
             raise WireGuardError(self._name, code, "the change was refused")
 
     def begin(self, config: InterfaceConfig) -> Awaitable[None] | None:
-        """See ``Interface.begin``."""
+        """See ``WireGuardInterface.begin``."""
         with _wireguard_errors(self._name, "cannot configure"):
             code = self._channel.configure_now(self._name, config)
         if code:
@@ -131,7 +131,7 @@ class KernelInterface:
         return self.configure(config) if code is None else None
 
     async def read(self) -> InterfaceState:
-        """See ``Interface.read``."""
+        """See ``WireGuardInterface.read``."""
         with _wireguard_errors(self._name, "cannot read"):
             messages = await self._dump_messages()
             if genl.is_interrupted(messages):
@@ -141,7 +141,7 @@ class KernelInterface:
             return await asyncio.to_thread(genl.read_state, self._name, messages, self._peer_cache)
 
     async def dump(self) -> genl.GenlDump:
-        """See ``Interface.dump``."""
+        """See ``WireGuardInterface.dump``."""
         with _wireguard_errors(self._name, "cannot read"):
             messages = await self._dump_messages()
             if len(messages) <= MAX_INLINE_MESSAGES:
@@ -155,7 +155,7 @@ class KernelInterface:
         return messages
 
     async def close(self) -> None:
-        """See ``Interface.close``."""
+        """See ``WireGuardInterface.close``."""
         self._channel.close()
 
 

@@ -1,4 +1,4 @@
-"""Client of wireguard-go's UAPI socket: the userspace implementation of ``Interface``.
+"""Client of wireguard-go's UAPI socket: the userspace implementation of ``WireGuardInterface``.
 
 ``uapi`` encodes the messages, and ``process`` starts and stops wireguard-go.
 """
@@ -166,7 +166,7 @@ class UserspaceInterface:
         return self._pid
 
     async def configure(self, config: InterfaceConfig) -> None:
-        """See ``Interface.configure``. A refused change has the errno EINVAL."""
+        """See ``WireGuardInterface.configure``. A refused change has the errno EINVAL."""
         port = config.listen_port
         if port and _is_port_in_use(port) and (await self.read()).listen_port != port:
             raise WireGuardError(self._name, errno.EADDRINUSE, f"cannot listen on port {port}")
@@ -174,7 +174,7 @@ class UserspaceInterface:
             self._check_reply(await self._ask(uapi.encode(config)))
 
     def begin(self, config: InterfaceConfig) -> Awaitable[None] | None:
-        """See ``Interface.begin``."""
+        """See ``WireGuardInterface.begin``."""
         if self._closed or self._lock.locked() or config.listen_port:
             return self.configure(config)
         with _uapi_errors(self._name):
@@ -198,7 +198,7 @@ class UserspaceInterface:
             raise WireGuardError(self._name, code, "the change was refused")
 
     async def read(self) -> InterfaceState:
-        """See ``Interface.read``."""
+        """See ``WireGuardInterface.read``."""
         with _uapi_errors(self._name):
             reply = await self._ask(uapi.GET)
             if len(reply) <= MAX_INLINE_STATE_BYTES:
@@ -206,7 +206,7 @@ class UserspaceInterface:
             return await asyncio.to_thread(uapi.parse_state, self._name, reply, self._peer_cache)
 
     async def dump(self) -> uapi.UapiDump:
-        """See ``Interface.dump``."""
+        """See ``WireGuardInterface.dump``."""
         with _uapi_errors(self._name):
             reply = await self._ask(uapi.GET)
             if len(reply) <= MAX_INLINE_DUMP_BYTES:
@@ -214,7 +214,7 @@ class UserspaceInterface:
             return await asyncio.to_thread(uapi.parse_dump, self._name, reply)
 
     async def close(self) -> None:
-        """See ``Interface.close``."""
+        """See ``WireGuardInterface.close``."""
         self._closed = True
         self._connection.close()
 

@@ -61,7 +61,7 @@ class Observation(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class OwnAddress:
-    """One of the host's underlay addresses, and what the servers have seen of it."""
+    """One of the host's underlay addresses, and the servers' observations of it."""
 
     address: IPAddress
     state: AddressState = AddressState.PROBING

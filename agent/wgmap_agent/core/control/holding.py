@@ -76,7 +76,7 @@ class Holding:
         self._beat(now)
 
     def set_readiness(self, *, can_serve: bool) -> None:
-        """Record whether the host reaches what it offers. The next heartbeat says so."""
+        """Record whether the host reaches its offered networks. The next heartbeat says so."""
         self._can_serve = can_serve
 
     def is_heard(self, now: float) -> bool:

@@ -167,7 +167,7 @@ class Registration:
         return replace(locator, address=public.address, port=public.port, private_address=private)
 
     def _relay_locators(self) -> list[Locator]:
-        """Return the locator that tells the servers what they can't see, if one is needed.
+        """Return the locator that tells the servers how to relay to us, if one is needed.
 
         It has our control address and the port to relay to. With a weight, it also says that direct
         paths are unlikely, because this host's network allows only ``control_port``, or no UDP.

@@ -108,7 +108,7 @@ SERVER_LIST = PublicKey(bytes(KEY_BYTES))  # The list is one more mapping that w
 
 @dataclass(slots=True, eq=False)
 class Server:
-    """One map server, and what this agent has measured of it. Times are in seconds."""
+    """One map server, and this agent's measurements of it. Times are in seconds."""
 
     info: ServerInfo
     tiebreak: float  # random, so that agents spread over equally good servers
@@ -681,7 +681,7 @@ class Servers:
         return replace(info, endpoints=endpoints)
 
     def _replace_servers(self, infos: tuple[ServerInfo, ...]) -> None:
-        """Use these servers, and keep what was measured of those that stay.
+        """Use these servers, and keep the measurements of those that stay.
 
         Of several with the same key or control address, the first one counts.
         """

@@ -167,7 +167,7 @@ class Subscriptions:
                 refresh_at += 1 / self._settings.refreshes_per_s
 
     def _update_known_peer(self, now: float, subscription: Subscription, mapping: Mapping) -> None:
-        # Adding a known peer scans all others, and a peer can cause hundreds of notifications a
+        # Adding a known peer copies the list, and a peer can cause hundreds of notifications a
         # second. So an unchanged mapping is stored only now and then.
         previous = subscription.mapping
         if (

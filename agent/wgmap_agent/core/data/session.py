@@ -28,7 +28,7 @@ class Session:
     unanswered_since: float = NEVER  # Data was sent since then, and nothing was received.
 
     def on_dump(self, now: float, state: PeerState) -> Activity:
-        """Process a dump, and return what has happened since the previous one."""
+        """Process a dump, and return the activity since the previous one."""
         previous = self.last_dump
         if previous is None:
             activity = Activity(bool(state.last_handshake), state.tx_bytes, state.rx_bytes)

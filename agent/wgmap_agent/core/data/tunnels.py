@@ -132,9 +132,7 @@ class Tunnels:
         # Peers behind the same NAT can register each other's endpoints, hence the lists.
         self._by_endpoint: dict[Endpoint, list[Tunnel]] = {}
         self._indexed_endpoints: dict[Tunnel, tuple[Endpoint | None, ...]] = {}  # its inverse
-        self._switching: set[Tunnel] = (
-            set()
-        )  # The interface still has the former key of these peers.
+        self._switching: set[Tunnel] = set()  # The interface still has their former keys.
 
         self._entries: dict[Tunnel, Iterable[Entry]] = {}  # each tunnel's keys in ``state``
         self._touched: dict[Tunnel, None] = {}  # Their entries may be outdated.

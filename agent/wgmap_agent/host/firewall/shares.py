@@ -14,7 +14,7 @@ PACKETS_PER_S = 2_000
 PACKET_BURST = 2_000  # twice the early packets of a contact
 DESTINATIONS_PER_S = 200  # a fifth of the agent's lookups
 DESTINATION_BURST = 1_000
-_PAID_S = 1  # So long a destination counts only once. The agent remembers any answer as long.
+_PAID_S = 1  # A destination counts once in this time, for which the agent remembers any answer.
 _METER_S = 10  # Any bucket is full again by then.
 _BEFORE_SOURCE_NAT = 90
 

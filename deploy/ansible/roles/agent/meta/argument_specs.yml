@@ -124,7 +124,7 @@ argument_specs:
       agent_user:
         type: str
         default: wgmap-agent
-        description: Who it runs as.
+        description: The user that runs it.
       agent_config:
         type: path
         default: /etc/wgmap/agent.toml

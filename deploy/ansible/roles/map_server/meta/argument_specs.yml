@@ -20,7 +20,7 @@ argument_specs:
       map_server_user:
         type: str
         default: wgmap-server
-        description: Who it runs as.
+        description: The user that runs it.
       map_server_config:
         type: path
         default: /etc/wgmap/server.toml
