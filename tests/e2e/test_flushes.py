@@ -54,6 +54,7 @@ def test_every_table_returns_after_each_flush(tmp_path: Path) -> None:
         wait_until(lambda: lab.devices[0].ping(target, 1.0), "the gateway's elements are back")
 
         pid = lab.agent("a1").pids["agent"]
+        assert pid is not None
         owned = {table for table in wanted[gateway.name] if table.endswith("_owned")}
         # The agent finds the loss and the signal together. The host's own tables stay, because
         # their repair would delay the exit.
