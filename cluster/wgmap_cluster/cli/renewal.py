@@ -40,7 +40,7 @@ class _Listed(NamedTuple):
 
 
 class Renewal:
-    """One run."""
+    """One run of ``wgmap trust renew``."""
 
     def __init__(self, registrar: SigningRegistrar) -> None:
         self._registrar = registrar

@@ -5,11 +5,11 @@ ports and the members' control keys.
 """
 
 from wgmap.cli.api_client import path_segment
-from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableError, WgmapError
+from wgmap.errors import ConflictError, NotFoundError, UnavailableError, WgmapError
 from wgmap.protocol.shared_gateways import SIGNED_GROUP
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.cli.registrar import peer_path
-from wgmap_cluster.cli.signing import SigningRegistrar, encode, parse_prefixes, unix_time
+from wgmap_cluster.cli.signing import SigningRegistrar, encode, parse_key, parse_prefixes, unix_time
 from wgmap_cluster.signing.shared_gateway import sign_managed_peers
 from wgmap_cluster.signing.signer import Signed
 from wgmap_cluster.state.placements import default_pool
@@ -18,10 +18,7 @@ from wgmap_cluster.state.prefixes import Prefixes, text
 
 def place(registrar: SigningRegistrar, typed_key: str, typed_pools: tuple[str, ...]) -> list[str]:
     """Place the tenant unless it has its place, and return warnings. Raises WgmapError."""
-    try:
-        key = PublicKey.parse(typed_key)
-    except ValueError as error:
-        raise ConfigError(f"gateway_key: {error}") from error
+    key = parse_key("gateway_key", typed_key)
     signer = registrar.signer
     pools = parse_prefixes("device_pool", typed_pools) or default_pool(
         signer.ledger.settings.overlay

@@ -1,4 +1,4 @@
-"""The signer's decisions. It signs only what was typed or is in its ledger.
+"""The signer's decisions. It signs only typed values and those in its ledger.
 
 A ``Change`` holds typed values. The only inputs from a server are certificates and proofs, which
 count only with this key's signature. Each certificate is in the ledger before a caller gets it.
