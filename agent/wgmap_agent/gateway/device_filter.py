@@ -1,11 +1,14 @@
 """The interface between a gateway and its filter for access rules."""
 
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from typing import Protocol
 
-from wgmap.addresses import IPNetwork
+from wgmap.addresses import IPNetwork, prefix_from_bytes
 from wgmap.protocol.devices import Device
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.gateway.client import ChangeSet
+from wgmap_agent.gateway.pairs import Pair, Pairs
 
 
 class DeviceFilter(Protocol):
@@ -27,3 +30,43 @@ class DeviceFilter(Protocol):
     def is_ready(self) -> bool:
         """Return whether the kernel enforces the last changes. If not, no device gets in."""
         ...
+
+
+class BaseFilter(ABC):
+    """Passes the events of a ``DeviceFilter`` to ``Pairs``. A subclass does the I/O."""
+
+    def __init__(self, pairs: Pairs) -> None:
+        self._pairs = pairs
+        self._has_policy = False
+        self._is_current = False  # The tables are as ``_has_policy`` demands.
+
+    def adopt(self, grants: Mapping[Pair, str] | None, *, has_policy: bool) -> None:
+        """Take over the pairs in the tables of a former run; None means that it left no tables."""
+        self._has_policy = has_policy or grants is not None
+        self._pairs.adopt(grants or {})
+
+    def on_changes(self, now: float, changes: ChangeSet) -> None:
+        """See ``DeviceFilter.on_changes``."""
+        if changes.has_policy != self._has_policy:
+            self._has_policy = changes.has_policy
+            self._is_current = False
+            self._pairs.clear()
+        self._pairs.on_changes(now, changes.prefixes)
+        self.apply()
+
+    def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...]) -> None:
+        """See ``DeviceFilter.on_adopted``."""
+        self._pairs.adopt_device(key, prefixes)
+
+    def on_device(self, key: PublicKey, device: Device | None) -> None:
+        """See ``DeviceFilter.on_device``."""
+        if device is None:
+            self._pairs.remove_device(key)
+        else:
+            prefixes = tuple(map(prefix_from_bytes, device.prefixes))
+            self._pairs.set_device(key, prefixes, device.exit_grants)
+        self.apply()
+
+    @abstractmethod
+    def apply(self) -> None:
+        """Bring the tables up to date, and then send the waiting packets again."""

@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing, suppress
 from math import inf
 from typing import NoReturn, TypeVar
 
-from wgmap.addresses import IPNetwork, prefix_from_bytes
+from wgmap.addresses import IPNetwork
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import UnavailableError
@@ -28,11 +28,9 @@ from wgmap.net.nftables.nftrules import Hook
 from wgmap.net.nftables.twin_tables import TwinTables
 from wgmap.net.routes import Redirect
 from wgmap.net.tun import Tun
-from wgmap.protocol.devices import Device
-from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.packet import read_addresses, read_header, with_checksum
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.gateway.client import ChangeSet
+from wgmap_agent.gateway.device_filter import BaseFilter
 from wgmap_agent.gateway.pair_tables import FROM_SERVER, Layout, PairTables
 from wgmap_agent.gateway.pairs import Packet, Pairs
 from wgmap_agent.host.firewall.access_filter import REQUIREMENTS
@@ -74,7 +72,7 @@ def _table_name(interface: str) -> str:
     return f"{table_name(interface)}_pairs"
 
 
-class PairFilter:
+class PairFilter(BaseFilter):
     """The only writer of the device interface's filter while the agent runs."""
 
     def __init__(
@@ -86,16 +84,14 @@ class PairFilter:
         flush: Callable[[], None],
     ) -> None:
         """``flush`` sends the client's queries, and calls ``apply``. Raises NetworkError."""
+        super().__init__(pairs)
         self._layout = layout
-        self._pairs = pairs
         self._problems = problems
         self._counters = counters
         self._denied_before = counters["packet_denied"]  # by former filters
         self._flush = flush
         self._tables = PairTables(_table_name(layout.interface), layout)
         self._keeper = Keeper([self._tables.name], [self._tables.port])
-        self._has_policy = False
-        self._is_current = False  # The tables are as ``_has_policy`` demands.
         self._retry_at = -inf
         self._reader_lock = asyncio.Lock()
         self._resources = ExitStack()
@@ -107,9 +103,7 @@ class PairFilter:
 
         ``has_policy`` is the host's last knowledge, which counts until a server answers.
         """
-        grants = self._tables.read_grants()
-        self._has_policy = has_policy or grants is not None
-        self._pairs.adopt(grants or {})
+        self.adopt(self._tables.read_grants(), has_policy=has_policy)
         await self._repair_path(network)
         self.apply()
 
@@ -161,29 +155,7 @@ class PairFilter:
         """Return the number of known pairs."""
         return len(self._pairs.grants)
 
-    # The protocol ``DeviceFilter``
-
-    def on_changes(self, now: float, changes: ChangeSet) -> None:
-        """See ``DeviceFilter.on_changes``."""
-        if changes.has_policy != self._has_policy:
-            self._has_policy = changes.has_policy
-            self._is_current = False
-            self._pairs.clear()
-        self._pairs.on_changes(now, changes.prefixes)
-        self.apply()
-
-    def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...]) -> None:
-        """See ``DeviceFilter.on_adopted``."""
-        self._pairs.adopt_device(key, prefixes)
-
-    def on_device(self, key: PublicKey, device: Device | None) -> None:
-        """See ``DeviceFilter.on_device``."""
-        if device is None:
-            self._pairs.remove_device(key)
-        else:
-            prefixes = tuple(map(prefix_from_bytes, device.prefixes))
-            self._pairs.set_device(key, prefixes, device.exit_grants)
-        self.apply()
+    # The state of the tables
 
     def is_ready(self) -> bool:
         """See ``DeviceFilter.is_ready``."""

@@ -9,13 +9,13 @@ from support.sim.agents.device import GATEWAY_SECRET
 from support.sim.agents.network import Datagram
 from support.sim.agents.wireguard import Payload
 from support.sim.agents.world import Timer
-from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_from_bytes
-from wgmap.protocol.devices import GATEWAY_PORT, Device
-from wgmap.wg.keys import PublicKey
+from wgmap.addresses import Endpoint, IPAddress
+from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap_agent.core.control.retries import RetrySchedule
 from wgmap_agent.core.schedule import Timers
-from wgmap_agent.gateway.client import ChangeSet, Query, ServerClient
+from wgmap_agent.gateway.client import Query, ServerClient
 from wgmap_agent.gateway.core import Effects, Gateway
+from wgmap_agent.gateway.device_filter import BaseFilter
 from wgmap_agent.gateway.pairs import Owner, Packet, Pairs
 from wgmap_agent.gateway.runner import MIN_SCAN_INTERVAL_S, host_at
 from wgmap_agent.gateway.settings import Settings
@@ -43,7 +43,7 @@ class Runner:
     def start(self) -> None:
         """Adopt the filter and the devices of a former run."""
         settings = self.settings
-        self._filter.start()
+        self._filter.adopt(self._member.pairs, has_policy=self._member.agent.access.is_enforced)
         adopted = self._member.devices.dump().peers.values()
         self.core.start(
             self._world.now,
@@ -132,36 +132,12 @@ class Runner:
             member.show_initiation(initiation, FEEDER_ENDPOINT)
 
 
-class Filter:
+class Filter(BaseFilter):
     """A ``DeviceFilter`` that copies the output of ``Pairs`` to a member, and never fails."""
 
     def __init__(self, member: "Member", pairs: Pairs) -> None:
+        super().__init__(pairs)
         self._member = member
-        self._pairs = pairs
-
-    def start(self) -> None:
-        """Adopt the pairs of a former run, or follow the host's last knowledge of a policy."""
-        if self._member.pairs is not None:
-            self._pairs.adopt(self._member.pairs)
-        elif self._member.agent.access.is_enforced:
-            self._member.pairs = {}
-
-    def on_changes(self, now: float, changes: ChangeSet) -> None:
-        has_filter = self._member.pairs is not None
-        if changes.has_policy != has_filter:
-            self._member.pairs = {} if changes.has_policy else None
-            self._pairs.clear()
-        self._pairs.on_changes(now, changes.prefixes)
-
-    def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...]) -> None:
-        self._pairs.adopt_device(key, prefixes)
-
-    def on_device(self, key: PublicKey, device: Device | None) -> None:
-        if device is None:
-            self._pairs.remove_device(key)
-        else:
-            prefixes = tuple(map(prefix_from_bytes, device.prefixes))
-            self._pairs.set_device(key, prefixes, device.exit_grants)
 
     def is_ready(self) -> bool:
         return True
@@ -170,6 +146,9 @@ class Filter:
         """Write the changed pairs, and then send their packets again."""
         member = self._member
         output = self._pairs.take_output()
+        if not self._is_current:
+            member.pairs = dict(self._pairs.grants) if self._has_policy else None
+            self._is_current = True
         if member.pairs is None:
             return
         for pair in sorted(output.changed):

@@ -1,4 +1,4 @@
-"""A host that can be a gateway: the kernel's part of that, which outlives the agent.
+"""A gateway's host. Its device interface, routes and filter outlive the agent.
 
 The model's packets have no ports. So its filter passes all packets of a pair that has any right,
 and tests compare the rights themselves, in ``Member.pairs``.
