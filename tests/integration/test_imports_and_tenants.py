@@ -19,7 +19,6 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.state_dir import make_keys
 
 PEER = "127.0.0.7"
-SOURCE = (PEER, 40000)
 
 
 @asynccontextmanager

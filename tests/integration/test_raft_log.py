@@ -14,9 +14,9 @@ from support.builders.raft_cluster import (
     Cluster,
     PatientLog,
     found_together,
-    free_ports,
     loopback_members,
 )
+from support.ports import free_port
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import Cause, LogError, Outcome, Refusal
 from wgmap_cluster.log.raft.disk import Disk, OutFile
@@ -259,7 +259,7 @@ async def test_a_failure_is_reported_once_and_nothing_hangs(tmp_path: Path) -> N
 
 
 async def test_ipv6_addresses_work(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
+    port = free_port()
     members = [Member("ms1", f"[::1]:{port}")]
     found_together(tmp_path, members)
     log = PatientLog("ms1", members, tmp_path, ListMachine())

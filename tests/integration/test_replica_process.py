@@ -20,7 +20,6 @@ from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import ResponderNote
 
 PEER = "127.0.0.7"
-SOURCE = (PEER, 40000)
 
 
 @pytest.fixture

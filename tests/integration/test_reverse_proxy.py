@@ -1,7 +1,6 @@
 """The API, the command and the web UI below a path of a real nginx with its default settings."""
 
 import asyncio
-import socket
 import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -12,7 +11,8 @@ import pytest
 
 from support.builders.admin_cluster import wgmap
 from support.builders.state_machine import enrol
-from support.builders.tls_api import Opened, free_port, opening
+from support.builders.tls_api import Opened, opening
+from support.ports import free_port, listens
 from support.processes.browser import browser, needs_browser
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.cli.api_client import Client, url_targets
@@ -43,11 +43,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(not NGINX.exists(), reason="needs nginx: scripts/setup.sh browser"),
 ]
-
-
-def listens(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.fixture

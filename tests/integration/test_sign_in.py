@@ -15,7 +15,8 @@ import pytest
 
 from support.builders import tls
 from support.builders.oidc import guide_section
-from support.builders.tls_api import Opened, free_port, opening
+from support.builders.tls_api import Opened, opening
+from support.ports import free_port
 from support.processes.browser import Browser, browser, needs_browser
 from support.waiting import eventually
 from wgmap.errors import WgmapError

@@ -3,7 +3,6 @@
 import itertools
 import json
 import re
-import stat
 
 import pytest
 
@@ -13,7 +12,6 @@ from wgmap_chaos.lab.ping import first_reply_ms
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
 REPLY_S = 5.0
-PRIVATE = stat.S_IFREG | 0o600
 
 
 def test_looking_at_empty_machines_changes_nothing(fleet: Fleet) -> None:

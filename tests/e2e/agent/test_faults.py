@@ -9,12 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from support.flows import exchange
 from support.lanes import drill, slow
 from support.netns import paused
 from support.owned_twins import empty_twin_chain
 from support.processes.agents import AgentHost
-from support.processes.fleet import Fleet, fleet
+from support.processes.fleet import Fleet, contact, fleet
 from support.signals import kill
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.lisp import codec
@@ -109,11 +108,6 @@ async def test_a_real_notification_is_accepted(tmp_path: Path) -> None:
         await eventually(
             lambda: bed.a1.status()["counters"].get("notification_received", 0) > before
         )
-
-
-async def contact(bed: Fleet) -> None:
-    for target in bed.a2.eids:
-        assert (await exchange(bed.a1.namespace, bed.a2.namespace, target, 5)).lost == []
 
 
 def session_age_s(agent: AgentHost) -> float:

@@ -14,7 +14,7 @@ from support.flows import PORT, exchange, transfer
 from support.netns import Namespace
 from support.overlay import is_up, redirected
 from support.processes.agents import AgentHost
-from support.processes.fleet import Fleet, fleet
+from support.processes.fleet import contact, fleet
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_chaos.lab.lab import forget
 
@@ -48,11 +48,6 @@ def send(source: Namespace, address: str, port: int = PORT) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with source.entered(), socket.socket(family, socket.SOCK_DGRAM) as sender, suppress(OSError):
         sender.sendto(b"secret", (address, port))
-
-
-async def contact(bed: Fleet) -> None:
-    for target in bed.a2.eids:
-        assert (await exchange(bed.a1.namespace, bed.a2.namespace, target, 5)).lost == []
 
 
 async def test_early_and_later_packets_meet_the_same_firewall(tmp_path: Path) -> None:

@@ -10,10 +10,9 @@ from typing import TypeVar
 
 import pytest
 
-from support.flows import exchange
 from support.lanes import slow
 from support.processes.agents import AgentHost
-from support.processes.fleet import Fleet, fleet
+from support.processes.fleet import contact, fleet
 from support.waiting import eventually
 from wgmap.net.nftables.nftsets import PrefixSet
 from wgmap_agent.core.types import Entry, Interface, Kind, State, StateChange
@@ -109,11 +108,6 @@ def chosen(state: State, *, each: bool) -> Iterator[tuple[Entry, object]]:
     ):
         for entry in itertools.islice(some, None if each else 1):
             yield entry, state[entry]
-
-
-async def contact(bed: Fleet) -> None:
-    for target in bed.a2.eids:
-        assert (await exchange(bed.a1.namespace, bed.a2.namespace, target, 5)).lost == []
 
 
 @pytest.mark.parametrize("each", [False, *slow(True)])

@@ -10,17 +10,12 @@ import pytest
 
 from support.flows import exchange, flow
 from support.processes.agents import AgentHost
-from support.processes.fleet import Fleet, fleet, keeps_flowing
+from support.processes.fleet import Fleet, contact, fleet, keeps_flowing
 from support.waiting import eventually
 from wgmap_agent.host.store import DATA_KEY
 from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = pytest.mark.netns
-
-
-async def contact(bed: Fleet) -> None:
-    for target in bed.a2.eids:
-        assert (await exchange(bed.a1.namespace, bed.a2.namespace, target, 5)).lost == []
 
 
 async def rotate(agent: AgentHost) -> str:

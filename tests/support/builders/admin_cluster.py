@@ -2,12 +2,14 @@
 
 import asyncio
 import io
+import json
 import os
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 from support.builders import state_machine
@@ -117,6 +119,13 @@ async def wgmap(cluster: Cluster | None, *arguments: str, **environment: str) ->
     if cluster is not None:
         environment["WGMAP_SOCKET"] = str(cluster.socket)
     return await asyncio.to_thread(_called, arguments, environment)
+
+
+async def json_of(cluster: Cluster | None, *arguments: str) -> Any:
+    """Run a ``wgmap`` command that must succeed, and return its JSON output."""
+    ended = await wgmap(cluster, *arguments, "--json")
+    assert ended.code == 0, ended.err
+    return json.loads(ended.out)
 
 
 def _called(arguments: Sequence[str], environment: Mapping[str, str]) -> Ended:

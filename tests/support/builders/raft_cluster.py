@@ -1,11 +1,11 @@
 """A cluster of real Raft logs on loopback, all in the test's process."""
 
-import socket
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
 from support.builders.log_cluster import ListMachine, LogCluster
+from support.ports import free_ports
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import Proposal
 from wgmap_cluster.log.raft.directory import FIRST_CONFIGURATION, SNAPSHOT_NAME, WAL_NAME
@@ -15,17 +15,6 @@ from wgmap_cluster.log.raft.membership import pack_members
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.wal import WriteAheadLog
 from wgmap_cluster.log.voters import Member
-
-
-def free_ports(count: int) -> list[int]:
-    """Return loopback ports that were free a moment ago."""
-    sockets = [socket.socket() for _ in range(count)]
-    for sock in sockets:
-        sock.bind(("127.0.0.1", 0))
-    ports = [sock.getsockname()[1] for sock in sockets]
-    for sock in sockets:
-        sock.close()
-    return ports
 
 
 def loopback_members(count: int) -> tuple[Member, ...]:

@@ -3,7 +3,7 @@
 import ipaddress
 import random
 
-from wgmap.addresses import IPAddress, prefix_from_bytes, prefix_to_bytes
+from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
     BEGINS,
@@ -126,10 +126,6 @@ def server(name: str) -> Server:
 
 OVERLAY = prefix("10.66.0.0/16"), prefix("fd66::/64")
 CLUSTER = Cluster(b"cluster-id-16-by", prefix(f"{CONTROL}/64"), OVERLAY)
-
-
-def _address(packed: bytes) -> IPAddress | None:
-    return ipaddress.ip_address(packed) if packed else None
 
 
 def record(row: Mapping) -> Record:

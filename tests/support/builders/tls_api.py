@@ -1,6 +1,5 @@
 """An in-memory cluster that serves the admin API over TLS, in the test's event loop."""
 
-import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -13,6 +12,7 @@ import aiohttp
 from support.builders import tls
 from support.builders.admin_cluster import Cluster, found
 from support.builders.state_machine import ORIGIN
+from support.ports import free_port
 from wgmap.addresses import Endpoint
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.http.server import AdminServer
@@ -67,13 +67,6 @@ def section(files: tls.Files, port: int, oidc: OidcSection | None = None) -> Adm
         key=files.key,
         oidc=oidc,
     )
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 async def issue(cluster: Cluster, name: str, role: Role, tenant: int | None = None) -> str:

@@ -21,7 +21,6 @@ import hmac
 import random
 import select
 import socket
-from types import TracebackType
 from typing import Self
 
 from support.waiting import TIMEOUT_S
@@ -81,12 +80,7 @@ class Xtr:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._socket.close()
 
     # ------------------------------------------------------------------------------ registers

@@ -1,7 +1,5 @@
 """A complete server process that serves the admin API over TLS."""
 
-import socket
-import ssl
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from support.builders import tls
+from support.ports import free_port, listens
 from support.processes.supervisor import Server
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.cli.api_client import Client
@@ -28,22 +27,10 @@ class Api:
     def description(self) -> bytes:
         request = urllib.request.Request(self.url + "/v1/openapi.json")
         request.add_header("Authorization", f"Bearer {self.token}")
-        context = ssl.create_default_context(cafile=str(self.files.certificate))
+        context = self.files.trusting()
         with urllib.request.urlopen(request, context=context, timeout=TIMEOUT_S) as answer:
             data: bytes = answer.read()
             return data
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
-
-
-def _listens(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def _is_authoritative(client: Client) -> bool:
@@ -58,15 +45,11 @@ def _is_authoritative(client: Client) -> bool:
 def serving(folder: Path, role: Role = Role.ADMIN) -> Iterator[Api]:
     """Run the server for the block, with a token of this role."""
     files = tls.make(folder)
-    port = _free_port()
-    section = (
-        f'[admin]\nlisten = "127.0.0.1:{port}"\n'
-        f'certificate = "{files.certificate}"\nkey = "{files.key}"\n'
-    )
-    server = Server(folder, replica="wgmap_cluster.replica", sections=section)
+    port = free_port()
+    server = Server(folder, replica="wgmap_cluster.replica", sections=files.admin_section(port))
     try:
         server.ready()  # This covers only the responder, not the admin API.
-        wait_until(lambda: _listens(port), "the admin API listens")
+        wait_until(lambda: listens(port), "the admin API listens")
         client = Client(folder / "admin.sock")
         wait_until(lambda: _is_authoritative(client), "the server leads")
         body = {"name": "tester", "role": role.name.lower()}

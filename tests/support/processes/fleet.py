@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from support import stalls
+from support.flows import exchange
 from support.processes.agents import (
     AgentHost,
     Sections,
@@ -81,3 +82,9 @@ async def keeps_flowing(flow: FlowRecord, count: int = 50) -> None:
     """Wait until a flow has sent ``count`` more datagrams, and a later datagram is echoed."""
     goal = len(flow.sent) + count
     await eventually(lambda: max(flow.returned, default=0) >= goal, "the flow continues")
+
+
+async def contact(bed: Fleet) -> None:
+    """Exchange datagrams between the first two agents in both families, without loss."""
+    for target in bed.a2.eids:
+        assert (await exchange(bed.a1.namespace, bed.a2.namespace, target, 5)).lost == []

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from support.core_control import EPOCH, IDENTITY, SERVERS, UNDERLAY, info, net
+from support.sim.agents.application import ip_packet
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.errors import ConfigError
 from wgmap.lisp import codec
@@ -163,7 +164,7 @@ class Life:
 
     def packet(self) -> None:
         destination = self.choices.one(EIDS)
-        self.agent.on_packet(self.now, ip_packet(destination, self.choices.some(4)))
+        self.agent.on_packet(self.now, own_packet(destination, self.choices.some(4)))
 
     def raw(self) -> None:
         """Feed arbitrary bytes to every input."""
@@ -306,19 +307,10 @@ class Life:
                 self.state[change.kind, change.name] = change.new
 
 
-def ip_packet(destination: IPAddress, payload: bytes) -> bytes:
+def own_packet(destination: IPAddress, payload: bytes) -> bytes:
     """Make a packet of protocol 253 (RFC 3692) from the agent's own address."""
     source = next(prefix for prefix in IDENTITY.prefixes if prefix.version == destination.version)
-    addresses = source.network_address.packed + destination.packed
-    if destination.version == 4:
-        return (
-            b"\x45\x00"
-            + (20 + len(payload)).to_bytes(2)
-            + bytes(5)
-            + b"\xfd\x00\x00"
-            + (addresses + payload)
-        )
-    return b"\x60\x00\x00\x00" + len(payload).to_bytes(2) + b"\xfd\x40" + addresses + payload
+    return ip_packet(source.network_address, destination, payload)
 
 
 def check_life(data: bytes) -> None:

@@ -24,6 +24,7 @@ from support.builders.state_machine import (
 from support.builders.tables import give, request
 from support.fakes.reflector import reflect
 from support.properties.agent import Choices
+from support.sim.agents.application import ip_packet
 from support.sim.registering import Registering
 from wgmap.addresses import Endpoint, HostPort, IPAddress, host_prefix
 from wgmap.lisp.codec import decode
@@ -92,12 +93,6 @@ def endpoint(number: int) -> Endpoint:
 
 def is_hostile(address: IPAddress) -> bool:
     return any(address in subnet for subnet in SUBNETS)
-
-
-def ip_packet(source: IPAddress, destination: IPAddress, payload: bytes) -> bytes:
-    """Return an IPv4 packet of protocol 253 (RFC 3692)."""
-    header = b"\x45\x00" + (20 + len(payload)).to_bytes(2) + bytes(5) + b"\xfd\x00\x00"
-    return header + source.packed + destination.packed + payload
 
 
 class MapServer(Registering):

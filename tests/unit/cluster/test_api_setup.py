@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from support.builders import tls
-from support.builders.tls_api import free_port
+from support.ports import free_port
 from support.processes.supervisor import Server
 from wgmap.cli.api_client import Client, url_targets
 from wgmap.config import load, to_toml

@@ -25,7 +25,8 @@ from support.builders import state_machine, tls
 from support.builders.admin_cluster import wgmap
 from support.builders.oidc import guide_block, guide_section
 from support.builders.state_machine import ORIGIN
-from support.builders.tls_api import Opened, free_port, opening, section
+from support.builders.tls_api import Opened, opening, section
+from support.ports import free_port
 from support.processes.supervisor import Server
 from support.waiting import eventually
 from wgmap.cli.api_client import Client, url_targets

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.builders.admin_cluster import WGMAP, Cluster, Ended, serving, wgmap
+from support.builders.admin_cluster import WGMAP, Cluster, Ended, json_of, serving, wgmap
 from support.builders.state_machine import revision
 from support.waiting import TIMEOUT_S
 from wgmap.wg import keyfile
@@ -33,12 +33,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def good(cluster: Cluster, *arguments: str) -> Any:
-    ended = await wgmap(cluster, *arguments, "--json")
-    assert ended.code == 0, ended.err
-    return json.loads(ended.out)
-
-
 def check_refused(ended: Ended, code: int, text: str) -> None:
     assert (ended.code, ended.out) == (code, ""), ended
     assert text in ended.err
@@ -49,7 +43,7 @@ def check_refused(ended: Ended, code: int, text: str) -> None:
 
 
 async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> None:
-    view = await good(
+    view = await json_of(
         cluster,
         "peer",
         "set",
@@ -66,7 +60,7 @@ async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> N
     assert (view["name"], view["prefixes"], view["limit"]) == ("b1", ["fd66::1/128"], 4)
     assert (view["revision"], view["changed"]) == (revision(2), True)
     assert [each["prefix"] for each in view["mappings"]] == ["fd66::1/128"]
-    again = await good(
+    again = await json_of(
         cluster, "peer", "set", "b1", "--no-allowed-endpoints", f"--if-match={revision(2)}"
     )
     assert (again["allowed_endpoints"], again["control_key"]) == ([], KEY)
@@ -125,12 +119,12 @@ def write(path: Path, peers: list[dict[str, object]]) -> str:
 @pytest.mark.usefixtures("tenant_of_lines")
 async def test_ten_thousand_peers_in_one_run_and_again(cluster: Cluster, tmp_path: Path) -> None:
     file = write(tmp_path / "peers.jsonl", lines(10_000))
-    await good(cluster, "tenant", "set", "t5", "--max-peers", "10000")
+    await json_of(cluster, "tenant", "set", "t5", "--max-peers", "10000")
     before = cluster.log.index
-    assert await good(cluster, "peer", "import", file) == {"enrolled": 10_000, "unchanged": 0}
+    assert await json_of(cluster, "peer", "import", file) == {"enrolled": 10_000, "unchanged": 0}
     assert cluster.log.index - before == 50, "commands"
     assert len(cluster.machine.state.peers) == 10_001
-    assert await good(cluster, "peer", "import", file) == {"enrolled": 0, "unchanged": 10_000}
+    assert await json_of(cluster, "peer", "import", file) == {"enrolled": 0, "unchanged": 10_000}
 
 
 BAD_LINES: dict[str, tuple[object, int, str]] = {
@@ -177,7 +171,7 @@ async def test_the_largest_peers_fit_their_batches(cluster: Cluster, tmp_path: P
         allow = [f"{n + 1}.0.0.0/8" for n in range(64)]
         peers.append({**peer, "prefixes": prefixes, "allowed_endpoints": allow})
     file = write(tmp_path / "peers.jsonl", peers)
-    assert (await good(cluster, "peer", "import", file))["enrolled"] == 60
+    assert (await json_of(cluster, "peer", "import", file))["enrolled"] == 60
 
 
 @pytest.mark.usefixtures("tenant_of_lines")
@@ -187,7 +181,7 @@ async def test_lines_without_a_space_fit_their_batches(cluster: Cluster, tmp_pat
     allow = [f"{n + 101}.100.100.0/24" for n in range(64)]
     peers = ({**peer, "allowed_endpoints": allow} for peer in lines(200))
     file.write_text("".join(json.dumps(peer, separators=(",", ":")) + "\n" for peer in peers))
-    assert (await good(cluster, "peer", "import", str(file)))["enrolled"] == 200
+    assert (await json_of(cluster, "peer", "import", str(file)))["enrolled"] == 200
 
 
 async def test_a_file_that_is_not_there(cluster: Cluster, tmp_path: Path) -> None:
@@ -201,7 +195,7 @@ async def test_a_file_that_is_not_there(cluster: Cluster, tmp_path: Path) -> Non
 async def test_audit_shows_the_last_and_what_came_since(cluster: Cluster) -> None:
     await wgmap(cluster, "peer", "set", "a1", "--limit", "5")
     await wgmap(cluster, "peer", "revoke", "a1")
-    rows = await good(cluster, "audit")
+    rows = await json_of(cluster, "audit")
     assert [(row["number"], row["action"], row["subject"]) for row in rows[1:]] == [
         (2, "enrol", "a1"),
         (3, "set", "a1"),
@@ -209,11 +203,11 @@ async def test_audit_shows_the_last_and_what_came_since(cluster: Cluster) -> Non
     ]
     assert rows[2]["server"] == "ms1"
     assert rows[2]["detail"] == "limit 5"
-    assert [row["number"] for row in await good(cluster, "audit", "--limit", "1")] == [4]
-    assert [row["number"] for row in await good(cluster, "audit", "--since", "3")] == [4]
-    since = await good(cluster, "audit", "--since", "1", "--limit", "2")
+    assert [row["number"] for row in await json_of(cluster, "audit", "--limit", "1")] == [4]
+    assert [row["number"] for row in await json_of(cluster, "audit", "--since", "3")] == [4]
+    since = await json_of(cluster, "audit", "--since", "1", "--limit", "2")
     assert [row["number"] for row in since] == [2, 3]
-    assert await good(cluster, "audit", "--since", "99") == []
+    assert await json_of(cluster, "audit", "--since", "99") == []
     assert "limit 5" in (await wgmap(cluster, "audit")).out
 
 
@@ -232,7 +226,7 @@ async def test_audit_since_a_time_and_of_one_tenant(cluster: Cluster) -> None:
         (("--since", (now - timedelta(days=3)).date().isoformat()), ["13 h", "0 h"]),
         (("--since", "2d", "--tenant", "t7"), ["13 h"]),
     ):
-        assert [row["subject"] for row in await good(cluster, "audit", *options)] == subjects
+        assert [row["subject"] for row in await json_of(cluster, "audit", *options)] == subjects
     cut_short = await wgmap(cluster, "audit", "--since", "2d", "--limit", "1")
     assert "continue with --since 5" in cut_short.err
 
@@ -241,25 +235,25 @@ async def test_revoking_one_revision_only(cluster: Cluster) -> None:
     await wgmap(cluster, "peer", "set", "a1", "--limit", "5")
     ended = await wgmap(cluster, "peer", "revoke", "a1", f"--if-match={revision(1)}")
     check_refused(ended, 1, f"a1 is at revision {revision(2)}")
-    assert (await good(cluster, "peer", "show", "a1"))["revoked"] is False
-    revoked = await good(cluster, "peer", "revoke", "a1", f"--if-match={revision(2)}")
+    assert (await json_of(cluster, "peer", "show", "a1"))["revoked"] is False
+    revoked = await json_of(cluster, "peer", "revoke", "a1", f"--if-match={revision(2)}")
     assert revoked["confirmed"] == ["ms1", "ms2", "ms3"]
 
 
 async def test_status_and_list_show_what_is_revoked(cluster: Cluster) -> None:
     await wgmap(cluster, "peer", "revoke", "a1")
-    status = await good(cluster, "status")
+    status = await json_of(cluster, "status")
     assert (status["peers"], status["revoked"], status["last_revocation"]) == (0, 1, 1)
-    assert (await good(cluster, "peer", "show", "a1"))["revocation"] == 1
+    assert (await json_of(cluster, "peer", "show", "a1"))["revocation"] == 1
     assert "revoked" in (await wgmap(cluster, "peer", "list")).out
 
 
 async def test_tenants_with_overlays_of_their_own(cluster: Cluster) -> None:
     overlays = ("--overlay", "172.16.0.0/12", "--overlay", "fd07::/16")
-    view = await good(cluster, "tenant", "add", "t7", "--instance-id", "7", *overlays)
+    view = await json_of(cluster, "tenant", "add", "t7", "--instance-id", "7", *overlays)
     assert (view["overlay"], view["own_overlay"]) == (["172.16.0.0/12", "fd07::/16"], True)
-    await good(cluster, "tenant", "set", "default", "--max-mappings", "9")
-    listed = await good(cluster, "tenant", "list")
+    await json_of(cluster, "tenant", "set", "default", "--max-mappings", "9")
+    listed = await json_of(cluster, "tenant", "list")
     assert [(each["instance_id"], each["mappings"], each["max_mappings"]) for each in listed] == [
         (0, 2, 9),
         (7, 0, 1_000_000),
@@ -279,16 +273,16 @@ async def test_tenants_with_overlays_of_their_own(cluster: Cluster) -> None:
     )
     assert tomllib.loads(added.out)["agent"]["overlay"] == ["172.16.0.0/12", "fd07::/16"]
     check_refused(await wgmap(cluster, "tenant", "set", "t7", "--no-overlay"), 1, "of peer b1")
-    await good(cluster, "peer", "delete", "b1")
+    await json_of(cluster, "peer", "delete", "b1")
     old = await wgmap(cluster, "tenant", "set", "t7", "--no-overlay", "--if-match", "1")
     check_refused(old, 1, "tenant t7 is at tag")
-    tag = str((await good(cluster, "tenant", "list"))[1]["etag"])
-    await good(cluster, "tenant", "set", "t7", "--no-overlay", "--if-match", tag)
-    assert (await good(cluster, "tenant", "list"))[1]["overlay"] == ["10.66.0.0/16", "fd66::/64"]
-    assert (await good(cluster, "tenant", "list"))[0]["early_packets"]
-    off = await good(cluster, "tenant", "set", "default", "--early-packets", "off")
+    tag = str((await json_of(cluster, "tenant", "list"))[1]["etag"])
+    await json_of(cluster, "tenant", "set", "t7", "--no-overlay", "--if-match", tag)
+    assert (await json_of(cluster, "tenant", "list"))[1]["overlay"] == ["10.66.0.0/16", "fd66::/64"]
+    assert (await json_of(cluster, "tenant", "list"))[0]["early_packets"]
+    off = await json_of(cluster, "tenant", "set", "default", "--early-packets", "off")
     assert (off["early_packets"], off["max_mappings"]) == (False, 9)
-    assert (await good(cluster, "tenant", "set", "default", "--early-packets", "on"))[
+    assert (await json_of(cluster, "tenant", "set", "default", "--early-packets", "on"))[
         "early_packets"
     ]
     check_refused(await wgmap(cluster, "tenant", "set", "t7"), 2, "nothing to change")
@@ -374,11 +368,11 @@ async def test_who_was_revoked_since_stays_out(cluster: Cluster, tmp_path: Path)
     await wgmap(cluster, "backup", str(file))
     names.write_text("# by the help desk\na1  stolen\na9\n")
     async with serving(tmp_path / "new.sock") as other:
-        view = await good(other, "restore", str(file), "--revoke", str(names))
+        view = await json_of(other, "restore", str(file), "--revoke", str(names))
         assert (view["revoked"], view["not_in_backup"]) == (["a1"], ["a9"])
         assert other.machine.state.peers[1].revoked
         assert not other.machine.state.mappings
-        status = await good(other, "status")
+        status = await json_of(other, "status")
         assert (status["revoked"], status["restoring"]) == (1, False)
 
 
@@ -417,10 +411,10 @@ async def test_a_restore_that_was_broken_off_continues(cluster: Cluster, tmp_pat
         other.log.propose = failing  # type: ignore[method-assign]  # loses its quorum half-way
         check_refused(await wgmap(other, "restore", str(file)), 1, "no quorum")
         assert other.machine.state.cluster.restoring
-        assert (await good(other, "status"))["restoring"]
+        assert (await json_of(other, "status"))["restoring"]
         other.log.propose = propose  # type: ignore[method-assign]
         other.log.quorum = True
-        assert (await good(other, "restore", str(file)))["peers"] == 1001
+        assert (await json_of(other, "restore", str(file)))["peers"] == 1001
         assert other.machine.state.peers == cluster.machine.state.peers
 
 
@@ -483,8 +477,8 @@ async def test_an_encrypted_backup_shows_no_row_and_is_restored_with_its_key(
     operator = keyfile.load_or_create(opkey)
     async with serving(tmp_path / "admin.sock", state_dir=tmp_path / "state") as old:
         add = "customer-4711", "--prefix=10.66.1.1/32", "--control-address=127.0.0.31"
-        await good(old, "peer", "add", *add)
-        view = await good(old, "backup", str(file), f"--encrypt-to={operator.public}")
+        await json_of(old, "peer", "add", *add)
+        view = await json_of(old, "backup", str(file), f"--encrypt-to={operator.public}")
     assert (view["peers"], view["keys_of"]) == (1, ["ms1"])
     server_key = keyfile.load(tmp_path / "state/control.key").reveal()
     assert b"customer-4711" not in file.read_bytes()
@@ -494,7 +488,7 @@ async def test_an_encrypted_backup_shows_no_row_and_is_restored_with_its_key(
         restore = "restore", str(file), "--decrypt-with"
         check_refused(await wgmap(new, *restore[:2]), 2, "--decrypt-with")
         check_refused(await wgmap(new, *restore, f"{tmp_path}/state/mesh.key"), 2, "to this key")
-        await good(new, *restore, str(opkey))
+        await json_of(new, *restore, str(opkey))
         assert new.machine.state.peers == old.machine.state.peers
 
 

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.builders.admin_cluster import Cluster, serving, wgmap
+from support.builders.admin_cluster import Cluster, json_of, serving, wgmap
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.cli.mappings import MAX_PAGE_ROWS
@@ -40,22 +40,16 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def good(cluster: Cluster, *arguments: str) -> Any:
-    ended = await wgmap(cluster, *arguments, "--json")
-    assert ended.code == 0, ended.err
-    return json.loads(ended.out)
-
-
 async def test_mappings(cluster: Cluster) -> None:
-    rows = await good(cluster, "mapping", "list")
+    rows = await json_of(cluster, "mapping", "list")
     assert [(row["peer"], row["prefix"]) for row in rows] == [
         ("a1", "10.66.1.0/24"),
         ("a2", "10.66.2.0/24"),
     ]
-    assert await good(cluster, "mapping", "list", "--search", "192.0.2.12") == rows[1:]
-    assert await good(cluster, "mapping", "list", "--limit", "1") == rows[:1]
-    assert await good(cluster, "mapping", "list", "--tenant", "t7") == []
-    assert await good(cluster, "mapping", "show", "10.66.2.0/24") == rows[1]
+    assert await json_of(cluster, "mapping", "list", "--search", "192.0.2.12") == rows[1:]
+    assert await json_of(cluster, "mapping", "list", "--limit", "1") == rows[:1]
+    assert await json_of(cluster, "mapping", "list", "--tenant", "t7") == []
+    assert await json_of(cluster, "mapping", "show", "10.66.2.0/24") == rows[1]
     assert (await wgmap(cluster, "mapping", "show", "10.66.2.0/25")).code == 1
     assert (await wgmap(cluster, "mapping", "show", "10.66.2.1/24")).code == 2
     text = (await wgmap(cluster, "mapping", "list")).out
@@ -67,9 +61,9 @@ async def test_more_mappings_than_fit_a_page(cluster: Cluster) -> None:
     for number in range(MAX_PAGE_ROWS):
         prefix = bytes((32, 10, 9, *number.to_bytes(2)))
         cluster.machine.state.put(replace(row, prefix=prefix))
-    assert len(await good(cluster, "mapping", "list")) == MAX_PAGE_ROWS + 2
+    assert len(await json_of(cluster, "mapping", "list")) == MAX_PAGE_ROWS + 2
     assert (
-        len(await good(cluster, "mapping", "list", "--limit", str(MAX_PAGE_ROWS + 1)))
+        len(await json_of(cluster, "mapping", "list", "--limit", str(MAX_PAGE_ROWS + 1)))
         == MAX_PAGE_ROWS + 1
     )
 
@@ -105,7 +99,7 @@ async def test_a_peer_is_found_by_its_name(cluster: Cluster) -> None:
     by_name = await wgmap(cluster, "trace", "a2", "--json")
     assert json.loads(by_name.out)["peer"] == "a2"
     assert "no peer named" in (await wgmap(cluster, "resolve", "a2", "--tenant", "t7")).err
-    assert (await good(cluster, "peer", "show", "10.66.2.9"))["name"] == "a2"
+    assert (await json_of(cluster, "peer", "show", "10.66.2.9"))["name"] == "a2"
     resolved = await wgmap(cluster, "resolve", "a2")
     assert (resolved.code, "a2" in resolved.out) == (0, True)
     assert "no peer named 'a99'" in (await wgmap(cluster, "resolve", "a99")).err
@@ -122,11 +116,11 @@ async def test_a_name_may_end_in_the_domain_of_its_tenant(cluster: Cluster) -> N
     assert "no peer named" in (await wgmap(cluster, "resolve", "a2.example.net")).err
     await cluster.apply(state_machine.enrol("a2", 9, "10.66.9.0/24", tenant=7))
     long_domain = f"{60 * 'x'}.example.net"
-    await good(cluster, "tenant", "set", "default", "--domain", "example.net")
-    await good(cluster, "tenant", "set", "t7", "--domain", long_domain)
+    await json_of(cluster, "tenant", "set", "default", "--domain", "example.net")
+    await json_of(cluster, "tenant", "set", "t7", "--domain", long_domain)
     assert await tenant_of("a2.example.net") == "default"
     assert await tenant_of(f"a2.{long_domain}") == "t7"
-    await good(cluster, "tenant", "set", "t7", "--domain", "example.net")
+    await json_of(cluster, "tenant", "set", "t7", "--domain", "example.net")
     assert "give --tenant" in (await wgmap(cluster, "resolve", "a2.example.net")).err
     assert await tenant_of("a2.example.net", "--tenant", "t7") == "t7"
 

@@ -15,8 +15,9 @@ import pytest
 
 from support.builders import state_machine, tls
 from support.builders.admin_cluster import STALENESS_S, Cluster, Ended, config, serving, wgmap
-from support.builders.tls_api import Opened, free_port, issue, opening, section
+from support.builders.tls_api import Opened, issue, opening, section
 from support.fakes.cluster_log import ClusterLog
+from support.ports import free_port
 from support.waiting import eventually
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import tenants

@@ -8,12 +8,11 @@ import stat
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from support.builders import state_machine
-from support.builders.admin_cluster import STALENESS_S, WGMAP, Cluster, serving, wgmap
+from support.builders.admin_cluster import STALENESS_S, WGMAP, Cluster, json_of, serving, wgmap
 from support.builders.state_machine import revision
 from wgmap import __version__
 from wgmap.config import parse
@@ -29,12 +28,6 @@ ADD_KEY = (*ADD, "--control-key", KEY)
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     async with serving(tmp_path / "admin.sock") as cluster:
         yield cluster
-
-
-async def json_of(cluster: Cluster, *arguments: str) -> Any:
-    ended = await wgmap(cluster, *arguments, "--json")
-    assert ended.code == 0, ended.err
-    return json.loads(ended.out)
 
 
 # ------------------------------------------------------------------------------------ peer add

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from support.builders import tls
-from support.builders.tls_api import free_port
+from support.ports import free_port
 from support.processes.supervisor import Server
 from support.waiting import eventually, wait_until
 from wgmap.cli.api_client import Client

@@ -14,7 +14,6 @@ from wgmap.wg.interface import InterfaceConfig, PeerConfig, PeerState, WireGuard
 from wgmap.wg.keys import KEY_BYTES, PrivateKey, PublicKey
 
 KEY = PublicKey(bytes(range(32)))
-OTHER = PublicKey(bytes(range(1, 33)))
 PRIVATE = PrivateKey(bytes(range(32)))
 
 addresses = st.ip_addresses()
