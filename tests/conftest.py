@@ -80,13 +80,16 @@ OUTSIDE = {"WGMAP_GUEST", "WGMAP_LAB", "WGMAP_RELEASE", "WGMAP_ROLLOUT"}
 
 # Tests run in three processes. Real-time tests form two groups, each of which runs serially: one
 # group shares a lab, and the other creates its own hosts. All other tests have a lower priority.
+# These modules have their own hosts, and so fit either group. They are chosen so that both groups
+# take equally long in the slow lane.
+_WITH_OWN_HOSTS = (
+    *("agent/", "test_cache", "test_chaos", "test_device_rules", "test_documents"),
+    *("test_firewalls", "test_following", "test_gateway", "test_log", "test_packet_filter"),
+)
 _GROUPS = {  # The first matching prefix wins.
     **dict.fromkeys((f"tests/e2e/{name}/" for name in ("interfaces", "net", "wg")), ""),
     "tests/e2e/host/test_pair_filter": "",  # Like those, it starts no daemon and times nothing.
-    **dict.fromkeys(
-        (f"tests/e2e/{name}" for name in ("agent/", "test_chaos", "test_log", "test_documents")),
-        "hosts",
-    ),
+    **dict.fromkeys((f"tests/e2e/{name}" for name in _WITH_OWN_HOSTS), "hosts"),
     **dict.fromkeys(("tests/e2e/", "tests/integration/test_overload"), "lab"),
 }
 NICE = 5

@@ -9,13 +9,13 @@ from contextlib import suppress
 from ipaddress import IPv4Address
 
 from bench.samples import LOST
+from bench.support.clients.shared_socket import SO_RCVBUFFORCE
 from wgmap.clock import now
 from wgmap_chaos.lab.namespace import socket_in
 
 PORT = 9000
 LOST_AFTER_S = 10.0
 TICK_S = 0.005
-SO_RCVBUFFORCE = 33  # asm-generic/socket.h
 RECEIVE_BUFFER_BYTES = 8 << 20
 
 

@@ -53,6 +53,7 @@ async def test_no_contact_is_lost_with_the_preferred_server(
                 wait_until(lambda: response_age_s(lab, source, server) > 1, "silence is reported")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [20, *drill(0)])
 async def test_one_server_of_three_is_enough_for_contacts(lab: Lab, delay_ms: int) -> None:
     source, target = lab.file.agents[:2]

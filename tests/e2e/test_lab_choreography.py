@@ -61,6 +61,7 @@ def test_a_second_up_is_refused_and_harms_nothing(directory: Path, made: Invento
     assert commands.start_servers(directory, []) == made
 
 
+@pytest.mark.slow
 def test_only_what_died_is_started_again(directory: Path, made: Inventory) -> None:
     kill(made.servers[0].pids["supervisor"])  # its children live on: they are seen out
     after = commands.start_servers(directory, ["ms1"])
@@ -91,7 +92,7 @@ def test_a_daemon_that_dies_ends_the_start_with_its_last_words(
     assert (directory / "log" / f"{name}.log").exists()  # the operator wants to read on
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_an_agent_that_never_registers_is_named(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -149,7 +149,7 @@ def test_two_labs_do_not_meet(lab: Lab, tmp_path: Path) -> None:
     wait_until(lambda: lab.status()["leader"], "there is a leader")
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_down_takes_away_an_up_that_was_killed_late(tmp_path: Path) -> None:
     directory = tmp_path / "lab"
     paths = topology.paths(directory)

@@ -42,6 +42,7 @@ def lossless_pings(source: AgentEntry, target: AgentEntry, output: Path) -> Iter
             ping.kill()
 
 
+@pytest.mark.slow
 def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
     """a1 pings a2 while a2 is renamed at one server, and renamed back at another."""
     source, target = lab.file.agents[:2]

@@ -11,7 +11,7 @@ import pytest
 
 from support.builders.admin_cluster import WGMAP, Ended
 from support.fakes.responder import register
-from support.lanes import slow
+from support.lanes import drill
 from support.processes.replica import ReplicaProcess
 from support.waiting import TIMEOUT_S
 from wgmap.errors import ExitCode
@@ -92,7 +92,7 @@ async def registered(replica: ReplicaProcess, nonce: int, ttl: int = 60) -> int:
         await client.close()
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 async def test_ten_thousand_peers_over_a_real_log(tmp_path: Path) -> None:
     async with server(tmp_path / "ms1") as replica:
         file = inventory(tmp_path / "peers.jsonl", 10_000)
@@ -190,7 +190,7 @@ async def test_a_reader_that_stops_does_not_stop_the_server(tmp_path: Path) -> N
                 pass
 
 
-@pytest.mark.parametrize("tenant", ["acme", *slow("default")])
+@pytest.mark.parametrize("tenant", ["acme", *drill("default")])
 async def test_tenants_over_a_real_log(tmp_path: Path, tenant: str) -> None:
     async with server(tmp_path / "ms1") as replica:
         await good(replica, "tenant", "add", "acme")

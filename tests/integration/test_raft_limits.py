@@ -98,7 +98,7 @@ async def test_a_snapshot_that_cannot_be_opened_stops_the_server_with_its_name(
     assert "Too many open files" in str(failure)
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 async def test_a_follower_that_was_away_for_more_than_thirty_seconds_catches_up(
     tmp_path: Path,
 ) -> None:

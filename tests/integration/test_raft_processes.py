@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from support.lanes import drill
 from support.processes.raft import ProcessCluster, ServerProcess
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.raft.directory import check_state
@@ -77,11 +78,13 @@ async def test_kill_9_one_after_another_and_all_at_once(busy: ProcessCluster) ->
     ("file", "call"),
     [
         ("raft.snapshot.new", "write"),
-        ("raft.snapshot.new", "fdatasync"),
-        ("raft.wal.new", "write"),
         ("raft.wal.new", "rename"),
-        ("raft.snapshot.in", "write"),
         ("raft.snapshot.in", "fdatasync"),
+        *drill(
+            ("raft.snapshot.new", "fdatasync"),
+            ("raft.wal.new", "write"),
+            ("raft.snapshot.in", "write"),
+        ),
     ],
 )
 async def test_kill_9_in_the_middle_of(file: str, call: str, busy: ProcessCluster) -> None:

@@ -64,6 +64,7 @@ async def test_a_killed_agent_takes_no_packet_with_it_and_a_new_one_adopts(
         assert not bed.a1.counter("handshake_resets_alone")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [1, *drill(0)], ids=["ipv6", "ipv4"])
 async def test_an_upgrade_loses_no_packet(tmp_path: Path, family: int) -> None:
     """Each agent is stopped with SIGTERM and started again, under 100 packets per second."""

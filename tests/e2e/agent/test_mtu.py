@@ -89,7 +89,7 @@ async def fits(source: Namespace, target: str, mtu: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mtu", "underlay_mtu", "version"),
-    [(1420, 1500, 4), (1412, 1492, 6), *drill((1412, 1492, 4), (1400, 1500, 4))],
+    [(1412, 1492, 6), *drill((1420, 1500, 4), (1412, 1492, 4), (1400, 1500, 4))],
 )
 async def test_senders_get_an_icmp_error_and_what_fits_passes(
     tmp_path: Path, mtu: int, underlay_mtu: int, version: int

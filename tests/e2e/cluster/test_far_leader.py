@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from support.lab import Lab, running_lab
+from support.lanes import drill
 from support.waiting import wait_until
 from wgmap_chaos.lab.observation import admin_get
 
@@ -16,7 +17,7 @@ LEASE_S = 1.0
 RENEWALS = 3
 
 
-@pytest.mark.parametrize("one_way_ms", [20, 150])
+@pytest.mark.parametrize("one_way_ms", [150, *drill(20)])
 def test_leases_are_renewed_with_a_leader_that_is_far_away(three: Lab, one_way_ms: int) -> None:
     """A renewal takes two round trips, and must not be restarted before its answer arrives.
 

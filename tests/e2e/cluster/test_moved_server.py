@@ -53,7 +53,7 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
         wait_until(lambda: known() == (old, None), "it is seen at its endpoint again")
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 async def test_a_mesh_over_ipv6_survives_a_change_of_the_ipv4_address(lab: Lab) -> None:
     """Nobody can observe this move, so the fault must not wait for that."""
     server = lab.file.servers[0]

@@ -71,6 +71,7 @@ def test_a_paused_subscriber_does_not_hold_up_the_others(lab: Lab, base: int) ->
         wait_until(lambda: owner(lab, silent, eid) == str(PublicKey(key(1))), "a3 has it as well")
 
 
+@pytest.mark.slow
 def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> None:
     holder = lab.file.agents[0]
     moved = lab.file.agent("a4")

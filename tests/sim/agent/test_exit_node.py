@@ -4,6 +4,7 @@ from ipaddress import IPv6Address, ip_address
 
 import pytest
 
+from support.lanes import slow
 from support.sim.agents.application import PING, ip_packet
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.lab import DELAYS, Lab, start_lab
@@ -158,7 +159,7 @@ def test_a_name_without_an_address_has_no_internet() -> None:
     assert (state_of(client), client.app.errors) == (ExitState.UNRESOLVED, 1)
 
 
-@pytest.mark.parametrize("outage_s", range(140, 240, 10))
+@pytest.mark.parametrize("outage_s", [140, *slow(*range(150, 240, 10))])
 def test_an_idle_client_finds_its_exit_again_after_an_outage(outage_s: int) -> None:
     """The outages end at all stages of the client's pending tunnel."""
     lab = start_lab(delay=0.02)

@@ -4,12 +4,14 @@ from ipaddress import ip_address
 
 import pytest
 
+from support.lanes import slow
 from support.sim.agents.application import ONE_WAY, ip_packet
-from support.sim.agents.lab import DELAYS, ROUNDING_S, Lab, start_lab
+from support.sim.agents.lab import COSTLY_DELAYS, DELAYS, ROUNDING_S, Lab, start_lab
 from support.sim.agents.network import ALWAYS, Fault
 from wgmap_agent.core.settings import Settings
 
 each_delay = pytest.mark.parametrize("delay", DELAYS)
+each_costly_delay = pytest.mark.parametrize("delay", COSTLY_DELAYS)
 each_order = pytest.mark.parametrize("reverse", [False, True])  # True: the sender's key is higher
 
 
@@ -117,8 +119,8 @@ def test_both_hosts_start_the_contact(delay: float, fault: str, apart_s: float) 
     lab.assert_quiet()
 
 
-@each_delay
-@pytest.mark.parametrize("both", [False, True])
+@each_costly_delay
+@pytest.mark.parametrize("both", [True, *slow(False)])
 def test_jitter_reorders_datagrams(delay: float, both: bool) -> None:
     """Servers see lookups in different orders, and notifications race replies and initiations."""
     for seed in range(10):
@@ -167,8 +169,8 @@ def test_queued_packets_survive_a_handshake_reset(delay: float) -> None:
     assert not alice.app.unanswered, lab.trace()
 
 
-@each_delay
-@pytest.mark.parametrize("both", [False, True])
+@each_costly_delay
+@pytest.mark.parametrize("both", [False, *slow(True)])
 @pytest.mark.parametrize("fault", [*FAULTS, "push 400 ms late"])
 def test_a_steady_flow_loses_nothing(delay: float, fault: str, both: bool) -> None:
     """Packets that are sent during the contact arrive too, even if the handshake is reset."""
@@ -182,7 +184,7 @@ def test_a_steady_flow_loses_nothing(delay: float, fault: str, both: bool) -> No
     lab.assert_quiet()
 
 
-@each_delay
+@each_costly_delay
 @each_order
 @pytest.mark.parametrize("late", [0.1, 0.3, 0.6, 1.0, 1.5])
 def test_a_late_map_reply_loses_nothing(delay: float, late: float, reverse: bool) -> None:
@@ -252,7 +254,7 @@ def test_a_burst_does_not_overflow_the_receiver(delay: float) -> None:
     assert len(alice.app.unanswered) <= 2  # Packets right behind the burst may find no room.
 
 
-@each_delay
+@each_costly_delay
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_fifty_destinations_behind_one_peer(delay: float, is_reset: bool) -> None:
     """WireGuard stages 128 packets for a peer, whatever their destinations are."""
@@ -270,7 +272,7 @@ def test_fifty_destinations_behind_one_peer(delay: float, is_reset: bool) -> Non
     lab.assert_quiet()
 
 
-@each_delay
+@each_costly_delay
 def test_fifty_peers_at_once(delay: float) -> None:
     lab = start_lab(delay, agents=51)
     alice, *peers = lab.hosts
@@ -305,7 +307,7 @@ def test_the_destination_has_rebooted_with_a_new_key(delay: float) -> None:
     assert lab.time_answer(alice, pings) <= limit_s(delay), lab.trace()
 
 
-@each_delay
+@each_costly_delay
 @pytest.mark.parametrize("dead_servers", [1, 2])
 def test_dead_servers_delay_only_one_lookup(delay: float, dead_servers: int) -> None:
     """Whichever servers have just died, a second is asked by the hedge, and a third soon after."""
@@ -361,7 +363,7 @@ def test_without_any_server_senders_get_errors_and_nothing_stays_queued() -> Non
     lab.assert_quiet()
 
 
-@each_delay
+@each_costly_delay
 @pytest.mark.parametrize("notified_after_s", [0, 10, 60])
 def test_peers_that_cannot_reach_each_other_give_up(delay: float, notified_after_s: float) -> None:
     """The one that began later must not keep reopening the other's tunnel with its retries."""

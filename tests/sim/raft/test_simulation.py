@@ -6,7 +6,7 @@ from support.lanes import drill, slow
 from support.sim.raft.world import simulate
 
 
-@pytest.mark.parametrize("first", [1, *slow(11, 21, 31), *drill(*range(41, 101, 10))])
+@pytest.mark.parametrize("first", [1, *slow(11), *drill(*range(21, 101, 10))])
 def test_three_servers_lose_nothing(first: int) -> None:
     runs = [simulate(seed) for seed in range(first, first + 10)]
     assert sum(run.counts["applied"] for run in runs) > 1000
@@ -14,7 +14,7 @@ def test_three_servers_lose_nothing(first: int) -> None:
     assert sum(run.counts["restores"] for run in runs) > 10
 
 
-@pytest.mark.parametrize("first", [*slow(1, 6), *drill(11, 16)])
+@pytest.mark.parametrize("first", [*slow(1), *drill(6, 11, 16)])
 def test_five_servers_lose_nothing(first: int) -> None:
     runs = [simulate(seed, count=5) for seed in range(first, first + 5)]
     assert sum(run.counts["applied"] for run in runs) > 500

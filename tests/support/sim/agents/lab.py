@@ -17,7 +17,7 @@ from msgspec import structs
 
 from support.builders import groups, state_machine
 from support.builders.state_machine import ORIGIN
-from support.lanes import slow
+from support.lanes import drill, slow
 from support.sim.agents.cluster import Log, Responder
 from support.sim.agents.device import GATEWAY_EID, GATEWAY_ENDPOINT, GATEWAY_SECRET, POOL, Device
 from support.sim.agents.host import OVERLAY, Host
@@ -41,7 +41,8 @@ from wgmap_cluster.state.rows import Registration, Server
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import Frame
 
-DELAYS = (0.0, 0.02, *slow(0.002, 0.08))  # the usual one-way delays of tests, in seconds
+DELAYS = (0.0, 0.02, *slow(0.08), *drill(0.002))  # the usual one-way delays, in seconds
+COSTLY_DELAYS = (0.02, *slow(0.0), *drill(0.002, 0.08))  # the same, for a costly test
 ROUNDING_S = 1e-6  # the tolerance for times that should be exact
 START_S = 3.0
 MAX_SMALL_LAB = 80  # Hosts up to this number share 192.0.2.0/24 with the servers.

@@ -12,10 +12,10 @@ from ipaddress import ip_address
 import pytest
 
 from support.builders.state_machine import set_tenant
-from support.lanes import slow
+from support.lanes import drill, slow
 from support.sim.agents.application import Delivery
 from support.sim.agents.host import Host
-from support.sim.agents.lab import DELAYS, ROUNDING_S, Lab, start_lab
+from support.sim.agents.lab import COSTLY_DELAYS, DELAYS, ROUNDING_S, Lab, start_lab
 from support.sim.agents.network import ALWAYS, Captured, Fault
 from wgmap.lisp import codec
 from wgmap.lisp.messages import BEGINS, NOTIFIES, MapNotify
@@ -23,6 +23,7 @@ from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, read_h
 from wgmap_agent.core.settings import Settings
 
 each_delay = pytest.mark.parametrize("delay", DELAYS)
+each_costly_delay = pytest.mark.parametrize("delay", COSTLY_DELAYS)
 each_order = pytest.mark.parametrize("reverse", [False, True])  # True: Alice has the higher key
 SETTLE_S = 12.0  # longer than a contact is remembered, and than any retry of its handshake
 SESSION_OVER_S = 200.0  # After this much silence WireGuard has no session.
@@ -113,7 +114,7 @@ def test_a_virtual_network_without_early_packets(delay: float) -> None:
 @each_order
 @pytest.mark.parametrize("early", ["on", "off", "blocked"])
 @pytest.mark.parametrize(
-    ("server_delay", "peer_delay"), [(0.001, 0.05), (0.001, 0.15), (0.02, 0.2), (0.1, 0.001)]
+    ("server_delay", "peer_delay"), [(0.001, 0.15), (0.1, 0.001), *slow((0.001, 0.05), (0.02, 0.2))]
 )
 def test_the_map_server_is_much_nearer_or_farther_than_the_peer(
     server_delay: float, peer_delay: float, early: str, reverse: bool
@@ -241,7 +242,7 @@ def test_the_tunnel_comes_up_under_a_fast_stream(delay: float, reverse: bool) ->
 # Established tunnels
 
 
-@each_delay
+@each_costly_delay
 @each_order
 def test_a_one_way_stream_is_not_mistaken_for_a_lost_session(delay: float, reverse: bool) -> None:
     lab, alice, bob = start_pair(delay, reverse)
@@ -461,7 +462,7 @@ def start_known_peers(
     return lab, alice, bob
 
 
-@each_delay
+@each_costly_delay
 @each_order
 def test_known_peers_need_one_round_trip(delay: float, reverse: bool) -> None:
     lab, alice, bob = start_known_peers(delay, reverse, servers=3)
@@ -490,7 +491,7 @@ CHANGES: dict[str, tuple[Callable[[Host, Host], None], int]] = {
 }
 
 
-@each_delay
+@each_costly_delay
 @each_order
 @pytest.mark.parametrize("is_notified", [True, False])
 @pytest.mark.parametrize("change", CHANGES)
@@ -521,7 +522,7 @@ def test_a_notification_opens_the_firewall_of_a_known_peer(delay: float, reverse
     assert len(bob.app.received) == 1
 
 
-@each_delay
+@each_costly_delay
 @each_order
 @pytest.mark.parametrize("cause", ["clock set back", "blocked", "blocked after a restart"])
 def test_known_peers_without_early_packets_wait_for_the_tunnel(
@@ -665,7 +666,7 @@ def test_one_notification_introduces_a_peer_and_gives_its_prefix_to_another() ->
     assert alice.tunnel_state(carol) == "up"
 
 
-@each_delay
+@each_costly_delay
 @pytest.mark.parametrize(
     ("fault", "one_way_trips"),
     [
@@ -714,7 +715,7 @@ def test_the_first_endpoint_is_unreachable(delay: float, reverse: bool, early: b
     assert lab.is_up(), lab.trace()
 
 
-@each_delay
+@each_costly_delay
 @each_order
 def test_a_silent_link_is_left_and_later_used_again(delay: float, reverse: bool) -> None:
     lab, alice, bob = start_with_two_links(delay, reverse)
@@ -756,7 +757,7 @@ def cause_random_event(lab: Lab, rng: random.Random, step: int) -> None:
             host.app.ping_every(0.02, peer.eid, 50)
 
 
-@pytest.mark.parametrize("seed", [*range(10), *slow(*range(10, 60))])
+@pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, 15)), *drill(*range(15, 60))])
 def test_all_hosts_reach_each_other_after_random_events(seed: int) -> None:
     rng = random.Random(seed)
     lab = Lab(seed=seed, delay=rng.choice([0.0, 0.002, 0.02, 0.08]), agents=0, servers=1)

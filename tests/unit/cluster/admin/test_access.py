@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from support.builders import groups, state_machine
 from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, issue, opening
+from support.lanes import slow
 from support.processes.ui_proxy import proxied
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import policies
@@ -191,7 +192,8 @@ async def test_the_router_has_the_routes_of_the_table_and_no_others(opened: Open
     assert {file.suffix for file in ui_files.FILES.values()} == {".html", ".css", ".js"}
 
 
-@pytest.mark.parametrize("role", [None, *(role.name.lower() for role in Role)])
+# Each request without a token costs a TLS handshake; the next test has the routes alone.
+@pytest.mark.parametrize("role", [*slow(None), *(role.name.lower() for role in Role)])
 async def test_every_route_method_and_role_over_tcp(opened: Opened, role: str | None) -> None:
     headers = {"Wgmap-Role": "admin"}  # it must count on the socket only
     if role is not None:
@@ -199,6 +201,13 @@ async def test_every_route_method_and_role_over_tcp(opened: Opened, role: str | 
     connector = TCPConnector(ssl=opened.trusting)
     async with ClientSession(opened.url, connector=connector, headers=headers) as session:
         assert await wrong_answers(opened, session, role) == []
+
+
+async def test_every_route_without_a_token(opened: Opened) -> None:
+    async with ClientSession(opened.url, connector=TCPConnector(ssl=opened.trusting)) as session:
+        for method, path in routed(opened):
+            status, _, _ = await answer(session, (method, path.format(**PARAMETERS), None))
+            assert status == expected_status(method, path, None, is_tenant=False), (method, path)
 
 
 @pytest.mark.parametrize("role", Role)
@@ -216,7 +225,7 @@ async def test_every_route_and_method_on_the_socket(opened: Opened) -> None:
                 assert response.status == 400
 
 
-@pytest.mark.parametrize(("options", "role"), [((), "operate"), (("--read-only",), "read")])
+@pytest.mark.parametrize(("options", "role"), [((), "operate"), *slow((("--read-only",), "read"))])
 async def test_every_route_and_method_through_the_web_ui(
     opened: Opened, options: tuple[str, ...], role: str
 ) -> None:

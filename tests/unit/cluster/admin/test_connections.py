@@ -200,7 +200,6 @@ async def test_closed_connections_do_not_keep_their_buffers(
         await site.connect(STRANGER, has_tls=False)
         await eventually(lambda: len(alive) <= 1)
     finally:
-        gc.unfreeze()
         gc.enable()
 
 

@@ -200,7 +200,12 @@ def test_the_index_agrees_with_a_scan_of_the_tables(
         asyncio.run(play())
 
 
-@given(st.lists(st.from_regex(r"[a-c]([a-c._-]|[1-9][0-9]{0,11}[a-c]){0,4}", fullmatch=True)))
+NAME_PARTS = st.sampled_from("abc._-") | st.builds(
+    "{}{}".format, st.integers(1, 10**12 - 1), st.sampled_from("abc")
+)
+
+
+@given(st.lists(st.lists(NAME_PARTS, max_size=4).map(lambda parts: "a" + "".join(parts))))
 def test_numbers_in_names_are_ordered_by_their_values(names: list[str]) -> None:
     def padded(name: str) -> str:
         return re.sub("[0-9]+", lambda digits: digits[0].zfill(12), name)

@@ -116,6 +116,7 @@ def write(path: Path, peers: list[dict[str, object]]) -> str:
     return str(path)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("tenant_of_lines")
 async def test_ten_thousand_peers_in_one_run_and_again(cluster: Cluster, tmp_path: Path) -> None:
     file = write(tmp_path / "peers.jsonl", lines(10_000))

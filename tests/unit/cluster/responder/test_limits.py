@@ -25,6 +25,7 @@ from support.builders.tables import (
     unmapped,
 )
 from support.fakes.responder import map_register
+from support.lanes import slow
 from wgmap.lisp import wire
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, acknowledgement, encode
 from wgmap.lisp.messages import Eid, Encapsulated, MapRequest, RequestRecord
@@ -388,7 +389,7 @@ def test_an_agent_that_acknowledges_nothing_evicts_only_its_own_notifications(
 # -------------------------------------------------------------------------------- honest peers
 
 
-@pytest.mark.parametrize("tenant", [0, 7])
+@pytest.mark.parametrize("tenant", [7, *slow(0)])
 def test_an_agent_makes_a_thousand_first_contacts_a_second_with_hosts_that_are_off(
     tenant: int,
 ) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.builders.tables import request
+from support.lanes import slow
 from support.netns import paused
 from support.processes.supervisor import ROLES, Server
 from support.signals import kill
@@ -78,7 +79,7 @@ def test_no_child_outlives_a_supervisor_that_is_killed(server: Server) -> None:
     assert server.answers()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGTERM, *slow(signal.SIGINT)])
 def test_a_signal_ends_all_of_it_cleanly(server: Server, number: signal.Signals) -> None:
     server.ready()
     pids = server.pids()
@@ -89,6 +90,7 @@ def test_a_signal_ends_all_of_it_cleanly(server: Server, number: signal.Signals)
     server.told(b"STOPPING=1")
 
 
+@pytest.mark.slow
 def test_a_child_that_does_not_listen_is_killed_in_the_end(server: Server) -> None:
     (server.state / "deaf").touch()
     server.ready()
@@ -104,7 +106,7 @@ def test_a_child_that_does_not_listen_is_killed_in_the_end(server: Server) -> No
 
 
 @pytest.mark.parametrize(
-    ("code", "text", "ends"), [(74, "disk or Raft log", 74), (2, "refuses", 2)]
+    ("code", "text", "ends"), [(74, "disk or Raft log", 74), *slow((2, "refuses", 2))]
 )
 def test_an_end_that_another_start_would_not_mend_ends_the_server(
     server: Server, code: int, text: str, ends: int
@@ -129,6 +131,7 @@ def test_a_child_that_keeps_ending_is_started_ever_more_slowly(server: Server) -
     wait_until(lambda: server.output().count("attached") >= 2, "the replica is back")
 
 
+@pytest.mark.slow
 def test_a_second_daemon_is_refused_and_the_first_continues(server: Server) -> None:
     server.ready()
     second = server.start()

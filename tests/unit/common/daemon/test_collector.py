@@ -39,7 +39,6 @@ async def collecting(
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
-        gc.unfreeze()
         assert gc.isenabled(), "the interpreter collects again"
 
 
