@@ -83,8 +83,8 @@ OUTSIDE = {"WGMAP_GUEST", "WGMAP_LAB", "WGMAP_RELEASE", "WGMAP_ROLLOUT"}
 # These modules have their own hosts, and so fit either group. They are chosen so that both groups
 # take equally long in the slow lane.
 _WITH_OWN_HOSTS = (
-    *("agent/", "test_cache", "test_chaos", "test_device_rules", "test_documents"),
-    *("test_firewalls", "test_following", "test_gateway", "test_log", "test_packet_filter"),
+    *("agent/", "test_chaos", "test_device_rules", "test_documents"),
+    *("test_firewalls", "test_gateway", "test_log", "test_packet_filter"),
 )
 _GROUPS = {  # The first matching prefix wins.
     **dict.fromkeys((f"tests/e2e/{name}/" for name in ("interfaces", "net", "wg")), ""),
