@@ -35,7 +35,8 @@ from wgmap.net.udp import FAMILIES
 from wgmap.protocol import nat_probe
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.protocol.nat_probe import Reflection
-from wgmap_agent.cli import formatting, local_networks, openings
+from wgmap_agent import paths
+from wgmap_agent.cli import formatting, local_networks, openings, tenants_doctor
 from wgmap_agent.config import AgentConfig, load
 from wgmap_agent.core.control.servers import BLOCKED, SHUT_OUT
 from wgmap_agent.core.types import ServerInfo
@@ -64,6 +65,9 @@ def check(path: Path) -> list[Finding]:
         config = load(path)
         load_trust(config.agent.state_dir, is_required=config.agent.signed)
     except WgmapError as error:
+        tenants_config = path.with_name(paths.TENANTS_CONFIG.name)
+        if tenants_config.exists() and not path.exists():
+            return tenants_doctor.check(tenants_config)
         advice = "`wgmap invite` on a map server, and `wgmap-agent join` here"
         return [failed("configuration", str(error), advice)]
     own_lookup = {"op": "resolve", "eid": str(config.agent.prefixes[0].network_address)}

@@ -250,20 +250,17 @@ def enable_gateway(config: Path) -> None:
 
 
 @program.command("enable-tenants")
-@click.option("--gateway", required=True, metavar="NAME", help="The name of the shared gateway.")
-@click.option("--seat", type=int, required=True, metavar="N", help="1 or 2, one for each machine.")
+@click.option("--gateway", metavar="NAME", help="The name of the shared gateway.")
+@click.option("--seat", type=int, metavar="N", help="1 or 2, one for each machine.")
 @click.option(
     "--server",
     "servers",
     multiple=True,
-    required=True,
     metavar="URL",
     help="The admin API of a map server. Repeatable.",
 )
 @click.option("--ca", "ca_file", type=PATH, metavar="FILE", help="The API's certificates.")
-@click.option(
-    "--token-file", type=PATH, required=True, metavar="FILE", help="A token of the role gateway."
-)
+@click.option("--token-file", type=PATH, metavar="FILE", help="A token of the role gateway.")
 @click.option(
     "--resolver",
     "resolvers",
@@ -282,15 +279,19 @@ def enable_gateway(config: Path) -> None:
 def enable_tenants(config: Path, **options: object) -> None:
     """Serve all tenants of a shared gateway, with its private key from standard input.
 
-    This checks the key, takes the seat, saves the settings, and starts the supervisor.
+    This checks the key, takes the seat, saves the settings, and starts the supervisor. The first
+    run needs --gateway, --seat, --server and --token-file. A later one changes only the settings
+    that it is given.
     """
-    from wgmap_agent.cli import tenants  # noqa: PLC0415  # slow to import
+    from wgmap_agent.cli import tenants, tenants_doctor  # noqa: PLC0415  # slow to import
 
     key = _read_secret("The private key of the gateway")
     given = {name: value for name, value in options.items() if value not in (None, ())}
     with Progress("wgmap-agent") as progress:
         progress.say("asking the map servers, and waiting until the supervisor runs")
-        is_running = tenants.enable(config.absolute(), given, key)
+        settings = tenants.enable(config.absolute(), given, key)
+    click.echo(checks.format_findings(tenants_doctor.check_reachability(settings)), err=True)
+    is_running = settings.launcher == "systemd"
     if is_running:
         text = "This machine serves the gateway's tenants, also after a reboot."
     else:

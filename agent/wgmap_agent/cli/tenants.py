@@ -26,8 +26,8 @@ POLL_INTERVAL_S = 0.2
 _PACKAGES = {"dnsmasq": "dnsmasq-base", "ip": "iproute2", "unshare": "util-linux"}  # by program
 
 
-def enable(path: Path, options: dict[str, Any], key_text: str) -> bool:
-    """Write the configuration, and return whether systemd now runs it. Raises WgmapError.
+def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
+    """Write and return the configuration, and start its unit if it has one. Raises WgmapError.
 
     ``options`` are keys of that file. The token and the certificates are copied next to it.
     """
@@ -37,6 +37,8 @@ def enable(path: Path, options: dict[str, Any], key_text: str) -> bool:
         raise ConfigError(f"standard input must be the gateway's private key: {error}") from None
     values = read(path) if path.exists() else {}
     values |= options
+    if not values.keys() >= {"gateway", "seat", "servers", "token_file"}:
+        raise ConfigError("the first run needs --gateway, --seat, --server and --token-file")
     values["key_file"] = str(path.with_suffix(".key"))
     config = check(values, TenantsConfig, str(path))
     _check_machine(path, config)
@@ -50,11 +52,10 @@ def enable(path: Path, options: dict[str, Any], key_text: str) -> bool:
     if config.ca_file is not None:
         values["ca_file"] = _save(path.with_suffix(".crt"), read_text(config.ca_file))
     _save(path, to_toml(values).strip())
-    if config.launcher != "systemd":
-        return False
-    unit.restart(status.UNIT)
-    _wait_for_supervisor(config.directory)
-    return True
+    if config.launcher == "systemd":
+        unit.restart(status.UNIT)
+        _wait_for_supervisor(config.directory)
+    return load(path, TenantsConfig)
 
 
 def disable(path: Path) -> None:

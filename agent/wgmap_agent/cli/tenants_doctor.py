@@ -1,0 +1,63 @@
+"""``wgmap-agent doctor`` on a machine of a shared gateway, which has no agent of its own."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+from wgmap.cli.checks import Finding, failed, passed, warned
+from wgmap.config import load
+from wgmap.errors import WgmapError
+from wgmap.net.errors import named_errors
+from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.nftables import closed_chains
+from wgmap_agent.tenants import status
+from wgmap_agent.tenants.addresses import LINK_PREFIX
+from wgmap_agent.tenants.config import TenantsConfig
+
+
+def check(path: Path) -> list[Finding]:
+    """Run all checks for the supervisor's configuration file ``path``. Raises WgmapError."""
+    config = load(path, TenantsConfig)
+    return [*check_reachability(config), *_check_supervisor(config.directory)]
+
+
+def check_reachability(config: TenantsConfig) -> list[Finding]:
+    """Report the two obstacles to customers' packets that a new machine may have."""
+    return [_check_firewall(), _describe_clients(config)]
+
+
+def _check_firewall() -> Finding:
+    """Look for a closed forward chain. Its rules may admit the tenants by address, so only warn."""
+    with named_errors("netlink"), closing(Netlink(NETLINK_NETFILTER)) as connection:
+        chain = closed_chains.find(connection, LINK_PREFIX)
+    if chain is None:
+        return passed("firewall", f"no forward chain is closed to {LINK_PREFIX}*")
+    detail = f"the chain {chain} denies by default, and has no rule for {LINK_PREFIX}*"
+    advice = (
+        f"`ufw route allow in on {LINK_PREFIX}+ && ufw route allow out on {LINK_PREFIX}+`,"
+        " and admit VRRP; see the guide docs/firewalls.md"
+    )
+    return warned("firewall", detail, advice)
+
+
+def _describe_clients(config: TenantsConfig) -> Finding:
+    networks = ", ".join(["the Internet", *map(str, config.client_networks)])
+    others = "other private or directly connected networks need enable-tenants --client-network"
+    return passed("clients", f"answered in {networks}; {others}")
+
+
+def _check_supervisor(directory: Path) -> Iterator[Finding]:
+    advice = f"journalctl -u {status.UNIT}"
+    try:
+        machine = status.read(directory)
+    except WgmapError as error:
+        yield failed("supervisor", str(error), advice)
+        return
+    for problem in machine.problems:
+        yield failed("supervisor", problem, advice)
+    served = sum(not tenant.problem for tenant in machine.tenants)
+    detail = f"{served} of {len(machine.tenants)} are served"
+    if served == len(machine.tenants):
+        yield passed("tenants", detail)
+    else:
+        yield warned("tenants", detail, "wgmap-agent tenants says why")

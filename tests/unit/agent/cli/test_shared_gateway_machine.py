@@ -1,0 +1,58 @@
+"""``enable-tenants`` and ``doctor`` on a machine of a shared gateway, without servers."""
+
+import io
+from pathlib import Path
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from wgmap.config import read
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent.cli import doctor, main, tenants
+
+
+@pytest.fixture
+def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the file of a machine whose firewall forwards nothing."""
+    keys = f"{PrivateKey.generate().encode()}\n" * 2
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(keys.encode())))
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setattr("wgmap.net.nftables.closed_chains.find", lambda *_: "ip filter FORWARD")
+    monkeypatch.setattr(tenants, "Api", MagicMock())
+    monkeypatch.setattr(tenants, "_check_machine", Mock())
+    path = tmp_path / "tenants.toml"
+    path.write_text(f'launcher = "processes"\ndirectory = "{tmp_path}"\n')
+    return path
+
+
+def enable(config: Path, *options: str) -> int:
+    return main.main(["enable-tenants", f"--config={config}", *options])
+
+
+def set_up(config: Path) -> None:
+    options = "--gateway=edge", "--seat=1", "--server=https://ms1", "--token-file=/dev/null"
+    assert enable(config, *options) == 0
+
+
+def test_the_first_run_names_its_options_and_the_obstacles(
+    config: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert enable(config) != 0
+    assert "--token-file" in capsys.readouterr().err
+    set_up(config)
+    printed = capsys.readouterr().err
+    assert "ufw route allow in on wgmap-t+" in printed
+    assert "--client-network" in printed
+
+
+def test_a_later_run_changes_one_setting(config: Path) -> None:
+    set_up(config)
+    before = read(config)
+    assert enable(config, "--client-network=100.64.0.0/10") == 0
+    assert read(config) == before | {"client_networks": ["100.64.0.0/10"]}
+
+
+def test_doctor_does_not_tell_the_machine_to_join(config: Path) -> None:
+    set_up(config)
+    findings = doctor.check(config.with_name("agent.toml"))
+    assert [each.check for each in findings if each.verdict != "ok"] == ["firewall", "supervisor"]
