@@ -210,6 +210,9 @@ def _openings(config: ServerConfig, own: Server, others: list[Server]) -> Iterat
     yield Opening("the tunnels of hosts", outside, control.port)
     if control.tls_port:
         yield Opening("hosts without UDP", outside, control.tls_port, "tcp")
+    api = config.admin.listen
+    if api and not api.address.is_loopback:
+        yield Opening("requests to the API from strangers", outside, api.port, "tcp")
     hosts = neighbours([ip_address(own.control_address)])
     for purpose, port in (("joins and lookups", LISP_PORT), ("queries for names", DNS_PORT)):
         yield Opening(purpose, hosts, port, interface=control.interface, is_required=True)

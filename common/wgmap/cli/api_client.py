@@ -300,7 +300,7 @@ def _describe(target: Target, error: OSError) -> str:
         case ssl.SSLError():
             reason = "TLS failed (is this the port of the server's admin.listen?)"
         case TimeoutError() if not is_local:
-            reason = f"no connection in {CONNECT_TIMEOUT_S:.0f} s"
+            reason = f"no connection in {CONNECT_TIMEOUT_S:.0f} s (does a firewall drop this port?)"
         case ConnectionRefusedError() if not is_local:
             reason += " (does the server run, and is this the port of its admin.listen?)"
         case FileNotFoundError() | ConnectionRefusedError() if is_local:
