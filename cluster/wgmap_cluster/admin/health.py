@@ -151,7 +151,8 @@ def backup_age_s(note: ServerNote) -> int | None:
 
 
 def backup_problems(cluster: ClusterFacts) -> Iterator[Problem]:
-    """Describe the servers whose daily backup is overdue, although they could take one."""
+    """Describe the servers whose daily backup is overdue, or not encrypted like the others'."""
+    is_encryption_used = any(note and note.encrypts_backups for note in cluster.notes.values())
     for server in cluster.servers:
         name = server["name"]
         note = cluster.notes.get(name)
@@ -162,6 +163,12 @@ def backup_problems(cluster: ClusterFacts) -> Iterator[Problem]:
             yield Problem(f"{name} has no backup yet", fix)
         elif (age_s := backup_age_s(note) or 0) > MAX_BACKUP_AGE_S:
             yield Problem(f"the last backup of {name} is {age_s // 3600} hours old", fix)
+        if is_encryption_used and note.backup_time is not None and not note.encrypts_backups:
+            yield Problem(
+                f"{name} does not encrypt its backups, unlike other servers",
+                f"set backup.encrypt_to on {name}; a new server inherits no settings, so compare"
+                " the rest of its server.toml too",
+            )
 
 
 def unheld_problem(state: State, group: Peer) -> Problem:

@@ -124,6 +124,7 @@ class Replica:
             is_deaf=self._judge is not None and self._judge.is_deaf(now()),
             certificates=self._certificates,
             backup_time=backup_time(directory) if self._config.backup.keep else None,
+            encrypts_backups=self._config.backup.encrypt_to is not None,
         )
 
     def status(self) -> ReplicaStatus:

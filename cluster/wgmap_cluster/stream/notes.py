@@ -40,6 +40,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     is_deaf: bool = False  # whether it leads, and the servers hear no host
     certificates: dict[str, int] = {}  # ``certificates.read_expiries``
     backup_time: int | None = None  # ``state_dir.backup_time``; None if backups are switched off
+    encrypts_backups: bool = False  # whether ``backup.encrypt_to`` is set
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""

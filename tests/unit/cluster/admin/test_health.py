@@ -84,6 +84,15 @@ def test_an_overdue_backup_is_named(backup_time: int | None, warnings: list[str]
     assert [problem.what for problem in backup_problems(seen)] == warnings
 
 
+@pytest.mark.parametrize(("backup_time", "count"), [(5000, 1), (None, 0)])
+def test_a_new_server_without_the_backup_key_is_named(backup_time: int | None, count: int) -> None:
+    seen = cluster(backup_time=backup_time)
+    encrypting = replace(HEALTHY, backup_time=5000, encrypts_backups=True)
+    seen = seen._replace(notes={**seen.notes, "ms1": None, "ms2": encrypting})
+    warning = "ms5 does not encrypt its backups, unlike other servers"
+    assert [problem.what for problem in backup_problems(seen)] == [warning] * count
+
+
 def test_without_etcd_no_server_is_blamed() -> None:
     cause = Problem("etcd does not answer", "start it")
     seen = cluster("unreachable")._replace(leader=None, has_votes=False, log_problems=[cause])
