@@ -293,8 +293,10 @@ class ControlPeers:
             return await asyncio.to_thread(self._plan.count_reachable, dump, unix_time)
         return None
 
-    def _endpoint_owners(self, dump: Dump, unix_time: float) -> Iterator[tuple[Endpoint, int]]:
-        """Yield the endpoint and tenant of each tunnel with a session. Raises WireGuardError."""
+    def _endpoint_owners(
+        self, dump: Dump, unix_time: float
+    ) -> Iterator[tuple[Endpoint, link_owners.Owner]]:
+        """Yield the endpoint and owner of each tunnel with a session. Raises WireGuardError."""
         state = self._machine.state
         for owner, key in self._plan.all_keys():
             row = state.peers.get(owner) if isinstance(owner, int) else state.invitations.get(owner)
@@ -302,7 +304,7 @@ class ControlPeers:
             if row is None or peer is None or peer.endpoint is None:
                 continue
             if unix_time - (peer.last_handshake or 0) < SESSION_TIMEOUT_S:
-                yield peer.endpoint, row.tenant
+                yield peer.endpoint, link_owners.Owner(row.tenant, hash(key))
 
     async def read_tables(self) -> None:
         """Replace the plan's rows by those in the tables."""

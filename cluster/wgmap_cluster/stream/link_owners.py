@@ -1,4 +1,4 @@
-"""The replica tells the TLS listener to which tenant each link belongs.
+"""The replica tells the TLS listener to which tenant and tunnel each link belongs.
 
 The listener has no key, so it cannot see who is in a tunnel. The control interface can: the
 endpoint of such a peer is the link's socket on loopback. The replica repeats all these endpoints
@@ -12,6 +12,7 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 from itertools import islice
 from pathlib import Path
+from typing import NamedTuple
 
 from wgmap.addresses import Endpoint
 from wgmap.errors import WgmapError
@@ -20,9 +21,16 @@ from wgmap.net import unix
 SOCKET_NAME = "tls.sock"  # in the state directory
 # WireGuard limits handshakes by address, so each source gets an address of its own in this network.
 SOURCE_NETWORK = IPv4Network("127.128.0.0/10")
-_OWNER = struct.Struct("!IHI")  # address, port, tenant
+_OWNER = struct.Struct("!IHIq")  # address, port, and the fields of ``Owner``
 _OWNERS_PER_DATAGRAM = 4096
 MAX_DATAGRAM_BYTES = _OWNERS_PER_DATAGRAM * _OWNER.size
+
+
+class Owner(NamedTuple):
+    """The user of a link."""
+
+    tenant: int
+    tunnel: int  # the replica's hash of its public key
 
 
 def listen(directory: Path) -> socket.socket:
@@ -43,11 +51,11 @@ def listen(directory: Path) -> socket.socket:
     return sock
 
 
-def send(directory: Path, owners: Iterable[tuple[Endpoint, int]]) -> None:
-    """Send the tenants of those endpoints that are links. A busy listener gets them next time."""
+def send(directory: Path, owners: Iterable[tuple[Endpoint, Owner]]) -> None:
+    """Send the owners of those endpoints that are links. A busy listener gets them next time."""
     entries = (
-        _OWNER.pack(int(address), port, tenant)
-        for (address, port), tenant in owners
+        _OWNER.pack(int(address), port, *owner)
+        for (address, port), owner in owners
         if address in SOURCE_NETWORK
     )
     with suppress(OSError), _open() as sock, unix.short_path(directory / SOCKET_NAME) as name:
@@ -55,10 +63,12 @@ def send(directory: Path, owners: Iterable[tuple[Endpoint, int]]) -> None:
             sock.sendto(datagram, name)
 
 
-def decode(datagram: bytes) -> dict[Endpoint, int]:
-    """Return the tenants in a datagram, by endpoint."""
+def decode(datagram: bytes) -> dict[Endpoint, Owner]:
+    """Return the owners in a datagram, by endpoint."""
     entries = _OWNER.iter_unpack(datagram)
-    return {Endpoint(IPv4Address(address), port): tenant for address, port, tenant in entries}
+    return {
+        Endpoint(IPv4Address(address), port): Owner(*owner) for address, port, *owner in entries
+    }
 
 
 def _open() -> socket.socket:

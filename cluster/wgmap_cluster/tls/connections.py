@@ -6,7 +6,8 @@ clients displace only each other. ``rate_limit.source_of`` defines a *source*.
 
 A tenant may have many sources, and one key can get any number of connections admitted. So an
 admitted connection is *unclaimed*, and the first to be displaced, until the replica has named its
-tenant (``stream.link_owners``). A tenant keeps at most a quarter of the places.
+tenant (``stream.link_owners``), and again when its tunnel has moved to another connection. A tenant
+keeps at most a quarter of the places.
 """
 
 import errno
@@ -20,6 +21,7 @@ from wgmap.addresses import Endpoint
 from wgmap.net.tls_link import MAX_UNSENT_BYTES
 from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.rate_limit import TENANT_SHARE
+from wgmap_cluster.stream.link_owners import Owner
 
 MAX_ANONYMOUS = 1024
 MAX_ADMITTED = 4096
@@ -48,6 +50,7 @@ class Connection(socket.socket):
         self.source = source
         self.endpoint: Endpoint | None = None  # from which WireGuard gets its messages
         self.tenant = 0  # until it is claimed
+        self.tunnel = 0
         self.credit_bytes = ANONYMOUS_CREDIT_BYTES
         self.expires_at = 0.0
         self._on_close = on_close
@@ -151,15 +154,24 @@ class Connections:
             credit_bytes = connection.credit_bytes + size + FRAMING_BYTES
             connection.credit_bytes = min(credit_bytes, ADMITTED_CREDIT_BYTES)
 
-    def on_owners(self, tenants: Mapping[Endpoint, int]) -> None:
-        """Assign unclaimed connections to their tenants, and end those beyond a share."""
-        held = Counter(connection.tenant for connection in self._admitted.all())
+    def on_owners(self, owners: Mapping[Endpoint, Owner]) -> None:
+        """Let each tunnel claim its present connection, and end those beyond a tenant's share."""
+        endpoints = {owner.tunnel: endpoint for endpoint, owner in owners.items()}
+        held = Counter[int]()
+        for connection in self._admitted.all():
+            if connection in self._unclaimed:
+                continue
+            if endpoints.get(connection.tunnel, connection.endpoint) == connection.endpoint:
+                held[connection.tenant] += 1
+            else:
+                self._unclaimed.add(connection)
         for connection in self._unclaimed.all():
-            if connection.endpoint is None or connection.endpoint not in tenants:
+            if connection.endpoint is None or connection.endpoint not in owners:
                 continue
             self._unclaimed.discard(connection)
-            tenant = tenants[connection.endpoint]
+            tenant, tunnel = owners[connection.endpoint]
             connection.tenant = tenant
+            connection.tunnel = tunnel
             held[tenant] += 1
             if tenant and TENANT_SHARE * held[tenant] > self._max_admitted:
                 self._end(connection)

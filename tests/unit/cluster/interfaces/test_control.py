@@ -345,7 +345,7 @@ async def test_the_tls_listener_learns_the_tenants_of_its_links(rig: Rig, tmp_pa
         assert await rig.peers.count_reachable() == 2, "the listener need not run"
         with link_owners.listen(tmp_path) as listener:
             await rig.peers.count_reachable()
-            assert link_owners.decode(listener.recv(100)) == {link: 7}
+            assert link_owners.decode(listener.recv(100)) == {link: (7, hash(key(2)))}
             tunnel = (bytes(key(3)),), (address(3).packed,)
             rig.put(Invitation("i", "{host}", 8, PeerSpec(), *tunnel, 60.0, 1, replaces=0))
             await rig.has(1, 2, 3)
@@ -353,7 +353,10 @@ async def test_the_tls_listener_learns_the_tenants_of_its_links(rig: Rig, tmp_pa
             invited = Endpoint(link.address, 40001)
             rig.device.peers[key(3)] = replace(rig.device.peers[key(3)], endpoint=invited)
             await rig.peers.count_reachable()
-            assert link_owners.decode(listener.recv(100)) == {link: 7, invited: 8}
+            assert link_owners.decode(listener.recv(100)) == {
+                link: (7, hash(key(2))),
+                invited: (8, hash(key(3))),
+            }
 
 
 class TestAfterReboot:

@@ -3,10 +3,12 @@
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import count
 
 import pytest
 
 from wgmap.addresses import Endpoint
+from wgmap_cluster.stream.link_owners import Owner
 from wgmap_cluster.tls.connections import (
     ADMISSION_TIMEOUT_S,
     CONNECTION_RATE,
@@ -24,6 +26,7 @@ class Clients:
     def __init__(self, stack: ExitStack) -> None:
         self.limits = Connections(POOL_SIZE, POOL_SIZE)
         self._stack = stack
+        self._ports = count(40000)
 
     def try_connect(self, source: bytes, now: float = 0.0) -> Connection | None:
         connection = self.limits.accept(now, socket.socket(), source)
@@ -34,13 +37,14 @@ class Clients:
         assert connection is not None
         return connection
 
-    def with_key(self, source: bytes, tenant: int | None = 0) -> Connection:
+    def with_key(self, source: bytes, tenant: int | None = 0, tunnel: int = 0) -> Connection:
         """Return a connection that WireGuard has answered, and that a tenant may claim."""
         connection = self.anonymous(source)
         self.limits.on_wireguard_answer(0.0, connection)
         if tenant is not None:
-            connection.endpoint = Endpoint.parse("127.128.0.1:40000")
-            self.limits.on_owners({connection.endpoint: tenant})
+            port = next(self._ports)
+            connection.endpoint = Endpoint.parse(f"127.128.0.1:{port}")
+            self.limits.on_owners({connection.endpoint: Owner(tenant, tunnel or port)})
         return connection
 
 
@@ -74,6 +78,12 @@ def test_a_tenant_with_many_sources_gets_a_quarter_of_the_places(clients: Client
     greedy = [clients.with_key(bytes([number]), tenant=7) for number in range(POOL_SIZE)]
     assert are_open(*greedy) == [True, False, False, False]
     assert are_open(clients.with_key(b"a", tenant=8), clients.with_key(b"b")) == [True, True]
+
+
+def test_one_key_holds_one_place_of_its_tenant(clients: Clients) -> None:
+    clients.limits = Connections(max_admitted=8)  # two places for a tenant
+    *_, newest = (clients.with_key(b"greedy", tenant=7, tunnel=1) for _ in range(10))
+    assert are_open(newest, clients.with_key(b"neighbour", tenant=7)) == [True, True]
 
 
 def test_links_that_are_no_peers_endpoint_displace_only_each_other(clients: Clients) -> None:

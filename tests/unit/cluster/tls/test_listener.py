@@ -136,13 +136,13 @@ async def test_a_link_carries_the_devices_messages_both_ways(site: Site) -> None
 async def test_the_links_of_a_tenant_share_places_and_one_rate(site: Site, tmp_path: Path) -> None:
     site.listener._connections = connections.Connections(max_admitted=8)
     websockets = [await site.connect(f"127.0.0.{host}") for host in (2, 3, 4)]
-    owners = []
+    owners: list[tuple[Endpoint, link_owners.Owner]] = []
     for websocket in websockets:
         await websocket.send_bytes(INITIATION)
         _, (address, port) = await receive(site.control)
         site.control.sendto(RESPONSE, (address, port))
         await websocket.receive_bytes(timeout=TIMEOUT_S)
-        owners.append((Endpoint(ip_address(address), port), 7))
+        owners.append((Endpoint(ip_address(address), port), link_owners.Owner(7, len(owners))))
     link_owners.send(tmp_path, owners)
     assert await has_ended(websockets.pop())
     limit = site.listener._message_limit = Mock(wraps=site.listener._message_limit)
