@@ -28,8 +28,9 @@ from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables.inner_interface import InnerInterface
 from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftsets import Family
-from wgmap.net.nftables.syntax import base_chain
+from wgmap.net.nftables.syntax import base_chain, over_rate
 from wgmap.net.nftables.text_rules import WholeTable
+from wgmap.protocol import nat_probe, search
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.setup import TunnelSpec, interface_index
@@ -43,8 +44,13 @@ MAX_SENDERS = 262_144  # with a rate limit each; packets of further senders are 
 THROTTLED_TENANT_RATE = 6000
 THROTTLED_HOST_RATE = 1000
 THROTTLED_GATEWAYS_RATE = 1500  # Its gateways count apart, so that they learn of revoked devices.
+THROTTLED_INVITATIONS_RATE = 400  # So do its invitations, which keep their tunnels after their end.
 THROTTLE_S = 600
+# NAT probes and searches of one source: per second, and burst. The responder answers fewer.
+RAW_SOURCE_RATE = (600, 2200)
+MAX_RAW_SOURCES = 65_535  # Further ones meet only the responder's limits.
 _GATEWAY_BIT = 1 << 30  # in the mark of a throttled packet, whose lower bits tell tenants apart
+_INVITATION_BIT = 1 << 29
 _SOURCE_BIT = 64  # offsets in the IPv6 header (RFC 8200, section 3)
 _DESTINATION_BIT = 192
 # Bytes 4 to 7 of the source address, each paired with the same byte of the destination.
@@ -53,7 +59,9 @@ _TENANT_BYTES = [
 ]
 _MAP_SERVICE = f"udp dport {{ {DNS_PORT}, {LISP_PORT} }}"
 _CONTROL_MODULES = "nf_tables, nft_fwd_netdev and nft_limit"
-_PORTS_MODULES = "nf_tables, and for control.also_port nft_chain_nat, nft_fib_inet and nft_redir"
+_PORTS_MODULES = (
+    "nf_tables, nft_limit, and for control.also_port nft_chain_nat, nft_fib_inet and nft_redir"
+)
 _LOG = Log("interfaces.firewall")
 
 
@@ -95,10 +103,12 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
     set equal_bytes {{ typeof {_TENANT_BYTES[0]}; elements = {{ {equal_bytes} }} }}
     chain throttle {{
         add @throttled_hosts {{ ip6 saddr {_over(THROTTLED_HOST_RATE)} }} drop
-        meta mark & {_GATEWAY_BIT} == 0 \
+        meta mark & {_GATEWAY_BIT | _INVITATION_BIT} == 0 \
             add @throttled_tenants {{ meta mark {_over(THROTTLED_TENANT_RATE)} }} drop
         meta mark & {_GATEWAY_BIT} != 0 \
             add @throttled_tenants {{ meta mark {_over(THROTTLED_GATEWAYS_RATE)} }} drop
+        meta mark & {_INVITATION_BIT} != 0 \
+            add @throttled_tenants {{ meta mark {_over(THROTTLED_INVITATIONS_RATE)} }} drop
         meta mark set 0
     }}
     chain relay_pass {{
@@ -155,19 +165,41 @@ def _second_port_chain(control: ControlSection) -> str:
     return base_chain("in", "prerouting", "dstnat", redirect, kind="nat")
 
 
+def _raw_chain(control: ControlSection) -> str:
+    """Return the chain that limits each source before the raw sockets, whose buffers all share."""
+    options = f"flags dynamic; timeout 10s; size {MAX_RAW_SOURCES}"
+    sets = f"""
+    set raw_sources4 {{ type ipv4_addr; {options}; }}
+    set raw_sources6 {{ type ipv6_addr; {options}; }}
+"""
+    is_raw = f"udp dport {control.port} @th,64,8 {{ {nat_probe.PROBE}, {search.QUERY} }}"
+    limit = over_rate(*RAW_SOURCE_RATE)
+    return sets + base_chain(
+        "raw_messages",
+        "input",
+        "filter",
+        f"{is_raw} update @raw_sources4 {{ ip saddr {limit} }} drop",
+        f"{is_raw} update @raw_sources6 {{ ip6 saddr & ffff:ffff:ffff:ff00:: {limit} }} drop",
+    )
+
+
 def _over(rate: int) -> str:
-    return f"limit rate over {rate}/second burst {rate // 4} packets"
+    return over_rate(rate, rate // 4)
 
 
-async def throttle(tenants: Mapping[int, Iterable[bytes]], gateways: Container[bytes]) -> None:
+async def throttle(
+    tenants: Mapping[int, Iterable[bytes]],
+    gateways: Container[bytes],
+    invited: Container[bytes] = (),
+) -> None:
     """Limit the packets of these tenants and no others, for THROTTLE_S. Raises FirewallError.
 
     ``tenants`` has the control addresses of each tenant, and ``gateways`` those of them that
-    serve devices. Relayed packets are not affected.
+    serve devices. ``invited`` has those of invitations. Relayed packets are not affected.
     """
     elements = ", ".join(
         f"{socket.inet_ntop(socket.AF_INET6, address)} :"
-        f" {mark | _GATEWAY_BIT if address in gateways else mark}"
+        f" {mark | _GATEWAY_BIT * (address in gateways) | _INVITATION_BIT * (address in invited)}"
         for mark, addresses in enumerate(tenants.values(), 1)
         for address in addresses
     )
@@ -189,6 +221,7 @@ class Firewall:
             _control_chains(control, spec)
             + _mesh_chains(mesh, raft_port)
             + _second_port_chain(control)
+            + _raw_chain(control)
         )
         with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
             reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))

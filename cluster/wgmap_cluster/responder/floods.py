@@ -47,7 +47,7 @@ class Floods:
             gateways = set[bytes]().union(*map(tables.gateway_addresses, addresses))
             names = ",".join(map(tables.tenant_label, addresses))
             try:
-                await firewall.throttle(addresses, gateways)
+                await firewall.throttle(addresses, gateways, tables.invited)
             except firewall.FirewallError as error:
                 _LOG.warning("flooding tenants cannot be throttled", tenants=names, reason=error)
             else:

@@ -28,6 +28,7 @@ from wgmap.addresses import (
     relay_range,
 )
 from wgmap.net.iproute import Network
+from wgmap.protocol import nat_probe, search
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
@@ -270,9 +271,42 @@ async def test_the_hosts_of_a_throttled_tenant_share_one_rate(
         with b.udp(b.control) as sender:
             assert all(passes(sender, service) for _ in range(5 * rate))
         with site.server.entered():
+            await throttle({7: [b.control.packed]}, gateways=(), invited=[b.control.packed])
+        with b.udp(b.control) as sender:
+            assert all(passes(sender, service) for _ in range(5 * rate))
+        with site.server.entered():
             await throttle({7: [a.control.packed]}, gateways=())
         with b.udp(b.control) as sender:
             assert all(passes(sender, service) for _ in range(5 * rate))
+    firewall.close()
+
+
+async def test_each_source_of_probes_and_searches_has_a_limit(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    burst = 5
+    monkeypatch.setattr("wgmap_cluster.interfaces.firewall.RAW_SOURCE_RATE", (1, burst))
+    firewall = await site.firewall(ControlSection(port=DATA_PORT))
+    site.server.ip("link", "set", "lo", "up")
+    for address in ("2001:db8::1", "2001:db8:0:ff::1", "2001:db8:0:100::1"):
+        site.server.ip("addr", "add", f"{address}/128", "dev", "lo", "nodad")
+    for *flooders, other in (
+        map(IPv6Address, ("::ffff:127.0.0.2", "::ffff:127.0.0.3")),
+        map(IPv6Address, ("2001:db8::1", "2001:db8:0:ff::1", "2001:db8:0:100::1")),
+    ):
+        began = time.monotonic()
+        with udp(site.server, other, DATA_PORT) as port:
+            for flooder in flooders:
+                with udp(site.server, flooder) as sender:
+                    for kind in (nat_probe.PROBE, search.QUERY) * 50:
+                        sender.sendto(bytes([kind]), port.getsockname())
+            last = bytes([nat_probe.PROBE, 1])
+            port.sendto(last, port.getsockname())
+            port.settimeout(TIMEOUT_S)
+            arrived = 0
+            while port.recv(100) != last:
+                arrived += 1
+        assert arrived <= burst + 1 + time.monotonic() - began
     firewall.close()
 
 

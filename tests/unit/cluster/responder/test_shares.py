@@ -323,10 +323,12 @@ async def test_the_firewall_gets_all_addresses_of_a_flooding_tenant(
         for _ in range(count):
             server.receive(tenant, 1, b"junk")
     task = asyncio.create_task(server.runner._floods.run())
-    throttled, gateways = await asyncio.wait_for(calls.get(), TIMEOUT_S)
+    throttled, gateways, invited = await asyncio.wait_for(calls.get(), TIMEOUT_S)
     task.cancel()
     tunnels = [*(address(TENANT, position) for position in (*MEMBERS, 3)), TUNNEL]
     assert throttled == {TENANT: list(map(packed, tunnels))}
+    assert isinstance(invited, dict)
+    assert packed(TUNNEL) in invited
     assert gateways == {packed(address(TENANT, position)) for position in MEMBERS}
 
 
