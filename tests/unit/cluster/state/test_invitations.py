@@ -90,6 +90,15 @@ def test_one_line_lets_one_host_in_and_tells_the_next_who_it_was(driver: Driver)
     assert driver.done(join(1, "other")).count == 0, "asked again: the answer was lost"
 
 
+def test_a_replacement_ends_the_other_invitations_for_its_peer(driver: Driver) -> None:
+    driver.done(enrol("db", 90, "10.66.1.1/32"))
+    for number in (1, 2):
+        driver.done(invite("db", number, replaces=True))
+    driver.done(join(1, invitation=2))
+    assert driver.refused(join(2, invitation=1)) is Reason.WITHDRAWN
+    assert driver.done(join(1, invitation=2)).count == 0, "asked again: the answer was lost"
+
+
 def test_an_invitation_expires_while_the_replicated_clock_stands_still(driver: Driver) -> None:
     driver.done(invite(valid_s=30.0, uses=3, wall_s=1000))
     driver.done(replace(join(1), wall_s=1029))
