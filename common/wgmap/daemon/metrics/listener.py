@@ -23,7 +23,7 @@ from wgmap.errors import ConfigError
 from wgmap.net import unix
 
 MAX_HEAD = 8192  # bytes of a request's line and headers
-MAX_CLIENTS = 8  # more are closed at once
+MAX_CLIENTS = 8  # A further one displaces the oldest.
 REQUEST_TIMEOUT_S = 5.0  # slower clients are disconnected
 SOCKET_MODE = 0o660
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -54,7 +54,7 @@ class MetricsServer:
         self._listen = listen
         self._page = page
         self._ready = ready
-        self._server = StreamServer(self._serve, MAX_CLIENTS, MAX_HEAD, log)
+        self._server = StreamServer(self._serve, MAX_CLIENTS, MAX_HEAD, log, evicts=True)
 
     async def start(self, bound: socket.socket | None = None) -> None:
         """Start listening, on the socket ``bound`` if any. Raises ConfigError or ConflictError."""

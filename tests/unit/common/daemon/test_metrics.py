@@ -15,7 +15,7 @@ from wgmap.addresses import Endpoint
 from wgmap.config import ListenField
 from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram, render
 from wgmap.daemon.metrics.histogram import FINE_S, Histogram, increase, quantile
-from wgmap.daemon.metrics.listener import MAX_HEAD, Health, MetricsServer
+from wgmap.daemon.metrics.listener import MAX_CLIENTS, MAX_HEAD, Health, MetricsServer
 from wgmap.errors import ConfigError, ConflictError
 
 COUNTERS = {"peer.failover": 3, "now.tunnel_setups": 2, "run.inject.EINVAL": 1, "new.one": 4}
@@ -134,6 +134,19 @@ async def test_it_is_served_on_a_unix_socket(tmp_path: Path) -> None:
     finally:
         await server.stop()
     assert not path.exists()
+
+
+async def test_idle_clients_keep_nobody_out(tmp_path: Path) -> None:
+    path = tmp_path / "m.sock"
+    server = MetricsServer(path, page, lambda: WELL)
+    await server.start()
+    idle = [await asyncio.open_unix_connection(path) for _ in range(MAX_CLIENTS)]
+    try:
+        assert (await ask(path, b"GET /metrics HTTP/1.0\r\n\r\n")).startswith(b"HTTP/1.1 200")
+    finally:
+        for _, writer in idle:
+            writer.close()
+        await server.stop()
 
 
 async def test_health_says_what_is_wrong(tmp_path: Path) -> None:
