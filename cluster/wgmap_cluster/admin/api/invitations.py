@@ -196,7 +196,7 @@ class Invitations:
             "name": row.name,
             "for_server": row.for_server,
             "tenant": state.tenant_label(row.tenant),
-            **settings_view(row.spec, state),
+            **settings_view(row.spec, row.tenant, state),
             "state": _STATES[closed[0]] if closed else "open",
             "uses": row.uses,
             "joined": row.joined,

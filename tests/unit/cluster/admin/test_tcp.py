@@ -302,3 +302,17 @@ async def test_a_file_of_the_ui_is_not_cut_off_after_its_headers(
         async with aiohttp.ClientSession(opened.url, connector=connector) as session:
             answer = await session.get("/app.js")
             assert await answer.read() == ui_files.FILES["/app.js"].read_bytes()
+
+
+async def test_a_group_that_has_moved_shows_no_name_in_its_former_tenant(opened: Opened) -> None:
+    token = opened.tokens["admin"]
+    for method, path, body in (
+        ("POST", "/v1/tenants", {"name": "other"}),
+        ("POST", "/v1/groups", {"name": "g", "prefixes": ["10.66.9.0/24"]}),
+        ("POST", "/v1/invitations", {"group": "g"}),
+        ("PATCH", "/v1/peers/g", {"name": "secret", "move_to": "other"}),
+    ):
+        status, _ = await opened.ask(method, path, token, json=body)
+        assert status in (200, 201)
+    _, [invitation] = await opened.ask("GET", "/v1/invitations", token)
+    assert invitation["group"] is None
