@@ -262,6 +262,7 @@ class AdminSection(DocumentedSection):
         """Return a TLS context with the certificate and its key. Raises ConfigError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.options |= ssl.OP_NO_RENEGOTIATION  # It would evade the pace of handshakes.
         assert self.certificate is not None, "the section was checked"
         try:
             context.load_cert_chain(self.certificate, self.key, password="")

@@ -4,9 +4,10 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Literal, TypeAlias
 
-from wgmap_cluster.admin import metering, responders
+from wgmap.errors import TooFastError
+from wgmap_cluster.admin import metering
 from wgmap_cluster.admin.policy_jobs import Compare, Compared, LossView, Subject
-from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.policy.ends import End
 from wgmap_cluster.policy.groups import judged_spec, judged_tags, represented_group
 from wgmap_cluster.policy.rules import RuleSet
@@ -104,16 +105,18 @@ class Losses:
         self.count = 0
         self.unreachable_servers: list[str] = []
 
-    async def collect(self, log: OperatorsLog) -> None:
+    async def collect(self, responders: Responders, payer: int | None) -> None:
         """Ask all servers for their pairs, and compare each pair in both directions."""
         servers = sorted(self._state.servers)
-        await metering.gather(*(self._collect_from(log, server) for server in servers))
+        await metering.gather(
+            *(self._compare_pairs(self._pairs(responders, payer, server)) for server in servers)
+        )
         await self._compare_batch()
         self.listed.sort(key=lambda loss: (loss["source"], loss["destination"]))
         self.unreachable_servers.sort()
 
-    async def _collect_from(self, log: OperatorsLog, server: str) -> None:
-        async for numbers in self._pairs(log, server):
+    async def _compare_pairs(self, pairs: AsyncIterator[tuple[int, int]]) -> None:
+        async for numbers in pairs:
             pair = min(numbers), max(numbers)
             first, second = map(self._member, pair)
             if pair in self._seen or first is None or second is None:
@@ -133,11 +136,16 @@ class Losses:
         peer = self._state.peers.get(number)
         return peer if peer and peer.is_active and peer.tenant == self._tenant else None
 
-    async def _pairs(self, log: OperatorsLog, server: str) -> AsyncIterator[tuple[int, int]]:
+    async def _pairs(
+        self, responders: Responders, payer: int | None, server: str
+    ) -> AsyncIterator[tuple[int, int]]:
         after: tuple[int, int] | None = (0, 0)
         while after is not None:
             query = PairsQuery(0, self._tenant, after)
-            replies = await responders.ask(log, [server], query, PairsReply)
+            try:
+                replies = await responders.ask(payer, [server], query, PairsReply)
+            except TooFastError:  # The limit must not keep anybody from taking a right away.
+                replies = {}
             page = replies.get(server)
             if page is None:
                 self.unreachable_servers.append(server)

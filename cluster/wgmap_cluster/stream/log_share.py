@@ -4,7 +4,8 @@ The admin process has one ``LogShare`` for the tenants' tokens and the responder
 hosts, so neither can starve the other. Each server grants an equal part, and needs to ask no other.
 
 In an hour, both together admit 62 MB of a tenant with the default limits. The snapshots that this
-causes on etcd can triple that, which is still less than a tenth of its default quota.
+causes on etcd can triple that, and its queries (``admin.responders``) add 31 MB. The sum is about a
+tenth of etcd's default quota.
 """
 
 from collections.abc import Collection

@@ -11,10 +11,10 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap.errors import ConfigError, NotFoundError
-from wgmap_cluster.admin import responders
 from wgmap_cluster.admin.api.caller import ROOT
 from wgmap_cluster.admin.api.fields import PeerName, TenantRef
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
@@ -54,10 +54,13 @@ class ContactsView(TypedDict):
 class Contacts:
     """The handler of /v1/contacts."""
 
-    def __init__(self, server_name: str, machine: Machine, log: OperatorsLog) -> None:
+    def __init__(
+        self, server_name: str, machine: Machine, log: OperatorsLog, responders: Responders
+    ) -> None:
         self._name = server_name
         self._machine = machine
         self._log = log
+        self._responders = responders
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
@@ -82,7 +85,7 @@ class Contacts:
         query = ContactsQuery(0, *numbers, limit)
         others = self._log.status().others
         servers = [self._name, *(name for name, status in others.items() if status.connected)]
-        reports = await responders.ask(self._log, servers, query, ContactsReply)
+        reports = await self._responders.ask(None, servers, query, ContactsReply)
         return {
             "servers": sorted(reports),
             "unreachable_servers": sorted({self._name, *others} - reports.keys()),

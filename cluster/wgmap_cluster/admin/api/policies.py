@@ -28,6 +28,7 @@ from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.admin.policy_child import PolicyChildren
 from wgmap_cluster.admin.policy_diff import RuleChanges
 from wgmap_cluster.admin.policy_jobs import Compared, Explain, LossView, Parse, Subject
+from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.ends import End, peer_with
@@ -127,9 +128,11 @@ class Policies:
         execute: Execute,
         confirmations: Confirmations,
         meter: Meter,
+        responders: Responders,
     ) -> None:
         self._machine = machine
         self._log = log
+        self._responders = responders
         self._execute = execute
         self._confirmations = confirmations
         self._children = PolicyChildren(meter)
@@ -187,7 +190,7 @@ class Policies:
             enrolled = [peer for peer in peers if not peer.revoked]
             compare = partial(self._children.run, caller.tenant, result_type=Compared)
             losses = policy_diff.Losses(state, number, self._content(number), data, compare)
-            await losses.collect(self._log)
+            await losses.collect(self._responders, caller.tenant)
         return {
             "tenant": self._machine.state.tenant_label(number),
             "etag": etag,
@@ -245,7 +248,7 @@ class Policies:
             new_tags = policy_diff.retagged(state, peer, tags)
             compare = partial(self._children.run, caller.tenant, result_type=Compared)
             losses = policy_diff.Losses(state, peer.tenant, policy, policy, compare, new_tags)
-            await losses.collect(self._log)
+            await losses.collect(self._responders, caller.tenant)
         return losses
 
     async def apply_policy(

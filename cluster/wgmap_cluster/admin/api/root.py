@@ -34,6 +34,7 @@ from wgmap_cluster.admin.api.usage import UsageReports
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.admin.gateway_health import GatewayHealth, of_all_gateways
 from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters
@@ -77,6 +78,7 @@ class AdminApi:
             self.name, machine, log, voters, note, counters, fleet=self.fleet_summary
         )
         confirmations = Confirmations(machine, execute, self.status.collect_notes, staleness_s)
+        responders = Responders(machine, log)
         self.peers = Peers(machine, log, execute, self.fleet)
         self.groups = Groups(machine, self.peers, self.fleet)
         self.gateways = Gateways(machine, log, execute)
@@ -84,14 +86,14 @@ class AdminApi:
         self.revocations = Revocations(machine, log, confirmations)
         self.mappings = Mappings(machine, log, staleness_s)
         self.tenants = Tenants(machine, log, execute, confirmations, self.fleet)
-        self.policies = Policies(machine, log, execute, confirmations, self.meter)
+        self.policies = Policies(machine, log, execute, confirmations, self.meter, responders)
         self.tokens = Tokens(machine, log, execute, confirmations)
         self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)
         self.backups = Backups(config.server, machine, log, execute)
-        self.usage = UsageReports(self.name, machine, log)
+        self.usage = UsageReports(self.name, machine, log, responders)
         self.audit_trail = AuditTrail(machine)
-        self.contacts = Contacts(self.name, machine, log)
+        self.contacts = Contacts(self.name, machine, log, responders)
         self.events = EventHub(machine, log, self.is_current)
         self.history = History(counters, self.time)
         self.test_alert = TestAlert(has_metrics=config.metrics.listen is not None)

@@ -9,11 +9,11 @@ from hashlib import sha256
 from typing_extensions import TypedDict
 
 from wgmap.protocol.shared_gateways import SeatReport
-from wgmap_cluster.admin import responders
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import catch_up
 from wgmap_cluster.admin.api.fields import PeerName, TenantRef
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.admin.tenant_lists import placed_tenants
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import Reading, RecordUsage
@@ -74,10 +74,13 @@ def seat_usage_commands(
 class UsageReports:
     """The handlers of /v1/usage."""
 
-    def __init__(self, server_name: str, machine: Machine, log: OperatorsLog) -> None:
+    def __init__(
+        self, server_name: str, machine: Machine, log: OperatorsLog, responders: Responders
+    ) -> None:
         self._name = server_name
         self._machine = machine
         self._log = log
+        self._responders = responders
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
@@ -116,13 +119,15 @@ class UsageReports:
         devices = [state.peers[number] for number in numbers]
         reports: dict[int, DeviceUsage] = {}
         for start in range(0, len(numbers), DEVICES_PER_QUERY):
-            reports |= await self._newest_reports(numbers[start : start + DEVICES_PER_QUERY])
+            reports |= await self._newest_reports(
+                numbers[start : start + DEVICES_PER_QUERY], caller
+            )
         return (_device_view(state, device, reports.get(device.number)) for device in devices)
 
-    async def _newest_reports(self, devices: list[int]) -> dict[int, DeviceUsage]:
+    async def _newest_reports(self, devices: list[int], caller: Caller) -> dict[int, DeviceUsage]:
         query = DeviceUsageQuery(0, tuple(devices))
         servers = [self._name, *connected_notes(self._log.status())]
-        replies = await responders.ask(self._log, servers, query, DeviceUsageReply)
+        replies = await self._responders.ask(caller.tenant, servers, query, DeviceUsageReply)
         newest: dict[int, DeviceUsage] = {}
         for reply in replies.values():
             for device, report in reply.by_device.items():

@@ -8,18 +8,22 @@ tenant also have a share together.
 
 A TLS handshake costs time before any token is known. So handshakes are paced, not refused: sources
 at which the cluster's operators were seen go first, and then the source that has had the fewest.
+After the handshake, a record can cost time and bring no byte of HTTP, so ``_ClientSocket`` counts
+the records beneath TLS.
 """
 
 import asyncio
+import errno
 import gc
 import socket
+import struct
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 from ssl import SSLContext
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from wgmap.clock import now
 from wgmap.daemon.log import Log
@@ -38,6 +42,10 @@ MAX_PER_TENANT = 32
 # So only an operator of the cluster may send more than this on one connection.
 MAX_RECEIVED_BYTES = 2 << 20
 USED_UP_BYTES = 1 << 20  # After these, an answer tells a tenant's client to connect again.
+# These two also bind everybody but the cluster's operators.
+MAX_RECORDS = 256  # of TLS, before a connection's first admitted request and after each
+MAX_READ_BYTES = 4096  # from one connection in one turn of the event loop
+RECORD_S = 0.000012  # of processor time for the costliest record, a KeyUpdate
 AUTH_TIMEOUT_S = 10.0  # from accept until a valid token must have been shown
 SWEEP_S = 1.0  # between two checks of deadlines and tokens
 ACCEPT_RETRY_S = 1.0
@@ -47,14 +55,45 @@ HANDSHAKE_S = 0.002  # of processor time, which a tenant pays when it shows its 
 MAX_OPERATOR_SOURCES = 256  # The one that has made no connection for longest is forgotten.
 COLLECT_EVERY = 512  # connections between two garbage collections
 FULL_COLLECTIONS = (0.03, 0.0)  # their part of the processor; each takes 0.3 s at 100,000 peers
+_RECORD_HEADER = struct.Struct("!B2xH")  # type and length (RFC 8446, section 5.1)
+_RECORD_TYPES = range(20, 24)  # OpenSSL also takes a hello of SSL 2, which has another header.
 _LOG = Log("admin.connections")
+
+
+class _ClientSocket(socket.socket):
+    """An accepted socket, which fails before TLS gets more than MAX_RECORDS."""
+
+    def __init__(self, accepted: socket.socket) -> None:
+        """Take over the descriptor of ``accepted``."""
+        super().__init__(fileno=accepted.detach())
+        self.is_limited = True
+        self.records = 0  # since the last admitted request
+        self._partial_header = b""
+        self._body_bytes_left = 0
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        """Read like any socket, as asyncio's TLS does. Raises ConnectionAbortedError."""
+        size = super().recv_into(buffer, MAX_READ_BYTES if self.is_limited else nbytes, flags)
+        self._count_records(self._partial_header + buffer[:size])
+        return size
+
+    def _count_records(self, data: bytes) -> None:
+        offset = self._body_bytes_left
+        while offset + _RECORD_HEADER.size <= len(data):
+            kind, length = _RECORD_HEADER.unpack_from(data, offset)
+            offset += _RECORD_HEADER.size + length
+            self.records += 1
+            if kind not in _RECORD_TYPES or (self.is_limited and self.records > MAX_RECORDS):
+                raise ConnectionAbortedError(errno.ECONNABORTED, "too many records, or no TLS")
+        self._partial_header = data[offset:]
+        self._body_bytes_left = max(0, offset - len(data))
 
 
 @dataclass
 class Connection:
     """An accepted socket. ``holder`` is its token, or None while it is anonymous."""
 
-    client: socket.socket
+    client: _ClientSocket
     source: bytes
     accepted_at: float
     holder: tokens.Holder | None = None
@@ -85,7 +124,7 @@ class _MeteredProtocol(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         connection = self._connection
         tenant = connection.holder.tenant if connection.holder else None
-        if connection.holder is None or tenant is not None:
+        if connection.client.is_limited:
             connection.received_bytes += len(data)
         if connection.received_bytes > MAX_RECEIVED_BYTES:
             connection.shut_down()
@@ -141,7 +180,8 @@ class Connections:
                     await asyncio.sleep(ACCEPT_RETRY_S)
                     continue
                 protocol = factory()
-                self._open[protocol] = Connection(client, source_of(ip_address(address[0])), now())
+                source = source_of(ip_address(address[0]))
+                self._open[protocol] = Connection(_ClientSocket(client), source, now())
                 self._limit_anonymous()
                 self._limit_garbage()
                 self._has_waiting.set()
@@ -199,6 +239,7 @@ class Connections:
         if holder.tenant is not None and len(names) >= MAX_PER_TENANT:
             return False
         connection.holder = holder
+        connection.client.is_limited = holder.tenant is not None
         if holder.tenant is None:
             self._remember_operator(connection.source)
         else:
@@ -219,6 +260,9 @@ class Connections:
     def serving(self, protocol: asyncio.BaseProtocol) -> Iterator[None]:
         """Keep a connection that was just claimed in its token's share while a request runs."""
         connection = self._open[protocol]
+        if connection.holder and connection.holder.tenant is not None:
+            self._meter.charge(connection.holder.tenant, RECORD_S * connection.client.records)
+        connection.client.records = 0
         connection.is_serving = True
         try:
             yield

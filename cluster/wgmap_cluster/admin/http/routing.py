@@ -41,6 +41,8 @@ PIECE_BYTES = 32 * 1024  # A piece also ends at this size, because a tenant can 
 WRITE_S = 30.0  # timeout for writing one piece of a response
 READ_BYTES = 64 * 1024
 READ_S = 60.0  # timeout for reading one piece of a request
+# A tenant's policy fits with JSON's escapes. Validation can take a hundred times a body's size.
+MAX_TENANT_BODY_BYTES = 400 * 1024
 MAX_ETAG_DIGITS = 18  # so that the number fits 63 bits
 HOLDER: web.RequestKey[Holder] = web.RequestKey("holder")  # set if the request has a valid token
 CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler runs without them
@@ -127,13 +129,19 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
         arguments["last_event_id"] = request.headers.get(LAST_EVENT_ID) or None
     if "body" in route.hints:
         try:
-            data = await request.clone(client_max_size=route.max_body_bytes).read()
+            data = await request.clone(client_max_size=_body_limit(route, request[CALLER])).read()
         except (ConnectionError, web.RequestPayloadError) as error:
             raise ConfigError("the body is malformed, or stopped before its end") from error
         arguments["body"] = parse_body(data, route.hints["body"])
     if "origin" in route.hints:
         arguments["origin"] = _origin(request)
     return arguments
+
+
+def _body_limit(route: Route, caller: Caller) -> int:
+    if caller.is_tenant:
+        return min(route.max_body_bytes, MAX_TENANT_BODY_BYTES)
+    return route.max_body_bytes
 
 
 def _origin(request: web.Request) -> Origin:

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import itertools
+import socket
 import threading
 from asyncio.sslproto import SSLProtocol
 from collections.abc import AsyncIterator, Iterable
@@ -16,7 +17,7 @@ from weakref import WeakSet
 import pytest
 
 from support.builders.state_machine import ORIGIN
-from support.builders.tls_api import Opened, opening
+from support.builders.tls_api import Opened, issue, opening
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster import rate_limit
 from wgmap_cluster.admin.api import openapi
@@ -24,6 +25,7 @@ from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import connections
 from wgmap_cluster.admin.http.connections import MAX_ANONYMOUS, MAX_PER_TOKEN
 from wgmap_cluster.state.commands import RevokeToken
+from wgmap_cluster.state.rows import Role
 
 OPERATOR = "127.0.0.1"
 STRANGER = "127.0.0.2"
@@ -112,6 +114,41 @@ async def test_strangers_displace_only_each_other(site: Site, phase: str) -> Non
     assert await slow.get(token) == 200
     same_address = await site.connect(STRANGER)
     assert await same_address.get(token) == 200
+
+
+@pytest.mark.parametrize("role", ["stranger", "tenant", "admin"])
+async def test_only_an_operator_may_send_any_number_of_tls_records(site: Site, role: str) -> None:
+    tokens = site.opened.tokens
+    tokens["tenant"] = await issue(site.opened.cluster, "tenant", Role.READ, 0)
+    client = await site.connect()
+
+    async def status_after(records: int) -> int:
+        for _ in range(records):
+            client.writer.write(b"\n")  # HTTP skips empty lines before a request.
+        return await client.get(tokens.get(role, "none"), "/v1/whoami")
+
+    if role != "stranger":
+        assert [await status_after(200) for _ in range(2)] == [200, 200]
+    if role == "admin":
+        assert await status_after(300) == 200
+    else:
+        with pytest.raises((EOFError, ConnectionError)):
+            await status_after(300)
+
+
+@pytest.mark.parametrize("read_bytes", [1, 7, 4096])
+def test_records_are_counted_however_they_arrive(
+    read_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "MAX_READ_BYTES", read_bytes)
+    data = b"".join(b"\x17\3\3" + size.to_bytes(2) + bytes(size) for size in (0, 22, 5000, 1))
+    buffer = memoryview(bytearray(1 << 16))
+    sender, accepted = socket.socketpair()
+    with sender, connections._ClientSocket(accepted) as client:
+        sender.sendall(data + b"\x80\x2e\1\3\3")  # the start of a hello of SSL 2
+        with pytest.raises(ConnectionAbortedError):
+            list(iter(lambda: client.recv_into(buffer), 0))
+        assert client.records == 5
 
 
 async def test_strangers_with_many_addresses_lock_nobody_out(site: Site) -> None:

@@ -4,6 +4,7 @@ from support.builders.state_machine import Driver, enrol
 from support.fakes.cluster_log import ClusterLog
 from support.fakes.contacts import Responders
 from wgmap_cluster.admin.api.contacts import Contacts
+from wgmap_cluster.admin.responders import Responders as Queries
 from wgmap_cluster.stream.messages import Contact
 
 
@@ -15,7 +16,7 @@ def server(*contacts: Contact) -> tuple[ClusterLog, Contacts, Responders]:
     log = ClusterLog(driver.machine)
     responders = Responders(*contacts)
     log.neighbours["ms1"] = responders.contacts
-    return log, Contacts("ms1", driver.machine, log), responders
+    return log, Contacts("ms1", driver.machine, log, Queries(driver.machine, log)), responders
 
 
 async def test_each_server_knows_its_own_and_together_they_know_all() -> None:

@@ -96,4 +96,4 @@ async def test_a_tenant_pays_for_the_children_of_each_route(
         charge = Mock()
         monkeypatch.setattr(opened.cluster.api.meter, "charge", charge)
         assert (await opened.ask(method, f"/v1/policy{path}", token, json=policy))[0] == 200
-    assert [call.args[0] for call in charge.call_args_list] == [7] * (1 + jobs)  # 1: the handshake
+    assert [call.args[0] for call in charge.call_args_list] == [7] * (2 + jobs)  # 2 are for TLS

@@ -9,9 +9,10 @@ from unittest.mock import Mock
 import aiohttp
 import pytest
 
-from support.builders.state_machine import Driver, enrol, set_tenant
+from support.builders.state_machine import Driver, enrol, key, set_tenant
 from support.builders.tls_api import Opened, issue, opening
 from wgmap import token_bucket
+from wgmap.wg.keys import PublicKey
 from wgmap_cluster import rate_limit
 from wgmap_cluster.admin import fleet, metering
 from wgmap_cluster.admin.api import paging
@@ -21,6 +22,7 @@ from wgmap_cluster.admin.fleet import ALL, Fleet
 from wgmap_cluster.admin.http import auth, connections, routing
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.state.rows import Role
+from wgmap_cluster.stream import log_share
 
 HOSTILE = 1
 VICTIM = 2
@@ -87,13 +89,16 @@ async def test_only_the_tenant_in_debt_is_refused(opened: Opened) -> None:
     assert await statuses(opened, "first", "victim", "read") == [429, 200, 200]
 
 
-async def test_a_tenant_pays_for_its_handshakes(
+async def test_a_tenant_pays_for_its_handshakes_and_records(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     charge = Mock()
     monkeypatch.setattr(opened.cluster.api.meter, "charge", charge)
     await statuses(opened, "first", "read")
-    charge.assert_called_once_with(HOSTILE, connections.HANDSHAKE_S)
+    handshake, records = (call.args for call in charge.call_args_list)
+    assert handshake == (HOSTILE, connections.HANDSHAKE_S)
+    assert records[0] == HOSTILE
+    assert records[1] >= connections.RECORD_S
 
 
 async def test_only_the_requests_of_tenants_are_metered(
@@ -138,6 +143,49 @@ async def test_only_an_operator_may_send_without_end_on_a_connection(
             await is_last(session, 5000)
     async with opened.session(opened.tokens["read"]) as session:
         assert [await is_last(session, size) for size in (1000, 5000)] == [False, False]
+
+
+async def test_only_an_operator_may_send_a_huge_body(opened: Opened) -> None:
+    body = b" " * 500_000
+    for name, expected in (("first", 413), ("admin", 400)):
+        status, _ = await opened.ask("POST", "/v1/policy/diff", opened.tokens[name], data=body)
+        assert status == expected
+
+
+async def test_a_tenant_pays_for_its_queries_to_the_responders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_share, "TENANT_RATE", (0.001, 100))
+    async with opening(tmp_path) as opened:
+        tokens = {}
+        for tenant in (HOSTILE, VICTIM):
+            await opened.cluster.apply(set_tenant(tenant))
+            await add_device(opened, tenant)
+            tokens[tenant] = await issue(opened.cluster, f"t{tenant}", Role.OPERATE, tenant)
+
+        async def status(tenant: int) -> int:
+            return (await opened.ask("GET", "/v1/usage/devices", tokens[tenant]))[0]
+
+        assert {await status(HOSTILE) for _ in range(8)} == {200, 429}
+        assert await status(VICTIM) == 200
+        ask = Mock(wraps=opened.cluster.log.ask)
+        monkeypatch.setattr(opened.cluster.log, "ask", ask)
+        _, diff = await opened.ask("POST", "/v1/policy/diff", tokens[HOSTILE], json={"text": ""})
+        assert "ms1" in diff["unreachable_servers"]
+        ask.assert_not_called()
+
+
+async def add_device(opened: Opened, tenant: int) -> None:
+    name = opened.cluster.machine.state.tenant_label(tenant)
+    group = {"name": "g", "prefixes": ["10.66.9.0/24"], "address": "192.0.2.9"}
+    for path, body in (
+        ("/v1/groups", {**group, "gateway_key": str(PublicKey(key(10 + tenant)))}),
+        ("/v1/devices", {"name": "d", "key": str(PublicKey(key(20 + tenant)))}),
+    ):
+        status, _ = await opened.ask(
+            "POST", path, opened.tokens["admin"], json={**body, "tenant": name}
+        )
+        assert status == 201
 
 
 async def test_each_tenant_pays_for_the_index_of_its_own_peers() -> None:
