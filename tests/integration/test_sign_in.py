@@ -195,8 +195,11 @@ async def test_the_command_line_signs_in_renews_and_signs_out(site: Site, page: 
 
 def use_the_command_line(site: Site, page: Browser) -> None:
     assert "--client-id" in wgmap("login", 2)
-    assert "asks for another client" in wgmap("login", 1, WGMAP_CLIENT_ID="lab")
-    with running(WGMAP, "login", "--client-id=wgmap") as login:
+    assert "--issuer" in wgmap("login --client-id=wgmap", 2)
+    for issuer, client in ((site.issuer, "lab"), ("https://id.example.net", "wgmap")):
+        refusal = wgmap("login", 1, WGMAP_ISSUER=issuer, WGMAP_CLIENT_ID=client)
+        assert "asks for another client" in refusal
+    with running(WGMAP, "login", f"--issuer={site.issuer}", "--client-id=wgmap") as login:
         page.open(read_until(login, r"https://\S+user_code\S+"))
         page.click("button[autofocus]")
         enter_account(page, "ada.network-admins")

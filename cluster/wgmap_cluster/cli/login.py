@@ -16,16 +16,18 @@ from wgmap_cluster.cli.command import (
     remote_targets,
 )
 
+ISSUER_VARIABLE = "WGMAP_ISSUER"
 CLIENT_VARIABLE = "WGMAP_CLIENT_ID"
 
 
 @click.command()
+@click.option("--issuer", metavar="URL", help=f"The provider. Default: ${ISSUER_VARIABLE}.")
 @click.option(
     "--client-id",
     metavar="ID",
     help=f"This cluster's client at the provider. Default: ${CLIENT_VARIABLE}.",
 )
-def login(client_id: str | None) -> ExitCode:
+def login(issuer: str | None, client_id: str | None) -> ExitCode:
     """Sign in with your company's identity provider.
 
     Confirm the printed code in a browser, on any machine. Later commands for the same servers then
@@ -35,19 +37,20 @@ def login(client_id: str | None) -> ExitCode:
     if not targets:
         raise ConfigError(f"name the servers with --server or ${SERVER_VARIABLE}")
     client_id = client_id or os.environ.get(CLIENT_VARIABLE)
-    if not client_id:
+    issuer = issuer or os.environ.get(ISSUER_VARIABLE)
+    if not issuer or not client_id:
         raise ConfigError(
-            f"name the cluster's client at the provider with --client-id or ${CLIENT_VARIABLE};"
-            " your administrator knows it"
+            f"name the provider with --issuer or ${ISSUER_VARIABLE}, and the cluster's client there"
+            f" with --client-id or ${CLIENT_VARIABLE}; your administrator knows both"
         )
     settings = Client(targets).get(SETTINGS_PATH)
     if settings is None:
         raise WgmapError("this server has no [admin.oidc]; use a token: wgmap token create")
     # A hostile server could name another cluster's client, and use the ID token there.
-    if settings["client_id"] != client_id:
+    if settings["client_id"] != client_id or settings["issuer"].rstrip("/") != issuer.rstrip("/"):
         raise WgmapError(
-            f"this server asks for another client than {client_id!r}, perhaps that of another"
-            " cluster; check the server's address and the client with your administrator"
+            f"this server asks for another client than {client_id!r} at {issuer}, perhaps that of"
+            " another cluster; check these and the server's address with your administrator"
         )
     signed_in = sign_in.run_device_flow(settings, list(map(str, targets)), _tell)
     rights = Client(targets, token=lambda: signed_in.id_token).get("/v1/whoami")
