@@ -62,7 +62,9 @@ def retagged(state: State, peer: Peer, tags: tuple[str, ...]) -> NewTags:
     """Return the tags by which rules would judge a peer with these, or a group's members."""
     if peer.spec.as_group is None:
         group = represented_group(state, peer)
-        return {peer.name: judged_tags(tags, group.spec.tags if group else ())}
+        return {peer.name: judged_tags(tags, group.spec.tags if group and group.is_active else ())}
+    if not peer.is_active:
+        return {peer.name: tags}
     members = (state.peers[number] for number in state.groups.members(peer.number))
     return {peer.name: tags} | {each.name: judged_tags(each.spec.tags, tags) for each in members}
 

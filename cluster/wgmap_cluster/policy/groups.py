@@ -57,7 +57,7 @@ def judged_spec(state: State, peer: Peer) -> PeerSpec:
     return replace(
         peer.spec,
         prefixes=tuple(prefix for prefix in announced if prefix not in pools),
-        tags=judged_tags(peer.spec.tags, group.spec.tags),
+        tags=judged_tags(peer.spec.tags, group.spec.tags if group.is_active else ()),
         is_exit=state.is_exit(peer),
     )
 

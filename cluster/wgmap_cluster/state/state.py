@@ -410,9 +410,9 @@ class State:
         return group if group.tenant == peer.tenant else None
 
     def is_exit(self, peer: Peer) -> bool:
-        """Return whether an operator has made a host, or its group, an exit."""
+        """Return whether an operator has made a host, or its active group, an exit."""
         group = self.group_of(peer)
-        return peer.spec.is_exit or (group is not None and group.spec.is_exit)
+        return peer.spec.is_exit or (group is not None and group.is_active and group.spec.is_exit)
 
     def held_group(self, peer: Peer) -> Peer | None:
         """Return the group whose prefixes a peer holds, if any."""

@@ -310,6 +310,21 @@ def test_a_group_that_a_restore_has_revoked_gives_no_tags(*, is_revoked: bool) -
     assert is_allowed != is_revoked
 
 
+def test_a_suspended_group_gives_no_tags_and_subscribers_hear_of_it() -> None:
+    office = group(tags="office")
+    policy = policy_rows(rule("office", "office", "web", "tcp/22"))
+    network = Network(office, *host("a1", of=50), *host("a3", "web"), *policy)
+    assert any(grants(network.ask("a3", "10.66.0.1/32")).values())
+    assert sent(network.change(replace(office, suspended=True)))
+    assert not any(grants(network.ask("a3", "10.66.0.1/32")).values())
+
+
+def test_a_suspended_group_makes_no_member_an_exit() -> None:
+    network = Network(group(is_exit=True), *host("a1", of=50), *host("a3"))
+    network.ask("a3", "10.66.0.1/32")
+    assert notifies(network.change(replace(group(is_exit=True), suspended=True)))
+
+
 def test_a_device_may_use_only_an_exit() -> None:
     network = start(device("d11", "guest"), device("d12", "phone", "10.66.129.0/28"))
 
