@@ -8,12 +8,14 @@ GET /health/ready   200: the daemon is doing its job; 503: it is not, and the bo
 import asyncio
 import json
 import socket
+import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from prometheus_client.core import Metric
 
+from wgmap.clock import now
 from wgmap.config import Listen
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
@@ -21,10 +23,12 @@ from wgmap.daemon.metrics.families import render
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConfigError
 from wgmap.net import unix
+from wgmap.token_bucket import RateLimiter
 
 MAX_HEAD = 8192  # bytes of a request's line and headers
 MAX_CLIENTS = 8  # A further one displaces the oldest.
 REQUEST_TIMEOUT_S = 5.0  # slower clients are disconnected
+RENDER_RATE = (100_000.0, 1_000_000)  # microseconds of processor time: per second, and burst
 SOCKET_MODE = 0o660
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 PLAIN = "text/plain; charset=utf-8"
@@ -50,10 +54,12 @@ class MetricsServer:
     def __init__(
         self, listen: Listen, page: Callable[[], Iterable[Metric]], ready: Callable[[], Health]
     ) -> None:
-        """``page`` is called for each scrape, and ``ready`` for each readiness probe."""
+        """``page`` is called for scrapes, and ``ready`` for each readiness probe."""
         self._listen = listen
         self._page = page
         self._ready = ready
+        self._budget = RateLimiter(*RENDER_RATE)
+        self._last_page = b""
         self._server = StreamServer(self._serve, MAX_CLIENTS, MAX_HEAD, log, evicts=True)
 
     async def start(self, bound: socket.socket | None = None) -> None:
@@ -75,6 +81,14 @@ class MetricsServer:
             writer.write(self._respond(head))
             await writer.drain()
 
+    def _render(self) -> bytes:
+        """Return a new page, or beyond the budget the last: a refusal would hit Prometheus too."""
+        if not self._budget.debt_s(None, now()):
+            started_s = time.thread_time()
+            self._last_page = render(self._page())
+            self._budget.charge(None, now(), round((time.thread_time() - started_s) * 1e6))
+        return self._last_page
+
     def _respond(self, head: bytes) -> bytes:
         method, _, rest = head.partition(b" ")
         path = rest.partition(b" ")[0].partition(b"?")[0]
@@ -82,7 +96,7 @@ class MetricsServer:
             return _response("405 Method Not Allowed", b"only GET\n", PLAIN)
         match path:
             case b"/metrics":
-                return _response("200 OK", render(self._page()), CONTENT_TYPE)
+                return _response("200 OK", self._render(), CONTENT_TYPE)
             case b"/health/live":
                 return _health_response(Health({"event_loop": True}))
             case b"/health/ready":

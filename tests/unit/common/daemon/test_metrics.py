@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections.abc import Iterable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client.core import Metric
@@ -147,6 +148,22 @@ async def test_idle_clients_keep_nobody_out(tmp_path: Path) -> None:
         for _, writer in idle:
             writer.close()
         await server.stop()
+
+
+async def test_scrapes_beyond_their_share_of_time_get_the_last_page(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow_page = Mock(side_effect=page)
+    monkeypatch.setattr("time.thread_time", lambda: 10.0 * slow_page.call_count)
+    path = tmp_path / "m.sock"
+    server = MetricsServer(path, slow_page, lambda: WELL)
+    await server.start()
+    try:
+        answers = {await ask(path, b"GET /metrics HTTP/1.0\r\n\r\n") for _ in range(3)}
+    finally:
+        await server.stop()
+    assert slow_page.call_count == 1
+    assert len(answers) == 1
 
 
 async def test_health_says_what_is_wrong(tmp_path: Path) -> None:
