@@ -1,6 +1,9 @@
 """Shared gateways: add, list, change and delete them, and talk to their machines."""
 
+import asyncio
+from collections import defaultdict
 from ipaddress import ip_address
+from math import ceil
 from typing import Annotated, Literal, TypeAlias
 
 import msgspec
@@ -8,8 +11,9 @@ from msgspec.structs import replace
 from pydantic import Field
 from typing_extensions import TypedDict
 
+from wgmap.clock import now
 from wgmap.config import AddressField, KeyField, Section
-from wgmap.errors import ConfigError, ConflictError, NotFoundError
+from wgmap.errors import ConfigError, ConflictError, NotFoundError, TooFastError
 from wgmap.protocol.shared_gateways import (
     MAX_PROBLEM,
     SEATS,
@@ -19,6 +23,7 @@ from wgmap.protocol.shared_gateways import (
     derive_keys,
     ports_of,
 )
+from wgmap.token_bucket import RateLimiter
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import Execute, catch_up
@@ -30,6 +35,7 @@ from wgmap_cluster.admin.tenant_lists import TenantLists, placed_tenants
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
     AddGateway,
+    Command,
     DeleteGateway,
     Origin,
     PlaceTenant,
@@ -48,10 +54,14 @@ from wgmap_cluster.state.rows import (
     SeatProblems,
     Tenant,
 )
+from wgmap_cluster.stream.log_share import price_of
 from wgmap_cluster.stream.notes import ClusterTime
 
 DEFAULT_MAX_TENANTS = 250
 MAX_REPORT_BYTES = 1 << 20
+# A seat's bytes in the log at each server: per second, and burst. With all slots in use, its
+# counters take up to 2,500 a second, and problems that change all the time 4,500.
+SEAT_RATE = (8000.0, 500_000)
 OTHER_PROBLEM = "see the machine's journal"
 
 MaxTenants: TypeAlias = Annotated[int, Field(strict=True, ge=0, le=SLOTS)]
@@ -147,6 +157,8 @@ class Gateways:
         self._execute = execute
         self._time = ClusterTime(log)
         self._lists = TenantLists()
+        self._seat_shares = RateLimiter(*SEAT_RATE)
+        self._seat_locks = defaultdict[object, asyncio.Lock](asyncio.Lock)
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
@@ -224,10 +236,19 @@ class Gateways:
         await catch_up(self._machine, self._log)
         problems = self._pack_problems(gateway, body)
         row = Seat(gateway, seat, body.machine, int(self._time.unix_time()), problems)
-        await self._execute(ReportSeat(row, origin))
+        await self._execute_for(row, ReportSeat(row, origin))
         for command in seat_usage_commands(self._machine.state, gateway, seat, body):
-            await self._execute(command)
+            await self._execute_for(row, command)
         return self._seat_view(seat, row)
+
+    async def _execute_for(self, seat: Seat, command: Command) -> None:
+        """Run a command within a seat's share of the log. A rival's refused report is free."""
+        async with self._seat_locks[seat.key]:
+            if debt_s := self._seat_shares.debt_s(seat.key, now()):
+                raise TooFastError("this seat has used up its share of changes", ceil(debt_s))
+            done = await self._execute(command)
+            if done.count:
+                self._seat_shares.charge(seat.key, now(), price_of(command, ()))
 
     async def place(self, tenant: int, gateway: Gateway, origin: Origin) -> None:
         """Put an unsigned tenant on a gateway."""

@@ -10,13 +10,18 @@ import pytest
 
 from support.builders import groups
 from support.builders.admin_cluster import Cluster, serving, wgmap
+from support.builders.state_machine import ORIGIN
 from support.fakes.contacts import Responders
 from wgmap.cli.api_client import Client
-from wgmap.errors import ConflictError
+from wgmap.errors import ConflictError, TooFastError
+from wgmap.protocol.shared_gateways import SeatReport
 from wgmap.wg.keys import PrivateKey
+from wgmap_cluster.admin.api.executor import Executor
+from wgmap_cluster.admin.api.gateways import Gateways
 from wgmap_cluster.admin.metrics import usage_family
 from wgmap_cluster.state.commands import Reading, RecordUsage
 from wgmap_cluster.state.rows import Traffic
+from wgmap_cluster.stream import log_share
 from wgmap_cluster.stream.messages import DeviceUsage
 
 PATHS = "GATEWAY", "EXIT", "RELAY", "OTHER"
@@ -71,6 +76,31 @@ async def test_only_the_seated_machines_of_its_gateway_add_to_a_tenant(cluster: 
     await post("gateways/edge/seats/2", machine="m2", counters=counters)
     [row] = json.loads((await wgmap(cluster, "usage", "--tenant", "acme", "--json")).out)
     assert [row[field] for field in counts] == [2, 4, 6, 8, 10, 12]
+
+
+async def test_a_seat_has_a_share_of_the_log(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def post(path: str, **body: object) -> None:
+        await asyncio.to_thread(Client(cluster.socket).change, "POST", f"/v1/{path}", body)
+
+    await post("gateways", name="edge", address="192.0.2.100", key=new_key())
+    await post("devices", name="phone", tenant="acme", key=new_key())
+    placement = cluster.machine.state.tenants[7].placement
+    assert placement is not None
+    monkeypatch.setattr(log_share, "ENTRY_PRICE", 10**6)
+    handlers = Gateways(
+        cluster.machine, cluster.log, Executor("ms1", cluster.machine, cluster.log).execute
+    )
+
+    async def report(seat: int, problem: str) -> None:
+        body = SeatReport(machine=f"m{seat}", problems={placement.id: problem})
+        await handlers.report_seat("edge", seat, body, ORIGIN)
+
+    await report(1, "first")
+    with pytest.raises(TooFastError):
+        await report(1, "second")
+    await report(2, "first")
 
 
 async def test_a_device_has_the_newest_report_that_any_server_knows(cluster: Cluster) -> None:
