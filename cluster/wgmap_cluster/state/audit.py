@@ -23,6 +23,7 @@ KEPT_S = KEPT_DAYS * 86_400.0
 MAX_ROWS = 50_000  # of one account; also of all accounts of an author, as far as KEPT_S allows
 TENANT_ROWS = 10_000  # that a tenant may add within KEPT_S
 TENANT_ROWS_PER_PEER = 3  # of its ``max_peers``, if that gives more
+RESERVE_DIVISOR = 10  # Ephemeral hosts leave a tenth of the share to their tenant's staff.
 MAX_CLONE_ROWS = 1000  # of one tenant
 MAX_DETAIL = 400  # characters, as in the journal; a peer's prefixes and tags could take 7 KB
 CONTINUED = "continued"  # the action of the rows that have the rest of a longer detail
@@ -95,6 +96,14 @@ def _surplus(state: State, author: Author, tenant: int | None, added: int) -> It
 
 def _share(tenant: Tenant) -> int:
     return max(TENANT_ROWS, TENANT_ROWS_PER_PEER * tenant.max_peers)
+
+
+def check_reserve(state: State, number: int) -> None:
+    """Raise RefusedError if one more host, and the deletion of all, would touch the reserve."""
+    tenant = state.tenant(number)
+    if tenant is not None and number:
+        deletions = state.peer_counts[number] + 1
+        _check_share(state, tenant, 1 + deletions + _share(tenant) // RESERVE_DIVISOR)
 
 
 def _check_share(state: State, tenant: Tenant, added: int) -> None:

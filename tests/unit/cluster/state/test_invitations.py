@@ -20,7 +20,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
-from wgmap_cluster.state import invitations, pools, searches
+from wgmap_cluster.state import audit, invitations, pools, searches
 from wgmap_cluster.state.commands import (
     Command,
     CreateToken,
@@ -29,6 +29,7 @@ from wgmap_cluster.state.commands import (
     Expire,
     Invite,
     Join,
+    Note,
     Reason,
     Refused,
     Revoke,
@@ -39,7 +40,7 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.rows import Peer, Role, Token
+from wgmap_cluster.state.rows import Author, Peer, Role, Token
 
 
 def invite(name: str = "{host}", number: int = 1, **fields: object) -> Invite:
@@ -399,3 +400,28 @@ class AnyOrder(RuleBasedStateMachine):
 
 TestAnyOrder = AnyOrder.TestCase
 TestAnyOrder.settings = settings(max_examples=25, stateful_step_count=25, deadline=None)
+
+
+def test_ephemeral_hosts_leave_their_tenant_room_in_the_audit_trail(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "TENANT_ROWS", 20)
+    origin = replace(ORIGIN, author=Author.TENANT)
+    driver.done(set_tenant(1))
+    driver.done(invite(tenant=1, uses=100, spec=PeerSpec(ephemeral=True)))
+    joins = [replace(join(number, f"h{number}"), origin=origin) for number in range(1, 30)]
+    joined = [each.host for each in joins if isinstance(driver.apply(each), Done)]
+    for name in joined:
+        driver.done(DeletePeer(name, 1, origin))
+    driver.done(Note("note", "", "", origin, 1))
+    assert len(joined) == 9
+    assert "audit trail" in refusal(driver, joins[-1])
+
+
+def test_a_tenant_without_invitations_is_not_told_to_withdraw_some(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(invitations, "MAX_KEYS", 4)
+    driver.done(set_tenant(1))
+    driver.done(invite())
+    assert "ask the cluster's operator" in refusal(driver, invite(number=2, tenant=1))
