@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
 from wgmap.cli.api_client import Client
-from wgmap.errors import ConflictError
+from wgmap.errors import ConflictError, UnavailableError
 from wgmap.protocol import joining, trust
 from wgmap.protocol.trust import Certificate, Credentials
 from wgmap.wg.keys import PublicKey
@@ -250,6 +250,30 @@ async def test_later_settings_must_be_typed(
     await operator.run("trust init --overlay 10.66.0.0/30 --domain example.com")
     await operator.run("trust renew")
     assert operator.certificate("a").domain == "example.com"
+
+
+@pytest.mark.parametrize("error", [ConflictError, UnavailableError])
+async def test_half_failed_renewals_leave_each_host_a_valid_certificate_at_the_servers(
+    operator: Operator, error: type[Exception]
+) -> None:
+    await operator.join("a")
+    signer = (await operator.join("down")).signer
+    before = operator.certificate("a").serial
+    change = Client.change
+
+    def fail_for_one(client: Client, method: str, path: str, *arguments: Any) -> Any:
+        if "/down" in path:
+            raise error("no")
+        return change(client, method, path, *arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Client, "change", fail_for_one)
+        for _ in range(3):
+            assert (await operator.attempt("trust renew")).code
+    assert operator.certificate("a").serial > before
+    kept = b64decode((await operator.run("peer show down"))["certificate"])
+    assert trust.verify(signer, kept).certificate.serial >= operator.certificate("a").floor
+    assert (await operator.run("trust renew"))["renewed"] == 2
 
 
 async def test_a_refusal_keeps_no_certificate_alive(operator: Operator) -> None:
