@@ -10,12 +10,15 @@ from statistics import median
 
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.protocol.shared_gateways import FIRST_PORT, LAST_PORT, SLOTS
+from wgmap.wg.userspace import MAX_PEERS
 from wgmap_agent.config import DataSection
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.gateway.core import MAX_DEVICES
 from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection
 from wgmap_cluster.rate_limit import TENANT_SHARE
 from wgmap_cluster.state.commands import MAX_SERVERS
+from wgmap_cluster.state.events import MAX_EVENTS
+from wgmap_cluster.state.invitations import MAX_KEYS
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.quota import TENANT_BYTES, TENANT_PEERS
 from wgmap_cluster.state.tenants import MAX_TENANTS
@@ -464,6 +467,9 @@ def _limits() -> str:
         ("peers of a tenant", f"{TENANT_PEERS:,}", "`--max-peers`; `default` has no limit"),
         ("memory of a tenant's rows", f"{TENANT_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
         ("tokens", f"{MAX_TOKENS:,}", "fixed"),
+        ("tunnels of all invitations", f"{MAX_KEYS:,}", "fixed; `wgmap status` warns before"),
+        ("those and all hosts, with wireguard-go on a server", f"{MAX_PEERS:,}", "likewise"),
+        ("events that the cluster's feed replays", f"{MAX_EVENTS:,}", "fixed"),
         ("prefixes of a peer", f"{MAX_PREFIXES}", "fixed"),
         ("tunnels of a host at a time", f"{Settings().max_tunnels:,}", "fixed"),
         ("devices of a gateway at a time", f"{MAX_DEVICES:,}", "fixed"),

@@ -11,9 +11,11 @@ from typing_extensions import TypedDict
 
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
+from wgmap.wg import userspace
 from wgmap_cluster import certificates
 from wgmap_cluster.log.interface import Cause, Problem, Refusal
 from wgmap_cluster.log.raft.settings import MIB, Settings
+from wgmap_cluster.state import invitations
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state_dir import NO_BACKUP
@@ -23,6 +25,7 @@ from wgmap_cluster.stream.notes import ServerNote
 MIN_FREE_BYTES = 4 * Settings().snapshot_bytes
 MAX_CLOCK_SKEW_S = 30  # between wall clocks; far above the age of a ServerNote
 MAX_BACKUP_AGE_S = 26 * 3600  # a day, and time for some retries
+NEARLY_FULL = 0.8  # of a capacity that all tenants share
 CHECK_INTERVAL_S = 1.0
 SLOW_FSYNC_S = 0.3  # A renewal of the lease may wait for several fsyncs, and then comes too late.
 NO_CHANGES = "no changes are possible (established tunnels keep working)"
@@ -168,6 +171,25 @@ def backup_problems(cluster: ClusterFacts) -> Iterator[Problem]:
                 f"{name} does not encrypt its backups, unlike other servers",
                 f"set backup.encrypt_to on {name}; a new server inherits no settings, so compare"
                 " the rest of its server.toml too",
+            )
+
+
+def capacity_problems(cluster: ClusterFacts, state: State) -> Iterator[Problem]:
+    """Describe the nearly full capacities that many tenants can use up within their shares."""
+    index = state.invitation_index
+    if index.all_open_keys >= NEARLY_FULL * invitations.MAX_KEYS:
+        [(largest, _)] = index.open_keys.most_common(1)
+        yield Problem(
+            f"open invitations have {index.all_open_keys:,} of {invitations.MAX_KEYS:,} tunnels",
+            f"withdraw some: wgmap invitation list --tenant {state.tenant_label(largest)}",
+        )
+    tunnels = len(state.keys) + len(state.invited)
+    for name, note in cluster.notes.items():
+        if note and note.is_userspace and tunnels >= NEARLY_FULL * userspace.MAX_PEERS:
+            yield Problem(
+                f"hosts and invitations have {tunnels:,} keys, and wireguard-go on {name} takes"
+                f" at most {userspace.MAX_PEERS:,}",
+                f"use the kernel's WireGuard on {name}, or delete hosts",
             )
 
 

@@ -37,6 +37,7 @@ from wgmap.wg.interface import (
     WireGuardInterface,
 )
 from wgmap.wg.keys import PublicKey
+from wgmap.wg.userspace import UserspaceInterface
 from wgmap_cluster import state_dir
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity, ReceivedBytes
 from wgmap_cluster.interfaces.setup import interface_index, run_with_interface
@@ -265,6 +266,11 @@ class ControlPeers:
         self._tables_changed = asyncio.Event()
         self._received = ReceivedBytes()
         self.heard: list[int] = []  # the peers that the last ``count_reachable`` found active
+
+    @property
+    def is_userspace(self) -> bool:
+        """Whether the interface is known to be one of wireguard-go."""
+        return isinstance(self._wireguard, UserspaceInterface)
 
     async def run(self) -> None:
         """Keep the interface synchronized with the tables until cancelled."""

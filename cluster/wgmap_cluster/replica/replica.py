@@ -125,6 +125,7 @@ class Replica:
             certificates=self._certificates,
             backup_time=backup_time(directory) if self._config.backup.keep else None,
             encrypts_backups=self._config.backup.encrypt_to is not None,
+            is_userspace=self._control is not None and self._control.is_userspace,
         )
 
     def status(self) -> ReplicaStatus:

@@ -41,6 +41,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     certificates: dict[str, int] = {}  # ``certificates.read_expiries``
     backup_time: int | None = None  # ``state_dir.backup_time``; None if backups are switched off
     encrypts_backups: bool = False  # whether ``backup.encrypt_to`` is set
+    is_userspace: bool = False  # whether its control tunnels use wireguard-go
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""

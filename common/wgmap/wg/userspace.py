@@ -18,6 +18,7 @@ from wgmap.wg import uapi
 from wgmap.wg.interface import InterfaceConfig, InterfaceState, PeerState, WireGuardError
 
 SOCKETS = Path("/var/run/wireguard")
+MAX_PEERS = 65_536  # of one interface: MaxPeers in wireguard-go
 REQUEST_TIMEOUT_S = 30.0  # An interface with 10,000 peers answers within a second.
 # Larger replies are parsed in a thread, or thousands of peers would stall the event loop.
 MAX_INLINE_STATE_BYTES = 128 * 1024

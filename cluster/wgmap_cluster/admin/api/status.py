@@ -16,6 +16,7 @@ from wgmap_cluster.admin.health import (
     ServerView,
     backup_age_s,
     backup_problems,
+    capacity_problems,
     certificate_problems,
     summarize,
 )
@@ -105,6 +106,7 @@ class Status:
         counts = state.counts()
         fleet = self._fleet.summarize()
         risks = [*certificate_problems(facts, certificates.WARNING_S), *backup_problems(facts)]
+        risks += capacity_problems(facts, state)
         warnings = [
             WarningView(tenant=DEFAULT_TENANT.name, what=what, fix=fix) for what, fix in risks
         ]

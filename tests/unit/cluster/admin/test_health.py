@@ -5,14 +5,20 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from support.builders.state_machine import ORIGIN, Driver, enrol, key
+from wgmap.wg import userspace
 from wgmap_cluster.admin.health import (
     ClusterFacts,
     HealthMonitor,
     ServerView,
     backup_problems,
+    capacity_problems,
     summarize,
 )
 from wgmap_cluster.log.interface import Cause, Problem, Refusal
+from wgmap_cluster.state import invitations
+from wgmap_cluster.state.commands import Invite
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.stream.notes import ServerNote
 
 HEALTHY = ServerNote(90, True, 4, free_bytes=1 << 30, wall_s=5000)
@@ -144,3 +150,17 @@ def test_a_removed_server_reports_nothing_else() -> None:
     facts = cluster("unreachable")._replace(leader=None, removed="ms1")
     (problem,) = HealthMonitor(cluster).find_problems(facts)
     assert problem["what"].startswith("ms1 was removed")
+
+
+def test_shared_capacities_are_named_before_they_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(invitations, "MAX_KEYS", 5)
+    monkeypatch.setattr(userspace, "MAX_PEERS", 6)
+    facts = cluster(is_userspace=True)
+    driver = Driver()
+    driver.done(enrol("a1", 1))
+    assert not list(capacity_problems(facts, driver.machine.state))
+    keys = tuple(map(key, range(10, 14)))
+    driver.done(Invite("i1", "{host}", 0, PeerSpec(), keys, 3600.0, 4, False, ORIGIN))
+    invited, tunnels = capacity_problems(facts, driver.machine.state)
+    assert "4 of 5 tunnels" in invited.what
+    assert "5 keys, and wireguard-go on ms5" in tunnels.what
