@@ -41,3 +41,9 @@ def test_only_a_gateway_may_take_the_descriptors_of_another_process(tmp_path: Pa
     sandbox = tmp_path, "wgmap-agent", "hardening.conf.j2"
     assert "pidfd_getfd" not in render(*sandbox)
     assert "pidfd_getfd" in render(*sandbox, agent_has_devices=True)
+
+
+def test_wireguard_go_may_bind_the_spare_control_port(tmp_path: Path) -> None:
+    unit = render(tmp_path, "wgmap-agent", "wg@.service.j2")
+    settings = re.findall(r"^(\w+)=.*CAP_NET_BIND_SERVICE", unit, re.M)
+    assert settings == ["AmbientCapabilities", "CapabilityBoundingSet"]
