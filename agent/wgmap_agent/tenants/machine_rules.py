@@ -24,6 +24,7 @@ from wgmap.net.nftables.syntax import (
     over_rate,
 )
 from wgmap.net.nftables.text_rules import twinned
+from wgmap.protocol import nat_probe, search
 from wgmap.protocol.shared_gateways import LINK_NETWORK, SLOTS, ports_of
 from wgmap_agent.host.firewall import connections
 from wgmap_agent.host.firewall.chains import FIRST_PRIORITY
@@ -32,13 +33,19 @@ from wgmap_agent.tenants.addresses import CONTROL_PORT, DATA_PORT, LINK_PREFIX, 
 
 COUNTERS = "gateway_in", "gateway_out", "exit_in", "exit_out", "other_in", "other_out"
 SESSION_S = 200  # WireGuard uses a session for 180 s at most.
-# New sessions of a tenant. The set has room for those of all slots.
+# New sessions at one port of a tenant. The set has room for those of all slots.
 ENTRIES_PER_S = 100
 ENTRY_BURST = 10_000
-_MAX_ENTRIES = 1 << 25
+_MAX_ENTRIES = 1 << 27
 # The machine has one buffer for all incomplete packets.
 FRAGMENTS_PER_S = 20
 FRAGMENT_BURST = 100
+# Packets without a session, from one address to one tenant.
+STRANGER_PACKETS_PER_S = 1_000
+_MAX_STRANGER_BYTES = 1500
+# A server limits initiations, NAT probes and searches by their source, which all tenants share.
+SERVER_REQUESTS_PER_S = 10  # from one tenant to one server; its exit has as many again
+SERVER_REQUEST_BURST = 50
 _METER_S = ENTRY_BURST // ENTRIES_PER_S  # Any bucket is full again by then.
 _LINKS = f'"{LINK_PREFIX}*"'
 _ADMITTED = 0x0080_0000  # a bit of the packet's mark, which the kernel clears between namespaces
@@ -47,6 +54,7 @@ _ICMP_ERROR = ICMP_ERRORS[0]
 # Fields of WireGuard's messages. A handshake announces an index, and the session's data carry it.
 _TYPE = "@th,64,8"
 _INDEX = "@th,96,32"
+_ANSWERED_INDEX = "@th,128,32"  # in a response: that of the initiation
 _IS_HANDSHAKE = f"{_TYPE} 1-2"
 # The length in the UDP header is no limit: a packet may have more bytes after its datagram.
 _IS_COOKIE = f"{_TYPE} 3 meta length 92"
@@ -105,6 +113,7 @@ def render(
     return (
         _fence_chains()
         + _translation_chains(machine, epochs)
+        + _session_chains()
         + _port_chains(machine, closed)
         + _device_chains(machine.shares)
         + _exit_chains(machine, epochs, closed)
@@ -237,6 +246,64 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
     )
 
 
+def _session_chains() -> str:
+    """Return the chains that record a tenant's sessions, and limit the senders without one.
+
+    Anybody can send to a tenant's ports. So only a packet with the index of a session, which a
+    stranger cannot guess, spends the share of a port.
+    """
+    port = "ip saddr . udp sport"
+    too_many = over_rate(ENTRIES_PER_S, ENTRY_BURST)
+    too_fast = over_rate(STRANGER_PACKETS_PER_S, STRANGER_PACKETS_PER_S)
+    return (
+        dynamic_set("sessions", f"typeof {port} . {_INDEX}", SESSION_S, _MAX_ENTRIES)
+        + dynamic_set("new_sessions", f"typeof {port}", _METER_S)
+        + dynamic_set("strangers", "typeof ip saddr . ip daddr", timeout_s=10)
+        + chain(
+            "note_session",
+            f"{_IS_HANDSHAKE} update @new_sessions {{ {port} {too_many} }} drop",
+            f"{_IS_HANDSHAKE} update @sessions {{ {port} . {_INDEX} }}",
+        )
+        + chain(
+            "limit_stranger",
+            f"meta length > {_MAX_STRANGER_BYTES} drop",
+            f"update @strangers {{ ip saddr . ip daddr {too_fast} }} drop",
+        )
+    )
+
+
+def _in_session(index: str) -> str:
+    """Return the match for an index that the packet's destination has announced from that port."""
+    return f"ip daddr . udp dport . {index} @sessions"
+
+
+def _tunnel_chains(port: str, shares: Shares) -> str:
+    """Return the chains for the port "data" or "control". No stranger stops its own handshakes."""
+    return (
+        _share_chain(f"{port}_in", shares, "goto count_other_in")
+        + _share_chain(f"{port}_strangers_in", shares, "goto count_other_in")
+        + _share_chain(f"{port}_out", shares, "jump note_session", "goto count_other_out")
+        + chain(
+            f"to_{port}",
+            f"{_TYPE} 3-4 {_in_session(_INDEX)} goto {port}_in",
+            f"{_TYPE} 2 {_in_session(_ANSWERED_INDEX)} goto {port}_in",
+            f"{_IS_DATA} ip daddr @unknown_sessions goto {port}_strangers_in",
+            "jump limit_stranger",
+            f"goto {port}_strangers_in",
+        )
+    )
+
+
+def _server_chain(name: str, servers: Iterable[Endpoint]) -> str:
+    """Return a chain that limits a tenant's requests outside the tunnels, at any server port."""
+    addresses = sorted({str(address) for address, _ in servers if address.version == 4})
+    request = f"meta l4proto udp {_TYPE} {{ 1, {nat_probe.PROBE}, {search.QUERY} }} ip daddr"
+    pair = "ip saddr . ip daddr"
+    too_fast = over_rate(SERVER_REQUESTS_PER_S, SERVER_REQUEST_BURST)
+    limit = _lookup(request, addresses, f"update @{name} {{ {pair} {too_fast} }} drop")
+    return dynamic_set(name, f"typeof {pair}", _METER_S) + chain(name, limit)
+
+
 def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
     """Return the chains for the three ports."""
     servers = {f"{address} . {port}" for address, port in machine.servers if address.version == 4}
@@ -247,18 +314,18 @@ def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
             *address_rules("daddr", machine.client_networks, "return"),
             "drop",
         )
-        + _share_chain("data_in", machine.shares, "goto count_other_in")
-        + _share_chain("data_out", machine.shares, "goto count_other_out")
-        + _share_chain("control_in", machine.shares, "goto count_other_in")
-        + _share_chain("control_out", machine.shares, "goto count_other_out")
+        + _tunnel_chains("data", machine.shares)
+        + _tunnel_chains("control", machine.shares)
+        + _server_chain("agent_requests", machine.servers)
         + chain(
             "to_ports",
-            f"udp dport {DATA_PORT} goto data_in",
-            f"udp dport {CONTROL_PORT} goto control_in",
+            f"udp dport {DATA_PORT} goto to_data",
+            f"udp dport {CONTROL_PORT} goto to_control",
             "goto from_devices",
         )
         + chain(
             "from_ports",
+            "jump agent_requests",
             *address_rules("daddr", closed, "jump to_closed_network"),
             f"udp sport {DATA_PORT} goto data_out",
             f"udp sport {CONTROL_PORT} goto control_out",
@@ -270,20 +337,17 @@ def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
 def _device_chains(shares: Shares) -> str:
     """Return the chains for the devices' port.
 
-    Anybody can send to it, so data pass and count only with the index of a session, which a
-    stranger cannot guess. Arriving handshakes, and the cookies that a flood of them causes, count
-    as other bytes.
+    Data pass and count only in a session. Arriving handshakes, and the cookies that a flood of them
+    causes, count as other bytes.
     """
-    too_many = over_rate(ENTRIES_PER_S, ENTRY_BURST)
     return (
-        dynamic_set("sessions", f"typeof ip saddr . {_INDEX}", SESSION_S, _MAX_ENTRIES)
-        + _meter("new_sessions")
-        + _share_chain("gateway_in", shares, "goto count_gateway_in")
+        _share_chain("gateway_in", shares, "goto count_gateway_in")
         + _share_chain("strangers_in", shares, "goto count_other_in")
         + chain(
             "from_devices",
-            f"{_IS_DATA} ip daddr . {_INDEX} @sessions goto gateway_in",
+            f"{_IS_DATA} {_in_session(_INDEX)} goto gateway_in",
             f"{_IS_DATA} ip daddr @unknown_sessions goto strangers_in",
+            "jump limit_stranger",
             f"{_TYPE} 1-3 meta length <= 176 goto strangers_in",
             "drop",
         )
@@ -291,8 +355,7 @@ def _device_chains(shares: Shares) -> str:
             "gateway_out",
             shares,
             f"{_IS_COOKIE} goto count_other_out",
-            f"{_IS_HANDSHAKE} update @new_sessions {{ ip saddr {too_many} }} drop",
-            f"{_IS_HANDSHAKE} update @sessions {{ ip saddr . {_INDEX} }}",
+            "jump note_session",
             "goto count_gateway_out",
         )
     )
@@ -315,6 +378,7 @@ def _exit_chains(machine: Machine, tenants: Iterable[Tenant], closed: Collection
             _lookup("ip saddr", exits, f"update @{_EXIT_SENDERS.name} {{ ip saddr }} accept"),
             "drop",
         )
+        + _server_chain("exit_requests", machine.servers)
         + _share_chain("exit_in", machine.shares, "goto count_exit_in")
         + _share_chain("exit_out", machine.shares, "goto count_exit_out")
         # NAT skips an invalid packet, and another program's DNAT may lead into a closed network.
@@ -322,6 +386,7 @@ def _exit_chains(machine: Machine, tenants: Iterable[Tenant], closed: Collection
             "from_exit",
             "ct state invalid drop",
             "ct status dnat drop",
+            "jump exit_requests",
             # An ICMP error belongs to the connection that it quotes, which may be another tenant's.
             _lookup("ip saddr . ct original ip saddr", own_connections, "goto exit_out"),
             "drop",

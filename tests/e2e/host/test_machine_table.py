@@ -20,8 +20,9 @@ from support.netns import Namespace, Netbed, netbed, taken
 from wgmap.addresses import Endpoint
 from wgmap.checksum import internet_checksum
 from wgmap.net.rawport import build_packet
+from wgmap.protocol import nat_probe
 from wgmap.protocol.shared_gateways import TenantBytes
-from wgmap_agent.tenants import neighbours
+from wgmap_agent.tenants import machine_rules, neighbours
 from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
@@ -274,9 +275,9 @@ def test_a_flood_gets_only_the_share_of_its_tenant_and_port(site: Site) -> None:
             assert 1 + len(drain(outside)) == 20
             site.send(site.outside, INTERNET, outer, *[INITIATION] * 50)
             assert len(drain(inside)) == 20
-            # Strangers have not used up the share of the devices' sessions.
+            # Strangers have not used up the share of the sessions. The exit has none.
             site.send(site.outside, INTERNET, outer, *[DATA] * 50)
-            assert len(drain(inside)) == (20 if outer.startswith(FLOATING) else 0)
+            assert len(drain(inside)) == (0 if port == 40000 else 20)
 
     site.fit(shares=Shares(megabits_per_s=1))
     before = site.table.read_counters()
@@ -285,6 +286,43 @@ def test_a_flood_gets_only_the_share_of_its_tenant_and_port(site: Site) -> None:
     after = site.table.read_counters()
     assert 100_000 < after["acme"].exit_out - before["acme"].exit_out < 10_000_000
     assert after["bolt"].exit_out - before["bolt"].exit_out == 100_000
+
+
+def test_strangers_stop_neither_each_other_nor_the_control_tunnel(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(machine_rules, "STRANGER_PACKETS_PER_S", 5, raising=False)
+    site.fit(shares=Shares(packets_per_s=20))
+    sources = (f"198.51.100.{number}:7000" for number in itertools.count(1))
+    ways = {20000: f"{FLOATING}:20000", 51820: f"{OWN}:20001", 51823: f"{OWN}:20002"}
+    receivers = {port: site.listen(site.inside[ACME], port) for port in ways}
+    for inner, outer in ways.items():
+        for expected in (5, 5, 5, 5, 0):
+            site.send(site.outside, next(sources), outer, *[INITIATION] * 30)
+            assert len(drain(receivers[inner])) == expected
+
+    inside = receivers[51823]
+    outer = ways[51823]
+    server = OUTSIDE["server"]
+    site.send_as(ACME, 20000, INTERNET, RESPONSE)
+    site.send(site.outside, server, outer, DATA)
+    assert drain(inside) == [], "a device's index is worth nothing at another port"
+    site.send_as(ACME, 51823, server, b"\1\0\0\0abcd".ljust(148, b"\0"))
+    response = b"\2\0\0\0wxyzabcd".ljust(92, b"\0")
+    site.send(site.outside, server, outer, response, FORGED_DATA, DATA)
+    assert drain(inside) == [response, DATA]
+
+
+def test_a_tenant_has_a_share_of_the_probes_that_a_server_takes_from_the_machine(
+    site: Site,
+) -> None:
+    with site.machine.entered():
+        site.table.fit(MACHINE._replace(servers=(Endpoint.parse(INTERNET),)), TENANTS)
+    server = site.listen(site.outside, 7000)
+    probe = nat_probe.probe(b"key", bytes(nat_probe.NONCE_BYTES))
+    for tenant, port in itertools.product((ACME, BOLT), (40000, 51820)):
+        site.send_as(tenant, port, INTERNET, *[probe] * 80, DATA)
+        assert drain(server) == [*[probe] * 50, DATA]
 
 
 def test_a_tenant_gets_only_its_share_of_connections_and_fragments(site: Site) -> None:
