@@ -4,6 +4,10 @@ from collections.abc import Iterable
 
 from wgmap_agent.config import PRIVATE_RANGES, AgentConfig
 
+# Unanswered queries of all devices. Each counts for 10 s, in which the gateway's table admits 700
+# of one sender. The default is 150.
+MAX_QUERIES = 8192
+
 
 def make_config(settings: AgentConfig, addresses: Iterable[str]) -> str:
     """Return the file for dnsmasq, which resolves the Internet's names for devices.
@@ -15,6 +19,7 @@ def make_config(settings: AgentConfig, addresses: Iterable[str]) -> str:
         *(f"listen-address={address}" for address in addresses),
         f"local=/{settings.names.domain}/",
         *(f"rev-server={prefix}" for prefix in settings.agent.overlay),
+        f"dns-forward-max={MAX_QUERIES}",
         "no-hosts",
         "domain-needed",
         # The host's resolvers may know the operator's private zones.

@@ -22,10 +22,10 @@ from wgmap.net.nftables.nftmaps import EndpointSet
 from wgmap.net.nftables.nftsets import Element, PrefixSet
 from wgmap.net.nftables.syntax import (
     FAMILIES,
-    SOURCE_NETWORK,
     address_rules,
     base_chain,
     chain,
+    dynamic_set,
     interfaces,
     meters,
     over_rate,
@@ -46,6 +46,8 @@ FEEDER = IPv4Address("127.0.0.1")  # the source and destination of fed initiatio
 # answers to our calls. Conntrack cannot tell who is connected: with one key and forged sources, a
 # device gets any number of flows answered.
 HANDSHAKES_PER_SOURCE = 20
+# By the length of an IPv6 prefix. One customer may have a whole /56 or /48 (RFC 6177).
+HANDSHAKES_PER_NETWORK = {64: HANDSHAKES_PER_SOURCE, 56: 40, 48: 200}
 NEW_HANDSHAKES = 1_000
 HANDSHAKES_PER_ENDPOINT = 2
 KNOWN_HANDSHAKES = 2_000
@@ -58,10 +60,10 @@ _PORT_BLOCK = "ip saddr . udp sport & 0xff00"
 # are 1,000 a second for all devices.
 FIRST_PACKETS_PER_S = 50
 FIRST_PACKET_BURST = 200
-# DNS packets that the agent takes from each prefix of a device, and from all together.
+# DNS packets from each prefix of a device, and from all peers together.
 DNS_PACKETS_PER_S = 50
 DNS_PACKET_BURST = 200
-ALL_DNS_PACKETS_PER_S = 1_000
+ALL_DNS_PACKETS_PER_S = 1_000  # that the agent takes from all devices
 # Packets beyond a quiet device's rate share only a part of that, so the rest is a reserve.
 QUIET_DNS_PACKETS_PER_S = 2
 QUIET_DNS_PACKET_BURST = 50
@@ -74,6 +76,14 @@ _AFTER_ACCESS_RULES = LAST_PRIORITY + 1  # Only allowed senders learn of a devic
 _AFTER_MARKING = LAST_PRIORITY + 1
 
 
+def _queries(settings: Settings) -> list[str]:
+    """Return the matches for DNS packets to the first address of each pool."""
+    return [
+        f"{FAMILIES[pool.version]} daddr {pool[1]} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
+        for pool in settings.pools
+    ]
+
+
 def arrival_chains(settings: Settings) -> str:
     """Return the chains that check the addresses of packets before any NAT.
 
@@ -83,10 +93,6 @@ def arrival_chains(settings: Settings) -> str:
     tunnels = interfaces(settings.interface, settings.data_interface, "lo")
     refuse = drops.NOT_SERVED.verdict
     beyond_overlay = address_rules("daddr", NON_PUBLIC, refuse) if settings.is_exit else [refuse]
-    queries = (
-        f"{FAMILIES[pool.version]} daddr {pool[1]} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
-        for pool in settings.pools
-    )
     return chain(
         "destinations", *address_rules("daddr", settings.overlay, "accept"), *beyond_overlay
     ) + base_chain(
@@ -95,7 +101,7 @@ def arrival_chains(settings: Settings) -> str:
         "raw",
         f'iifname "{settings.interface}" goto destinations',
         f"iifname {tunnels} accept",
-        *(f"{query} {refuse}" for query in queries),
+        *(f"{query} {refuse}" for query in _queries(settings)),
     )
 
 
@@ -193,20 +199,38 @@ def first_packet_chains(prefix_sets: Collection[PrefixSet]) -> str:
     )
 
 
+def query_chains(settings: Settings, prefix_sets: Collection[PrefixSet]) -> str:
+    """Return the chains that limit each sender's DNS queries, whichever program answers them.
+
+    The member's resolver has one table for all unanswered queries (``dnsmasq.MAX_QUERIES``).
+    """
+    too_fast = over_rate(DNS_PACKETS_PER_S, DNS_PACKET_BURST)
+    return (
+        meters("askers", timeout_s=DNS_PACKET_BURST // DNS_PACKETS_PER_S)
+        + chain(
+            "askers",
+            f'iifname "{settings.data_interface}" {too_fast} drop',
+            *_sender_limits(prefix_sets, "askers", too_fast, "drop"),
+        )
+        + base_chain(
+            "query_limits",
+            "prerouting",
+            "mangle - 1",
+            *(f"{query} goto askers" for query in _queries(settings)),
+        )
+    )
+
+
 def name_chains(settings: Settings, prefix_sets: Collection[PrefixSet]) -> str:
     """Return the chains that hand the DNS queries of devices to the sockets of ``resolver``.
 
-    Beyond the limits, and without those sockets, a packet goes on to the member's own resolver. So
-    the Internet's names depend neither on the agent nor on its speed.
+    Beyond the common limits, and without those sockets, a packet goes on to the member's own
+    resolver. So the Internet's names depend neither on the agent nor on its speed.
     """
     if not settings.names_port:
         return ""
-    too_fast = over_rate(DNS_PACKETS_PER_S, DNS_PACKET_BURST)
     not_quiet = over_rate(QUIET_DNS_PACKETS_PER_S, QUIET_DNS_PACKET_BURST)
-    limits = (
-        *_sender_limits(prefix_sets, "askers", too_fast, "accept"),
-        *_sender_limits(prefix_sets, "quiet", not_quiet, "jump busy_queries"),
-    )
+    limits = _sender_limits(prefix_sets, "quiet", not_quiet, "jump busy_queries")
     queries = []
     handovers = []
     for endpoint in settings.resolvers:
@@ -218,8 +242,7 @@ def name_chains(settings: Settings, prefix_sets: Collection[PrefixSet]) -> str:
     busy_too_fast = over_rate(BUSY_DNS_PACKETS_PER_S, BUSY_DNS_PACKETS_PER_S)
     all_too_fast = over_rate(ALL_DNS_PACKETS_PER_S, ALL_DNS_PACKETS_PER_S)
     return (
-        meters("askers", timeout_s=DNS_PACKET_BURST // DNS_PACKETS_PER_S)
-        + meters("quiet", timeout_s=QUIET_DNS_PACKET_BURST // QUIET_DNS_PACKETS_PER_S)
+        meters("quiet", timeout_s=QUIET_DNS_PACKET_BURST // QUIET_DNS_PACKETS_PER_S)
         + chain("busy_queries", f"{busy_too_fast} accept")
         + chain("queries", *limits, f"{all_too_fast} accept", *handovers)
         + base_chain("names", "prerouting", "mangle", *queries)
@@ -255,6 +278,18 @@ def input_chains(settings: Settings) -> str:
     )
 
 
+def _network_chain() -> str:
+    """Return the chain that limits the handshakes from each IPv6 network, the narrowest first."""
+    sets = ""
+    rules = []
+    for length, rate in HANDSHAKES_PER_NETWORK.items():
+        networks = PrefixSet("strangers", 6, length)
+        sets += dynamic_set(networks.name, "type ipv6_addr", timeout_s=3)
+        too_fast = over_rate(rate, 2 * rate)
+        rules.append(f"update @{networks.name} {{ {networks.key('saddr')} {too_fast} }} drop")
+    return sets + chain("networks", *rules)
+
+
 def _handshake_chains(carrier_nats: Collection[IPNetwork]) -> str:
     """Return the chains that limit handshakes: for each sender, and for all of its kind."""
     source_too_fast = over_rate(HANDSHAKES_PER_SOURCE, 2 * HANDSHAKES_PER_SOURCE)
@@ -262,7 +297,8 @@ def _handshake_chains(carrier_nats: Collection[IPNetwork]) -> str:
     block_too_fast = over_rate(HANDSHAKES_PER_PORT_BLOCK, PORT_BLOCK_BURST)
     return (
         "".join(f"{each.declaration}\n" for each in _ENDPOINT_SETS)
-        + meters("strangers", timeout_s=3)
+        + dynamic_set("strangers4", "type ipv4_addr", timeout_s=3)
+        + _network_chain()
         + meters("known", timeout_s=10, has_ports=True)
         + meters("blocks", timeout_s=PORT_BLOCK_BURST // HANDSHAKES_PER_PORT_BLOCK, has_ports=True)
         + chain(
@@ -278,7 +314,7 @@ def _handshake_chains(carrier_nats: Collection[IPNetwork]) -> str:
             "from_strangers",
             *address_rules("saddr", carrier_nats, "jump port_blocks"),
             f"update @strangers4 {{ ip saddr {source_too_fast} }} drop",
-            f"update @strangers6 {{ {SOURCE_NETWORK} {source_too_fast} }} drop",
+            "jump networks",
             "goto all_strangers",
         )
         + chain(
@@ -356,6 +392,7 @@ class Table:
             + arrival_chains(settings)
             + presence_chains(settings, self._prefix_sets)
             + first_packet_chains(self._prefix_sets)
+            + query_chains(settings, self._prefix_sets)
             + name_chains(settings, self._prefix_sets)
             + connections.chains(settings.interface, self._prefix_sets, settings.overlay, limits)
             + forward_chains(settings, local_networks)

@@ -14,8 +14,10 @@ from support.connections import drain
 from support.netns import netbed
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
-from wgmap.net.nftables.syntax import meters
+from wgmap.net.buffers import set_receive_buffer
+from wgmap.net.nftables.syntax import dynamic_set, meters
 from wgmap.net.rawport import build_packet
+from wgmap.net.udp import FAMILIES
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.gateway.table import (
@@ -65,6 +67,11 @@ def frozen_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     # The buckets neither drain nor expire, so the counts do not depend on the machine's speed.
     frozen = "limit rate over 1/day burst {1} packets".format
     monkeypatch.setattr("wgmap_agent.gateway.table.over_rate", frozen)
+    monkeypatch.setattr(
+        "wgmap_agent.gateway.table.dynamic_set",
+        lambda name, key, **_: dynamic_set(name, key, timeout_s=3600),
+        raising=False,
+    )
     monkeypatch.setattr(
         "wgmap_agent.gateway.table.meters",
         lambda name, **options: meters(name, **options | {"timeout_s": 3600}),
@@ -185,14 +192,14 @@ def test_only_tunnels_reach_the_resolver(interface: str, arrives: bool) -> None:
 @pytest.mark.parametrize(
     ("devices", "packets", "taken", "has_room"),
     [
-        (1, DNS_PACKET_BURST + 10, DNS_PACKET_BURST, True),
+        (1, DNS_PACKET_BURST, DNS_PACKET_BURST, True),
         (6, DNS_PACKET_BURST, 6 * QUIET_DNS_PACKET_BURST + BUSY_DNS_PACKETS_PER_S, True),
         (21, QUIET_DNS_PACKET_BURST, ALL_DNS_PACKETS_PER_S, False),
     ],
     ids=["one device", "busy devices", "all devices"],
 )
 @pytest.mark.usefixtures("frozen_limits")
-def test_queries_beyond_a_limit_go_to_the_members_resolver(
+def test_queries_beyond_a_common_limit_go_to_the_members_resolver(
     devices: int, packets: int, taken: int, has_room: bool
 ) -> None:
     newcomer, *senders = (POOL[2 + number] for number in range(1 + devices))
@@ -230,26 +237,33 @@ def test_queries_beyond_a_limit_go_to_the_members_resolver(
 
 
 def count_arrivals(
-    settings: Settings, target: Endpoint, *floods: list[Endpoint], is_tunnelled: bool
+    settings: Settings, target: Endpoint, *floods: list[Endpoint], link_is: str = ""
 ) -> list[int]:
-    """Send a handshake from each source of some floods, and return how many of each arrive."""
+    """Send a handshake from each source of some floods, and return how many of each arrive.
+
+    ``link_is`` names the setting for the interface on which they come, unless that is the uplink.
+    """
     counts = []
+    family = FAMILIES[target.address.version]
     with netbed("ca") as bed, ExitStack() as stack:
         gateway = bed.namespace("gw")
         sender = bed.namespace("s")
         neighbour = str(target.address + 1)
         link, _ = bed.veth(gateway, sender, [f"{target.address}/24"], [f"{neighbour}/24"])
         gateway.ip("route", "add", "default", "via", neighbour)
-        if is_tunnelled:
+        if link_is == "interface":
             settings = settings._replace(interface=link)
+        elif link_is == "data_interface":
+            settings = settings._replace(data_interface=link)
         with gateway.entered(), closing(Table(settings.table)) as table:
             table.rules.write_rules(table.render(settings, ()))
             table.set_present({host_prefix(POOL[number]): True for number in range(2, 10)})
-        receiver = stack.enter_context(socket_in(gateway.name, socket.AF_INET))
+        receiver = stack.enter_context(socket_in(gateway.name, family))
+        set_receive_buffer(receiver, 1 << 20)
         receiver.bind(("", target.port))
         receiver.setblocking(False)
         with sender.entered():
-            raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
+            raw = socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW)
         stack.enter_context(raw)
         ping = "ping", "-c1", "-W60", str(target.address)
         sender.run(*ping)  # ARP's queue would drop packets.
@@ -264,7 +278,7 @@ def count_arrivals(
 def test_each_device_has_a_share_of_connections() -> None:
     settings = SETTINGS._replace(connections_per_prefix=10)
     floods = ([Endpoint(POOL[number], port) for port in range(1, 30)] for number in (3, 4))
-    assert count_arrivals(settings, Endpoint(POOL[1], 7), *floods, is_tunnelled=True) == [10, 10]
+    assert count_arrivals(settings, Endpoint(POOL[1], 7), *floods, link_is="interface") == [10, 10]
 
 
 @pytest.mark.usefixtures("frozen_limits")
@@ -273,8 +287,28 @@ def test_customers_behind_a_named_nat_have_their_own_handshakes(nat: str, share:
     settings = SETTINGS._replace(carrier_nats=(ip_network("198.18.0.0/24"),))
     blocks = range(1024, 1280), range(1280, 1536)
     floods = ([Endpoint(ip_address(nat), port) for port in block] for block in blocks)
-    arrived = count_arrivals(settings, GATEWAY, *floods, is_tunnelled=False)
+    arrived = count_arrivals(settings, GATEWAY, *floods)
     assert arrived == [share + 2 * HANDSHAKES_PER_SOURCE, share]
+
+
+@pytest.mark.usefixtures("frozen_limits")
+def test_one_ipv6_customer_leaves_handshakes_to_the_others() -> None:
+    flood = [Endpoint.parse(f"[3fff:0:0:{subnet:x}::1]:9") for subnet in range(256)]
+    device = [Endpoint.parse("[3fff:0:0:100::1]:9")]
+    target = GATEWAY._replace(address=ip_address("2001:db8::1"))
+    assert count_arrivals(SETTINGS, target, flood, device) == [80, 1]
+
+
+@pytest.mark.usefixtures("frozen_limits")
+def test_the_members_resolver_gets_only_a_share_of_each_device_and_of_the_peers() -> None:
+    resolver = Endpoint(POOL[1], 53)
+    flood, other, peer = (
+        [Endpoint(address, 9)] * (DNS_PACKET_BURST + 10)
+        for address in (POOL[3], POOL[4], ip_address("10.66.0.9"))
+    )
+    share = [DNS_PACKET_BURST]
+    assert count_arrivals(SETTINGS, resolver, flood, other, link_is="interface") == 2 * share
+    assert count_arrivals(SETTINGS, resolver, peer, link_is="data_interface") == share
 
 
 def test_the_outer_flow_of_a_device_can_be_evicted() -> None:

@@ -69,6 +69,7 @@ def test_the_resolver_forwards_none_of_the_tenants_names(host: Host) -> None:
     lines = set(host.path.with_name("dnsmasq.conf").read_text().splitlines())
     assert {"local=/acme.internal/", "rev-server=172.16.0.0/12"} <= lines
     assert {"rev-server=10.0.0.0/8", "local=/internal/home.arpa/local/"} <= lines
+    assert "dns-forward-max=8192" in lines, "one device could fill the default"
     assert [line for line in lines if "listen" in line] == ["listen-address=172.16.128.1"]
 
 
