@@ -96,8 +96,8 @@ class AgentSection(DocumentedSection):
     """Forward the packets of peers to the Internet, if an operator makes this host or its group an
     exit, with `--exit`."""
     connections_per_prefix: int = Field(default=4096, ge=256, le=1 << 20)
-    """Connections that each prefix of a peer or device may open at a gateway, an exit, or a router
-    that tracks them. It may open a 32nd of them each second."""
+    """Connections that each peer, or prefix of a device, may open at a gateway, an exit, or a
+    router that tracks them. It may open a 32nd of them each second."""
     state_dir: Path = Path("/var/lib/wgmap-agent")
     """Directory for the private keys and the agent's saved state."""
     socket: Path = SOCKET

@@ -41,6 +41,7 @@ DESCRIPTIONS = {
     Kind.FIREWALL: "the nftables table {0}",
     Kind.PEER: "the WireGuard peer {1} of the {0} interface",
     Kind.ROUTE: "the route to {0}",
+    Kind.OWNER: "the nftables element for the owner of {0}",
     Kind.UP: "the nftables element for the tunnel to {0}",
     Kind.BLOCKED: "the nftables element that blocks {0}",
 }
@@ -112,8 +113,9 @@ class Reconciler:
 
     def on_change_failed(self, now: float, change: StateChange, error: str) -> None:
         """Process the host's failure to apply a change. ``error`` is shown to the operator."""
-        # A table is replaced in one transaction, so the old table is still there.
-        remaining = change.old if change.new is None or change.kind is Kind.FIREWALL else None
+        # These are replaced in one transaction, so the old value is still there.
+        is_atomic = change.kind in (Kind.FIREWALL, Kind.OWNER)
+        remaining = change.old if change.new is None or is_atomic else None
         self._repair(now, (change.kind, change.name), remaining, error)
 
     # Outputs

@@ -94,8 +94,8 @@ class Host:
                 run("nft", "flush", "ruleset")
             case Kind.REDIRECT, Interface() as one:
                 run("tc", "qdisc", "delete", "dev", self.names[one], "clsact")
-            case Kind.UP, prefix:
-                target = f"inet {table_name(self.agent.tun)} {PrefixSet.of(Kind.UP, prefix).name}"
+            case (Kind.UP | Kind.OWNER) as kind, prefix:
+                target = f"inet {table_name(self.agent.tun)} {PrefixSet.of(kind, prefix).name}"
                 run("nft", f"delete element {target} {{ {prefix.network_address} }}")
             case _:
                 self._in_kernel(lambda kernel: kernel.apply(StateChange(*entry, value, None)))

@@ -11,10 +11,10 @@ import pytest
 
 from support.netns import Netbed, netbed
 from support.waiting import TIMEOUT_S
-from wgmap.addresses import Endpoint, IPAddress, IPNetwork
-from wgmap.net.nftables.nftsets import PrefixSet
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.net.rawport import build_packet
 from wgmap.net.udp import FAMILIES
+from wgmap_agent.core.types import Kind, StateChange
 from wgmap_agent.host.firewall import connections
 from wgmap_agent.host.firewall.connections import Limits
 from wgmap_agent.host.firewall.table import Table
@@ -25,7 +25,7 @@ OVERLAYS = {4: ip_network("10.66.0.0/16"), 6: ip_network("fd66::/56")}
 INTERNET = {4: ip_network("198.51.100.0/24"), 6: ip_network("2001:db8::/64")}
 PORT = 7
 QUIET = 2
-KNOWN = 10  # senders; those with higher numbers are in no set
+KNOWN = 10  # senders; those with higher numbers are in no map
 FLOOD = 50
 
 
@@ -56,15 +56,11 @@ class Host:
         self._count_arrivals()
 
     def limit(self, limits: Limits) -> None:
-        known = PrefixSet.of("up", self.senders[0])
-        text = (
-            known.declaration
-            + "\n"
-            + connections.chains(self._link, [known], [self.overlay], limits)
-        )
-        self.table.write_rules(text)
-        elements = ", ".join(str(sender[0]) for sender in self.senders[:KNOWN])
-        self.namespace.run("nft", f"add element inet {self.table.name} {known.name} {{{elements}}}")
+        known = enumerate(self.senders[:KNOWN], 1)
+        self.table.update_elements([StateChange(Kind.OWNER, net, None, n) for n, net in known])
+        maps = [each for each in self.table.prefix_sets if each.group == Kind.OWNER]
+        text = connections.peer_chains(self._link, maps, [self.overlay], limits)
+        self.table.write_rules(text + connections.tunnel_chains(PORT, limits))
 
     def flood(self, sender: int, destination: IPAddress | None = None) -> int:
         """Open connections from many addresses of a sender, and return how many pass."""
@@ -93,7 +89,7 @@ def host(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
         yield Host(bed, request.param, stack)
 
 
-def test_each_prefix_has_a_share_which_a_new_setting_changes(host: Host) -> None:
+def test_each_peer_has_a_share_which_a_new_setting_changes(host: Host) -> None:
     host.limit(Limits(total=10_000, share=20))
     assert [host.flood(sender) for sender in (0, 0, 1, KNOWN, KNOWN + 1)] == [20, 0, 20, 20, 0]
     host.limit(Limits(total=10_000, share=30))
@@ -132,3 +128,29 @@ def test_a_saved_ruleset_names_the_refused_and_loads(host: Host, tmp_path: Path)
     file = tmp_path / "ruleset"
     file.write_text(f"flush ruleset\n{saved}")
     host.namespace.run("nft", "-f", str(file))
+
+
+def test_a_peer_gains_nothing_by_splitting_its_network(host: Host) -> None:
+    host.limit(Limits(total=10_000, share=20))
+    network = host.senders[0]
+    assert host.flood(0) == 20
+    parts = [host_prefix(network[1 + number]) for number in range(FLOOD)]
+    host.table.update_elements([StateChange(Kind.OWNER, network, 1, None)])
+    host.table.update_elements([StateChange(Kind.OWNER, part, None, 1) for part in parts])
+    assert host.flood(0) == 0
+
+    host.table.update_elements([StateChange(Kind.OWNER, part, 1, 0xFFFF_FFF0) for part in parts])
+    assert host.flood(0) == 20, "their next owner has a share of its own"
+    elements = host.table.read_elements()
+    assert elements[Kind.OWNER, parts[0]] == 0xFFFF_FFF0
+    assert (Kind.OWNER, network) not in elements
+
+
+def test_only_a_few_flows_of_a_tunnel_that_changes_its_port_are_answered_ones(host: Host) -> None:
+    host.limit(Limits(total=10_000, share=1_000))
+    rules = f"type filter hook output priority 0; udp sport {PORT} ct direction reply counter;"
+    host.namespace.run("nft", f"table inet answered {{ chain watch {{ {rules} }}; }}")
+    for port in range(1024, 1024 + FLOOD):
+        host._send(Endpoint(host.overlay[2], port), host.overlay[1], b"data")
+        host._server.sendto(*host._server.recvfrom(8))
+    assert f"packets {QUIET} " in host.namespace.run("nft", "list table inet answered")

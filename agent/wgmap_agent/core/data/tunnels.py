@@ -73,6 +73,11 @@ def _kept_prefixes(now: float, old: Mapping, new: Mapping) -> abc.Mapping[IPNetw
     return kept if new.is_partial and is_current else {}
 
 
+def _owner_number(mapping: Mapping) -> int:
+    """Return a peer's value for ``Kind.OWNER``: 32 bits, and not 0. It may have no ID yet."""
+    return 1 + (mapping.peer_id or int.from_bytes(mapping.key)) % 0xFFFF_FFFF
+
+
 def _may_continue(tunnel: Tunnel, new: Mapping) -> bool:
     """Return whether the certificate of a new mapping entitles it to an existing tunnel.
 
@@ -111,6 +116,7 @@ class Tunnels:
         self._attachment = attachment
         self._access = access
         self._is_alone = is_alone
+        self._is_forwarding = identity.is_exit or bool(identity.networks)
         self.is_isolated = False  # Then no tunnel is set up.
         self.own = OwnEnd(identity.data_key, bool(identity.control_port))
         self.state = State()  # the desired entries of all tunnels, as of ``update_state``
@@ -450,6 +456,8 @@ class Tunnels:
         displaced = self._foreign_prefixes_inside(claimed, tunnel) if overrides else []
         self._take_from_others(now, tunnel, (*claimed, *displaced))
         unnamed = [(prefix, version) for prefix, version in kept.items() if prefix not in claimed]
+        if unnamed and is_authoritative:  # A message renews only the prefixes that it names.
+            mapping = replace(mapping, expires=min(mapping.expires, tunnel.mapping.expires))
         prefixes = dict([*unnamed, *claimed.items()][-MAX_PREFIXES:])
         self._set_mapping(now, tunnel, replace(mapping, prefixes=prefixes))
         return tunnel
@@ -689,6 +697,9 @@ class Tunnels:
             entries[Kind.PEER, (Interface.DATA, tunnel.key)] = peer
         for prefix in self._direct_prefixes(tunnel):
             entries[Kind.UP, prefix] = True
+        if self._is_forwarding:
+            number = _owner_number(tunnel.mapping)
+            entries |= {(Kind.OWNER, prefix): number for prefix in tunnel.mapping.prefixes}
         if mtu := tunnel.mtu:
             defaults = DEFAULT_ROUTES if tunnel is self._exit else ()
             for prefix in (*tunnel.mapping.prefixes, *defaults):

@@ -61,7 +61,7 @@ def overlay_chains(
         for kind, verdict in verdicts.items()
     }
     return (
-        "".join(f"{prefix_set.declaration}\n" for prefix_set in ordered)
+        "".join(f"{each.declaration}\n" for each in ordered if each.group in verdicts)
         + chain("established", *lookups[Kind.UP])
         + chain(
             "outgoing",

@@ -1,6 +1,6 @@
 """The chains that share the kernel's table of connections, and an exit's ports, among senders.
 
-A sender is one prefix of a peer or a device, and a connection counts for the sender that opens it.
+A sender is a peer or one prefix of a device, and a connection counts for the sender that opens it.
 Each sender has a share. The shares of thousands would not fit the table, so the senders that have
 more than a few connections also have a common limit, which leaves a reserve for the quiet ones.
 The same holds for the connections to one address in the Internet, which each take a port.
@@ -23,9 +23,11 @@ from wgmap.net.nftables.syntax import (
     address_rules,
     base_chain,
     chain,
+    meters,
     over_rate,
 )
-from wgmap_agent.host.firewall import drops
+from wgmap_agent.host.firewall import drops, owners
+from wgmap_agent.host.firewall.chains import LAST_PRIORITY
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
 
 # Parts of the kernel's table. The rest is for the host's own connections and those of its networks.
@@ -39,6 +41,9 @@ REFILL_S = 32
 # The kernel walks the whole list of a count for a new connection, so a common limit has many lists.
 LIST_LENGTH = 256
 USUAL_TABLE_SIZE = 65_536
+UNTRACKED_S = 60  # longer than the kernel keeps an unanswered flow
+_IS_FIRST_PACKET = "ct state new ct status & confirmed == 0"
+_PEER = "meta priority"  # holds the sender's number, since nft takes no map's result as a key
 
 
 class Limits(NamedTuple):
@@ -63,27 +68,78 @@ def chains(
 ) -> str:
     """Return the chains that limit new connections from an interface, with their sets.
 
-    ``senders`` are sets of the same table. All other sources, as of early packets, are one sender.
+    ``senders`` are sets of the same table. All other sources are one sender.
     """
     known = sorted(senders, key=lambda each: (-each.prefixlen, each))
     others = [PrefixSet("others", version, 0) for version in FAMILIES]
     sets = _Sets(limits)
-    sender_chains = [_sender_chains(each, overlay, limits, sets) for each in (*known, *others)]
-    is_first_packet = "ct state new ct status & confirmed == 0"
+    sender_chains = [
+        _sender_chains(each, each.key("saddr"), overlay, limits, sets) for each in (*known, *others)
+    ]
+    choice = chain(
+        "new_connections",
+        *(f"{each.source_match} goto opened_by_{each.name}" for each in known),
+        *(f"meta nfproto ipv{each.version} goto opened_by_{each.name}" for each in others),
+    )
+    return _with_hook(interface, sets, *sender_chains, choice)
+
+
+def peer_chains(
+    interface: str, maps: Collection[PrefixSet], overlay: Collection[IPNetwork], limits: Limits
+) -> str:
+    """Like ``chains``, for the peers in the ``maps`` of ``owners``. Other sources have number 0."""
+    ordered = sorted(maps)  # The longest prefix comes last, so its number stays.
+    peers = [PrefixSet("peers", version, 0) for version in FAMILIES]
+    sets = _Sets(limits)
+    sender_chains = [_sender_chains(each, _PEER, overlay, limits, sets) for each in peers]
+    choice = chain(
+        "new_connections",
+        f"{_PEER} set 0",
+        *(f"{_PEER} set {each.key('saddr')} map @{each.name}" for each in ordered),
+        *(f"meta nfproto ipv{each.version} jump opened_by_{each.name}" for each in peers),
+        f"{_PEER} set 0",
+    )
+    return _with_hook(interface, sets, *map(owners.declaration, ordered), *sender_chains, choice)
+
+
+def tunnel_chains(port: int, limits: Limits) -> str:
+    """Return the chains that keep a peer from filling the table by changing its tunnel's port.
+
+    The answers to a busy address, or IPv6 /48, are not tracked. Its further flows so stay
+    unanswered, and a full table evicts them. Only flows that the host's firewall has admitted as
+    new ones count, so these need no tracking.
+    """
+    sets = _Sets(limits)
+    counts = []
+    answers = []
+    for sources in (PrefixSet("sources", 4, 32), PrefixSet("sources", 6, 48)):
+        source = sources.key("saddr")
+        busy = f"@untracked{sources.version}"
+        is_over = sets.over_count(f"tunnels{sources.version}", [source], QUIET_CONNECTIONS)
+        counts.append(f"{source} {busy} update {busy} {{ {source} }} accept")
+        counts.append(f"{_IS_FIRST_PACKET} {is_over} update {busy} {{ {source} }}")
+        answers.append(f"udp sport {port} {sources.key('daddr')} {busy} notrack")
+    unanswered = f"udp dport {port} ct state new goto new_tunnels"
+    return (
+        "".join(sets.declarations.values())
+        + meters("untracked", UNTRACKED_S)
+        + chain("new_tunnels", *counts)
+        + base_chain("tunnel_flows", "input", LAST_PRIORITY, unanswered)
+        + base_chain("tunnel_answers", "output", "raw", *answers)
+    )
+
+
+def _with_hook(interface: str, sets: "_Sets", *parts: str) -> str:
+    """Return a table's parts with their sets, and the way to their chain ``new_connections``."""
     return (
         "".join(sets.declarations.values())
         + drops.chains(drops.TOO_MANY_CONNECTIONS)
-        + "".join(sender_chains)
-        + chain(
-            "new_connections",
-            *(f"{each.source_match} goto opened_by_{each.name}" for each in known),
-            *(f"meta nfproto ipv{each.version} goto opened_by_{each.name}" for each in others),
-        )
+        + "".join(parts)
         + base_chain(
             "connections",
             "prerouting",
             "dstnat - 1",  # after the access rules of hosts
-            f'iifname "{interface}" {is_first_packet} goto new_connections',
+            f'iifname "{interface}" {_IS_FIRST_PACKET} goto new_connections',
         )
     )
 
@@ -122,11 +178,11 @@ class _Sets:
 
 
 def _sender_chains(
-    senders: PrefixSet, overlay: Collection[IPNetwork], limits: Limits, sets: _Sets
+    senders: PrefixSet, key: str, overlay: Collection[IPNetwork], limits: Limits, sets: _Sets
 ) -> str:
-    """Return the chains that judge a new connection of a sender in one set."""
+    """Return the chains that judge a new connection from one set. ``key`` tells senders apart."""
     version = senders.version
-    sender = [senders.key("saddr")]
+    sender = [key]
     destination = [f"{FAMILIES[version]} daddr"]
     pair = sender + destination
     total, share = limits

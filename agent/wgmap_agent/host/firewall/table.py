@@ -2,7 +2,7 @@
 
 import errno
 import re
-from collections.abc import Iterable
+from collections.abc import Collection
 from contextlib import ExitStack, closing, suppress
 
 from wgmap.net.errors import NetworkError, named_errors
@@ -12,12 +12,18 @@ from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftsets import Element, PrefixSet
 from wgmap.net.nftables.text_rules import Rules
 from wgmap_agent.core.types import SET_KINDS, Kind, State, StateChange
-from wgmap_agent.host.firewall import drops, transit
+from wgmap_agent.host.firewall import drops, owners, transit
 from wgmap_agent.host.firewall.access_filter import AccessFilter
 
 # The sets for single addresses always exist. Others are created with their first element.
 HOST_SETS = frozenset(
-    (PrefixSet(Kind.UP, 4, 32), PrefixSet(Kind.UP, 6, 128), PrefixSet(Kind.BLOCKED, 6, 128))
+    (
+        PrefixSet(Kind.OWNER, 4, 32),
+        PrefixSet(Kind.OWNER, 6, 128),
+        PrefixSet(Kind.UP, 4, 32),
+        PrefixSet(Kind.UP, 6, 128),
+        PrefixSet(Kind.BLOCKED, 6, 128),
+    )
 )
 GATEWAY_SUFFIX = "_gateway"  # in the name of its table
 MODULES = "nf_tables, nft_fib_inet, nft_limit and, to forward, nft_ct, nft_connlimit and nft_numgen"
@@ -41,7 +47,7 @@ class Table(Rules):
 
     def __init__(self, tun: str, data: str) -> None:
         """Open the sockets. The arguments are the names of the TUN and the data interface."""
-        # Each of these sets needs a rule. They are never removed, and there are 163 at most.
+        # Each of these sets needs a rule. They are never removed, and there are 325 at most.
         self.prefix_sets = set(HOST_SETS)
         with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
             # Reading has its own socket, because it runs in a thread while elements change.
@@ -64,7 +70,10 @@ class Table(Rules):
         state = State()
         try:
             for prefix_set in nftsets.list_sets(self._reader, self.name):
-                if prefix_set.group in SET_KINDS:
+                if prefix_set.group == Kind.OWNER:
+                    self.prefix_sets.add(prefix_set)
+                    state |= owners.read(self._reader, self.name, prefix_set)
+                elif prefix_set.group in SET_KINDS:
                     kind = Kind(prefix_set.group)
                     self.prefix_sets.add(prefix_set)
                     prefixes = nftsets.list_prefixes(self._reader, self.name, prefix_set)
@@ -96,10 +105,13 @@ class Table(Rules):
                 return closed_chains.find(self._writer, interface)
         return None
 
-    def update_elements(self, changes: Iterable[StateChange]) -> bool:
+    def update_elements(self, changes: Collection[StateChange]) -> bool:
         """Apply changes of SET_KINDS; return whether that made a set that has no rule yet."""
-        elements = [Element(change.kind, change.name, bool(change.new)) for change in changes]
+        of_maps = [change for change in changes if change.kind is Kind.OWNER]
+        of_sets = [change for change in changes if change.kind is not Kind.OWNER]
+        elements = [Element(change.kind, change.name, bool(change.new)) for change in of_sets]
         nftsets.update(self._writer, self.name, elements)
+        owners.update(self._writer, self.name, of_maps)
         known = len(self.prefix_sets)
-        self.prefix_sets.update(PrefixSet.of(group, prefix) for group, prefix, _ in elements)
+        self.prefix_sets.update(PrefixSet.of(change.kind, change.name) for change in changes)
         return len(self.prefix_sets) > known

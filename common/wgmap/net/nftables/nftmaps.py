@@ -77,15 +77,18 @@ class AddressMap(NamedTuple):
     name: str
     version: int
     addresses: int  # in a key
+    has_counters: bool = True  # one in each element
 
     def create(self) -> Message:
-        """Create the map. Each element gets a counter."""
+        """Create the map."""
         key_type = 0
         for _ in range(self.addresses):
             key_type = key_type << _TYPE_BITS | KEY_TYPES[self.version]
         key_bytes = self.addresses * ADDRESS_BYTES[self.version]
         types: Fields = {4: key_type, 5: key_bytes, 6: _PRIORITY_TYPE, 7: _NUMBER_BYTES}
-        options: Fields = {3: _IS_MAP, 13: _DATA_IN_HOST_ORDER, 17: {1: "counter"}}
+        options: Fields = {3: _IS_MAP, 13: _DATA_IN_HOST_ORDER}
+        if self.has_counters:
+            options[17] = {1: "counter"}
         return _new_set(self.name, options | types)
 
     def look_up(self) -> bytes:

@@ -148,6 +148,7 @@ NAMES = {
     Kind.PEER: ((Interface.DATA, KEY), f"the WireGuard peer {KEY} of the data interface"),
     Kind.ROUTE: (PREFIX, "the route to 10.66.2.1/32"),
     Kind.REDIRECT: (Interface.TUN, "the tc filter of the tun interface"),
+    Kind.OWNER: (PREFIX, "the nftables element for the owner of 10.66.2.1/32"),
     Kind.UP: (PREFIX, "the nftables element for the tunnel to 10.66.2.1/32"),
     Kind.BLOCKED: (PREFIX, "the nftables element that blocks 10.66.2.1/32"),
 }

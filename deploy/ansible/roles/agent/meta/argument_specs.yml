@@ -111,7 +111,7 @@ argument_specs:
       agent_connections_per_prefix:
         type: int
         default: 4096
-        description: Connections that each prefix of a peer or device may open at a gateway, exit or router.
+        description: Connections that each peer, or prefix of a device, may open at a gateway, exit or router.
       agent_group_carrier_nats:
         type: list
         elements: str

@@ -20,6 +20,7 @@ from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Attachment, Kind, Mapping, Saved, Withdrawal
 
 ONE, OTHER, THIRD = (key_of(number).public for number in (1, 2, 3))
+HOST = replace(IDENTITY, prefixes=(IPv4Network("10.66.1.1/32"),))  # It forwards nothing.
 
 
 def net(text: str) -> IPv4Network:
@@ -36,7 +37,7 @@ def mapping(key: object, prefixes: dict[str, int], confirmed: float | None = 0.0
 def tunnels(**settings: int) -> Tunnels:
     made = Settings(**settings)  # type: ignore[arg-type]
     context = Context(made, random.Random(1), EPOCH)
-    return Tunnels(context, IDENTITY, Attachment(), AccessList(Saved()), lambda: False)
+    return Tunnels(context, HOST, Attachment(), AccessList(Saved()), lambda: False)
 
 
 def take(table: Tunnels, key: object, overrides: bool = False, **prefixes: int) -> Tunnel | None:
@@ -291,3 +292,29 @@ def test_a_peer_that_returns_under_a_new_id_displaces_its_former_self() -> None:
     table.apply_mapping(0.0, resumed, may_create=True, overrides=True)
     assert table.all() == ()
     assert table.apply_mapping(0.0, resumed, may_create=True) is table.by_peer_id(9) is not None
+
+
+def test_partial_answers_do_not_renew_a_prefix_that_they_leave_out() -> None:
+    table = tunnels()
+    take(table, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
+    for now, expected in ((3000.0, ONE), (4000.0, None)):
+        answer = mapping(ONE, {"10.66.2.1/32": 5}, now)
+        answer = replace(answer, is_partial=True, expires=now + 3600)
+        table.apply_mapping(now, answer, may_create=False)
+        assert owner(table, "10.66.3.1") == expected
+
+
+def test_a_peer_has_one_number_at_an_exit_whatever_it_registers() -> None:
+    context = Context(Settings(), random.Random(1), EPOCH)
+    identity = replace(HOST, is_exit=True)
+    table = Tunnels(context, identity, Attachment(), AccessList(Saved()), lambda: False)
+
+    def numbers_after(registered: Mapping) -> set[object]:
+        table.apply_mapping(0.0, registered, may_create=True)
+        table.update_state()
+        return {table.state[Kind.OWNER, prefix] for prefix in registered.prefixes}
+
+    whole = numbers_after(mapping(ONE, {"10.66.2.0/24": 1}))
+    parts = mapping(ONE, {"10.66.2.0/25": 1, "10.66.2.200/32": 1})
+    assert numbers_after(replace(parts, key=THIRD)) == whole
+    assert numbers_after(mapping(OTHER, {"10.66.3.0/24": 1})) != whole
