@@ -9,14 +9,17 @@ from msgspec import Struct
 
 from wgmap.net.unix import peer_credentials
 from wgmap.protocol.shared_gateways import MAX_PROBLEM
+from wgmap_agent.core.control.holding import SPLIT_FIX
 
 ANSWER_S = 2.0
 MAX_ANSWER_BYTES = 8 << 20  # A status has a few hundred bytes for each tunnel.
+SPLIT_BRAIN = "both machines have the floating address; let VRRP pass between them"
 
 
 class _Problem(Struct):
     what: str
     peer: str | None
+    fix: str = ""
 
 
 class _Gateway(Struct):
@@ -53,6 +56,8 @@ def _complaint(status: _Status) -> str:
         text = "its agent is not registered"
     elif status.gateway is None or not status.gateway.is_running:
         text = "its gateway does not run"
+    elif any(problem.fix == SPLIT_FIX for problem in status.problems):
+        return SPLIT_BRAIN
     else:
         return ""
     causes = [problem.what for problem in status.problems if problem.peer is None]

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from wgmap.protocol.shared_gateways import MAX_PROBLEM
+from wgmap_agent.core.control.holding import SPLIT_FIX
 from wgmap_agent.tenants import health
 
 SERVING = {"registered": True, "problems": [], "gateway": {"is_running": True}}
@@ -43,3 +44,10 @@ async def test_a_complaint_is_short_and_printable(tmp_path: Path) -> None:
     status = SERVING | {"gateway": None, "problems": [{"what": "\x1b\n" * 999, "peer": None}]}
     expected = "its gateway does not run: ".ljust(MAX_PROBLEM, "?")
     assert await ask(tmp_path, json.dumps({"ok": status})) == expected
+
+
+@pytest.mark.parametrize("fix", [SPLIT_FIX, "another"], ids=["split", "other"])
+async def test_a_serving_agent_complains_only_of_a_split_brain(tmp_path: Path, fix: str) -> None:
+    status = SERVING | {"problems": [{"what": "", "fix": fix, "peer": None}]}
+    complaint = await ask(tmp_path, json.dumps({"ok": status}))
+    assert complaint == (health.SPLIT_BRAIN if fix == SPLIT_FIX else "")
