@@ -334,6 +334,10 @@ def supervise_tenants(config: Path) -> None:
 @tenants_dir_option
 def show_tenants(check: bool, directory: Path) -> ExitCode:
     """Show the tenants of this shared gateway's machine, and why any is not served."""
+    return _show_tenants(directory, check=check)
+
+
+def _show_tenants(directory: Path, *, check: bool) -> ExitCode:
     import msgspec  # noqa: PLC0415
 
     from wgmap_agent.tenants import status  # noqa: PLC0415
@@ -425,7 +429,12 @@ def generate_keys(state_dir: Path) -> None:
     " cannot be reached do not count.",
 )
 def show_status(show_all: bool, check: bool) -> ExitCode:
-    """Show this host's name, addresses, state, problems, servers and peers."""
+    """Show this host's name, addresses, state, problems, servers and peers.
+
+    On a shared gateway's machine without an agent of its own, this is `wgmap-agent tenants`.
+    """
+    if not global_value("--socket") and _serves_only_tenants():
+        return _show_tenants(paths.TENANTS, check=check)
     format_response = formatting.format_full_status if show_all else formatting.format_status
     status = _ask_agent({"op": "status"})
     echo(json.dumps(status) if wants_json() else format_response(status))
@@ -500,6 +509,14 @@ def take_down(config: Path) -> None:
     with Progress("wgmap-agent") as progress:
         progress.say("stopping the agent and removing its interfaces")
         asyncio.run(process.down(config))
+
+
+def _serves_only_tenants() -> bool:
+    try:
+        has_agent = paths.CONFIG.exists() or paths.SOCKET.exists()
+        return paths.TENANTS_CONFIG.exists() and not has_agent
+    except PermissionError:
+        return False
 
 
 def _read_secret(prompt: str) -> str:

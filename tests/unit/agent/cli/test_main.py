@@ -1,7 +1,9 @@
 """The `wgmap-agent` command: options, exit codes, key generation and text output."""
 
 import asyncio
+import fcntl
 import json
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -10,12 +12,14 @@ from typing import Any
 import pytest
 
 from wgmap.errors import ConfigError
+from wgmap_agent import paths
 from wgmap_agent.cli import doctor
 from wgmap_agent.cli import main as program
 from wgmap_agent.cli.formatting import format_duration, format_full_status, format_status
 from wgmap_agent.config import load
 from wgmap_agent.host.control_client import Json, parse
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY
+from wgmap_agent.tenants import status as machine_status
 
 CONFIG = """
 [agent]
@@ -250,3 +254,25 @@ def test_a_request_of_brackets_is_refused() -> None:
     """An unexpected exception would terminate the agent."""
     with pytest.raises(ConfigError, match="JSON object"):
         parse(b"[" * 4000)
+
+
+def test_the_status_of_a_shared_gateways_machine_is_that_of_its_tenants(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("CONFIG", "SOCKET", "TENANTS_CONFIG"):
+        monkeypatch.setattr(paths, name, tmp_path / getattr(paths, name).name)
+    monkeypatch.setattr(paths, "TENANTS", tmp_path)
+    paths.TENANTS_CONFIG.touch()
+    tenants = [{"name": "acme", "slot": 0, "problem": "its agent is starting"}]
+    machine = {"gateway": "e", "seat": 1, "has_address": True, "problems": [], "tenants": tenants}
+    (tmp_path / machine_status.FILE).write_text(json.dumps(machine))
+    lock = machine_status.lock(tmp_path, fcntl.LOCK_EX)
+    assert lock is not None
+    assert program.main(["status"]) == 0
+    assert "acme" in capsys.readouterr().out
+    assert program.main(["status", "--check"]) == 1
+    os.close(lock)
+
+    paths.CONFIG.touch()  # The machine also has an agent of its own.
+    assert program.main(["status"]) == 1
+    assert "no agent answers" in capsys.readouterr().err
