@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from wgmap import __version__
-from wgmap.addresses import IPAddress, literal_address
+from wgmap.addresses import Endpoint, IPAddress, literal_address
 from wgmap.cli import firewall_check
 from wgmap.cli.api_client import Client
 from wgmap.cli.checks import Finding, failed, passed, warned
@@ -213,6 +213,10 @@ def _openings(config: ServerConfig, own: Server, others: list[Server]) -> Iterat
     api = config.admin.listen
     if api and not api.address.is_loopback:
         yield Opening("requests to the API from strangers", outside, api.port, "tcp")
+    metrics = config.metrics.listen
+    if isinstance(metrics, Endpoint) and not metrics.address.is_loopback:
+        purpose = "requests for metrics from strangers"
+        yield Opening(purpose, outside, metrics.port, "tcp", only_for="Prometheus")
     hosts = neighbours([ip_address(own.control_address)])
     for purpose, port in (("joins and lookups", LISP_PORT), ("queries for names", DNS_PORT)):
         yield Opening(purpose, hosts, port, interface=control.interface, is_required=True)

@@ -32,6 +32,7 @@ class Opening(NamedTuple):
     interface: str | None = None  # None: the underlay
     is_required: bool = False  # Otherwise the operator may have closed it on purpose.
     is_forwarded: bool = False  # The advice then also allows forwarding, which is not tested.
+    only_for: str = ""  # the one client to which the advice opens the port
 
     @property
     def label(self) -> str:
@@ -95,5 +96,8 @@ def _describe_drop(opening: Opening) -> Finding:
     if opening.is_forwarded:
         ufw += f" && ufw route allow in on {name} && ufw route allow out on {name}"
     advice = f"`{ufw}`, or `firewall-cmd --permanent {firewalld} && firewall-cmd --reload`"
+    if opening.only_for:
+        ufw = f"ufw allow from ADDRESS to any port {opening.port} proto {opening.protocol}"
+        advice = f"that is right if {opening.only_for} has a rule of its own, such as `{ufw}`"
     verdict = failed if opening.is_required else warned
     return verdict(CHECK, f"on {opening.label} it drops {opening.purpose}", advice)

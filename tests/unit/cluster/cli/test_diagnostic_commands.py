@@ -7,15 +7,20 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, json_of, serving, wgmap
+from wgmap.cli import firewall_check
+from wgmap.config import load
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
+from wgmap_cluster.cli import doctor_checks
 from wgmap_cluster.cli.mappings import MAX_PAGE_ROWS
+from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.state.commands import Note, Revoke
 from wgmap_cluster.state_dir import make_keys
 
@@ -291,3 +296,14 @@ def test_the_web_ui_requires_the_printed_address(tmp_path: Path) -> None:
         assert proxy.get("/v1/status", {**own, "Host": "evil.example"})[0] == 403
         assert proxy.get("/v1/status", {**own, "Origin": "http://evil.example"})[0] == 403
         assert proxy.get("/v1/backup", {**own, "Wgmap-Role": "admin"})[0] == 403
+
+
+@pytest.mark.parametrize(("listen", "count"), [("[::]:9342", 1), ("127.0.0.1:9342", 0), ("/m", 0)])
+def test_doctor_probes_metrics_beyond_loopback(tmp_path: Path, listen: str, count: int) -> None:
+    path = tmp_path / "server.toml"
+    path.write_text(CONFIG.format(folder=tmp_path) + f'[metrics]\nlisten = "{listen}"')
+    own = Mock(endpoints=(), control_address="fd77::1", mesh_address="fd78::1")
+    openings = doctor_checks._openings(load(path, ServerConfig), own, [])
+    drops = [firewall_check._describe_drop(each) for each in openings if each.label == "TCP 9342"]
+    assert len(drops) == count
+    assert all("ufw allow from ADDRESS" in str(drop.advice) for drop in drops)
