@@ -14,6 +14,7 @@ that the excess of one uses up nothing of the next.
 import asyncio
 import json
 import socket
+import threading
 from asyncio.subprocess import PIPE
 from collections.abc import Container, Iterable, Mapping
 from contextlib import ExitStack, closing
@@ -229,14 +230,23 @@ class Firewall:
             self.close = stack.pop_all().close
         self._control_table = WholeTable(CONTROL_TABLE, reader, _CONTROL_MODULES, Family.NETDEV)
         self._ports_table = WholeTable(PORTS_TABLE, reader, _PORTS_MODULES)
-        self._lock = asyncio.Lock()
+        self._lock = threading.Lock()  # The thread of a cancelled ``apply`` goes on.
 
     async def apply(self) -> None:
         """Install the rules unless they are already in force. Raises NetworkError."""
-        async with self._lock:
-            rules = _control_rules(self._control, self._spec)
-            await asyncio.to_thread(self._control_table.repair_rules, rules)
-            await asyncio.to_thread(self._ports_table.repair_rules, self._port_rules)
+        await asyncio.to_thread(self._repair_tables)
+
+    def _repair_tables(self) -> None:
+        with self._lock:
+            self._control_table.repair_rules(_control_rules(self._control, self._spec))
+            self._ports_table.repair_rules(self._port_rules)
+
+    async def leave(self) -> None:
+        """Repair the rules a last time, because the tunnels outlive the server."""
+        try:
+            await self.apply()
+        except NetworkError as error:
+            _log_failure(error)
 
     async def run(self) -> NoReturn:
         """Repair the rules as soon as they change, since without them agents reach every port."""

@@ -81,7 +81,7 @@ async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, rep
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
     with on_shutdown_signal(task.cancel):
-        async with Network() as network:
+        async with Network() as network, contextlib.AsyncExitStack() as at_exit:
             with await open_lisp_socket(config, control, network) as lisp_socket:
                 sockets = [lisp_socket]
                 background = []
@@ -91,6 +91,7 @@ async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, rep
                     mesh = mesh_tunnel(config)
                     firewall = Firewall(config.control, control, mesh, config.mesh.raft_port)
                     await firewall.apply()
+                    at_exit.push_async_callback(firewall.leave)
                     background.append(maintain_interface(udp_sockets, control, network, firewall))
                 try:
                     await Supervisor(path, config, sockets, replica).run(*background)

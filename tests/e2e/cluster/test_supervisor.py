@@ -227,3 +227,14 @@ def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:
         assert unbound.recv(4096) == request("10.66.2.1/32")
         with site.forge(4342) as forged, pytest.raises(TimeoutError):
             forged.recv(4096)
+
+
+def test_a_flush_just_before_the_end_is_repaired(site: Site) -> None:
+    tables = site.server_ns.run("nft", "list tables").splitlines()
+    assert tables
+    process = site.server.process
+    with paused(process.pid):
+        site.server_ns.run("nft", "flush ruleset")
+        process.terminate()  # The server finds the flush and this signal together.
+    assert process.wait(TIMEOUT_S) == 0
+    assert sorted(site.server_ns.run("nft", "list tables").splitlines()) == sorted(tables)
