@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ConflictError
-from wgmap.files import sync_directory
+from wgmap.files import replace_file, sync_directory
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 
@@ -77,17 +77,10 @@ def write(path: Path, text: str, *, durable: bool = True) -> bool:
     """Replace a file atomically, with mode 0600.
 
     ``durable`` waits for the disk, so that the replacement is atomic across a power loss too. On
-    an error this logs a warning and returns False: the old file stays, and the server continues.
+    an error this logs a warning and returns False, so that the server continues.
     """
-    temporary = path.with_name(f".{path.name}.new")
     try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with open(descriptor, "w", encoding="utf-8") as file:  # noqa: PTH123  # a descriptor
-            file.write(text)
-            file.flush()
-            if durable:
-                os.fsync(file.fileno())
-        temporary.replace(path)
+        replace_file(path, text.encode(), is_durable=durable)
     except OSError as error:
         _LOG.warning("file not written", path=path, reason=error.strerror)
         return False

@@ -17,6 +17,7 @@ from aetcd import rpc
 from google.protobuf import json_format  # type: ignore[import-untyped]
 
 from formats import stored
+from support.builders.proofs import admit
 from support.builders.state_machine import ORIGIN, Driver
 from wgmap import __version__
 from wgmap.protocol import joining, trust
@@ -234,7 +235,7 @@ def test_a_signed_agent_gives_and_accepts_the_same_proofs(release: Path, state: 
     own = state.registrations[peer(state, "a1").number]
     other = state.registrations[peer(state, "a2").number]
     assert judge.prove(own.data_key) == state.proof(own.peer)
-    assert judge.host(state.proof(other.peer), other.data_key).certificate.name == "a2"
+    assert admit(judge, state.proof(other.peer), other.data_key).certificate.name == "a2"
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from support.builders.state_machine import prefix
-from wgmap.protocol.trust import Certificate, Credentials, Kind, Trust, public_key, sign
+from wgmap.protocol.trust import (
+    Certificate,
+    Credentials,
+    Kind,
+    Trust,
+    Verified,
+    certificate_in,
+    public_key,
+    sign,
+    verify_proof,
+)
 
 SIGNER = b"s" * 32  # private, like the next
 OTHER_SIGNER = b"t" * 32
@@ -35,3 +45,9 @@ def renew(trust: Trust, **fields: Any) -> None:
     """Give a host its next certificate, with these changes."""
     own = trust.own.certificate
     assert trust.take(sign(SIGNER, replace(own, serial=own.serial + 1, **fields)))
+
+
+def admit(trust: Trust, proof: bytes, data_key: bytes) -> Verified:
+    """Check a proof, and then its certificate against a host's floor and fence."""
+    verify_proof(trust.credentials.signer, proof, data_key)
+    return trust.peer(certificate_in(proof))

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from support.builders.proofs import OTHER_SIGNER, SERIAL, renew, trust_of
+from support.builders.proofs import OTHER_SIGNER, SERIAL, admit, renew, trust_of
 from support.builders.state_machine import prefix
 from support.core_control import (
     CONTACT,
@@ -240,7 +240,7 @@ def test_a_registration_proves_the_current_key_with_the_current_certificate() ->
     def registered_serial(key: PublicKey) -> int:
         control.on_timer(control.registers_at())
         [register] = [each for _, each in control.sent() if isinstance(each, MapRegister)]
-        return BOB.host(register.records[0].proof, key).certificate.serial
+        return admit(BOB, register.records[0].proof, key).certificate.serial
 
     control.register(0.0, UNDERLAY)
     assert registered_serial(IDENTITY.data_key) == SERIAL

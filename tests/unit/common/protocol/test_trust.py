@@ -10,6 +10,7 @@ from support.builders.proofs import (
     OTHER_SIGNER,
     SERIAL,
     SIGNER,
+    admit,
     certify,
     renew,
     secret_of,
@@ -63,27 +64,27 @@ BAD_PROOFS = {
 @pytest.mark.parametrize("fence", ["", "ours"])
 def test_a_proof_gives_the_prefixes_of_host_and_group(fence: str) -> None:
     bob = trust_of("bob", "fd00::2", fence=fence, group_prefixes=(prefix("10.1.0.0/24"),))
-    networks = ALICE.host(bob.prove(KEY), KEY).networks
+    networks = admit(ALICE, bob.prove(KEY), KEY).networks
     assert networks == (ip_network("fd00::2"), ip_network("10.1.0.0/24"))
-    assert bob.host(ALICE.prove(KEY), KEY).certificate.name == "alice"
+    assert admit(bob, ALICE.prove(KEY), KEY).certificate.name == "alice"
 
 
 @pytest.mark.parametrize("case", BAD_PROOFS)
 def test_a_bad_proof_is_refused_with_its_reason(case: str) -> None:
     proof, reason = BAD_PROOFS[case]
     with pytest.raises(UntrustedError, match=f"^{reason}$"):
-        ALICE.host(proof, KEY)
+        admit(ALICE, proof, KEY)
 
 
 def test_every_damage_of_a_proof_is_refused() -> None:
-    ALICE.host(PROOF, KEY)
+    admit(ALICE, PROOF, KEY)
     damaged = [PROOF + b"\0"]
     for index, byte in enumerate(PROOF):
         damaged.append(PROOF[:index])
         damaged += [PROOF[:index] + bytes([byte ^ bit]) + PROOF[index + 1 :] for bit in (1, 128)]
     for proof in damaged:
         with pytest.raises(UntrustedError):
-            ALICE.host(proof, KEY)
+            admit(ALICE, proof, KEY)
 
 
 def test_every_reason_has_an_explanation() -> None:
@@ -104,7 +105,7 @@ def test_a_renewal_makes_the_invitation_worthless() -> None:
     bob = trust_of("bob")
     renew(bob, holder=own_key_in(bob.prove(KEY)))
     restarted = Trust(Credentials.read(bob.credentials.write()), b"bob")
-    assert ALICE.host(restarted.prove(KEY), KEY).certificate.serial == SERIAL + 1
+    assert admit(ALICE, restarted.prove(KEY), KEY).certificate.serial == SERIAL + 1
     with pytest.raises(UntrustedError):
         Trust(bob.credentials, b"the thief's control key")
 
@@ -113,7 +114,7 @@ def test_a_host_cannot_name_the_own_key_of_another() -> None:
     content = HEADER[64:] + certify("mallory")
     holder = Ed25519PrivateKey.from_private_bytes(secret_of("mallory"))
     proof = holder.sign(b"wgmap data key 1" + KEY + content) + content
-    ALICE.host(proof, KEY)
+    admit(ALICE, proof, KEY)
     with pytest.raises(UntrustedError):
         own_key_in(proof)
 
