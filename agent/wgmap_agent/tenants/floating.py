@@ -1,6 +1,7 @@
 """Gives all slots the floating address exactly while the machine has it.
 
 keepalived moves the address between the machines. An agent holds its group while it sees it.
+A tenant can make a change in its namespace take many seconds, so nothing waits for a slot.
 """
 
 import asyncio
@@ -26,6 +27,7 @@ class FloatingAddress:
         self._on_failure = on_failure
         self._address: IPv4Address | None = None
         self._given: dict[int, IPv4Address | None] = {}  # by slot
+        self._updates: dict[int, asyncio.Task[None]] = {}  # by slot
         self._lock = asyncio.Lock()
 
     async def use(self, address: IPv4Address) -> None:
@@ -34,12 +36,12 @@ class FloatingAddress:
         await self._pass_on()
 
     async def renew(self, slot: int) -> None:
-        """Bring a slot up to date that is new, or has failed."""
+        """Begin to update a slot that is new, or has failed."""
         self._given.pop(slot, None)
         await self._pass_on()
 
     async def follow_change(self) -> None:
-        """Bring all slots up to date, and return after the machine's next change."""
+        """Begin to update all slots, and return after the machine's next change."""
         with ChangeListener() as changes:
             await self._pass_on()
             await asyncio.sleep(GAP_S)
@@ -51,10 +53,23 @@ class FloatingAddress:
         async with self._lock:
             own = await self._network.addresses()
             self.is_here = any(each.interface.ip == self._address for each in own)
-            wanted = self._address if self.is_here else None
-            complete = self._slots.complete()
-            outdated = [slot for slot in complete if (slot, wanted) not in self._given.items()]
-            await asyncio.gather(*(self._give(slot, wanted) for slot in outdated))
+        for slot in self._slots.complete():
+            if self._is_outdated(slot) and slot not in self._updates:
+                self._updates[slot] = asyncio.create_task(self._update(slot))
+
+    @property
+    def _wanted(self) -> IPv4Address | None:
+        return self._address if self.is_here else None
+
+    def _is_outdated(self, slot: int) -> bool:
+        return (slot, self._wanted) not in self._given.items()
+
+    async def _update(self, slot: int) -> None:
+        try:
+            while self._is_outdated(slot):
+                await self._give(slot, self._wanted)
+        finally:
+            del self._updates[slot]
 
     async def _give(self, slot: int, address: IPv4Address | None) -> None:
         self._given[slot] = address
