@@ -78,6 +78,14 @@ def test_an_answer_after_the_tunnel_fetches_the_present_grants(
     assert grants(web, db).removesuffix(",reply") == expected
 
 
+def test_answers_to_many_former_clients_leave_lookups_for_first_packets(delay: float) -> None:
+    lab, web, db = start(delay, WIDE)
+    clients = [db.eid + 1 + number for number in range(2 * Settings().max_lookups)]
+    web.call(web.agent.on_dropped_answers, [Header(web.eid, client) for client in clients])
+    assert not web.agent._lookups.is_full(), "the reserve of the tunnels is left"
+    assert lab.time_ping(web, db) < IN_FORCE_S
+
+
 def test_without_a_policy_no_filter_is_needed(delay: float) -> None:
     _, web, db = connected(delay, None)
     assert not web.agent.access.is_enforced
