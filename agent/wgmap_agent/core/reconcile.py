@@ -67,6 +67,7 @@ class Reconciler:
         # The entries to compare next; None means all. A set's order would differ between runs.
         self._dirty: dict[Entry, None] | None = None
         self._changed_at = 0.0
+        self._desired_peers: set[Entry] = set()
         # The peers of each interface in its last dump. A peer is None if its entry has changed
         # since.
         self._dumped = defaultdict[Interface, dict[PublicKey, PeerState | None]](dict)
@@ -142,6 +143,8 @@ class Reconciler:
 
     def change(self, entry: Entry, new: object) -> list[StateChange]:
         """Return the change that gives one entry a value; none if it has it, or is backing off."""
+        if entry[0] is Kind.PEER:
+            self._follow_peer(entry, is_desired=new is not None)
         old = self._actual.get(entry)
         if old == new or self._timers.is_set(self._mark_dirty, entry):
             return []
@@ -153,6 +156,14 @@ class Reconciler:
         return self._actual.get(entry) == value
 
     # Repairs
+
+    def _follow_peer(self, entry: Entry, *, is_desired: bool) -> None:
+        """End a peer's backoff when it ceases to be desired: a revocation must not wait."""
+        if is_desired:
+            self._desired_peers.add(entry)
+        elif entry in self._desired_peers:
+            self._desired_peers.remove(entry)
+            self._timers.cancel(self._mark_dirty, entry)
 
     def _record(self, entry: Entry, value: object) -> None:
         self._actual[entry] = value

@@ -107,6 +107,18 @@ def test_a_change_that_others_undid_shows_though_the_dump_is_the_same() -> None:
     assert kernel.changes(2.0, desired, ()) == [StateChange(*entry, PEER, new)]
 
 
+def test_a_peers_removal_waits_only_for_its_own_backoff() -> None:
+    kernel = settled()
+    entry = Kind.PEER, (Interface.DATA, KEY)
+    for keepalive_s in range(1, 10):
+        altered = PeerState(KEY, HERE, (PREFIX,), keepalive_s, None, 0, 0)
+        kernel.on_interface_dump(1.0, 0.9, Interface.DATA, device(altered))
+    assert kernel.change(entry, PEER) == []
+    [removal] = kernel.change(entry, None)
+    kernel.on_change_failed(1.0, removal, "busy")
+    assert kernel.change(entry, None) == []
+
+
 def test_a_dump_from_before_a_change_says_nothing() -> None:
     kernel = settled()
     kernel.changes(5.0, {**DESIRED, (Kind.LINK, Interface.TUN): 1420}, [(Kind.LINK, Interface.TUN)])
