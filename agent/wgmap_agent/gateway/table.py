@@ -8,6 +8,7 @@ The chains that confine devices also have an owned twin, so a flush opens nothin
 """
 
 import errno
+import os
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import ExitStack, closing
 from ipaddress import IPv4Address
@@ -334,6 +335,17 @@ def _handshake_chains(carrier_nats: Collection[IPNetwork]) -> str:
     )
 
 
+def local_user_chain(port: int) -> str:
+    """Return the chain that limits the handshakes of all local users as those of one source.
+
+    The port admits all packets from ``lo``, where the agent delivers initiations again.
+    """
+    handshake = f'oifname "lo" udp dport {port} @th,64,8 != {_TRANSPORT_DATA}'
+    too_fast = over_rate(HANDSHAKES_PER_SOURCE, 2 * HANDSHAKES_PER_SOURCE)
+    limit = f"{handshake} meta skuid != {os.geteuid()} {too_fast} drop"
+    return base_chain("local_users", "output", "filter", limit)
+
+
 def outer_chains(settings: Settings) -> str:
     """Return the chains for WireGuard's own packets. A standby sends none to devices.
 
@@ -397,6 +409,7 @@ class Table:
             + connections.chains(settings.interface, self._prefix_sets, settings.overlay, limits)
             + forward_chains(settings, local_networks)
             + input_chains(settings)
+            + local_user_chain(settings.port)
             + outer_chains(settings)
             + twinned(*CONFINING_CHAINS)
         )

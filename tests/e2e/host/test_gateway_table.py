@@ -1,5 +1,6 @@
 """A gateway's table in a real kernel: whom it confines, and the limits on floods."""
 
+import os
 import re
 import select
 import socket
@@ -112,6 +113,34 @@ def count_passing_probes(known: list[Endpoint]) -> int:
 def test_a_flood_from_many_addresses_leaves_the_reserve_of_known_endpoints() -> None:
     assert count_passing_probes([DEVICE]) == PROBES
     assert count_passing_probes([]) < PROBES  # The control: as a stranger it loses some.
+
+
+@pytest.mark.usefixtures("frozen_limits")
+def test_the_handshakes_of_local_users_have_a_limit_and_the_agents_have_none() -> None:
+    port = "127.0.0.1", GATEWAY.port
+    flood = 4 * HANDSHAKES_PER_SOURCE
+    with netbed("lu") as bed, bed.namespace("gw").entered(), ExitStack() as stack:
+        table = stack.enter_context(closing(Table(SETTINGS.table)))
+        table.rules.write_rules(table.render(SETTINGS, ()))
+        wireguard = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        wireguard.bind(port)
+        wireguard.settimeout(TIMEOUT_S)
+        agent = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        os.seteuid(65534)
+        try:
+            user = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        finally:
+            os.seteuid(0)
+
+        def passes(sender: socket.socket) -> bool:
+            try:
+                sender.sendto(HANDSHAKE, port)
+            except PermissionError:
+                return False
+            return wireguard.recv(256) == HANDSHAKE
+
+        assert sum(passes(user) for _ in range(flood)) == 2 * HANDSHAKES_PER_SOURCE
+        assert all(passes(agent) for _ in range(flood))
 
 
 @pytest.mark.parametrize("is_exit", [False, True])
