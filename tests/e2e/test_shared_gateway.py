@@ -32,6 +32,7 @@ from wgmap.protocol.shared_gateways import derive_keys
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.tenants import neighbours
 from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
+from wgmap_agent.tenants.health import SPLIT_BRAIN
 from wgmap_agent.tenants.machine_rules import COUNTERS
 from wgmap_agent.tenants.supervisor import LIST_FILE
 from wgmap_chaos.lab import observation
@@ -457,6 +458,24 @@ def test_a_wiped_standby_takes_over_and_the_count_goes_on(gateway: SharedGateway
     added = usage(gateway) - before
     assert (added["exit_out"], added["exit_in"]) == (7000, 2100)
     assert not old.namespace_of("acme").ip("address", "show", "to", str(FLOATING))
+
+
+def test_an_address_on_both_machines_is_reported(gateway: SharedGateway) -> None:
+    def cluster_status() -> str:
+        return gateway.lab.wgmap("status", check=False)
+
+    first = holder(gateway)
+    second = next(machine for machine in gateway.machines if machine is not first)
+    second.namespace.ip("address", "add", f"{FLOATING}/32", "dev", second.host.port.host)
+    try:
+        wait_until(
+            lambda: all(each.problems()["acme"] == SPLIT_BRAIN for each in gateway.machines),
+            gateway.describe,
+        )
+        wait_until(lambda: SPLIT_BRAIN in cluster_status(), cluster_status)
+    finally:
+        gateway.move_address(first)
+    wait_until_working(gateway, *TENANTS)
 
 
 def test_without_servers_nothing_is_removed(gateway: SharedGateway) -> None:
