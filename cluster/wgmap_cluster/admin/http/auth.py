@@ -60,6 +60,7 @@ class Guard:
     @web.middleware
     async def authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Record the name and rights of the request's token and call the handler, or refuse."""
+        self._connections.begin(request)
         if ui_files.is_requested(request):
             return await ui_files.send(request, self._provider.origins if self._provider else ())
         if request.method == "GET" and request.path == SETTINGS_PATH:
@@ -87,10 +88,10 @@ class Guard:
         request[HOLDER] = holder
         request[CALLER] = Caller(holder.role, holder.tenant)
         request[AUTHORIZE] = lambda: self._authorize(holder, request.path)
-        with self._connections.serving(request.protocol):
+        request[_IS_LAST] = self._connections.is_last(request)
+        with self._connections.serving(request):
             if holder.tenant is None:
                 return await handler(request)
-            request[_IS_LAST] = self._connections.is_used_up(request.protocol)
             return await self._meter.run(holder.tenant, handler(request))
 
     async def _find_holder(self, text: str) -> Holder:

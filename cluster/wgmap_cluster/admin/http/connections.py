@@ -25,24 +25,28 @@ from ipaddress import ip_address
 from ssl import SSLContext
 from typing import Any, NoReturn
 
+from aiohttp import web
+
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin import tokens
+from wgmap_cluster.admin.http.routing import MAX_TENANT_BODY_BYTES
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.certificates import Certificate
 from wgmap_cluster.rate_limit import ProcessorBudget, source_of
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.notes import ClusterTime
 
 MAX_ANONYMOUS = 256  # each takes a TLS buffer of 256 KB
 MAX_PER_TOKEN = 16  # a browser opens six
 MAX_PER_TENANT = 32
-# The HTTP parser reads ahead of the handlers, and would keep 32 requests with 1 MB of headers each.
-# So only an operator of the cluster may send more than this on one connection.
+# The next five limits bind everybody but the cluster's operators. The HTTP parser reads ahead of
+# the handlers, and would keep 32 requests with 1 MB of headers each, in five times as much memory.
+MAX_AHEAD_BYTES = 32 << 10  # beyond the requests that were begun; an ID token has up to 8 KB
 MAX_RECEIVED_BYTES = 2 << 20
-USED_UP_BYTES = 1 << 20  # After these, an answer tells a tenant's client to connect again.
-# These two also bind everybody but the cluster's operators.
+USED_UP_BYTES = 1 << 20  # After these, an answer tells the client to connect again.
 MAX_RECORDS = 256  # of TLS, before a connection's first admitted request and after each
 MAX_READ_BYTES = 4096  # from one connection in one turn of the event loop
 RECORD_S = 0.000012  # of processor time for the costliest record, a KeyUpdate
@@ -100,6 +104,7 @@ class Connection:
     is_waiting: bool = True  # for the turn of its handshake; asyncio does not have the socket yet
     is_serving: bool = False
     received_bytes: int = 0
+    allowed_bytes: int = MAX_AHEAD_BYTES
 
     def is_finished(self) -> bool:
         """Return whether the socket is closed and idle. A request may outlive its client."""
@@ -126,7 +131,7 @@ class _MeteredProtocol(asyncio.Protocol):
         tenant = connection.holder.tenant if connection.holder else None
         if connection.client.is_limited:
             connection.received_bytes += len(data)
-        if connection.received_bytes > MAX_RECEIVED_BYTES:
+        if connection.received_bytes > min(connection.allowed_bytes, MAX_RECEIVED_BYTES):
             connection.shut_down()
             return
         with nullcontext() if tenant is None else self._meter.measure(tenant):
@@ -224,6 +229,11 @@ class Connections:
         limit.charge(self._open[protocol].source, time_s, 1)
         return protocol
 
+    def begin(self, request: web.Request) -> None:
+        """Allow the bytes of a request. Even a refused client sends its body before it reads."""
+        if connection := self._open.get(request.protocol):
+            connection.allowed_bytes += _request_bytes(request)
+
     def claim(self, protocol: asyncio.BaseProtocol, holder: tokens.Holder) -> bool:
         """Count a connection against a token; False if its share is used up, or it is closed."""
         connection = self._open.get(protocol)
@@ -239,7 +249,7 @@ class Connections:
         if holder.tenant is not None and len(names) >= MAX_PER_TENANT:
             return False
         connection.holder = holder
-        connection.client.is_limited = holder.tenant is not None
+        connection.client.is_limited = holder.tenant is not None or holder.role is Role.GATEWAY
         if holder.tenant is None:
             self._remember_operator(connection.source)
         else:
@@ -252,14 +262,21 @@ class Connections:
         if len(self._operator_sources) > MAX_OPERATOR_SOURCES:
             del self._operator_sources[next(iter(self._operator_sources))]
 
-    def is_used_up(self, protocol: asyncio.BaseProtocol) -> bool:
-        """Return whether a connection that was just claimed should end after this request."""
-        return self._open[protocol].received_bytes > USED_UP_BYTES
+    def is_last(self, request: web.Request) -> bool:
+        """Return whether a connection that was just claimed should end after this request.
+
+        After a body of unknown length, the rest of its allowance would be left for headers.
+        """
+        connection = self._open[request.protocol]
+        is_used_up = connection.received_bytes > USED_UP_BYTES or _is_chunked(request)
+        return connection.client.is_limited and is_used_up
 
     @contextmanager
-    def serving(self, protocol: asyncio.BaseProtocol) -> Iterator[None]:
+    def serving(self, request: web.Request) -> Iterator[None]:
         """Keep a connection that was just claimed in its token's share while a request runs."""
-        connection = self._open[protocol]
+        connection = self._open[request.protocol]
+        if _is_chunked(request):
+            connection.allowed_bytes += MAX_TENANT_BODY_BYTES
         if connection.holder and connection.holder.tenant is not None:
             self._meter.charge(connection.holder.tenant, RECORD_S * connection.client.records)
         connection.client.records = 0
@@ -324,6 +341,17 @@ class Connections:
 
     def _forget_finished(self) -> None:
         self._open = {key: entry for key, entry in self._open.items() if not entry.is_finished()}
+
+
+def _is_chunked(request: web.Request) -> bool:
+    return request.body_exists and request.content_length is None
+
+
+def _request_bytes(request: web.Request) -> int:
+    """Return the size of a request with its declared body, which may not have arrived yet."""
+    start = len(f"{request.method} {request.raw_path} HTTP/1.1\r\n\r\n")
+    headers = sum(len(b"%s: %s\r\n" % header) for header in request.raw_headers)
+    return start + headers + (request.content_length or 0)
 
 
 async def _start_tls(client: socket.socket, protocol: asyncio.Protocol, tls: SSLContext) -> None:

@@ -13,6 +13,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler
 
+from wgmap.clock import now
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError
@@ -35,6 +36,7 @@ from wgmap_cluster.stream.notes import ClusterTime
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
 LOGGED_REFUSALS = (0.1, 100)  # per second and burst
+_HTTP_ERRORS = RateLimiter(0.1, 10)  # in the journal; strangers can cause errors inside aiohttp
 _LOG = Log("admin")
 
 
@@ -46,6 +48,7 @@ def _is_server_fault(record: logging.LogRecord) -> bool:
 
 _HTTP_LOG = logging.getLogger("wgmap.admin.http")
 _HTTP_LOG.addFilter(_is_server_fault)
+_HTTP_LOG.addFilter(lambda _: _HTTP_ERRORS.allows(None, now()))
 
 
 class AdminServer:

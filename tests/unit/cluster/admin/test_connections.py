@@ -338,3 +338,39 @@ async def test_a_malformed_request_is_not_logged(
     client = await site.connect()
     assert await client.get(site.opened.tokens["admin"] + "\x01") == 400
     assert caplog.text == ""
+
+
+async def test_errors_that_strangers_cause_do_not_fill_the_journal(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    attempts = 30
+    for _ in range(attempts):
+        client = await site.connect(STRANGER)
+        client.writer.write(b"GET / HTTP/1.1\r\nHost: ms1\r\nExpect: \xff\r\n\r\n")
+        await client.rest()
+    assert len(caplog.records) < attempts
+
+
+@pytest.mark.parametrize("role", ["stranger", "tenant", "gateway"])
+async def test_only_an_operator_may_send_large_heads(site: Site, role: str) -> None:
+    tokens = site.opened.tokens
+    tokens["tenant"] = await issue(site.opened.cluster, "tenant", Role.READ, 0)
+    line = "\r\nPadding: " + "x" * 8000
+    operator = await site.connect()
+    assert [await operator.get(tokens["read"] + line * count) for count in (0, 5)] == [200, 200]
+    client = await site.connect()
+    if role != "stranger":
+        assert [await client.get(tokens[role] + line) for _ in range(6)] == [403] * 6
+    with pytest.raises((EOFError, ConnectionError)):
+        await client.get(tokens.get(role, "none") + line * 5)
+
+
+@pytest.mark.parametrize("is_chunked", [None, True])
+async def test_a_body_does_not_count_as_a_head(site: Site, is_chunked: bool | None) -> None:
+    token = await issue(site.opened.cluster, "tenant", Role.OPERATE, 0)
+    body = b"{}".ljust(60_000)
+    status, _ = await site.opened.ask(
+        "POST", "/v1/invitations", token, data=body, chunked=is_chunked
+    )
+    assert status == 200
+    assert (site.opened.headers.get("Connection") == "close") == bool(is_chunked)

@@ -130,9 +130,9 @@ async def test_a_body_that_is_delayed_past_the_revocation_changes_nothing(
     admitted = asyncio.Event()
     serving = Connections.serving
 
-    def spy(self: Connections, protocol: asyncio.BaseProtocol) -> AbstractContextManager[None]:
+    def spy(self: Connections, request: web.Request) -> AbstractContextManager[None]:
         admitted.set()
-        return serving(self, protocol)
+        return serving(self, request)
 
     async def late_body() -> AsyncIterator[bytes]:
         yield b" "
