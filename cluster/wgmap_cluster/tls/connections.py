@@ -25,6 +25,7 @@ from wgmap_cluster.stream.link_owners import Owner
 
 MAX_ANONYMOUS = 1024
 MAX_ADMITTED = 4096
+MAX_UNCLAIMED = MAX_ADMITTED // TENANT_SHARE  # One key can have all of these, with their buffers.
 ADMISSION_TIMEOUT_S = 10.0  # from accept until WireGuard must have answered
 SILENCE_TIMEOUT_S = 300.0  # between two messages of WireGuard; a session is renewed within 180 s
 CONNECTION_RATE = (10.0, 200)  # of one source: per second, and burst
@@ -200,6 +201,8 @@ class Connections:
         self._admitted.add(connection)
         self._unclaimed.add(connection)
         connection.credit_bytes = ADMITTED_CREDIT_BYTES
+        while len(self._unclaimed) > MAX_UNCLAIMED:
+            self._end(self._unclaimed.oldest_of_busiest_source())
 
     def _end(self, connection: Connection) -> None:
         self._forget(connection)

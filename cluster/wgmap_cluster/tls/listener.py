@@ -16,7 +16,7 @@ from ipaddress import IPv4Address, ip_address
 from ssl import SSLContext
 from typing import NoReturn
 
-from aiohttp import web
+from aiohttp import web, web_ws
 
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
@@ -33,6 +33,8 @@ MESSAGE_RATE = (5000.0, 5000)
 HANDSHAKE_COST = 50  # in messages, because WireGuard computes several Diffie-Hellman functions
 EXPIRY_INTERVAL_S = 1.0
 ACCEPT_RETRY_S = 1.0
+# TLS and WebSocket each read this far ahead of a link that waits. Their defaults add up to 768 KB.
+READ_AHEAD_BYTES = 4096
 _LOG = Log("tls")
 # aiohttp would log each malformed request, which anybody can send.
 _HTTP_LOG = logging.Logger("wgmap.tls.http", logging.CRITICAL)  # noqa: LOG001  # not configurable
@@ -43,6 +45,8 @@ class Listener:
 
     def __init__(self, tls: SSLContext, control_port: int, owners: socket.socket) -> None:
         """``control_port`` is the control interface's. ``owners`` is from ``link_owners``."""
+        # aiohttp has no parameter for the size of a WebSocket's queue.
+        web_ws.DEFAULT_CHUNK_SIZE = READ_AHEAD_BYTES  # type: ignore[attr-defined]
         self._tls = tls
         self._owners = owners
         self._control_port = control_port
@@ -94,7 +98,9 @@ class Listener:
         self, connection: Connection, request: web.BaseRequest
     ) -> web.StreamResponse:
         websocket = web.WebSocketResponse(
-            max_msg_size=2 * tls_link.MAX_MESSAGE_BYTES, compress=False
+            max_msg_size=2 * tls_link.MAX_MESSAGE_BYTES,
+            compress=False,
+            writer_limit=tls_link.MAX_MESSAGE_BYTES,
         )
         if request.path != tls_link.PATH or not websocket.can_prepare(request):
             refusal = web.Response(status=web.HTTPNotFound.status_code)
@@ -103,6 +109,7 @@ class Listener:
         await websocket.prepare(request)
         if request.transport is not None:
             request.transport.set_write_buffer_limits(tls_link.MAX_UNSENT_BYTES)
+            request.transport.set_read_buffer_limits(READ_AHEAD_BYTES)  # type: ignore[attr-defined]
         address = self._loopback_address(connection.source)
         try:
             with closing(tls_link.open_wireguard_socket(address, self._control_port)) as udp:

@@ -118,3 +118,12 @@ def test_a_source_that_connects_too_often_is_refused_before_tls(clients: Clients
     assert burst - 1 <= sum(accepted) <= burst
     assert clients.try_connect(b"other") is not None
     assert clients.try_connect(b"flood", now=1.0) is not None
+
+
+def test_one_key_cannot_fill_the_free_places(
+    clients: Clients, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.tls.connections.MAX_UNCLAIMED", 2)
+    newcomer = clients.with_key(b"other", tenant=None)
+    greedy = [clients.with_key(b"greedy", tenant=None) for _ in range(3)]
+    assert are_open(newcomer, *greedy) == [True, False, False, True]

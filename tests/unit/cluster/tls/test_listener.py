@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import aiohttp
 import pytest
@@ -285,3 +285,21 @@ def test_an_operators_certificate_is_served_and_a_wrong_one_is_named(tmp_path: P
     files.key.write_text("no key")
     with pytest.raises(ConfigError, match=r"control\.tls_certificate and control\.tls_key"):
         certificate.make_context(control)
+
+
+async def test_a_link_that_waits_is_not_read_ahead(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delay = AsyncMock()
+    monkeypatch.setattr(site.listener, "_on_client_message", lambda *_: delay())
+    flooder = await site.connect_and_get(RESPONSE)
+    [connection] = site.listener._connections._admitted.all()
+    release = asyncio.Event()
+    site.stack.callback(release.set)
+    delay.side_effect = release.wait
+    for _ in range(70):
+        await flooder.send_bytes(DATA)
+        await asyncio.sleep(0)  # The listener runs in this loop too.
+    assert connections.ADMITTED_CREDIT_BYTES - connection.credit_bytes < 50_000
+    release.set()
+    await eventually(lambda: delay.await_count == 1 + 70)
