@@ -141,4 +141,10 @@ def clones(
     since = state.cluster.clock - within_s
     newest_first = (state.audit[number] for number in reversed(numbers))
     recent = list(takewhile(lambda row: row.clock > since, newest_first))
-    return {(row.tenant or 0, row.subject): row.detail for row in reversed(recent)}
+    shown = (row for row in reversed(recent) if _is_of_present_tenant(state, row))
+    return {(row.tenant or 0, row.subject): row.detail for row in shown}
+
+
+def _is_of_present_tenant(state: State, row: Audit) -> bool:
+    tenant = state.tenant(row.tenant or 0)
+    return tenant is not None and row.number >= tenant.first_audit

@@ -100,3 +100,12 @@ def test_hosts_displace_only_the_rows_of_their_own_account(driver: Driver) -> No
     assert len(state.audit) == len(before) + audit.MAX_CLONE_ROWS + audit.MAX_ROWS
     assert list(audit.clones(state)) == [(OTHER, "twin"), (ACME, "liar")]
     assert list(audit.clones(state, tenant=OTHER)) == [(OTHER, "twin")]
+
+
+def test_a_tenant_sees_no_clones_of_a_deleted_one_with_its_number(driver: Driver) -> None:
+    driver.done(set_tenant(7))
+    driver.done(Note(audit.CLONED, "former", "", ORIGIN, 7))
+    driver.done(DeleteTenant(7, ORIGIN))
+    driver.done(set_tenant(7))
+    driver.done(Note(audit.CLONED, "own", "", ORIGIN, 7))
+    assert list(audit.clones(driver.machine.state, tenant=7)) == [(7, "own")]
