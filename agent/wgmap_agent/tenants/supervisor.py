@@ -228,6 +228,8 @@ class Supervisor:
                 plan.contents[slot] = files.make_files(tenant, seat, self._key, machine.resolvers)
             except ConfigError as error:
                 plan.refusals[slot] = str(error)
+            except Exception as error:  # noqa: BLE001  # No tenant's entry may stop the others.
+                plan.refusals[slot] = f"its entry in the list cannot be read: {error!r}"
         return plan
 
     # The slots

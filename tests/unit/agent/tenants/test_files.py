@@ -5,14 +5,17 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from wgmap.errors import ConfigError
+from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import ListedMember, ListedTenant, derive_keys
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.tenants import files
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.core import Core, Version
 from wgmap_agent.tenants.slots import Slots
+from wgmap_agent.tenants.supervisor import Supervisor
 
 KEY = PrivateKey.generate()
 THROWAWAY = PrivateKey.generate()
@@ -56,6 +59,33 @@ def test_other_keys_and_foreign_settings_are_refused() -> None:
         make(identity=f"{IDENTITY}managed_routes = true")
     with pytest.raises(ConfigError, match="domain"):
         make(domain="x/\nconf-script=/bin/sh")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"overlay": (b"x",)},
+        {"pools": (b"x",)},
+        {"name": "\033[2J"},
+        {"domain": "a\nb"},
+        {"fence": "\x9b2J"},
+    ],
+)
+def test_a_tenants_signature_excuses_no_invalid_field(fields: dict[str, object]) -> None:
+    secret = bytes(32)
+    signer = trust.public_key(secret)
+    valid = trust.Certificate(trust.Kind.HOST, signer, "edge-2", ())
+    assert trust.verify(signer, trust.sign(secret, valid)).certificate == valid
+    with pytest.raises(trust.UntrustedError, match="unreadable"):
+        trust.verify(signer, trust.sign(secret, replace(valid, **fields)))
+
+
+def test_any_error_in_an_entry_refuses_only_its_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "make_files", Mock(side_effect=[KeyError("\033"), {}]))
+    listed = Mock(tenants=[Mock(slot=0), Mock(slot=1)])
+    plan = Supervisor._make_plan(Mock(_next_plan=None), listed, Mock())
+    assert list(plan.contents) == [1]
+    assert plan.refusals[0].isprintable()
 
 
 def test_new_settings_and_a_new_release_need_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
