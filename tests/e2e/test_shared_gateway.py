@@ -269,6 +269,7 @@ def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -
         "unshare --user true",
         "unshare --net true",
         "umount --lazy /run",
+        "test -e /sys/class/net",
         "test -w /tmp",
         "test -w /run/tenant/agent.toml",
         "fallocate --length 20M /run/tenant/state/file",

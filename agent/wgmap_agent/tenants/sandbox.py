@@ -73,6 +73,7 @@ def _mount_files(directory: Path) -> None:
     os.mknod(_TUN, stat.S_IFCHR, _TUN_DEVICE)
     _TUN.chmod(0o666)
 
+    syscalls.mount_tmpfs(Path("/sys"), "mode=755")  # It has the other tenants' links and units.
     _open_way_to_program()
     syscalls.set_read_only(Path("/"), True)
     syscalls.set_read_only(Path("/proc"), False)  # for the sysctls of the tenant's network
