@@ -12,7 +12,7 @@ import pytest
 
 from support.builders.forged_packets import udp6_frame
 from support.netns import Namespace, netbed, taken
-from support.waiting import TIMEOUT_S
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint
 from wgmap.net import rawport
 from wgmap.net.nftables.text_rules import twinned
@@ -156,11 +156,15 @@ def test_a_neighbour_cannot_pose_as_a_peer_with_a_mapped_address(link: Link) -> 
         assert receiver.recvfrom(1)[1][0] == IPV6.neighbour
 
 
-@pytest.mark.parametrize("addresses", [IPV4, IPV6], ids=["ipv4", "ipv6"])
-def test_a_neighbour_sends_no_errors_about_tunnels(link: Link, addresses: Addresses) -> None:
+@pytest.mark.parametrize(
+    ("addresses", "kind"), [(IPV4, 3), (IPV6, 1), (IPV6, 100)], ids=["ipv4", "ipv6", "unassigned"]
+)
+def test_a_neighbour_sends_no_errors_about_tunnels(
+    link: Link, addresses: Addresses, kind: int
+) -> None:
     is_ipv6 = addresses is IPV6
     protocol = socket.IPPROTO_ICMPV6 if is_ipv6 else socket.IPPROTO_ICMP
-    unreachable = bytes((1 if is_ipv6 else 3, 0, 0, 0, 0, 0, 0, 0))
+    header = bytes((kind, 0, 0, 0, 0, 0, 0, 0))
     quotes = {
         b"to a peer": (addresses.host, addresses.peer),
         b"through an exit": (str(OWN[is_ipv6][0]), addresses.neighbour),
@@ -175,10 +179,25 @@ def test_a_neighbour_sends_no_errors_about_tunnels(link: Link, addresses: Addres
         for label, ends in quotes.items():
             source, destination = (Endpoint(ip_address(end), 9) for end in ends)
             quote = rawport.build_packet(source, destination, label)
-            sender.sendto(unreachable + quote, (addresses.host, 0))
+            sender.sendto(header + quote, (addresses.host, 0))
         while not (error := receiver.recv(200)).endswith(tuple(quotes)):
             pass  # Neighbour discovery arrives here too.
         assert error.endswith(b"honest")
+
+
+def test_a_later_fragment_does_not_pass_for_a_packet_of_wireguard() -> None:
+    """The rules here read the port as Linux 6.1 does: after the IP header, even in a fragment."""
+    rules = border.chains(BORDER).replace("udp dport {", "@nh,176,16 {")
+    own = str(OWN[0][0])
+    with netbed("wl") as bed:
+        host = bed.namespace("h")
+        neighbour = bed.namespace("n")
+        bed.veth(host, neighbour, [f"{own}/16"], [f"{IPV4.peer}/16"])
+        with host.entered(), closing(Table("tun", "data")) as table:
+            table.write_rules(rules)
+            with neighbour.entered(), socket.socket(type=socket.SOCK_DGRAM) as sender:
+                sender.sendto(DATA_PORT.to_bytes(2) * 1000, (own, SERVICE_PORT))
+            wait_until(lambda: table.read_drops()[0] == 2, "both fragments are dropped")
 
 
 def assert_next_message_is_honest(link: Link, addresses: Addresses, port: DataPort) -> None:

@@ -15,6 +15,8 @@ from wgmap.net.nftables.inner_interface import BEFORE_DEFRAGMENTATION
 from wgmap.net.nftables.syntax import (
     DROP_FIRST_FRAGMENTS,
     ICMP_ERRORS,
+    LATER_FRAGMENTS,
+    SKIP_LATER_FRAGMENTS,
     address_rules,
     base_chain,
     chain,
@@ -127,7 +129,8 @@ def _errors(border: Border) -> str:
 def _from_links(border: Border) -> str:
     """Return the chains that check an overlay source, and then an overlay destination."""
     ports = ", ".join(map(str, sorted(border.ports)))
-    to_wireguard = f"udp dport {{ {ports} }} fib daddr type local accept"
+    to_wireguard = f"udp dport {{ {ports} }} fib daddr type local jump wireguard"
+    wireguard = chain("wireguard", *SKIP_LATER_FRAGMENTS, "accept")
     dns_answer = f"udp sport {DNS_PORT} udp dport >= {_FIRST_CLIENT_PORT}"
     # The underlay may use the overlay's addresses. No program takes these packets for a peer's.
     underlay = chain(
@@ -137,8 +140,7 @@ def _from_links(border: Border) -> str:
         f"{_FROM_DHCP_SERVER} accept",
         *address_rules("saddr", border.hidden, f"{dns_answer} accept"),
         # Later fragments have no port, and are useless without the first one.
-        "ip frag-off & 0x1fff != 0 accept",
-        "frag frag-off != 0 accept",
+        *(f"{match} accept" for match in LATER_FRAGMENTS),
     )
     source = chain(
         "overlay_source",
@@ -169,7 +171,7 @@ def _from_links(border: Border) -> str:
     # mark, the reverse path is that of the underlay.
     with_mark = f"meta mark set {border.fwmark:#x} fib saddr . mark . iif oif exists"
     way_back = chain("way_back", f"{with_mark} meta mark set 0 accept", drops.WRONG_SOURCE.verdict)
-    return underlay + source + way_back + destination
+    return wireguard + underlay + source + way_back + destination
 
 
 def _users(border: Border) -> str:

@@ -18,10 +18,17 @@ SET_SIZE_STEP = 65_536
 MAX_SENDERS = SET_SIZE_STEP  # A meter tracks only this many at a time, and limits no further ones.
 ICMP_ERRORS = (
     "icmp type { destination-unreachable, time-exceeded, parameter-problem }",
-    "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded, parameter-problem }",
+    "icmpv6 type < 128",  # Linux applies unknown errors too (RFC 4443, section 2.4).
 )
+# These have no transport header, but Linux 6.1 matches ports and types against their other bytes.
+LATER_FRAGMENTS = "ip frag-off & 0x1fff != 0", "frag frag-off != 0"
+SKIP_LATER_FRAGMENTS = tuple(f"{match} return" for match in LATER_FRAGMENTS)
 # An ICMP error is short. In fragments, it would hide the header that it quotes.
-DROP_FIRST_FRAGMENTS = "ip frag-off & 0x2000 != 0 drop", "exthdr frag exists drop"
+DROP_FIRST_FRAGMENTS = (
+    *SKIP_LATER_FRAGMENTS,
+    "ip frag-off & 0x2000 != 0 drop",
+    "exthdr frag exists drop",
+)
 _QUOTED_AT = {"saddr": {4: 160, 6: 128}, "daddr": {4: 192, 6: 256}}  # bits into the ICMP message
 
 
