@@ -27,7 +27,7 @@ from wgmap.net.nftables.text_rules import twinned
 from wgmap.protocol import nat_probe, search
 from wgmap.protocol.shared_gateways import LINK_NETWORK, SLOTS, ports_of
 from wgmap_agent.host.firewall import connections
-from wgmap_agent.host.firewall.chains import FIRST_PRIORITY
+from wgmap_agent.host.firewall.chains import COOKIE_BURST, COOKIE_HANDSHAKES, FIRST_PRIORITY
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
 from wgmap_agent.tenants.addresses import CONTROL_PORT, DATA_PORT, LINK_PREFIX, link_of
 
@@ -46,9 +46,10 @@ _MAX_STRANGER_BYTES = 1500
 # A server limits initiations, NAT probes and searches by their source, which all tenants share.
 SERVER_REQUESTS_PER_S = 10  # from one tenant to one server; its exit has as many again
 SERVER_REQUEST_BURST = 50
+SERVER_COOKIES_PER_S = 1  # likewise, of COOKIE_HANDSHAKES
 _METER_S = ENTRY_BURST // ENTRIES_PER_S  # Any bucket is full again by then.
 _LINKS = f'"{LINK_PREFIX}*"'
-_ADMITTED = 0x0080_0000  # a bit of the packet's mark, which the kernel clears between namespaces
+_ADMITTED = 0x0080_0000  # a bit of the packet's mark
 _EXIT_SENDERS = PrefixSet("exits", 4, 32)
 _ICMP_ERROR = ICMP_ERRORS[0]
 # Fields of WireGuard's messages. A handshake announces an index, and the session's data carry it.
@@ -157,6 +158,7 @@ def _fence_chains() -> str:
             "fence_sources",
             "prerouting",
             FIRST_PRIORITY,
+            f"iifname {_LINKS} meta mark set 0",  # A macvlan passes the tenant's own mark on.
             f"iifname {_LINKS} meta nfproto ipv6 drop",
             f"iifname {_LINKS} fib saddr . iif oif missing drop",
             f"iifname {_LINKS} ip saddr != {LINK_NETWORK} drop",
@@ -301,7 +303,14 @@ def _server_chain(name: str, servers: Iterable[Endpoint]) -> str:
     pair = "ip saddr . ip daddr"
     too_fast = over_rate(SERVER_REQUESTS_PER_S, SERVER_REQUEST_BURST)
     limit = _lookup(request, addresses, f"update @{name} {{ {pair} {too_fast} }} drop")
-    return dynamic_set(name, f"typeof {pair}", _METER_S) + chain(name, limit)
+    too_many = over_rate(SERVER_COOKIES_PER_S, COOKIE_BURST)
+    drop_excess = f"update @{name}_cookies {{ {pair} {too_many} }} drop"
+    cookies = (_lookup(f"{each} ip daddr", addresses, drop_excess) for each in COOKIE_HANDSHAKES)
+    return (
+        dynamic_set(name, f"typeof {pair}", _METER_S)
+        + dynamic_set(f"{name}_cookies", f"typeof {pair}", _METER_S)
+        + chain(name, limit, *cookies)
+    )
 
 
 def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:

@@ -138,6 +138,7 @@ class Site:
         target = Endpoint.parse(destination)
         with socket_in(namespace.name, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, -1)  # Root can set any mark.
             for message in messages:
                 packet = build_packet(Endpoint.parse(source), target, message) + bytes(tail)
                 with suppress(PermissionError):  # The sender's own table has dropped it.
@@ -323,6 +324,19 @@ def test_a_tenant_has_a_share_of_the_probes_that_a_server_takes_from_the_machine
     for tenant, port in itertools.product((ACME, BOLT), (40000, 51820)):
         site.send_as(tenant, port, INTERNET, *[probe] * 80, DATA)
         assert drain(server) == [*[probe] * 50, DATA]
+
+
+@pytest.mark.parametrize("handshake", [INITIATION, RESPONSE], ids=["initiation", "response"])
+def test_a_tenant_has_a_share_of_the_handshakes_that_a_busy_server_takes_from_the_machine(
+    site: Site, handshake: bytes
+) -> None:
+    with site.machine.entered():
+        site.table.fit(MACHINE._replace(servers=(Endpoint.parse(INTERNET),)), TENANTS)
+    server = site.listen(site.outside, 7000)
+    with_cookie = handshake[:-1] + b"\1"
+    for tenant, port in itertools.product((ACME, BOLT), (40000, 51823)):
+        site.send_as(tenant, port, INTERNET, *[with_cookie] * 20, handshake)
+        assert drain(server) == [with_cookie, with_cookie, handshake]
 
 
 def test_a_tenant_gets_only_its_share_of_connections_and_fragments(site: Site) -> None:

@@ -14,7 +14,7 @@ from support.waiting import wait_until
 from wgmap.addresses import IPAddress
 from wgmap.net.nftables.syntax import base_chain, chain
 from wgmap.net.udp import FAMILIES
-from wgmap_agent.host.firewall import shares
+from wgmap_agent.host.firewall import chains, shares
 from wgmap_agent.host.firewall.table import Table
 
 pytestmark = pytest.mark.netns
@@ -97,3 +97,51 @@ def test_a_flood_uses_up_only_its_own_share(
             modest = stream if limit == "DESTINATION" else scan[-BURST:]
             assert count_passed(host, honest, modest) == len(modest)
             assert count_passed(host, root, flood) == FLOOD
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_a_peer_causes_only_its_share_of_the_kernels_answers(
+    version: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shares, "over_rate", lambda *_: "limit rate over 1/hour burst 5 packets")
+    overlay = ip_network(NETWORKS[version][0])
+    near, *far = (f"{overlay[number]}/{overlay.prefixlen}" for number in (1, 2, 3))
+    with netbed("wa") as bed:
+        host = bed.namespace("h")
+        peers = bed.namespace("p")
+        data, _ = bed.veth(host, peers, [near], far)
+        with host.entered(), closing(Table("tun", data)) as table:
+            table.write_rules(chain("established") + shares.share_chains(data))
+            for _ in range(20):  # Each SYN gets a reset.
+                with peers.entered(), socket.socket(FAMILIES[version]) as client:
+                    client.setblocking(False)
+                    client.bind((str(overlay[2]), 0))
+                    client.connect_ex((str(overlay[1]), 9))
+            wait_until(lambda: table.read_drops()[0] >= 15, "the excess is dropped")
+        peers.run("ping", "-c1", "-W60", "-I", str(overlay[3]), str(overlay[1]))
+
+
+@pytest.mark.parametrize("version", [4, 6])
+@pytest.mark.parametrize(("kind", "size"), [(b"\1", 148), (b"\2", 92)])
+def test_others_leave_the_host_its_handshakes_at_a_busy_wireguard(
+    version: int, kind: bytes, size: int
+) -> None:
+    link = ip_network(NETWORKS[version][1])
+    plain = kind.ljust(size, b"\0")
+    with_cookie = plain[:-1] + b"\1"
+    with netbed("wc") as bed:
+        host = bed.namespace("h")
+        far = bed.namespace("s")
+        bed.veth(host, far, [f"{link[1]}/{link.prefixlen}"], [f"{link[2]}/{link.prefixlen}"])
+        with host.entered(), closing(Table("tun", "data")) as table:
+            rules = chains.cookie_chains(fwmark=1)
+            table.write_rules(rules.replace("/second", "/hour").replace("timeout 2s", "timeout 1h"))
+        with open_as(host, link[1]) as sender, open_as(far, link[2]) as server:
+            sender.connect(server.getsockname())
+            for _ in range(chains.COOKIE_BURST):
+                sender.send(with_cookie)
+            with pytest.raises(PermissionError):
+                sender.send(with_cookie)
+            sender.send(plain)
+            sender.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 1)
+            sender.send(with_cookie)

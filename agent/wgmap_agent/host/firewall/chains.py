@@ -17,10 +17,12 @@ from wgmap.net.nftables.syntax import (
     address_rules,
     base_chain,
     chain,
+    dynamic_set,
     meters,
     over_rate,
 )
 from wgmap_agent.core.types import Interface, Kind
+from wgmap_agent.host import marks
 from wgmap_agent.host.dataport import MESSAGE_TYPES
 
 # A tc filter redirects packets with this mark from the data interface to the TUN.
@@ -30,6 +32,14 @@ OPENER_MARK = 0x77670010  # A tc filter on the control interface discards packet
 # as many acknowledgements; the agent needs up to 70 us for each.
 MESSAGES_PER_S = 2_000
 MESSAGE_BURST = 2_500
+# Under load, which any sender can cause, WireGuard takes only handshakes with a cookie (mac2), and
+# of those 20 a second from each address, with a burst of 5.
+COOKIE_HANDSHAKES = (
+    "udp length 156 @th,64,32 0x01000000 @th,1120,128 != 0",
+    "udp length 100 @th,64,32 0x02000000 @th,672,128 != 0",
+)
+COOKIES_PER_S = 5
+COOKIE_BURST = 2
 _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours
 # After NAT and the chains of other programs, so that none of them sees or changes our mark.
@@ -102,6 +112,33 @@ def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: i
         "filter",
         f'oifname "{names[Interface.DATA]}" udp sport {{ {data_port}, {control_port} }} drop',
         f'oifname "{names[Interface.CONTROL]}" udp sport {control_port} drop',
+    )
+
+
+def cookie_chains(fwmark: int) -> str:
+    """Return the chains that keep most COOKIE_HANDSHAKES of this host's address for its tunnels.
+
+    The clients of an exit and a masqueraded network send from that address too. They could
+    otherwise cut the host off from its servers, and so from their own revocation.
+    """
+    limit = f"limit rate {COOKIES_PER_S}/second burst {COOKIE_BURST} packets"
+    return (
+        dynamic_set("cookies4", "type ipv4_addr . ipv4_addr", timeout_s=2)
+        + dynamic_set("cookies6", "type ipv6_addr . ipv6_addr", timeout_s=2)
+        + chain(
+            "cookie_share",
+            f"{marks.match(fwmark)} accept",
+            'oifname "lo" accept',
+            f"update @cookies4 {{ ip saddr . ip daddr {limit} }} accept",
+            f"update @cookies6 {{ {SOURCE_NETWORK} . ip6 daddr {limit} }} accept",
+            "drop",
+        )
+        + base_chain(
+            "cookies",
+            "postrouting",
+            LAST_PRIORITY - 1,
+            *(f"{handshake} goto cookie_share" for handshake in COOKIE_HANDSHAKES),
+        )
     )
 
 

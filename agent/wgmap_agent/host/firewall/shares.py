@@ -2,7 +2,8 @@
 
 Only the kernel knows a packet's user and its source before NAT, and only the kernel can drop a
 flood before it fills the TUN. Packets into established tunnels have no limit. Neither have those of
-root, the agent and the kernel, which take turns in the agent (``core.data.first_packets``).
+root and the agent, which take turns in the agent (``core.data.first_packets``). The kernel's own
+packets are answers, so they count for their destination.
 """
 
 import os
@@ -32,6 +33,7 @@ def share_chains(data: str) -> str:
     return (
         drops.chains(drops.TOO_MANY_CONTACTS)
         + meters("paid", _PAID_S)
+        + meters("answers", _METER_S)
         + meters("source_packets", _METER_S)
         + meters("source_lookups", _METER_S)
         + dynamic_set("user_packets", "typeof meta skuid", _METER_S)
@@ -61,5 +63,8 @@ def share_chains(data: str) -> str:
             f"meta skuid {os.geteuid()} accept",  # A gateway sends the packets of devices again.
             "meta skuid != 0 goto user_share",
             "meta iif != 0 goto source_share",
+            "meta skuid 0 accept",
+            f"update @answers4 {{ ip daddr {too_many_packets} }} {refuse}",
+            f"update @answers6 {{ ip6 daddr {too_many_packets} }} {refuse}",
         )
     )
