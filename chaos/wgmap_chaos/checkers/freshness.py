@@ -9,6 +9,7 @@ times come from one clock. A server decides its answer after the lookup was sent
 judged by the send time: a pause between decision and reply neither excuses nor causes a violation.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -129,12 +130,5 @@ class _HighWaterMark:
         assert all(earlier <= later for (earlier, _), (later, _) in pairwise(self._increases))
 
     def before(self, time: float) -> int:
-        low = 0
-        high = len(self._increases)
-        while high - low > 1:
-            middle = (low + high) // 2
-            if self._increases[middle][0] < time:
-                low = middle
-            else:
-                high = middle
-        return self._increases[low][1]
+        _, number = self._increases[bisect_left(self._increases, (time, 0), lo=1) - 1]
+        return number

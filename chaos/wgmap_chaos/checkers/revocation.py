@@ -1,7 +1,5 @@
 """After a revocation is acknowledged, no server confirms the peer's key any more."""
 
-from collections import defaultdict
-
 from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Op, Outcome
@@ -12,11 +10,9 @@ def check(history: History) -> Result:
     acknowledged = {
         call.key: call.ended for call in history.of(Op.REVOKE, Outcome.OK) if call.ended is not None
     }
-    eids: dict[str, set[str]] = defaultdict(set)
     violations: list[str] = []
     owners: dict[str, str] = {}
     for call in history.of(Op.REGISTER):
-        eids[call.who].add(call.key)
         owners[call.key] = call.who
         since = acknowledged.get(call.who)
         if since is not None and call.begun > since and call.outcome is Outcome.OK:

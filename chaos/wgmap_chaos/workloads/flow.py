@@ -16,11 +16,11 @@ from typing import Self
 
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
+from wgmap.net.buffers import set_receive_buffer
 from wgmap_chaos.lab.namespace import socket_in
 
 FLOW_PORT = 7007
 _SEQUENCE = struct.Struct("!Q")
-_SO_RCVBUFFORCE = 33
 _RECEIVE_BYTES = 4 << 20  # an agent releases all the packets that it held in one burst
 _MAX_BATCH = 256  # datagrams read before other tasks get their turn
 _LINGER_POLL_S = 0.01
@@ -99,7 +99,7 @@ class Flow:
             self._far = stack.enter_context(socket_in(self._destination_netns, self._family))
             self._far.bind(self._destination)
             for sock, on_readable in ((self._near, self._on_return), (self._far, self._on_arrival)):
-                sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BYTES)
+                set_receive_buffer(sock, _RECEIVE_BYTES)
                 loop.add_reader(sock, on_readable)
                 stack.callback(loop.remove_reader, sock)
             self._stack = stack.pop_all()

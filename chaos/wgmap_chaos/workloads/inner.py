@@ -3,6 +3,8 @@
 import struct
 from ipaddress import IPv6Address
 
+from wgmap.checksum import transport_checksum
+
 _IPV6 = struct.Struct("!IHBB16s16s")  # RFC 8200, section 3
 _UDP = struct.Struct("!HHHH")
 _FRAGMENT = struct.Struct("!BxHI")  # section 4.5
@@ -17,8 +19,8 @@ def datagram(
 ) -> bytes:
     """Return an IPv6 packet with a UDP datagram; ``ports``: from, to."""
     length = _UDP.size + len(data)
-    pseudo = source.packed + target.packed + struct.pack("!II", length, _NEXT_UDP)
-    checksum = _checksum(pseudo + _UDP.pack(*ports, length, 0) + data) or 0xFFFF
+    segment = _UDP.pack(*ports, length, 0) + data
+    checksum = transport_checksum(source.packed + target.packed, _NEXT_UDP, segment)
     header = _IPV6.pack(6 << 28, length, _NEXT_UDP, _HOPS, source.packed, target.packed)
     return header + _UDP.pack(*ports, length, checksum) + data
 
@@ -36,8 +38,3 @@ def payload(packet: bytes) -> tuple[int, bytes] | None:
         return None
     port, _, length, _ = _UDP.unpack_from(packet, _IPV6.size)
     return port, packet[_IPV6.size + _UDP.size : _IPV6.size + length]
-
-
-def _checksum(data: bytes) -> int:
-    """RFC 1071: the ones' complement sum of 16-bit words is the remainder by 0xFFFF."""
-    return -int.from_bytes(data + bytes(len(data) % 2)) % 0xFFFF
