@@ -1,6 +1,6 @@
 """The promises of a whole agent for a pair of hosts, in the simulator, at several delays.
 
-``tests/sim/agent`` has the scenarios about faults of the network and of several map servers.
+The other files here have the scenarios about faults of the network and of several map servers.
 """
 
 import itertools
