@@ -29,7 +29,7 @@ from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables.inner_interface import InnerInterface
 from wgmap.net.nftables.keeper import Keeper
 from wgmap.net.nftables.nftsets import Family
-from wgmap.net.nftables.syntax import base_chain, over_rate
+from wgmap.net.nftables.syntax import SET_SIZE_STEP, base_chain, chain, meters, over_rate
 from wgmap.net.nftables.text_rules import WholeTable
 from wgmap.protocol import nat_probe, search
 from wgmap.protocol.dns import DNS_PORT
@@ -50,6 +50,8 @@ THROTTLE_S = 600
 # NAT probes and searches of one source: per second, and burst. The responder answers fewer.
 RAW_SOURCE_RATE = (600, 2200)
 MAX_RAW_SOURCES = 65_535  # Further ones meet only the responder's limits.
+SECOND_PORT_FLOWS = 1024  # to ``also_port``, from one IPv4 address or IPv6 /48
+_FLOWS_REFILL_S = 32  # A count needs a rate too: older kernels forget refused flows slowly.
 _GATEWAY_BIT = 1 << 30  # in the mark of a throttled packet, whose lower bits tell tenants apart
 _INVITATION_BIT = 1 << 29
 _SOURCE_BIT = 64  # offsets in the IPv6 header (RFC 8200, section 3)
@@ -61,7 +63,8 @@ _TENANT_BYTES = [
 _MAP_SERVICE = f"udp dport {{ {DNS_PORT}, {LISP_PORT} }}"
 _CONTROL_MODULES = "nf_tables, nft_fwd_netdev and nft_limit"
 _PORTS_MODULES = (
-    "nf_tables, nft_limit, and for control.also_port nft_chain_nat, nft_fib_inet and nft_redir"
+    "nf_tables, nft_ct, nft_limit, and for control.also_port nft_chain_nat, nft_connlimit,"
+    " nft_fib_inet and nft_redir"
 )
 _LOG = Log("interfaces.firewall")
 
@@ -158,12 +161,40 @@ def _mesh_chains(spec: TunnelSpec | None, raft_port: int) -> str:
     return interface.chains([f"tcp dport {raft_port}", replies])
 
 
-def _second_port_chain(control: ControlSection) -> str:
-    """Return the chain that leads a second port to the control interface, if there is one."""
+def _untracking_chains(control: ControlSection, spec: TunnelSpec) -> str:
+    """Return the chains that keep hosts from filling the kernel's table of connections.
+
+    A full table evicts only unanswered flows, so one direction of each flow is hidden from it.
+    These are the answers, since the machine's firewall may admit only tracked packets. But the
+    redirection from a second port needs the answers. ``notrack`` does not switch tracking on.
+    """
+    inner = f'oifname "{spec.interface}" meta l4proto udp notrack'
+    chains = base_chain("untracked_inside", "output", "raw", inner)
+    if control.also_port:
+        arrivals = f"udp dport {control.port} fib daddr type local notrack"
+        return chains + base_chain("untracked_outside", "prerouting", "raw", arrivals)
+    answers = f"udp sport {control.port} notrack"
+    return chains + base_chain("untracked_outside", "output", "raw", answers)
+
+
+def _second_port_chains(control: ControlSection) -> str:
+    """Return the chains that lead a second port to the control interface, if there is one."""
     if not control.also_port:
         return ""
-    redirect = f"fib daddr type local udp dport {control.also_port} redirect to :{control.port}"
-    return base_chain("in", "prerouting", "dstnat", redirect, kind="nat")
+    sets = meters("new_flows", _FLOWS_REFILL_S)
+    too_fast = over_rate(SECOND_PORT_FLOWS // _FLOWS_REFILL_S, SECOND_PORT_FLOWS)
+    limits = []
+    for version, source in ((4, "ip saddr"), (6, "ip6 saddr & ffff:ffff:ffff::")):
+        options = f"type ipv{version}_addr; flags dynamic; size {SET_SIZE_STEP}"
+        sets += f"set flows{version} {{ {options}; }}\n"
+        limits.append(f"update @new_flows{version} {{ {source} {too_fast} }} drop")
+        limits.append(f"add @flows{version} {{ {source} ct count over {SECOND_PORT_FLOWS} }} drop")
+    arrivals = f"fib daddr type local udp dport {control.also_port} goto second_port"
+    return (
+        sets
+        + chain("second_port", *limits, f"meta l4proto udp redirect to :{control.port}")
+        + base_chain("in", "prerouting", "dstnat", arrivals, kind="nat")
+    )
 
 
 def _raw_chain(control: ControlSection) -> str:
@@ -221,7 +252,8 @@ class Firewall:
         self._port_rules = (
             _control_chains(control, spec)
             + _mesh_chains(mesh, raft_port)
-            + _second_port_chain(control)
+            + _untracking_chains(control, spec)
+            + _second_port_chains(control)
             + _raw_chain(control)
         )
         with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:

@@ -389,3 +389,46 @@ async def test_a_second_port_leads_to_the_control_interface(site: Site) -> None:
         assert passes(sender, service)
     assert "192.0.2.1:443" in agent.namespace.run("wg", "show", tunnel, "endpoints")
     firewall.close()
+
+
+@pytest.mark.parametrize("also_port", [None, 443])
+async def test_no_flow_of_a_host_counts_as_answered(site: Site, also_port: int | None) -> None:
+    """A full table of connections evicts only unanswered flows."""
+    firewall = await site.firewall(ControlSection(also_port=also_port))
+    site.server.run(
+        "nft",
+        "add table inet own; add counter inet own answered;",
+        "add chain inet own out { type filter hook output priority 0; };",
+        "add rule inet own out meta l4proto udp ct state established counter name answered",
+    )
+    agent = await site.agent("a", "192.0.2")
+    with agent.udp(agent.control) as host, udp(site.server, site.spec.address, LISP_PORT) as lisp:
+        assert passes(host, lisp)
+        assert passes(lisp, host)
+    assert site.counted("answered") == (0, 0)
+    firewall.close()
+
+
+async def test_each_source_has_a_share_of_the_flows_to_the_second_port(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share = 32
+    monkeypatch.setattr("wgmap_cluster.interfaces.firewall.SECOND_PORT_FLOWS", share)
+    firewall = await site.firewall(ControlSection(port=DATA_PORT, also_port=443))
+    hosts = site.bed.namespace("h")
+    site.bed.veth(site.server, hosts, ["192.0.2.1/24"], ["192.0.2.2/24", "192.0.2.3/24"], label="h")
+    server, greedy, other = (IPv6Address(f"::ffff:192.0.2.{last}") for last in (1, 2, 3))
+
+    with udp(site.server, server, DATA_PORT) as control:
+
+        def arrives(source: IPv6Address, flow: int, wait_s: float = TIMEOUT_S) -> bool:
+            with udp(hosts, source, 10_000 + flow) as sender:
+                sender.sendto(b"!", (str(server), 443))
+            return bool(select.select([control], [], [], wait_s)[0] and control.recv(1))
+
+        assert all(arrives(greedy, flow) for flow in range(share))
+        site.server.run("nft", "flush set inet wgmap_ports new_flows4")  # its rate
+        assert not arrives(greedy, share, SILENCE_S)
+        assert arrives(greedy, 0)
+        assert arrives(other, 0)
+    firewall.close()
