@@ -125,12 +125,12 @@ class Service:
 
     def split(self, send: Send) -> list[bytes]:
         """Return the datagrams that carry a message. A plain LISP client knows no parts."""
-        if len(send.datagram) <= parts.PACKET_BYTES:
+        if len(send.datagram) <= send.packet_bytes:
             return [send.datagram]
         tables = self.follower.tables
         peer = tables.peer_at(send.destination[0])
         is_plain_client = peer and not (peer.control_key and tables.supports_keys(peer))
-        return [send.datagram] if is_plain_client else parts.split(send.datagram)
+        return [send.datagram] if is_plain_client else parts.split(send.datagram, send.packet_bytes)
 
     def admit(self, data: bytes, source: Source, now: float) -> bool:
         """Charge a datagram to its sender, and return whether it may be served.

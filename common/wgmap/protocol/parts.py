@@ -21,14 +21,16 @@ from wgmap.protocol import extension
 
 MESSAGE = extension.header(1905)  # the type and sub-type, which start each part
 PACKET_BYTES = 1232  # the UDP payload of one packet in a control tunnel, whose route has 1,280
+# The same on a path of 552 bytes. Anybody can make Linux assume that, with one ICMP error.
+SMALL_PACKET_BYTES = 432
 MAX_MESSAGE_BYTES = 65_535
 _DIGEST_BYTES = 16  # A peer chooses much of what servers say about it, and must find no collision.
 _HEADER = struct.Struct(f"!2s{_DIGEST_BYTES}sHH")  # MESSAGE, digest, index, number of parts
 CONTENT_BYTES = PACKET_BYTES - _HEADER.size
-MAX_PARTS = ceil(MAX_MESSAGE_BYTES / CONTENT_BYTES)
+MAX_PARTS = ceil(MAX_MESSAGE_BYTES / (SMALL_PACKET_BYTES - _HEADER.size))
 
 # The parts of incomplete messages that a receiver holds.
-MAX_HELD_PER_SENDER = 2 * MAX_PARTS  # The network may mix a message with the next one.
+MAX_HELD_PER_SENDER = MAX_PARTS  # In parts of the usual size, that is over two messages.
 MAX_HELD_PER_TENANT = 4096
 MAX_HELD = 4 * MAX_HELD_PER_TENANT
 
@@ -38,14 +40,15 @@ def packet_count(size: int) -> int:
     return 1 if size <= PACKET_BYTES else ceil(size / CONTENT_BYTES)
 
 
-def split(message: bytes) -> list[bytes]:
+def split(message: bytes, packet_bytes: int = PACKET_BYTES) -> list[bytes]:
     """Return the datagrams that carry a message: itself if it fits one packet, else its parts."""
-    if len(message) <= PACKET_BYTES:
+    if len(message) <= packet_bytes:
         return [message]
     digest = _digest(message)
-    starts = range(0, len(message), CONTENT_BYTES)
+    content_bytes = packet_bytes - _HEADER.size
+    starts = range(0, len(message), content_bytes)
     return [
-        _HEADER.pack(MESSAGE, digest, index, len(starts)) + message[start : start + CONTENT_BYTES]
+        _HEADER.pack(MESSAGE, digest, index, len(starts)) + message[start : start + content_bytes]
         for index, start in enumerate(starts)
     ]
 

@@ -90,3 +90,13 @@ def test_a_full_store_keeps_a_message_whose_parts_keep_coming(
         results.append(reassembly.add(part, "honest"))
         assert len(reassembly) <= 100
     assert results == [None, None, LONG]
+
+
+def test_the_longest_message_arrives_in_parts_that_fit_the_lowest_path_mtu() -> None:
+    message = bytes(parts.MAX_MESSAGE_BYTES)
+    datagrams = split(message, parts.SMALL_PACKET_BYTES)
+    inner_bytes = 48 + max(map(len, datagrams))
+    assert inner_bytes + -inner_bytes % 16 + 60 <= 552  # with WireGuard's padding and headers
+    reassembly = Reassembly()
+    reassembly.add(split(message)[-1], "a")
+    assert [reassembly.add(datagram, "a") for datagram in datagrams][-1] == message
