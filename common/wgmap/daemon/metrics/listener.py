@@ -59,7 +59,7 @@ class MetricsServer:
         self._page = page
         self._ready = ready
         self._budget = RateLimiter(*RENDER_RATE)
-        self._last_page = b""
+        self._last_answers: dict[bytes, bytes] = {}  # by path
         self._server = StreamServer(self._serve, MAX_CLIENTS, MAX_HEAD, log, evicts=True)
 
     async def start(self, bound: socket.socket | None = None) -> None:
@@ -81,13 +81,13 @@ class MetricsServer:
             writer.write(self._respond(head))
             await writer.drain()
 
-    def _render(self) -> bytes:
-        """Return a new page, or beyond the budget the last: a refusal would hit Prometheus too."""
-        if not self._budget.debt_s(None, now()):
+    def _within_budget(self, path: bytes, compute: Callable[[], bytes]) -> bytes:
+        """Return a new answer, or beyond the budget the last: a refusal would hit all clients."""
+        if not self._budget.debt_s(path, now()):
             started_s = time.thread_time()
-            self._last_page = render(self._page())
-            self._budget.charge(None, now(), round((time.thread_time() - started_s) * 1e6))
-        return self._last_page
+            self._last_answers[path] = compute()
+            self._budget.charge(path, now(), round((time.thread_time() - started_s) * 1e6))
+        return self._last_answers[path]
 
     def _respond(self, head: bytes) -> bytes:
         method, _, rest = head.partition(b" ")
@@ -96,11 +96,12 @@ class MetricsServer:
             return _response("405 Method Not Allowed", b"only GET\n", PLAIN)
         match path:
             case b"/metrics":
-                return _response("200 OK", self._render(), CONTENT_TYPE)
+                page = self._within_budget(path, lambda: render(self._page()))
+                return _response("200 OK", page, CONTENT_TYPE)
             case b"/health/live":
                 return _health_response(Health({"event_loop": True}))
             case b"/health/ready":
-                return _health_response(self._ready())
+                return self._within_budget(path, lambda: _health_response(self._ready()))
             case _:
                 return _response("404 Not Found", NOT_FOUND, PLAIN)
 

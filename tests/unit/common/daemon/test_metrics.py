@@ -166,6 +166,17 @@ async def test_scrapes_beyond_their_share_of_time_get_the_last_page(
     assert len(answers) == 1
 
 
+def test_probes_beyond_their_share_of_time_get_the_last_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow_check = Mock(return_value=WELL)
+    monkeypatch.setattr("time.thread_time", lambda: 10.0 * slow_check.call_count)
+    server = MetricsServer(tmp_path / "m.sock", page, slow_check)
+    answers = {server._respond(b"GET /health/ready HTTP/1.0") for _ in range(3)}
+    assert slow_check.call_count == 1
+    assert len(answers) == 1
+
+
 async def test_health_says_what_is_wrong(tmp_path: Path) -> None:
     checks = {"registered": True, "map_server": True}
     path = tmp_path / "m.sock"
