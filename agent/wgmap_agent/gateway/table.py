@@ -35,7 +35,13 @@ from wgmap.net.nftables.text_rules import Rules, twinned
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.host.firewall import connections, drops
-from wgmap_agent.host.firewall.chains import FIRST_PRIORITY, LAST_PRIORITY, TO_AGENT_MARK, mss_chain
+from wgmap_agent.host.firewall.chains import (
+    FIRST_PRIORITY,
+    LAST_PRIORITY,
+    TO_AGENT_MARK,
+    mss_chain,
+    network_limits,
+)
 
 MODULES = (
     "nf_tables, nft_ct, nft_connlimit, nft_limit, nft_numgen, nft_reject_inet"
@@ -281,14 +287,8 @@ def input_chains(settings: Settings) -> str:
 
 def _network_chain() -> str:
     """Return the chain that limits the handshakes from each IPv6 network, the narrowest first."""
-    sets = ""
-    rules = []
-    for length, rate in HANDSHAKES_PER_NETWORK.items():
-        networks = PrefixSet("strangers", 6, length)
-        sets += dynamic_set(networks.name, "type ipv6_addr", timeout_s=3)
-        too_fast = over_rate(rate, 2 * rate)
-        rules.append(f"update @{networks.name} {{ {networks.key('saddr')} {too_fast} }} drop")
-    return sets + chain("networks", *rules)
+    rates = {length: over_rate(rate, 2 * rate) for length, rate in HANDSHAKES_PER_NETWORK.items()}
+    return network_limits("networks", rates, timeout_s=3)
 
 
 def _handshake_chains(carrier_nats: Collection[IPNetwork]) -> str:

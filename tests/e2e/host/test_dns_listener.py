@@ -27,6 +27,7 @@ from wgmap_agent.host.names.dns_listener import MAX_CONNECTIONS, Listener
 
 pytestmark = pytest.mark.netns
 PORT = 342
+UDP_SEGMENT = 103  # udp(7)
 QUERY = dns.message.make_query("a1.wgmap", "A")
 FRAMED = QUERY.to_wire(prepend_length=True)
 
@@ -94,6 +95,16 @@ async def test_a_further_connection_evicts_the_oldest_and_udp_goes_on(
         await eventually(lambda: len(queries) == MAX_CONNECTIONS + 2)
     for _, writer in clients:
         writer.close()
+
+
+async def test_one_packet_is_one_query(queries: list[Message]) -> None:
+    last = dns.message.make_query("a2.wgmap", "A")
+    with socket.socket(type=socket.SOCK_DGRAM) as client:
+        client.setsockopt(socket.SOL_UDP, UDP_SEGMENT, len(QUERY.to_wire()))
+        client.sendto(10 * QUERY.to_wire(), (str(LISTEN), PORT))
+        client.sendto(last.to_wire(), (str(LISTEN), PORT))
+        await eventually(lambda: last in queries)
+    assert len(queries) <= 2
 
 
 @pytest.fixture

@@ -5,15 +5,16 @@ import os
 import socket
 from collections.abc import Iterable
 from contextlib import closing, suppress
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 
 import pytest
 
 from support.netns import Namespace, netbed
 from support.waiting import wait_until
-from wgmap.addresses import IPAddress
+from wgmap.addresses import Endpoint, IPAddress
 from wgmap.net.nftables.syntax import base_chain, chain
 from wgmap.net.udp import FAMILIES
+from wgmap_agent.core.types import Interface
 from wgmap_agent.host.firewall import chains, shares
 from wgmap_agent.host.firewall.table import Table
 
@@ -145,3 +146,57 @@ def test_others_leave_the_host_its_handshakes_at_a_busy_wireguard(
             sender.send(plain)
             sender.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 1)
             sender.send(with_cookie)
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_a_user_hides_no_handshakes_in_a_batch_of_datagrams(version: int) -> None:
+    link = ip_network(NETWORKS[version][1])
+    batch = bytes(2 * 92)
+    with netbed("wb") as bed:
+        host = bed.namespace("h")
+        ends = [f"{link[1]}/{link.prefixlen}"], [f"{link[2]}/{link.prefixlen}"]
+        bed.veth(host, bed.namespace("s"), *ends)
+        with host.entered(), closing(Table("tun", "data")) as table:
+            rules = chains.cookie_chains(1, [Endpoint(link[2], 9)])
+            table.write_rules(rules.replace("/second", "/hour").replace("timeout 2s", "timeout 1h"))
+        with open_as(host, link[1], user=1001) as sender:
+            for _ in range(chains.COOKIE_BURST):
+                sender.sendto(batch, (str(link[2]), 9))
+            with pytest.raises(PermissionError):
+                sender.sendto(batch, (str(link[2]), 9))
+            sender.sendto(batch, (str(link[2]), 10))
+            sender.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 1)  # as wireguard-go does
+            sender.sendto(batch, (str(link[2]), 9))
+
+
+@pytest.mark.parametrize(
+    ("sources", "expected"),
+    [("127.0.1.{}", 1), ("fd17:0:0:{}::1", 2), ("fd17:0:0:{}00::1", 4), ("fd17:0:{}::1", 9)],
+    ids=["loopback", "a /56", "a /48", "other customers"],
+)
+def test_many_addresses_give_few_shares_of_the_data_port(
+    sources: str, expected: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chains, "MESSAGE_BURST", 1)
+    monkeypatch.setattr(chains, "over_rate", "limit rate over 1/day burst {1} packets".format)
+    addresses = [ip_address(sources.format(number)) for number in range(1, 10)]
+    with netbed("wm") as bed:
+        host = bed.namespace("h")
+        far = bed.namespace("s")
+        bed.veth(host, far, ["fd17::1/64"], ["fd17::2/64"])
+        far.run("sysctl", "-w", "net.ipv6.ip_nonlocal_bind=1")
+        far.run("ping", "-c1", "-W60", "fd17::1")
+        rules = chains.message_chains({each: each.value for each in Interface}, 9, 1420)
+        with host.entered(), closing(Table("tun", "data")) as table:
+            table.write_rules(
+                rules.replace("timeout 5s", "timeout 1h")
+                + "counter offered {}\ncounter passed {}\n"
+                + base_chain("before", "input", -1, 'udp dport 9 counter name "offered"')
+                + base_chain("after", "input", 1, 'udp dport 9 counter name "passed" drop')
+            )
+        passed = 0
+        for address in addresses:
+            destination = address if address.is_loopback else ip_address("fd17::1")
+            with open_as(host if address.is_loopback else far, address) as sender:
+                passed += count_passed(host, sender, [destination])
+        assert passed == expected

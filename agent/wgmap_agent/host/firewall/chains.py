@@ -10,9 +10,10 @@ Interfaces are matched by name, so a ruleset that was saved with this table load
 import ipaddress
 from collections.abc import Collection, Mapping
 
-from wgmap.addresses import IPNetwork
+from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.net.nftables.nftsets import PrefixSet
 from wgmap.net.nftables.syntax import (
+    FAMILIES,
     SOURCE_NETWORK,
     address_rules,
     base_chain,
@@ -32,6 +33,8 @@ OPENER_MARK = 0x77670010  # A tc filter on the control interface discards packet
 # as many acknowledgements; the agent needs up to 70 us for each.
 MESSAGES_PER_S = 2_000
 MESSAGE_BURST = 2_500
+# By the length of an IPv6 prefix. One customer may have a whole /56 or /48 (RFC 6177).
+SHARES_PER_NETWORK = {64: 1, 56: 2, 48: 4}
 # Under load, which any sender can cause, WireGuard takes only handshakes with a cookie (mac2), and
 # of those 20 a second from each address, with a burst of 5.
 COOKIE_HANDSHAKES = (
@@ -40,6 +43,9 @@ COOKIE_HANDSHAKES = (
 )
 COOKIES_PER_S = 5
 COOKIE_BURST = 2
+# With UDP_SEGMENT, one packet becomes many datagrams after all chains. Two handshakes need this.
+_MAY_HIDE_HANDSHAKES = "udp length >= 192"
+_SECOND_SERVER_PORT = 443  # the usual ``control.also_port``
 _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours
 # After NAT and the chains of other programs, so that none of them sees or changes our mark.
@@ -115,13 +121,19 @@ def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: i
     )
 
 
-def cookie_chains(fwmark: int) -> str:
+def cookie_chains(fwmark: int, servers: Collection[Endpoint] = ()) -> str:
     """Return the chains that keep most COOKIE_HANDSHAKES of this host's address for its tunnels.
 
     The clients of an exit and a masqueraded network send from that address too. They could
     otherwise cut the host off from its servers, and so from their own revocation.
     """
     limit = f"limit rate {COOKIES_PER_S}/second burst {COOKIE_BURST} packets"
+    from_users = {
+        f"{FAMILIES[address.version]} daddr {address} udp dport {port}"
+        f" {_MAY_HIDE_HANDSHAKES} meta skuid != 0"
+        for address, first_port in servers
+        for port in (first_port, _SECOND_SERVER_PORT)
+    }
     return (
         dynamic_set("cookies4", "type ipv4_addr . ipv4_addr", timeout_s=2)
         + dynamic_set("cookies6", "type ipv6_addr . ipv6_addr", timeout_s=2)
@@ -138,30 +150,48 @@ def cookie_chains(fwmark: int) -> str:
             "postrouting",
             LAST_PRIORITY - 1,
             *(f"{handshake} goto cookie_share" for handshake in COOKIE_HANDSHAKES),
+            *(f"{packet} goto cookie_share" for packet in sorted(from_users)),
         )
     )
+
+
+def network_limits(name: str, too_fast: Mapping[int, str], timeout_s: int) -> str:
+    """Return a chain that limits IPv6 sources, with a match for each length, the longest first."""
+    sets = ""
+    rules = []
+    for length, match in too_fast.items():
+        networks = PrefixSet(name, 6, length)
+        sets += dynamic_set(networks.name, "type ipv6_addr", timeout_s)
+        rules.append(f"update @{networks.name} {{ {networks.key('saddr')} {match} }} drop")
+    return sets + chain(name, *rules)
 
 
 def message_chains(names: Mapping[Interface, str], data_port: int, mtu: int) -> str:
     """Return the chains that limit the size and rate of the agent's own messages, for each sender.
 
     All senders share one socket, and only the kernel can drop a flood before it fills that. A
-    sender is an IPv4 address, an IPv6 /64, or one address of a relay. WireGuard's messages have
+    sender is an IPv4 or relay address, an IPv6 network, or loopback. WireGuard's messages have
     other types, and no limit. A datagram whose type cannot be read counts as a message, because
     IPv6 fragments are filtered one by one, and the first may end after the UDP header.
     """
     control = f'"{names[Interface.CONTROL]}"'
     types = ", ".join(str(int(kind)) for kind in MESSAGE_TYPES)
     too_fast = over_rate(MESSAGES_PER_S, MESSAGE_BURST)
+    network_rates = {
+        length: over_rate(shares * MESSAGES_PER_S, shares * MESSAGE_BURST)
+        for length, shares in SHARES_PER_NETWORK.items()
+    }
     return (
         meters("senders", timeout_s=5)
+        + network_limits("sender_networks", network_rates, timeout_s=5)
         + chain(
             "messages",
             f'iifname "{names[Interface.DATA]}" drop',
             f"udp length > {max(mtu, _ETHERNET_MTU) + _EARLY_OVERHEAD} drop",
+            f'iifname "lo" {too_fast} drop',
             f"update @senders4 {{ ip saddr {too_fast} }} drop",
             f"iifname {control} update @senders6 {{ ip6 saddr {too_fast} }} drop",
-            f"iifname != {control} update @senders6 {{ {SOURCE_NETWORK} {too_fast} }} drop",
+            f"iifname != {control} jump sender_networks",
         )
         + base_chain(
             "input",

@@ -63,6 +63,7 @@ IDLE_TIMEOUT_S = 10.0  # for the next query of a connection (RFC 7766, section 6
 BATCH_SIZE = 1  # queries per iteration of the event loop: each delays packets by 0.3 ms
 CONTAINER_MARK = 0x77676E73  # of packets from containers; arbitrary, and set after all routing
 LENGTH_BYTES = 2  # before each message over TCP (RFC 1035, section 4.2.2)
+_UDP_GRO = 104  # udp(7)
 _LITERAL_NAME = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft takes literally
 Answer: TypeAlias = Callable[[Message], Awaitable[Message]]
 Restriction: TypeAlias = Callable[[socket.socket], None]
@@ -234,6 +235,9 @@ class Listener(DnsSockets):
         self._limit = RateLimiter(MAX_QUERIES_PER_S, MAX_QUERIES_PER_S)
 
     def _open_senders(self, stack: AsyncExitStack, datagrams: socket.socket) -> None:
+        # The chains count a batch of datagrams (UDP_SEGMENT) as one packet, so it must stay one.
+        with named_errors(f"UDP_GRO on {self._endpoint}"):
+            datagrams.setsockopt(socket.SOL_UDP, _UDP_GRO, 1)
         self._send_reply: Callable[[bytes, udp.SocketAddress], object] = datagrams.sendto
         if self._is_for_host:
             with named_errors(f"raw socket on {LISTEN}"):
