@@ -270,6 +270,13 @@ def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:
     assert found["tenants"] == found["changed"] == found["refused"] == []
 
 
+def test_the_namesake_of_a_new_host_does_not_get_its_settings() -> None:
+    agent = AGENT | {"joined": False, "tags": ["admin"]}
+    found = ENROLMENT.enrolment([agent], json.dumps([PEER]), TENANTS)
+    assert found["changed"] == []
+    assert "wgmap peer delete" in found["refused"][0]
+
+
 def test_a_host_is_compared_with_the_peer_of_its_own_tenant() -> None:
     peers = json.dumps([PEER | {"tenant": "acme", "tags": ["old"]}, PEER | {"revoked": True}])
     found = ENROLMENT.enrolment([AGENT | {"tenant": "acme"}], peers, TENANTS)

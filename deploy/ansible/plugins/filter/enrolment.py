@@ -158,6 +158,9 @@ def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str
     """Return why an agent cannot be enrolled, or "". ``homes`` are the tenants with its name."""
     if peer is not None and peer["revoked"]:
         return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"
+    if peer is not None and not agent["joined"] and _changes(agent, peer):
+        # The machine that has the name would get the settings, until this one has replaced it.
+        return "another machine has this name, with other settings; run wgmap peer delete"
     if peer is None and agent["joined"] and homes:
         advice = "move it with wgmap peer set --move-to"
         if agent["trust_dir"]:

@@ -139,11 +139,19 @@ def test_a_name_that_is_not_to_be_had_gets_the_number(driver: Driver) -> None:
         driver.done(join(number, host))
     driver.done(Revoke("web", ORIGIN))
     driver.done(join(5, "web"))
-    assert {*driver.machine.state.names[0]} == {"web", "web-2", "wpad-3", "ms1-4"}
-    assert peer(driver, "web").control_key == key(5), "a revocation frees the name"
+    assert {*driver.machine.state.names[0]} == {"web", "web-2", "wpad-3", "ms1-4", "web-5"}
+    assert peer(driver, "web").revoked, "an inventory may still have settings for this name"
     driver.done(invite("node{n}", 2))
     driver.done(join(6, invitation=2))
     assert peer(driver, "node6").control_key == key(6)
+
+
+def test_a_host_cannot_choose_a_name_for_which_another_is_invited(driver: Driver) -> None:
+    driver.done(invite())
+    driver.done(invite("db", 2))
+    driver.done(join(1, "db"))
+    driver.done(join(2, invitation=2))
+    assert peer(driver, "db").control_key == key(2)
 
 
 def test_an_operator_gives_any_name_and_any_addresses(driver: Driver) -> None:
