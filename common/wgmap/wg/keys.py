@@ -24,7 +24,12 @@ class PublicKey(bytes):
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse base64 (44 characters). Raises ValueError, also for the all-zero key."""
-        key = cls(_decode(text))
+        return cls.nonzero(_decode(text))
+
+    @classmethod
+    def nonzero(cls, data: bytes) -> Self:
+        """Take 32 raw bytes. Raises ValueError, also for the all-zero key."""
+        key = cls(data)
         if not any(key):
             msg = "a WireGuard key cannot be all zeros"
             raise ValueError(msg)

@@ -1,5 +1,6 @@
 """The responder answers hosts that join: the log decides, and each change costs one entry."""
 
+import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
@@ -87,6 +88,22 @@ def test_an_invitation_opens_nothing_else() -> None:
     assert made.service.counters["rejected.malformed"] == 1
     flood = [made.service.admit(MESSAGE, (AT, 1), made.now) for _ in range(99)]
     assert sum(flood) < SETTINGS.joins[1]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        [bytes(32), "web1"],
+        [bytes(32), key("mesh"), [("192.0.2.9", 51821)], 51822],
+        [key("control"), bytes(32), [("192.0.2.9", 51821)], 51822],
+    ],
+    ids=["host", "server", "mesh"],
+)
+def test_nobody_joins_with_a_key_of_zeros(fields: list[object]) -> None:
+    made = Network(server("ms1"), replace(ROW, name="new", for_server=len(fields) > 2))
+    data = MESSAGE + msgpack.encode(fields)
+    assert not list(made.service.serve(data, (AT, 40000), made.now))
+    assert made.service.counters["rejected.malformed"] == 1
 
 
 def test_a_long_request_is_refused_by_its_length() -> None:
