@@ -8,8 +8,8 @@ could speak for any of them anyway. The gateway's own addresses and LANs get non
 rights, even if they lie inside the pool.
 """
 
-from collections.abc import Container, Iterable, Iterator
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache, partial
 from itertools import product
 from typing import NamedTuple
 
@@ -66,7 +66,7 @@ class Pool(NamedTuple):
     """All devices of a group as one party. The networks of its profile are the group's pools."""
 
     profile: Profile
-    tags: Container[str]  # of all devices
+    has_tag: Callable[[str], bool]  # at any device
 
 
 def pool_of(access: Access, state: State, peer: Peer) -> Pool | None:
@@ -77,7 +77,8 @@ def pool_of(access: Access, state: State, peer: Peer) -> Pool | None:
     tags = state.groups.device_tags(group.number)
     fewer, more = sorted((tags, access.rule_set.tags), key=len)
     named = frozenset(tag for tag in fewer if tag in more)
-    return Pool(access.pool_profile(named, group.spec.pools), tags)
+    has_tag = partial(state.groups.has_device_tag, group.number)
+    return Pool(access.pool_profile(named, group.spec.pools), has_tag)
 
 
 class _Side(NamedTuple):
@@ -123,7 +124,7 @@ def _equal_keys(access: Access, first: Party | Pool, second: Party | Pool) -> tu
             return party.equal_keys(other)
         case (Party() as party, Pool() as pool) | (Pool() as pool, Party() as party):
             values = party.values.items()
-            return tuple(key for key, value in values if f"{key}={value}" in pool.tags)
+            return tuple(key for key, value in values if pool.has_tag(f"{key}={value}"))
         case _:  # To compare two pools would cost work for each device.
             return access.rule_set.same_keys
 

@@ -143,6 +143,10 @@ class GroupIndex:
         """Return the tags of a group's devices, each with the number of devices that have it."""
         return self._device_tags.get(group, {})
 
+    def has_device_tag(self, group: int, tag: str) -> bool:
+        """Return whether any device of a group has a tag."""
+        return tag in self.device_tags(group)
+
     def device_at(self, place: Place) -> int:
         """Return the device with a prefix that contains or equals this one, or 0."""
         return self.device_prefixes.at(place)

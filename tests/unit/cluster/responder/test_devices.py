@@ -277,6 +277,16 @@ def test_the_first_and_last_device_with_a_tag_change_the_grants_of_the_pool() ->
     assert pushed_after(device("d12", "phone")) == "tcp/443"
 
 
+def test_a_pool_keeps_its_tags_when_the_row_of_its_only_device_changes() -> None:
+    only = device("d10", "customer=1")
+    policy = rule("customers", "*", "*", "*", same=["customer"])
+    network = start(only, *host("a4", "customer=1"), *policy_rows(policy))
+    assert POOL in grants(network.ask("a4", "10.66.0.1/32"))
+    network.change(replace(only, suspended=True))
+    network.change(only)
+    assert POOL in grants(network.ask("a4", "10.66.0.1/32"))
+
+
 def test_a_device_with_a_customers_tag_gives_that_customer_no_right_at_the_gateway() -> None:
     policy = rule("customers", "*", "*", "*", same=["customer"])
     network = start(
