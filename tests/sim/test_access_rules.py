@@ -12,8 +12,10 @@ from support.sim.agents.host import DATA_PORT, TTL_MINUTES, Host
 from support.sim.agents.lab import Lab
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import NOTIFIES, Eid, Locator, MapRegister, Record
+from wgmap_agent.core.control.subscriptions import RELAXED_SPREAD_S
 from wgmap_agent.core.packet import Header
 from wgmap_agent.core.settings import Settings
+from wgmap_cluster.responder import notifier
 from wgmap_cluster.state.commands import Done, Register, decode
 
 WIDE = rule("database", "web", "db", "tcp/22", "tcp/5432")
@@ -100,6 +102,19 @@ def test_narrowing_keeps_the_tunnel(delay: float, before: str | None) -> None:
     lab.wait_until(lambda: grants(db, web) == "tcp/5432", IN_FORCE_S)
     lab.run(10)
     assert (lab.resets(), lab.is_up()) == (resets, True)
+
+
+def test_a_right_ends_although_its_subscription_was_refused(
+    delay: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(notifier, "MAX_SUBSCRIPTIONS_PER_AGENT", 0)
+    lab, web, db = connected(delay)
+    apply(lab, NARROW)
+    lab.run(RELAXED_SPREAD_S + IN_FORCE_S)
+    assert grants(db, web) == "tcp/5432"
+    lab.set_peer(web, tags=())
+    lab.run(RELAXED_SPREAD_S + IN_FORCE_S)
+    assert not db.data.peers
 
 
 def test_a_denied_pair_is_dropped_and_comes_back(delay: float) -> None:

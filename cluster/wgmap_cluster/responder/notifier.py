@@ -48,7 +48,7 @@ from wgmap_cluster.responder.limits import (
     notification_price,
 )
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
-from wgmap_cluster.responder.reviews import Reviews
+from wgmap_cluster.responder.reviews import UNRECORDED, Reviews
 from wgmap_cluster.responder.shares import Room, Timetable, Turns
 from wgmap_cluster.responder.subscriptions import Subscription, Subscriptions
 from wgmap_cluster.responder.tables import Tables, format_control_address
@@ -255,7 +255,9 @@ class Notifier:
     def on_changes(self, effects: Effects, now: float) -> list[Action]:
         """Queue the notifications for a batch of changes, which ``take_turns`` then sends."""
         for peer in effects.removed_peers:
-            self.outboxes.discard(peer)
+            self.outboxes.forget(peer)
+            self._subscriptions.refused_agents.discard(peer)
+            self._negative_subscriptions.refused_agents.discard(peer)
         revocations = defaultdict[int, list[Revocation]](list)  # by tenant
         for revocation in effects.revocations.values():
             if revocation.is_for_agents:
@@ -321,12 +323,20 @@ class Notifier:
             if pair := agenda.reviews.step(now):
                 subject, agent = pair
                 subscription = self._subscriptions.get(subject, agent, now)
-                if subscription and _is_revised(subscription, self._verdict(subject, agent)):
+                if subject == UNRECORDED:
+                    actions += self._ask_for_refresh(agent, now)
+                elif subscription and _is_revised(subscription, self._verdict(subject, agent)):
                     self._counters["notification.revised"] += 1
                     actions += self._send_change(agent, subject, PendingChange(), now)
             if self._budget.notification_time.is_piece_over:
                 break
         return actions
+
+    def _ask_for_refresh(self, agent: int, now: float) -> list[Action]:
+        """Make an agent look all its peers up again, as after a restart of this responder."""
+        self._subscriptions.refused_agents.discard(agent)
+        self.outboxes.change_incarnation(agent)
+        return self._send_revocations(agent, NOTHING_HELD, now)
 
     def _queue_revocations(self, agenda: Agenda, revocations: list[Revocation]) -> None:
         """Queue revocations for the revoked peers' subscribers, and for the next broadcast."""

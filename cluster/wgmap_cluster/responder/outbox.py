@@ -147,7 +147,8 @@ class NotifyEncoder:
     def __init__(self, follower: Follower, incarnation: bytes) -> None:
         self._follower = follower
         self._incarnation = incarnation
-        self._batch_cache: dict[tuple[bytes, int, int, int], tuple[int, bytes]] = {}
+        self.incarnations: dict[int, bytes] = {}  # by agent, in place of the common one
+        self._batch_cache: dict[tuple[bytes, int, int, int, bytes], tuple[int, bytes]] = {}
 
     def catch_up_start(self, agent: Peer, token: bytes, now: float) -> int | None:
         """Return the last revocation that an agent knows, if its sync token is out of date.
@@ -161,7 +162,7 @@ class NotifyEncoder:
         known = int.from_bytes(token[20:])
         last = self._last_revocation()
         has_all = known == last or (known < last and not self.has_news(agent, known))
-        is_current = has_all and token[:16] == self._incarnation
+        is_current = has_all and token[:16] == self._incarnation_for(agent)
         if is_current or not self._follower.is_authoritative(now):
             return None
         if not self._follower.tables.supports_keys(agent):
@@ -181,7 +182,7 @@ class NotifyEncoder:
             return None
         has_token = notification.subject == REVOCATIONS
         if has_token:
-            record_count, body = self._revocation_batch(notification.since, agent.tenant)
+            record_count, body = self._revocation_batch(notification.since, agent)
         else:
             records = self._subject_records(notification, agent)
             if not records:
@@ -224,7 +225,7 @@ class NotifyEncoder:
         # no P bit, because those records may be wrong now.
         return mark_partial(records) if truncated and not notification.is_change else records
 
-    def _revocation_batch(self, since: int, tenant: int) -> tuple[int, bytes]:
+    def _revocation_batch(self, since: int, agent: Peer) -> tuple[int, bytes]:
         """Return the record count and the body for the next revocations after number ``since``.
 
         The body ends with our sync token. An agent gets only the token if its cache is empty, or
@@ -232,19 +233,20 @@ class NotifyEncoder:
         """
         last = self._last_revocation()
         if since >= last:
-            return 0, self._encode_token(last, last)
-        key = (self._follower.tables.cluster.id, last, since, tenant)
+            return 0, self._encode_token(agent, last, last)
+        incarnation = self._incarnation_for(agent)
+        key = (self._follower.tables.cluster.id, last, since, agent.tenant, incarnation)
         if key not in self._batch_cache:
             if len(self._batch_cache) >= MAX_CACHED_BATCHES:
                 self._batch_cache.clear()
-            self._batch_cache[key] = self._encode_revocation_batch(since, tenant)
+            self._batch_cache[key] = self._encode_revocation_batch(since, agent)
         return self._batch_cache[key]
 
-    def _encode_revocation_batch(self, since: int, tenant: int) -> tuple[int, bytes]:
+    def _encode_revocation_batch(self, since: int, agent: Peer) -> tuple[int, bytes]:
         last_covered = since
         records: list[bytes] = []
         for scanned, revocation in enumerate(
-            self._follower.tables.revocations_after(tenant, since)
+            self._follower.tables.revocations_after(agent.tenant, since)
         ):
             if len(records) == MAX_REVOCATION_RECORDS or scanned == MAX_SCANNED_REVOCATIONS:
                 break
@@ -253,13 +255,16 @@ class NotifyEncoder:
             last_covered = revocation.number
         else:
             last_covered = self._last_revocation()
-        return len(records), b"".join((*records, self._encode_token(last_covered, since)))
+        return len(records), b"".join((*records, self._encode_token(agent, last_covered, since)))
 
     def _last_revocation(self) -> int:
         return next(reversed(self._follower.tables.revocations), 0)
 
-    def _encode_token(self, number: int, since: int) -> bytes:
-        return SyncToken(self._incarnation, number, since).encode()
+    def _incarnation_for(self, agent: Peer) -> bytes:
+        return self.incarnations.get(agent.number, self._incarnation)
+
+    def _encode_token(self, agent: Peer, number: int, since: int) -> bytes:
+        return SyncToken(self._incarnation_for(agent), number, since).encode()
 
 
 def _acknowledged_part(message: bytes) -> bytes:
@@ -399,6 +404,15 @@ class Outboxes:
         """Return how many more changes an agent can be sent without a long queue."""
         outbox = self._outboxes.get(agent)
         return 2 * MAX_IN_FLIGHT - (len(outbox.in_flight) + len(outbox.parked) if outbox else 0)
+
+    def change_incarnation(self, agent: int) -> None:
+        """Give the sync tokens for one agent a new incarnation."""
+        self._encoder.incarnations[agent] = self._rng.randbytes(16)
+
+    def forget(self, agent: int) -> None:
+        """Drop all state of a removed agent."""
+        self.discard(agent)
+        self._encoder.incarnations.pop(agent, None)
 
     def discard(self, agent: int) -> int:
         """Drop all pending notifications of an agent, and return their number."""

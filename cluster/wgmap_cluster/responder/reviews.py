@@ -2,6 +2,8 @@
 
 Subscriptions have no index by agent, so a review walks all peers of its tenant, in small steps.
 Changes that arrive meanwhile share the next review.
+
+A refused subscription leaves no record of its subject, so every review concerns its agent.
 """
 
 from collections import defaultdict
@@ -13,6 +15,7 @@ from wgmap_cluster.responder.subscriptions import Subscriptions
 
 SKIPPED_PER_STEP = 16  # subjects that a change does not concern
 RESUME_INTERVAL_S = 0.02  # between two looks at the agents that are behind
+UNRECORDED = -3  # the subject that stands for all refused subscriptions of an agent
 
 Pair = tuple[int, int]  # a subject and an agent
 
@@ -91,6 +94,8 @@ class Reviews:
         for count, subject in enumerate(self._follower.tables.numbers_in(self._tenant)):
             if count % SKIPPED_PER_STEP == 0:
                 yield None
+            if subject in self._subscriptions.refused_agents:
+                yield UNRECORDED, subject
             agents = self._subscriptions.agents_of(subject)
             concerned = agents if is_whole or subject in peers else agents & peers
             yield from [(subject, agent) for agent in concerned]

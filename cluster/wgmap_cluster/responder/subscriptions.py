@@ -50,6 +50,7 @@ class Subscriptions:
         evicted: The number of evictions.
         evicted_at: The time of the last one.
         refused: The number of subscriptions beyond the limit of their agent or its tenant.
+        refused_agents: Their agents, until the caller removes them.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class Subscriptions:
         self.evicted = 0
         self.evicted_at = -inf
         self.refused = 0
+        self.refused_agents: set[int] = set()
 
     def __len__(self) -> int:
         return self.room.total
@@ -99,6 +101,7 @@ class Subscriptions:
             tenant and self.room.is_full(tenant)
         ):
             self.refused += 1
+            self.refused_agents.add(agent)
             return False
         elif isinstance(entry, dict) and len(entry) >= self._max_per_subject:
             self._remove(next(iter(entry.values())))
