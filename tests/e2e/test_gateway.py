@@ -29,6 +29,7 @@ from wgmap.net.rawport import build_packet
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import table
+from wgmap_agent.host.desired import MAX_LINK_ROUTES
 from wgmap_agent.host.firewall.table import table_name
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.namespace import Namespace, socket_in
@@ -290,6 +291,21 @@ def test_an_exit_forwards_to_the_internet(site: Lab, phone: StockDevice) -> None
     for address in PUBLIC:
         with routing(site, phone, address):
             assert phone.ping(address) is not None
+
+
+def test_countless_local_networks_close_the_exit(site: Lab, phone: StockDevice) -> None:
+    member = Namespace(site.plan.agents[0].netns)
+    link = site.plan.agents[0].port.host
+    routes = (f"route add 2a00:{n:x}::1 dev {link} proto ra\n" for n in range(MAX_LINK_ROUTES))
+    address = PUBLIC[0]
+    with routing(site, phone, address):
+        assert phone.ping(address) is not None
+        member.run("ip", "-batch", "-", text="".join(routes))
+        try:
+            wait_until(lambda: phone.ping(address) is None, "the exit is closed")
+        finally:
+            member.ip("-6", "route", "flush", "proto", "ra")
+        wait_until(lambda: phone.ping(address) is not None, "the exit is open")
 
 
 # Attacks
