@@ -356,39 +356,48 @@ def _paper() -> str:
         medians = f"{name}: {form.format(value)}; {baseline}: {form.format(other)}"
         return f"{medians}; ratio {value / other:.2f}"
 
+    rates = _Results("lookups", "rate/")
+
+    def request_us(case: str) -> float:
+        return 1e6 / rates.median(f"{case} mappings/wgmap", "answers")
+
+    small_us = request_us("with keys/1,000")
+    large_us = request_us("with keys/1,000,000")
+    keyless_us = request_us("without keys/1,000")
     # WireGuard by hand is no baseline here: it does not recover while the benchmark watches.
-    moves = _Results("roaming", "moves/one side moves while it sends/")
-    handover_s = moves.median("wgmap", "pause")
+    moves = _Results("roaming", "handover/one side moves while it sends/")
+    handover_ms = 1e3 * moves.median("wgmap", "pause")
     rows = (
         (
-            "5: setup of a tunnel",
-            "",
-            compare("first_reply", "new peer/20 ms/wgmap", "by hand", "first reply", "{:.0f} ms"),
-            "`first_reply`, `new peer`, 20 ms one way",
+            "5: the first reply",
+            "about 1 ms more than OOR",
+            compare("first_reply", "new peer/0 ms/wgmap", "by hand", "first reply", "{:.1f} ms"),
+            "`first_reply`, `new peer`",
         ),
         (
-            "7: the control channel's protocol",
-            "gRPC takes twice as long as LISP",
+            "7: fetching a peer",
+            "with its installation, about 1.5 ms more than OOR; gRPC takes twice as long",
             compare("lookups", "protocols/0 ms/gRPC", "LISP", "latency", "{:.1f} ms"),
-            "`lookups`, `protocols`, no delay",
+            "`lookups`, `protocols`: only the lookup",
         ),
         (
-            "8: the map server's scalability",
-            "",
-            compare("lookups", "rate/with keys/1,000 mappings/wgmap", "C", "answers", "{:,.0f}"),
-            "`lookups`, `rate`: answers per processor second, 1,000 mappings",
+            "8: the server's time for a request",
+            "the same for tables of any size; the key adds 40 µs",
+            f"{small_us:.0f} µs among 1,000 mappings ({keyless_us:.0f} µs without keys),"
+            f" and {large_us:.0f} µs among a million",
+            "`lookups`, `rate`",
         ),
         (
             "9: handover",
-            "",
-            f"wgmap: a pause of {handover_s:.2f} s",
-            "`roaming`, `moves`, the sender moves",
+            "a pause almost ten times shorter than OOR's",
+            f"{handover_ms:.0f} ms between two packets that are normally 10 ms apart",
+            "`roaming`, `handover`",
         ),
         (
-            "11: the data plane",
-            "",
+            "11: throughput",
+            "UDP falls off from about 900 Mbit/s, as with IPsec; with OOR from 800",
             compare("throughput", "direct/wgmap", "by hand", "throughput", "{:.0f} Mbit/s"),
-            "`throughput`, `direct`",
+            "`throughput`, `direct`: TCP on wireguard-go",
         ),
     )
     return table(("figure", "the paper", "our medians", "benchmark and case"), rows)
