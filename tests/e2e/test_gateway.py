@@ -302,10 +302,10 @@ def test_countless_local_networks_close_the_exit(site: Lab, phone: StockDevice) 
         assert phone.ping(address) is not None
         member.run("ip", "-batch", "-", text="".join(routes))
         try:
-            wait_until(lambda: phone.ping(address) is None, "the exit is closed")
+            wait_until(lambda: phone.ping(address, wait_s=1) is None, "the exit is closed")
         finally:
             member.ip("-6", "route", "flush", "proto", "ra")
-        wait_until(lambda: phone.ping(address) is not None, "the exit is open")
+        wait_until(lambda: phone.ping(address, wait_s=1) is not None, "the exit is open")
 
 
 # Attacks
