@@ -168,7 +168,7 @@ def test_long_messages_cross_a_path_of_1360_bytes(lab: Lab) -> None:
 
 def test_a_closed_control_interface_is_named(lab: Lab) -> None:
     name = lab.file.agents[0].control_interface
-    with filtered(lab, "a1", "input", f"iifname {name} ct state new"):
+    with filtered(lab, "a1", "input", f'iifname "{name}" ct state new'):
         advice = {finding.check: finding.advice for finding in found(lab, verdict="warn")}
     assert f"`ufw allow in on {name}`" in str(advice["firewall"])
 
