@@ -51,12 +51,14 @@ def control(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ControlHost:
     return made
 
 
-def play(control: ControlHost, *arguments: str) -> tuple[str, list[str]]:
+def play(
+    control: ControlHost, *arguments: str, peer: dict[str, Any] = PEER
+) -> tuple[str, list[str]]:
     """Run a playbook, and return its output and the commands that changed something."""
     directory = control.directory
     asked = directory / "asked"
     asked.write_text("")
-    server = SERVER.format(asked=asked, peer=json.dumps(PEER), tenant=json.dumps(TENANT))
+    server = SERVER.format(asked=asked, peer=json.dumps(peer), tenant=json.dumps(TENANT))
     write_script(directory / "root/current/bin/wgmap", server)
     signer = SIGNER.format(asked=asked, answer=TEMPLATE)
     status = json.dumps({"name": "a1", "registered": True, "changed": False})
@@ -89,13 +91,20 @@ def play(control: ControlHost, *arguments: str) -> tuple[str, list[str]]:
 
 
 def test_the_control_host_signs_the_values_of_the_inventory(control: ControlHost) -> None:
-    output, changes = play(control, "enrol")
+    exists = {"stat": {"exists": True}}
+    joined = json.dumps({"agent_identity": exists, "agent_credentials": exists})
+    output, changes = play(control, "enrol", "-e", joined)
     assert changes == [
         "trust: group add pair --tenant acme --prefix=10.66.9.1/32 --port=51824",
         "trust: peer set a1 --yes --tenant acme --no-tags --group pair",
-        "trust: invite a1 --tenant acme --replace",
     ], output
     assert output.count("changed: [a1 -> localhost]") == len(changes)
+    assert "failed=1" not in output
+
+
+def test_the_control_host_signs_an_invitation(control: ControlHost) -> None:
+    output, changes = play(control, "enrol", peer=PEER | {"tags": [], "group": "pair"})
+    assert changes[-1] == "trust: invite a1 --tenant acme --replace", output
     assert "failed=1" not in output
 
 
