@@ -8,7 +8,7 @@ import pytest
 from support.lab import Lab, running_lab
 from support.netns import Namespace, paused
 from support.overlay import is_up
-from wgmap_chaos.faults.packet_loss import ALL_PACKETS, MAP_NOTIFY, Loss, losing, match_lisp
+from wgmap_chaos.faults.packet_loss import losing, notifications
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 STALL_S = 2.5  # Responders report every second, so a barrier that ignores a stall ends sooner.
@@ -51,9 +51,8 @@ def test_the_barrier_waits_for_a_notification_that_is_lost(lab: Lab) -> None:
     source, target = lab.file.agents
     assert lab.ping(source, target) is not None
     lab.settle()
-    loss = Loss(source.netns, source.control_interface, match_lisp(MAP_NOTIFY), ALL_PACKETS)
     with ThreadPoolExecutor() as pool:
-        with losing(loss):
+        with losing(*notifications(source)):
             lab.wgmap("peer", "set", target.name, "--name", "renamed")
             settling = pool.submit(lab.settle)
             assert not wait([settling], STALL_S).done

@@ -18,7 +18,7 @@ from support.processes.reconfigure import restart
 from support.signals import kill
 from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, IPAddress
-from wgmap_chaos.faults.packet_loss import ALL_PACKETS, MAP_NOTIFY, Loss, losing, match_lisp
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing, notifications
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.mover import Mover
 from wgmap_chaos.lab.topology import DATA_PORT
@@ -38,10 +38,9 @@ def counters(lab: Lab, agent: AgentEntry) -> dict[str, int]:
 @contextmanager
 def deaf(agent: AgentEntry) -> Iterator[None]:
     """Drop an agent's incoming notifications and data packets, but not the lookup replies."""
-    pushes = Loss(agent.netns, agent.control_interface, match_lisp(MAP_NOTIFY), ALL_PACKETS)
     data = Loss(agent.netns, agent.underlay_port, f"udp dport {DATA_PORT}", ALL_PACKETS)
     relayed = Loss(agent.netns, agent.control_interface, f"udp dport {DATA_PORT}", ALL_PACKETS)
-    with losing(pushes, data, relayed):
+    with losing(*notifications(agent), data, relayed):
         yield
 
 
@@ -139,10 +138,9 @@ async def test_a_new_key_that_nobody_announced_is_found(
 ) -> None:
     """Only notifications are dropped, because the new handshake must arrive."""
     source, target = pair
-    pushes = Loss(source.netns, source.control_interface, match_lisp(MAP_NOTIFY), ALL_PACKETS)
     with lab.underlay(delay_ms=delay_ms):
         async with one_way(source, target) as flow:
-            with losing(pushes):
+            with losing(*notifications(source)):
                 await asyncio.to_thread(lose_the_key, lab, target)
                 await arrives_again(flow)
         # Packets travel early, before the tunnel has the new key.

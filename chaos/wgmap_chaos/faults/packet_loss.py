@@ -9,7 +9,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from wgmap.protocol import parts
 from wgmap_chaos.lab import shell
+from wgmap_chaos.lab.inventory import AgentEntry
 
 TABLE = "wgmap_losses"
 ALL_PACKETS = 1 << 20  # as a count: more than a test sends
@@ -53,6 +55,16 @@ class Losses:
 def match_lisp(message_type: int) -> str:
     """Return the nft expression for LISP messages of one type, inside a control tunnel."""
     return f"meta l4proto udp udp dport 4342 @th,64,4 {message_type}"
+
+
+def notifications(agent: AgentEntry) -> list[Loss]:
+    """Return the losses of all notifications to an agent, whole or in parts.
+
+    A message in parts is lost with its first part: index 0 at byte 18, and the type at byte 22.
+    """
+    first_part = f"udp dport 4342 @th,64,16 0x{parts.MESSAGE.hex()} @th,208,16 0"
+    matches = match_lisp(MAP_NOTIFY), f"{first_part} @th,240,4 {MAP_NOTIFY}"
+    return [Loss(agent.netns, agent.control_interface, match, ALL_PACKETS) for match in matches]
 
 
 @contextmanager
