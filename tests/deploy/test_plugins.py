@@ -93,7 +93,7 @@ def test_no_leader_and_no_answer_are_trouble() -> None:
 
 AGENT = {
     "name": "a1",
-    "joined": True,
+    "control_key": "key of a1",
     "trust_dir": "",
     "tenant": "default",
     "overlay": ["10.66.0.0/16"],
@@ -250,7 +250,7 @@ SIGNED = {"trust_dir": "/srv/trust"}
     ("changes", "reason"),
     [
         ([{}], "agent_trust_dir: it is needed"),
-        ([SIGNED, {"name": "a2", "joined": False}], "another host of tenant default names /srv"),
+        ([SIGNED, {"name": "a2", "control_key": ""}], "another host of tenant default names /srv"),
         ([SIGNED | {"domain": "corp"}], "wgmap trust init"),
         ([SIGNED | {"tenant": "blue"}], "wgmap tenant add"),
         ([SIGNED | {"tenant": "acme"}], "no host can move"),
@@ -264,14 +264,15 @@ def test_a_host_must_fit_the_signing_directory(changes: list[dict[str, Any]], re
 
 
 def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:
-    agent = AGENT | {"joined": False, "prefixes": []}
+    agent = AGENT | {"control_key": "", "prefixes": []}
     found = ENROLMENT.enrolment([agent], json.dumps([PEER]), TENANTS)
     assert found["invitations"] == {"default/a1": ["--tenant", "default", "--replace"]}
     assert found["tenants"] == found["changed"] == found["refused"] == []
 
 
-def test_the_namesake_of_a_new_host_does_not_get_its_settings() -> None:
-    agent = AGENT | {"joined": False, "tags": ["admin"]}
+@pytest.mark.parametrize("key", ["", "key of a deleted peer"])
+def test_the_namesake_of_a_host_does_not_get_its_settings(key: str) -> None:
+    agent = AGENT | {"control_key": key, "tags": ["admin"]}
     found = ENROLMENT.enrolment([agent], json.dumps([PEER]), TENANTS)
     assert found["changed"] == []
     assert "wgmap peer delete" in found["refused"][0]
@@ -286,7 +287,7 @@ def test_a_host_is_compared_with_the_peer_of_its_own_tenant() -> None:
 
 
 def test_missing_tenants_are_made_once_and_have_their_own_names() -> None:
-    new = AGENT | {"joined": False}
+    new = AGENT | {"control_key": ""}
     agents = [new | {"tenant": tenant} for tenant in ("acme", "blue")]
     agents.append(new | {"tenant": "blue", "name": "a2"})
     found = ENROLMENT.enrolment(agents, json.dumps([PEER]), TENANTS)
@@ -341,7 +342,7 @@ def test_a_tenant_has_one_policy_file() -> None:
         ("blue", "b.toml"),
         ("acme", "c.toml"),
     ]
-    new = AGENT | {"joined": False}
+    new = AGENT | {"control_key": ""}
     agents = [new | {"tenant": tenant, "policy": file} for tenant, file in files]
     found = ENROLMENT.enrolment(agents, "[]", TENANTS)
     assert found["policies"] == [

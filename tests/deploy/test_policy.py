@@ -75,6 +75,8 @@ def enrol(control: ControlHost, *arguments: str, **agents: dict[str, Any]) -> Do
     roles = [{"name": "wgmap.rollout.agent", "tasks_from": name} for name in ("main", "enrol")]
     tasks = [{"ansible.builtin.include_role": role} for role in roles]
     book = {"hosts": "agents", "gather_facts": False, "tasks": tasks}
+    peer = Client(control.directory / "admin.sock").get("/v1/peers/cpe-berlin-01")
+    arguments += ("-e", json.dumps({"agent_public_key": {"stdout": peer["control_key"]}}))
     (control.directory / "book.yml").write_text(json.dumps([book]))
     (control.directory / "hosts.yml").write_text(json.dumps(inventory(control.directory, **agents)))
     played = control.run("ansible-playbook", "-i", "hosts.yml", "book.yml", *arguments)

@@ -32,6 +32,7 @@ TENANT = {"name": "acme", "overlay": ["10.66.0.0/16"], "domain": None, "signed":
 PEER = {
     "name": "a1",
     "tenant": "acme",
+    "control_key": "key of a1",
     "revoked": False,
     "prefixes": ["10.66.0.0/16"],
     "allowed_endpoints": [],
@@ -92,8 +93,9 @@ def play(
 
 def test_the_control_host_signs_the_values_of_the_inventory(control: ControlHost) -> None:
     exists = {"stat": {"exists": True}}
-    joined = json.dumps({"agent_identity": exists, "agent_credentials": exists})
-    output, changes = play(control, "enrol", "-e", joined)
+    key = {"stdout": PEER["control_key"]}
+    joined = {"agent_identity": exists, "agent_credentials": exists, "agent_public_key": key}
+    output, changes = play(control, "enrol", "-e", json.dumps(joined))
     assert changes == [
         "trust: group add pair --tenant acme --prefix=10.66.9.1/32 --port=51824",
         "trust: peer set a1 --yes --tenant acme --no-tags --group pair",

@@ -10,8 +10,9 @@ DOCUMENTATION = """
 name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
-  - Compares agents (name, joined, tenant, overlay, domain, prefixes, allowed_endpoints, tags,
+  - Compares agents (name, control_key, tenant, overlay, domain, prefixes, allowed_endpoints, tags,
     policy, exit, group, trust_dir) with the peers and the tenants of the cluster.
+  - An agent's C(control_key) is the public one, or empty if the host has not joined.
 options:
   _input:
     description: The agents.
@@ -78,7 +79,7 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
             exit_node = ["--exit"] if agent["exit"] else []
             invitations[f"{tenant}/{name}"] = [*selection, *prefixes, *tags, *group, *exit_node]
         else:
-            if not agent["joined"]:  # the machine was reinstalled
+            if not agent["control_key"]:  # the machine was reinstalled
                 invitations[f"{tenant}/{name}"] = [*selection, "--replace"]
             if arguments := _changes(agent, peer):
                 changed.append({"name": name, "arguments": [*selection, *arguments]})
@@ -158,10 +159,10 @@ def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str
     """Return why an agent cannot be enrolled, or "". ``homes`` are the tenants with its name."""
     if peer is not None and peer["revoked"]:
         return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"
-    if peer is not None and not agent["joined"] and _changes(agent, peer):
-        # The machine that has the name would get the settings, until this one has replaced it.
+    if peer is not None and peer["control_key"] != agent["control_key"] and _changes(agent, peer):
+        # A joining host can choose any free name, so only the key shows who gets the settings.
         return "another machine has this name, with other settings; run wgmap peer delete"
-    if peer is None and agent["joined"] and homes:
+    if peer is None and agent["control_key"] and homes:
         advice = "move it with wgmap peer set --move-to"
         if agent["trust_dir"]:
             advice = "no host can move into a signed tenant, so uninstall it first"

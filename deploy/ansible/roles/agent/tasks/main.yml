@@ -30,6 +30,13 @@
     get_checksum: false
   register: agent_identity
 
+- name: Read the public key with which the host has joined
+  ansible.builtin.shell: wg pubkey < {{ agent_state_dir | quote }}/control.key
+  register: agent_public_key
+  changed_when: false
+  check_mode: false
+  when: agent_identity.stat.exists
+
 - name: Check whether the host has a certificate
   ansible.builtin.stat:
     path: "{{ agent_state_dir }}/trust.key"
@@ -76,7 +83,7 @@
   ansible.builtin.set_fact:
     agent_record:
       name: "{{ agent_name }}"
-      joined: "{{ agent_identity.stat.exists }}"
+      control_key: "{{ agent_public_key.stdout | default('') }}"
       trust_dir: "{{ agent_trust_dir }}"
       tenant: "{{ agent_tenant }}"
       overlay: "{{ agent_overlay }}"
