@@ -15,7 +15,7 @@ from typing import Any, TextIO
 
 from wgmap.wg.keys import PublicKey
 
-MAX_VALUE = 400  # characters; a longer value is truncated
+MAX_VALUE = 400  # characters; a longer value loses its middle
 _UNQUOTED = re.compile(r"[A-Za-z0-9_.:/@%+,\[\]<>=-]+")
 _PRIORITIES = ((logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6), (0, 7))
 
@@ -96,7 +96,8 @@ def _format_value(value: Any) -> str:
         return f"{value:.6g}"
     text = str(value)
     if len(text) > MAX_VALUE:
-        text = text[:MAX_VALUE] + "..."
+        # The end stays, because a traceback or a chain of errors has its cause there.
+        text = f"{text[: MAX_VALUE // 4]}...{text[-MAX_VALUE * 3 // 4 :]}"
     return text if _UNQUOTED.fullmatch(text) else json.dumps(text)
 
 
@@ -109,7 +110,7 @@ class _Formatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         text = record.getMessage()
         if record.exc_info:
-            text += " " + _format_value(self.formatException(record.exc_info)[-MAX_VALUE:])
+            text += " " + _format_value(self.formatException(record.exc_info))
         line = f"{record.name.removeprefix('wgmap.')}: {_one_line(text)}"
         if self._journal:
             priority = next(number for level, number in _PRIORITIES if record.levelno >= level)

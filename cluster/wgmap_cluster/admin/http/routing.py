@@ -50,7 +50,7 @@ CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler run
 AUTHORIZE: web.RequestKey[Callable[[], Awaitable[None]]] = web.RequestKey("authorize")
 SERVER = web.AppKey("server", str)  # the name of this server
 TIME = web.AppKey("time", ClusterTime)
-REFUSALS = web.AppKey("refusals", RateLimiter)  # limits their lines in the journal, by tenant
+LOG_LIMIT = web.AppKey("log_limit", RateLimiter)  # of refusals by tenant, and failures by route
 _LOG = Log("admin")
 
 
@@ -82,7 +82,7 @@ def _check_rights(route: Route, request: web.Request) -> None:
     caller = request[CALLER]
     if _has_role(route, request) and (route.is_for_tenants or not caller.is_tenant):
         return
-    if request.app[REFUSALS].allows(caller.tenant, now()):
+    if request.app[LOG_LIMIT].allows(caller.tenant, now()):
         _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
     if not route.is_for_tenants:
         caller.forbid_tenant(f"{route.method} {route.path}")
@@ -306,7 +306,7 @@ async def problems(request: web.Request, handler: Handler) -> web.StreamResponse
         return response
     except Exception:  # noqa: BLE001  # The details go to the journal, never to the client.
         path = request.match_info.route.resource
-        _LOG.error(
-            "a request failed", method=request.method, path=path, reason=traceback.format_exc()
-        )
+        if request.app[LOG_LIMIT].allows(path, now()):
+            reason = traceback.format_exc()
+            _LOG.error("a request failed", method=request.method, path=path, reason=reason)
         return problem(HTTPStatus.INTERNAL_SERVER_ERROR, "see this server's journal")

@@ -25,7 +25,7 @@ from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.auth import Guard, close_unless_admitted
 from wgmap_cluster.admin.http.connections import Connections
-from wgmap_cluster.admin.http.routing import CALLER, REFUSALS, SERVER, TIME, make_handler, problems
+from wgmap_cluster.admin.http.routing import CALLER, LOG_LIMIT, SERVER, TIME, make_handler, problems
 from wgmap_cluster.admin.oidc.provider import Provider
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
@@ -35,7 +35,7 @@ from wgmap_cluster.stream.notes import ClusterTime
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
-LOGGED_REFUSALS = (0.1, 100)  # per second and burst
+LOGGED_LINES = (0.1, 100)  # per second and burst
 _HTTP_ERRORS = RateLimiter(0.1, 10)  # in the journal; strangers can cause errors inside aiohttp
 _LOG = Log("admin")
 
@@ -135,7 +135,7 @@ def make_app(
     app = web.Application(middlewares=[problems, authenticate])
     app[SERVER] = name
     app[TIME] = time
-    app[REFUSALS] = RateLimiter(*LOGGED_REFUSALS)
+    app[LOG_LIMIT] = RateLimiter(*LOGGED_LINES)
     # Unlike add_get and add_routes, add_route adds no HEAD: only the listed routes are served.
     for route in routes:
         app.router.add_route(route.method, route.path, make_handler(route))

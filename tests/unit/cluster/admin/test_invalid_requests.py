@@ -3,13 +3,16 @@
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import patch
 
 import aiohttp
 import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
+from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.http.server import LOGGED_LINES
 
 BODIES = {
     "nothing": b"",
@@ -80,3 +83,15 @@ async def test_every_query_that_makes_no_sense(
     for route in cluster.api.routes():
         if route.method == "GET" and route.path != "/v1/openapi.json":
             await refused(cluster, http, "GET", f"{path(route)}?{query}", None)
+
+
+async def test_a_bug_tells_its_cause_only_to_the_journal_and_cannot_flood_it(
+    http: aiohttp.ClientSession, caplog: pytest.LogCaptureFixture
+) -> None:
+    _, burst = LOGGED_LINES
+    with patch.object(Caller, "find_peer", side_effect=RuntimeError("the cause")):
+        for _ in range(2 * burst):
+            async with http.get("/v1/peers/a1") as response:
+                assert response.status == 500
+                assert "the cause" not in await response.text()
+    assert burst <= caplog.text.count("RuntimeError: the cause") < 2 * burst
