@@ -109,7 +109,10 @@ class GatewayService:
             except* (WgmapError, OSError) as errors:
                 self._report(first_error(errors))
                 self._failed_starts += 1
-                await asyncio.sleep(RETRY_S)  # The cause may go away.
+            else:
+                continue
+            # Inside except*, Debian 12's Python would turn a cancellation into a group of errors.
+            await asyncio.sleep(RETRY_S)  # The cause may go away.
 
     async def repair_before_stop(self) -> None:
         """Bring back tables that were flushed a moment ago. Their twins end with the process."""
