@@ -6,17 +6,20 @@ from wgmap_chaos.checkers import (
     convergence,
     dataflow,
     durability,
+    events,
     failover,
     health,
     holding,
     hostile,
     hostile_tenant,
     mapping,
+    names,
     notifications,
     revocation,
     revoked_devices,
     staleness,
     tenants,
+    usage,
 )
 from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
@@ -41,7 +44,8 @@ GATEWAY_CHECKERS = {
 }
 TENANT_CHECKERS = {"tenants": tenants}
 ATTACK_CHECKERS = {"hostile tenant": hostile_tenant}
-ALL_CHECKERS = CHECKERS | GATEWAY_CHECKERS | TENANT_CHECKERS | ATTACK_CHECKERS
+READER_CHECKERS = {"names": names, "events": events, "usage": usage}
+ALL_CHECKERS = CHECKERS | GATEWAY_CHECKERS | TENANT_CHECKERS | ATTACK_CHECKERS | READER_CHECKERS
 
 
 def check(history: History) -> list[Result]:
@@ -54,4 +58,10 @@ def check(history: History) -> list[Result]:
         default += TENANT_CHECKERS
     if run.attacks:
         default += ATTACK_CHECKERS
+    if run.names:
+        default.append("names")
+    if run.events:
+        default.append("events")
+    if run.shared_gateway:
+        default.append("usage")
     return [ALL_CHECKERS[name].check(history) for name in run.checkers or default]

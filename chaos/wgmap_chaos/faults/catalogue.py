@@ -52,6 +52,7 @@ def choose(  # noqa: PLR0913  # the size of a lab
     *,
     device_count: int = 0,
     signed_count: int = 0,
+    has_shared_gateway: bool = False,
 ) -> list[FaultType]:
     """Return the named fault types (default: all) that a lab of this size and engine allows.
 
@@ -74,6 +75,7 @@ def choose(  # noqa: PLR0913  # the size of a lab
         and kind.nats <= nat_count
         and kind.devices <= device_count
         and kind.signed_agents <= signed_count
+        and (has_shared_gateway or not kind.needs_shared_gateway)
     ]
     if not possible:
         raise ConfigError(

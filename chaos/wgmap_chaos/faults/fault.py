@@ -48,6 +48,7 @@ class FaultType:
     signed_agents: int = 0
     nats: int = 0
     devices: int = 0
+    needs_shared_gateway: bool = False
     engines: tuple[Engine, ...] = tuple(Engine)  # those on which it exists
     also: str = ""  # a second area that it disturbs
     hold_s: float = 0.0  # its minimum duration, whatever the scenario says

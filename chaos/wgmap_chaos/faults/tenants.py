@@ -1,4 +1,4 @@
-"""The suspension of a tenant that has real agents."""
+"""Faults of whole tenants: a suspension, and the failover of their shared gateway."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 
 from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.shared_gateway import SharedGateway
 from wgmap_chaos.lab.topology import SIGNED_TENANT
 from wgmap_chaos.lab.waiting import until
 
@@ -29,7 +30,23 @@ async def suspended(lab: Lab, tenant: str) -> AsyncIterator[Effect]:
         await lab.wait_until_registered(name)
 
 
+@asynccontextmanager
+async def shared_failover(lab: Lab) -> AsyncIterator[Effect]:
+    """Move the shared gateway's address to the other machine, where it stays."""
+    gateway = SharedGateway(lab)
+    standby = await asyncio.to_thread(gateway.standby)
+    await asyncio.to_thread(gateway.move_address, standby)
+    yield Effect((standby.host.name,), data=True)
+
+
 KINDS = (
+    FaultType(
+        "the shared gateway fails over",
+        "agents",
+        lambda lab, _rng: shared_failover(lab),
+        servers=1,
+        needs_shared_gateway=True,
+    ),
     FaultType(
         "a tenant is suspended",
         "agents",

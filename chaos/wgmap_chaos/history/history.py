@@ -11,6 +11,7 @@ from wgmap_chaos.history.records import (
     DeviceProbes,
     Digest,
     Fault,
+    FeedRead,
     Final,
     Flow,
     Holding,
@@ -18,6 +19,7 @@ from wgmap_chaos.history.records import (
     Late,
     Leadership,
     Logged,
+    NameQuery,
     Op,
     Outcome,
     PortProbes,
@@ -25,6 +27,7 @@ from wgmap_chaos.history.records import (
     Run,
     Sample,
     Settled,
+    Usage,
     Vanished,
     Volley,
 )
@@ -45,6 +48,9 @@ class History:
     ports: list[PortProbes] = field(default_factory=list)
     device_probes: list[DeviceProbes] = field(default_factory=list)
     holdings: list[Holding] = field(default_factory=list)
+    name_queries: list[NameQuery] = field(default_factory=list)
+    feed_reads: list[FeedRead] = field(default_factory=list)
+    usages: list[Usage] = field(default_factory=list)
     hostile: list[HostilePeer] = field(default_factory=list)
     volleys: list[Volley] = field(default_factory=list)
     bystander_changes: list[BystanderChange] = field(default_factory=list)
@@ -69,6 +75,9 @@ class History:
             PortProbes: self.ports,
             DeviceProbes: self.device_probes,
             Holding: self.holdings,
+            NameQuery: self.name_queries,
+            FeedRead: self.feed_reads,
+            Usage: self.usages,
             HostilePeer: self.hostile,
             Volley: self.volleys,
             BystanderChange: self.bystander_changes,

@@ -54,6 +54,9 @@ class Run(_Record):
     gateways: tuple[str, ...] = ()  # the agents that are members of the group
     tenants: int = 0  # besides the default tenant
     attacks: tuple[str, ...] = ()  # of the hostile tenant, if there is one
+    shared_gateway: bool = False
+    names: bool = False  # whether names were queried
+    events: bool = False  # whether the feed of events was read
     clients: int
     probes: bool = False  # whether probe clients ran; their names start with p
     minutes: float
@@ -127,7 +130,8 @@ class Flow(_Record):
     ended: float
     interval_s: float
     sent: int
-    is_relayed: bool = False  # whether the NATs of its ends allow no direct path
+    is_relayed: bool = False  # whether the networks of its ends allow no direct path
+    exit_bytes: int = 0  # that each packet, and each echo, adds to the usage of the shared exit
     lost: tuple[float, ...] = ()  # the send times of packets without an echo
     gaps: tuple[tuple[float, float], ...] = ()  # long periods without an echo
 
@@ -171,6 +175,37 @@ class Holding(_Record):
     ended: float
     owners: tuple[str, ...]
     holders: dict[str, str]  # authoritative server -> member, or "" for none
+
+
+class NameQuery(_Record):
+    """An application's query, on an agent's host, for the IPv4 address of a peer."""
+
+    kind: Literal["name"] = "name"
+    source: str
+    target: str
+    begun: float
+    ended: float
+    expected: str
+    addresses: tuple[str, ...] | None  # empty for a denial; None for a failure or a timeout
+
+
+class FeedRead(_Record):
+    """A server's answer to a request for the events after the last one that was read."""
+
+    kind: Literal["feed"] = "feed"
+    server: str
+    begun: float
+    events: tuple[tuple[int, str, str], ...] = ()  # number, kind and subject
+    error: str = ""  # the reason for a refusal
+
+
+class Usage(_Record):
+    """The totals of the shared gateway's tenant. The last record follows the final reports."""
+
+    kind: Literal["usage"] = "usage"
+    server: str
+    at: float
+    totals: dict[str, int]  # bytes, by counter
 
 
 class HostilePeer(_Record):
@@ -292,6 +327,9 @@ Record: TypeAlias = Annotated[
     | PortProbes
     | DeviceProbes
     | Holding
+    | NameQuery
+    | FeedRead
+    | Usage
     | HostilePeer
     | Volley
     | BystanderChange

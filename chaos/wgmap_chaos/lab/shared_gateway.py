@@ -158,10 +158,13 @@ class Machine:
 class SharedGateway:
     """The pair, and the networks around it. Methods raise WgmapError."""
 
-    def __init__(self, lab: Lab, signed_tenant: str = "") -> None:
+    def __init__(self, lab: Lab, signed_tenant: str = "", authority: Path | None = None) -> None:
+        """Give the ``authority`` of the servers' certificates if their API is open already."""
+        self._authority = authority
         self._signed_tenant = signed_tenant
         first, second, self.internet, home, *self._free_hosts = lab.plan.bare
         self.lab = lab
+        self.address = FLOATING + 1 if lab.plan.group else FLOATING
         self.machines = Machine(1, first, lab.paths), Machine(2, second, lab.paths)
         self.key = PrivateKey.generate()
         self.phones: dict[str, StockDevice] = {}  # by tenant
@@ -177,7 +180,9 @@ class SharedGateway:
         """Start both supervisors, with these further settings. The first gets the address."""
         self._make_networks()
         self._open_api()
-        self.lab.wgmap("gateway", "add", NAME, f"--address={FLOATING}", f"--key={self.key.public}")
+        self.lab.wgmap(
+            "gateway", "add", NAME, f"--address={self.address}", f"--key={self.key.public}"
+        )
         self.move_address(self.machines[0])
         for machine in self.machines:
             uids = zlib.crc32(machine.host.netns.encode()) % _UID_RANGES
@@ -204,7 +209,7 @@ class SharedGateway:
             f"--gateway={NAME}",
             f"--seat={seat}",
             *(f"--server={url}" for url in self._urls),
-            f"--ca={self._certificates}",
+            f"--ca={self._authority or self._certificates}",
             f"--token-file={machine.config.with_suffix('.token')}",
             f"--resolver={PUBLIC[0]}",
             *(f"--client-network={client.underlay[0].ip}" for client in clients),
@@ -220,28 +225,30 @@ class SharedGateway:
             self.wgmap(
                 name, "trust", "init", f"--tenant={name}", f"--gateway-key={self.key.public}"
             )
-        device = self.lab.plan.device_behind(self._home, len(self.phones) + 1)
+        number = len(self.lab.devices) + len(self.phones) + 1
+        device = self.lab.plan.device_behind(self._home, number)
         plug_in(device)
         use_exit = ["--exit"] if "--gateway-exit" in options else []
         entry = devices.enrol(self._plan_of(name), device, [f"--tenant={name}", *use_exit])
         self.phones[name] = StockDevice(entry)
         return self.phones[name]
 
-    def add_host(self, tenant: str) -> Namespace:
-        """Let the next bare host join a tenant at HOST_ADDRESS, and wait until it is registered."""
+    def add_host(self, tenant: str, name: str = HOST_NAME) -> Namespace:
+        """Let the next bare host join and register. A tenant's first host gets HOST_ADDRESS."""
         host = self._free_hosts.pop(0)
         paths = self.lab.paths
         agent = shell.program("wgmap-agent")
         config = f"--config={paths.state(host.name) / 'agent.toml'}"
-        invitation = self.wgmap(tenant, "invite", HOST_NAME, f"--tenant={tenant}")
-        self.hosts[tenant] = Namespace(host.netns)
-        self.hosts[tenant].run(agent, "join", config, text=invitation)
+        invitation = self.wgmap(tenant, "invite", name, f"--tenant={tenant}")
+        namespace = Namespace(host.netns)
+        self.hosts.setdefault(tenant, namespace)
+        namespace.run(agent, "join", config, text=invitation, timeout_s=TIMEOUT_S)
         shell.Daemon(shell.inside(host.netns, [agent, "run", config]), paths.log(host.name))
         Deadline(TIMEOUT_S).wait(
             lambda: (observation.agent_status(paths.socket(host.name)) or {}).get("registered"),
             lambda: f"{host.name} is registered\n{shell.tail(paths.log(host.name))}",
         )
-        return self.hosts[tenant]
+        return namespace
 
     def wgmap(self, tenant: str, *arguments: str) -> str:
         """Run ``wgmap`` with the signing key of a tenant, if it has one."""
@@ -250,12 +257,17 @@ class SharedGateway:
     def _plan_of(self, tenant: str) -> Topology:
         return replace(self.lab.plan, is_signed=tenant == self._signed_tenant)
 
+    def standby(self) -> Machine:
+        """Return the first machine that does not have the floating address."""
+        query = "address", "show", "to", str(self.address)
+        return next(machine for machine in self.machines if not machine.namespace.ip(*query))
+
     def move_address(self, target: Machine) -> None:
         """Give the floating address to one machine, as keepalived does."""
         for machine in self.machines:
-            machine.namespace.ip("address", "flush", "to", str(FLOATING))
-        target.namespace.ip("address", "add", f"{FLOATING}/32", "dev", target.host.port.host)
-        announce(target.host.netns, target.host.port.host, FLOATING)
+            machine.namespace.ip("address", "flush", "to", str(self.address))
+        target.namespace.ip("address", "add", f"{self.address}/32", "dev", target.host.port.host)
+        announce(target.host.netns, target.host.port.host, self.address)
 
     def wait_until_serving(self, *tenants: str) -> None:
         """Wait until both machines say that they serve these tenants."""

@@ -27,10 +27,19 @@ from wgmap_chaos.run import convergence
 from wgmap_chaos.run.injector import Injector
 from wgmap_chaos.run.scenario import Scenario
 from wgmap_chaos.run.watch import Watch, find_tracebacks
-from wgmap_chaos.workloads import agents, client_host, flow_process, gateways, probes
+from wgmap_chaos.workloads import (
+    agents,
+    client_host,
+    customer,
+    flow_process,
+    gateways,
+    probes,
+    readers,
+)
 from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet, Rates, identity
 from wgmap_chaos.workloads.hostile import HostilePeers
+from wgmap_chaos.workloads.hostile_tenant import portal
 from wgmap_chaos.workloads.hostile_tenant.workload import ATTACK_NAMES, HostileTenant
 from wgmap_chaos.workloads.operators import Operators
 from wgmap_chaos.workloads.policies import Policies
@@ -71,6 +80,7 @@ def _fault_types(scenario: Scenario) -> list[FaultType]:
         settings.engine,
         device_count=DEVICES if settings.group else 0,
         signed_count=settings.signed_agents,
+        has_shared_gateway=settings.shared_gateway,
     )
 
 
@@ -102,6 +112,8 @@ def _lab(out: Path, scenario: Scenario) -> Iterator[Lab]:
             servers=settings.servers,
             agents=settings.agents + settings.signed_agents,
             signed_agents=settings.signed_agents,
+            hosts=customer.HOSTS if settings.shared_gateway else 0,
+            no_udp=[customer.WITHOUT_UDP] if settings.shared_gateway else [],
             nats=settings.nat,
             engine=settings.engine,
             group=replace(settings.group, devices=DEVICES) if settings.group else None,
@@ -143,16 +155,20 @@ class _Run:
     async def run(self, command: str) -> None:
         loop = asyncio.get_running_loop()
         loop.set_default_executor(ThreadPoolExecutor(THREADS))
-        await self._tenant.prepare()
+        load = self._scenario.load
+        if load.hostile_tenant or self._scenario.run.shared_gateway:
+            await portal.open_api(self._lab)  # This restarts processes, so it precedes the watch.
         self._record(self._header(command))
         watch = asyncio.create_task(Watch(self._lab, self._record).run())
         try:
             await self._enrol()
             path = self._recorder.path.with_name("flows.jsonl")
-            rate = self._scenario.load.flow
             async with (
+                customer.served(self._lab, self._record) as courses,
                 self._policies.enforced(),
-                flow_process.flows(self._lab, rate, path, self._record),
+                flow_process.flows(self._lab, load.flow, path, self._record, courses),
+                readers.names(self._lab, load.names, self._rng("names"), self._record),
+                readers.events(self._lab, load.events, self._record),
                 gateways.observed(self._lab, self._record),
             ):
                 async with self._probing(), self._load(), self._tenant.attacking(self._servers):
@@ -192,6 +208,9 @@ class _Run:
             gateways=scenario.run.group.members if scenario.run.group else (),
             tenants=scenario.load.tenants,
             attacks=ATTACK_NAMES if scenario.load.hostile_tenant else (),
+            shared_gateway=scenario.run.shared_gateway,
+            names=scenario.load.names > 0,
+            events=scenario.load.events > 0,
             clients=scenario.load.clients,
             probes=scenario.load.probes > 0,
             minutes=scenario.run.minutes,

@@ -38,6 +38,7 @@ class RunSection(Section):
     signed_agents: Literal[0, 2] = 0  # further agents, in a signed tenant of their own
     nat: tuple[NatField, ...] = ()  # as in ``lab up --nat``: "a2,a3=keep"
     group: GroupField | None = None  # as in ``lab up --group``: "access=a2,a3"; it gets devices
+    shared_gateway: bool = False  # with a tenant that uses its exit, and has a host without UDP
     warm_s: Seconds = 15.0  # load without faults at the start
     upgrade_from: str = ""  # the commit of the other release; default: a copy of this one
     checkers: tuple[str, ...] = ()  # default: all
@@ -81,6 +82,8 @@ class LoadSection(Section):
     digests: Rate = 0.5  # comparisons of the servers' states
     flow: Rate = 20.0  # packets of each flow
     contacts: Rate = 0.5
+    names: Rate = 0.0  # queries on the agents' hosts
+    events: Rate = 0.0  # reads of the cluster's feed
     rotations: Rate = 0.05  # of agents' data keys
     renewals: Rate = 0.03  # of the signed agents' certificates
     hostile: Rate = 20.0  # datagrams of a hostile peer; a flood counts as one

@@ -21,6 +21,7 @@ from wgmap_chaos.lab.namespace import socket_in
 
 FLOW_PORT = 7007
 _SEQUENCE = struct.Struct("!Q")
+IPV4_PACKET_BYTES = 20 + 8 + _SEQUENCE.size  # with the headers of IP and UDP
 _RECEIVE_BYTES = 4 << 20  # an agent releases all the packets that it held in one burst
 _MAX_BATCH = 256  # datagrams read before other tasks get their turn
 _LINGER_POLL_S = 0.01

@@ -5,7 +5,7 @@ In the main process, the other workloads would delay them by seconds on a busy m
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from ipaddress import ip_address
@@ -46,6 +46,8 @@ class Course(NamedTuple):
     netns: tuple[str, str]
     destination: str
     port: int
+    is_relayed: bool = False  # This field and the next are passed on to ``records.Flow``.
+    exit_bytes: int = 0
 
 
 def pairs(agents: list[str]) -> list[Pair]:
@@ -81,9 +83,13 @@ def ends(lab: Lab, pair: Pair) -> tuple[str, str, IPAddress]:
 
 @asynccontextmanager
 async def flows(
-    lab: Lab, rate: float, out: Path, record: Callable[[records.Record], None]
+    lab: Lab,
+    rate: float,
+    out: Path,
+    record: Callable[[records.Record], None],
+    further: Sequence[Course],
 ) -> AsyncIterator[None]:
-    """Establish the tunnels, and run the flows during the block.
+    """Establish the tunnels, and run their flows and the ``further`` ones during the block.
 
     The worker writes its records to ``out``; they are passed to ``record`` at the end. Raises
     LabError.
@@ -92,19 +98,19 @@ async def flows(
     courses = [
         await _establish(lab, pair, FLOW_PORT + number) for number, pair in enumerate(all_pairs)
     ]
+    courses += further
     running, _ = await worker.Worker.start(__name__, [str(out), rate, courses])
     try:
         yield
     finally:
         await running.end()
     for result in file.records(out):
-        assert isinstance(result, records.Flow), "the worker records nothing else"
-        record(result.model_copy(update={"is_relayed": _is_relayed(lab, result)}))
+        record(result)
 
 
-def _is_relayed(lab: Lab, flow: records.Flow) -> bool:
+def _is_relayed(lab: Lab, pair: Pair) -> bool:
     nats = {agent.name: agent.nat for agent in lab.plan.agents}
-    return nat_paths.best_path(nats.get(flow.source), nats.get(flow.target)) == "relay"
+    return nat_paths.best_path(nats.get(pair.source), nats.get(pair.target)) == "relay"
 
 
 async def _establish(lab: Lab, pair: Pair, port: int) -> Course:
@@ -114,7 +120,9 @@ async def _establish(lab: Lab, pair: Pair, port: int) -> Course:
     else:
         ping = partial(asyncio.to_thread, first_reply_ms, source_netns, str(destination), 1.0)
         await until(ping, f"a reply for {pair.name}")
-    return Course(pair, (source_netns, target_netns), str(destination), port)
+    return Course(
+        pair, (source_netns, target_netns), str(destination), port, _is_relayed(lab, pair)
+    )
 
 
 # In the worker process
@@ -124,32 +132,34 @@ async def work(
     courses: list[Course], rate: float, record: Callable[[records.Record], None]
 ) -> None:
     """Run the flows until the worker's input is closed."""
-    running: list[tuple[Pair, Flow, float]] = []
+    running: list[tuple[Course, Flow, float]] = []
     async with AsyncExitStack() as stack:
         lines = await worker.read_updates()
-        for pair, netns, destination, port in courses:
-            address = ip_address(destination)
-            flow = Flow(*netns, address, rate=rate, port=port, linger_s=LINGER_S)
-            running.append((pair, await stack.enter_async_context(flow), now()))
+        for course in courses:
+            address = ip_address(course.destination)
+            flow = Flow(*course.netns, address, rate=rate, port=course.port, linger_s=LINGER_S)
+            running.append((course, await stack.enter_async_context(flow), now()))
         worker.answer(len(running))
         await lines.read()
-    for pair, flow, begun in running:
-        record(to_record(pair, flow.record, begun))
+    for course, flow, begun in running:
+        record(to_record(course, flow.record, begun))
 
 
-def to_record(pair: Pair, packets: FlowRecord, begun: float) -> records.Flow:
+def to_record(course: Course, packets: FlowRecord, begun: float) -> records.Flow:
     """Summarize a flow for the history."""
     lost = tuple(at for number, at in enumerate(packets.sent) if number not in packets.returned)
     arrivals = sorted(packets.returned.values())
     gaps = tuple((start, end) for start, end in itertools.pairwise(arrivals) if end - start > GAP_S)
     return records.Flow(
-        name=pair.name,
-        source=pair.source,
-        target=pair.target,
+        name=course.pair.name,
+        source=course.pair.source,
+        target=course.pair.target,
         begun=begun,
         ended=packets.sent[-1] if packets.sent else begun,
         interval_s=packets.interval_s,
         sent=len(packets.sent),
+        is_relayed=course.is_relayed,
+        exit_bytes=course.exit_bytes,
         lost=lost,
         gaps=gaps,
     )
@@ -158,10 +168,7 @@ def to_record(pair: Pair, packets: FlowRecord, begun: float) -> records.Flow:
 def main() -> None:
     """Run the process."""
     out, rate, plan = worker.begin()
-    courses = [
-        Course(Pair(*pair), tuple(netns), destination, port)
-        for pair, netns, destination, port in plan
-    ]
+    courses = [Course(Pair(*pair), tuple(netns), *rest) for pair, netns, *rest in plan]
     with file.Recorder(Path(out)) as recorder:
         asyncio.run(work(courses, rate, recorder.add))
 

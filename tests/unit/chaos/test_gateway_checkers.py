@@ -152,6 +152,8 @@ def test_the_lab_of_a_release_allows_every_fault_of_its_engine(engine: Engine) -
         engine,
         device_count=3,
         signed_count=run.signed_agents,
+        has_shared_gateway=run.shared_gateway,
     )
     wanted = [kind for kind in catalogue.KINDS if engine in kind.engines and not kind.missing()]
-    assert chosen == wanted
+    # Among three servers, the ring is a bridge.
+    assert chosen == [kind for kind in wanted if kind.name != "bridge of servers"]

@@ -105,11 +105,6 @@ class HostileTenant:
         self._never_served = set(ATTACK_NAMES)
         self._all_served = asyncio.Event()
 
-    async def prepare(self) -> None:
-        """Open the servers' API, which restarts their processes. Raises LabError."""
-        if self._rate:
-            await portal.open_api(self._lab)
-
     def set_servers(self, servers: Sequence[ServerEndpoint]) -> None:
         """Set the map servers."""
         for client in self._clients:

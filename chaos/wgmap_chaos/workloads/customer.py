@@ -1,0 +1,94 @@
+"""A tenant on the shared gateway: its flows, and readings of its usage.
+
+It has a phone and the host "shop", which both use the gateway's exit, and the host "kiosk", which
+has no UDP. These meet the faults of the servers and of the underlay, but not those of agents.
+"""
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+
+from wgmap.cli.api_client import Client
+from wgmap.clock import now
+from wgmap_agent.tenants.machine_rules import COUNTERS
+from wgmap_chaos.history.records import Record, Usage
+from wgmap_chaos.lab import shell
+from wgmap_chaos.lab.etcd.certificates import AUTHORITY, Authority
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.ping import first_reply_ms
+from wgmap_chaos.lab.shared_gateway import BARE_HOSTS, HOST_ADDRESS, NAME, SharedGateway
+from wgmap_chaos.lab.topology import PUBLIC
+from wgmap_chaos.lab.waiting import until
+from wgmap_chaos.workloads.flow import FLOW_PORT, IPV4_PACKET_BYTES
+from wgmap_chaos.workloads.flow_process import Course, Pair
+from wgmap_chaos.workloads.readers import polling
+
+TENANT = "customer"
+HOSTS = BARE_HOSTS + 2  # the bare hosts that the lab needs
+WITHOUT_UDP = f"h{HOSTS}"
+READINGS_PER_S = 0.2
+
+
+@asynccontextmanager
+async def served(lab: Lab, record: Callable[[Record], None]) -> AsyncIterator[list[Course]]:
+    """Set up gateway and tenant if the lab has bare hosts, and yield the courses of its flows.
+
+    The servers' API must be open. Raises WgmapError.
+    """
+    if not lab.plan.bare:
+        yield []
+        return
+    gateway = SharedGateway(lab, authority=Authority(lab.directory).certificate(AUTHORITY))
+    courses = await asyncio.to_thread(_set_up, gateway)
+    for course in courses:
+        ping = partial(asyncio.to_thread, first_reply_ms, course.netns[0], course.destination)
+        await until(ping, f"a reply for {course.pair.name}")
+    servers = itertools.cycle(lab.server_names)
+    try:
+        async with polling(lambda: _usage(lab, next(servers)), READINGS_PER_S, record):
+            yield courses
+    finally:
+        _copy_logs(gateway)
+    for machine in gateway.machines:
+        await asyncio.to_thread(machine.stop)  # The supervisor reports its counters first.
+    record(await asyncio.to_thread(_usage, lab, next(servers)))
+
+
+def _set_up(gateway: SharedGateway) -> list[Course]:
+    gateway.set_up()
+    phone = gateway.add_tenant(TENANT, "--gateway-exit")
+    shop = gateway.add_host(TENANT)
+    kiosk = gateway.add_host(TENANT, "kiosk")
+    gateway.wait_until_serving(TENANT)
+    lab = gateway.lab
+    socket = lab.paths.socket(lab.plan.bare[BARE_HOSTS].name)
+    shop.run(shell.program("wgmap-agent"), "exit-node", "use", NAME, f"--socket={socket}")
+    internet = gateway.internet.netns
+    to_shop = partial(Course, destination=str(HOST_ADDRESS))
+    to_internet = partial(Course, destination=str(PUBLIC[0]), exit_bytes=IPV4_PACKET_BYTES)
+    return [
+        to_shop(Pair("phone", "shop", 0), (phone.netns, shop.name), port=FLOW_PORT),
+        to_shop(
+            Pair("kiosk", "shop", 0), (kiosk.name, shop.name), port=FLOW_PORT + 1, is_relayed=True
+        ),
+        to_internet(Pair("phone", "www", 0), (phone.netns, internet), port=FLOW_PORT),
+        to_internet(Pair("shop", "www", 0), (shop.name, internet), port=FLOW_PORT + 1),
+    ]
+
+
+def _usage(lab: Lab, server: str) -> Usage:
+    [row] = Client(lab.paths.socket(server)).get("/v1/usage", {"tenant": TENANT})
+    return Usage(server=server, at=now(), totals={name: row[name] for name in COUNTERS})
+
+
+def _copy_logs(gateway: SharedGateway) -> None:
+    """Put the logs of the tenant's agents among the lab's, which are searched for tracebacks."""
+    for machine in gateway.machines:
+        for log in machine.directory.glob("*/agent.log"):
+            copy = machine.paths.log(f"{machine.host.name}-slot{log.parent.name}")
+            copy.write_bytes(log.read_bytes())
+    for host in gateway.lab.file.hosts:
+        for log in host.state_dir.glob("agent.log"):
+            gateway.lab.paths.log(f"{host.name}-agent").write_bytes(log.read_bytes())
