@@ -143,7 +143,9 @@ def _registers(prefixes: int, endpoints: int) -> Iterator[bytes]:
 def _first_parts() -> Iterator[bytes]:
     """Begin messages and end none, so that each part evicts another."""
     long_messages = (number.to_bytes(2) * parts.PACKET_BYTES for number in range(1000))
-    return itertools.cycle([parts.split(message)[0] for message in long_messages])
+    return itertools.cycle(
+        [parts.split(message, parts.PACKET_BYTES)[0] for message in long_messages]
+    )
 
 
 def _query(name: bytes) -> bytes:

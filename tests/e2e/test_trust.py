@@ -27,6 +27,7 @@ from wgmap.lisp.messages import (
     Record,
     RequestRecord,
 )
+from wgmap.protocol.parts import Reassembly
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.namespace import socket_in
@@ -56,10 +57,12 @@ def exchange(
 ) -> MapReply | MapNotify | None:
     """Repeat a message until its nonce is answered; return None after ``wait_s``."""
     deadline = time.monotonic() + wait_s
+    reassembly = Reassembly()
     while time.monotonic() < deadline:
         sender.sendto(encode(message), (str(server.control), LISP_PORT))
-        if select.select([sender], [], [], 0.3)[0]:
-            answer = decode(sender.recv(65535))
+        while select.select([sender], [], [], 0.3)[0]:
+            data = reassembly.add(sender.recv(65535), server.name)
+            answer = decode(data) if data else None
             if isinstance(answer, MapReply | MapNotify) and answer.nonce == message.nonce:
                 return answer
     return None

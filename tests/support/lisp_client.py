@@ -115,7 +115,7 @@ class Voice:
             self._send_to(str(server.control), message)
 
     def _send_to(self, address: str, message: bytes) -> None:
-        for datagram in parts.split(message):
+        for datagram in parts.split(message, parts.PACKET_BYTES):
             self._socket.sendto(datagram, (address, LISP_PORT))
 
     def register(

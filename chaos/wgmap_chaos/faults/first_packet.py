@@ -19,6 +19,7 @@ from wgmap_chaos.faults.packet_loss import (
     MAP_REQUEST,
     Loss,
     match_lisp,
+    match_long_lisp,
 )
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory
 from wgmap_chaos.lab.lab import Lab
@@ -72,12 +73,12 @@ def _ipv4_eid(agent: AgentEntry) -> int:
 
 
 def _notifications(pair: Pair, count: int) -> tuple[Loss, ...]:
-    match = f"{match_lisp(MAP_NOTIFY)} @th,288,32 {_ipv4_eid(pair.initiator):#x}"
+    match = match_long_lisp(MAP_NOTIFY, (224, _ipv4_eid(pair.initiator)))
     return (Loss(pair.target.netns, pair.target.control_interface, match, count),)
 
 
 def _replies(pair: Pair, count: int) -> tuple[Loss, ...]:
-    match = f"{match_lisp(MAP_REPLY)} @th,256,32 {_ipv4_eid(pair.target):#x}"
+    match = match_long_lisp(MAP_REPLY, (192, _ipv4_eid(pair.target)))
     return (Loss(pair.initiator.netns, pair.initiator.control_interface, match, count),)
 
 

@@ -19,16 +19,18 @@ MAP_REQUEST = 1  # RFC 9301, section 5.1
 MAP_REPLY = 2
 MAP_NOTIFY = 4
 MAP_NOTIFY_ACK = 5
+_IN_WHOLE = 64  # the bits before a message: the UDP header
+_IN_PART = 240  # also the header of a part
 _MODULUS = 1 << 30  # numgen wraps around here, which no test reaches
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Drop the first ``count`` packets that arrive and match an nft expression."""
+    """Drop the first ``count`` packets that arrive and match an nft expression, or one of some."""
 
     netns: str
     interface: str
-    match: str
+    match: str | tuple[str, ...]
     count: int = 1
 
 
@@ -57,14 +59,23 @@ def match_lisp(message_type: int) -> str:
     return f"meta l4proto udp udp dport 4342 @th,64,4 {message_type}"
 
 
-def notifications(agent: AgentEntry) -> list[Loss]:
-    """Return the losses of all notifications to an agent, whole or in parts.
+def match_long_lisp(message_type: int, *words: tuple[int, int]) -> tuple[str, ...]:
+    """Return the nft expressions for LISP messages that arrive whole or in parts.
 
-    A message in parts is lost with its first part: index 0 at byte 18, and the type at byte 22.
+    ``words`` have 32 bits each: their offset in the message, in bits, and their value. A message in
+    parts is lost with its first part, which has the index 0 at byte 18.
     """
-    first_part = f"udp dport 4342 @th,64,16 0x{parts.MESSAGE.hex()} @th,208,16 0"
-    matches = match_lisp(MAP_NOTIFY), f"{first_part} @th,240,4 {MAP_NOTIFY}"
-    return [Loss(agent.netns, agent.control_interface, match, ALL_PACKETS) for match in matches]
+    first_part = f"@th,64,16 0x{parts.MESSAGE.hex()} @th,208,16 0"
+    matches = []
+    for kind, start in (("", _IN_WHOLE), (first_part, _IN_PART)):
+        content = " ".join(f"@th,{start + offset},32 {value:#x}" for offset, value in words)
+        matches.append(f"udp dport 4342 {kind} @th,{start},4 {message_type} {content}")
+    return tuple(matches)
+
+
+def notifications(agent: AgentEntry) -> list[Loss]:
+    """Return the losses of all notifications to an agent."""
+    return [Loss(agent.netns, agent.control_interface, match_long_lisp(MAP_NOTIFY), ALL_PACKETS)]
 
 
 @contextmanager
@@ -74,20 +85,24 @@ def losing(*losses: Loss) -> Iterator[Losses]:
     try:
         for loss in losses:
             installed.append(loss)
-            _nft(loss, _script(loss))
+            _nft(loss, _script(loss, f"loss{len(installed)}"))
         yield Losses(losses)
     finally:
         for loss in installed:
             _nft(loss, f"add table {_table(loss)}\ndelete table {_table(loss)}\n")
 
 
-def _script(loss: Loss) -> str:
-    rule = f"{loss.match} numgen inc mod {_MODULUS} < {loss.count} counter drop"
+def _script(loss: Loss, chain: str) -> str:
+    matches = [loss.match] if isinstance(loss.match, str) else loss.match
+    jumps = "".join(f"add rule {_table(loss)} in {match} jump {chain}\n" for match in matches)
+    rule = f"numgen inc mod {_MODULUS} < {loss.count} counter drop"
     return (
         f"add table {_table(loss)}\n"
         f"add chain {_table(loss)} in {{ type filter hook ingress"
         f' device "{loss.interface}" priority 0; }}\n'
-        f"add rule {_table(loss)} in {rule}\n"
+        f"add chain {_table(loss)} {chain}\n"
+        f"add rule {_table(loss)} {chain} {rule}\n"
+        f"{jumps}"
     )
 
 

@@ -4,7 +4,6 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-from wgmap.protocol.parts import PACKET_BYTES
 from wgmap_cluster.stream.messages import Source, ToReplica
 
 PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter, unless disks are slow.
@@ -25,7 +24,6 @@ class Send(Struct, frozen=True):
 
     destination: Source
     datagram: bytes
-    packet_bytes: int = PACKET_BYTES
 
 
 class Requeue(NamedTuple):

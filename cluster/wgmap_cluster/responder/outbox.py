@@ -25,7 +25,7 @@ from wgmap.lisp.codec import encode, map_notify_header
 from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
 from wgmap.protocol import following
-from wgmap.protocol.parts import SMALL_PACKET_BYTES, packet_count
+from wgmap.protocol.parts import packet_count
 from wgmap_cluster.agent_config import is_outdated
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import (
@@ -49,7 +49,6 @@ MAX_CACHED_BATCHES = 64  # of revocations, because many agents get the same batc
 
 LOOKUP_ATTEMPTS = 8  # about 6 s, after which the initiator has asked again
 CHANGE_ATTEMPTS = 20  # about 42 s
-SMALL_PARTS_EVERY = 4  # attempts of a change, because it may end a right (ADR 29)
 FIRST_RETRY_S = 0.05
 MAX_RETRY_S = 3.0  # RFC 9301, section 5.7
 # An announcement is a sync token without records, which a whole fleet gets at once after an outage.
@@ -124,7 +123,6 @@ class Notification:
     since: int = NOTHING_HELD  # for REVOCATIONS: the last one that the agent knows
     expected_ack: int = 0  # the hash of the latest attempt's nonce and records
     attempts_left: int = 0
-    attempts_made: int = 0  # The subject can restart the retries at will, but not this count.
     retry_interval_s: float = 0.0
     retry_at: float = 0.0
     agent_is_active: bool = False  # The agent sent something between the last two attempts.
@@ -556,9 +554,6 @@ class Outboxes:
         notification.retry_at = now + notification.retry_interval_s
         self._retries[tenant].add(notification.timer)
         self._timers.add(tenant, notification.retry_at)
-        notification.attempts_made += 1
-        if notification.is_change and notification.attempts_made % SMALL_PARTS_EVERY == 0:
-            return [Send(message.destination, message.datagram, SMALL_PACKET_BYTES)]
         return [message]
 
     def _give_up(self, notification: Notification, now: float) -> None:

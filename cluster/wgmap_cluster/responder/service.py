@@ -117,7 +117,8 @@ class Service:
         """
         if not datagram.startswith(parts.MESSAGE):
             return datagram
-        peer = self._find_sender(datagram, source)
+        tables = self.follower.tables
+        peer = tables.peer_at(source[0]) or tables.suspended_agent_at(source[0])
         if peer is None:
             self.counters["rejected.unknown_source"] += 1
             return None
@@ -125,12 +126,12 @@ class Service:
 
     def split(self, send: Send) -> list[bytes]:
         """Return the datagrams that carry a message. A plain LISP client knows no parts."""
-        if len(send.datagram) <= send.packet_bytes:
+        if len(send.datagram) <= parts.SMALL_PACKET_BYTES:
             return [send.datagram]
         tables = self.follower.tables
         peer = tables.peer_at(send.destination[0])
         is_plain_client = peer and not (peer.control_key and tables.supports_keys(peer))
-        return [send.datagram] if is_plain_client else parts.split(send.datagram, send.packet_bytes)
+        return [send.datagram] if is_plain_client else parts.split(send.datagram)
 
     def admit(self, data: bytes, source: Source, now: float) -> bool:
         """Charge a datagram to its sender, and return whether it may be served.

@@ -30,17 +30,17 @@ CONTENT_BYTES = PACKET_BYTES - _HEADER.size
 MAX_PARTS = ceil(MAX_MESSAGE_BYTES / (SMALL_PACKET_BYTES - _HEADER.size))
 
 # The parts of incomplete messages that a receiver holds.
-MAX_HELD_PER_SENDER = MAX_PARTS  # In parts of the usual size, that is over two messages.
+MAX_HELD_PER_SENDER = MAX_PARTS
 MAX_HELD_PER_TENANT = 4096
 MAX_HELD = 4 * MAX_HELD_PER_TENANT
 
 
 def packet_count(size: int) -> int:
-    """Return the number of packets that carry a message of ``size`` bytes, at least 1."""
+    """Return the size of a message in packets of PACKET_BYTES, at least 1. Prices use this unit."""
     return 1 if size <= PACKET_BYTES else ceil(size / CONTENT_BYTES)
 
 
-def split(message: bytes, packet_bytes: int = PACKET_BYTES) -> list[bytes]:
+def split(message: bytes, packet_bytes: int = SMALL_PACKET_BYTES) -> list[bytes]:
     """Return the datagrams that carry a message: itself if it fits one packet, else its parts."""
     if len(message) <= packet_bytes:
         return [message]

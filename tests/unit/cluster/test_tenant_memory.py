@@ -108,7 +108,8 @@ def message_bytes() -> float:
         refreshes.add(bytes(MAX_REQUEST_BYTES), source(number), ACME, 1.0)
 
     def add_part(number: int) -> None:
-        reassembly.add(parts.split(1000 * number.to_bytes(2))[0], number // 4, ACME)
+        first, _ = parts.split(1000 * number.to_bytes(2), parts.PACKET_BYTES)
+        reassembly.add(first, number // 4, ACME)
 
     queues = 4  # three classes, and the polls
     return (

@@ -191,7 +191,7 @@ def _fragment(ends: Ends) -> bytes:
 
 def _first_part(_: Ends) -> bytes:
     """Begin a long message whose other parts never come."""
-    return parts.split(next(_SERIALS).to_bytes(parts.PACKET_BYTES + 1))[0]
+    return parts.split(next(_SERIALS).to_bytes(parts.PACKET_BYTES + 1), parts.PACKET_BYTES)[0]
 
 
 _REPLY = codec.TYPE_MAP_REPLY

@@ -2,14 +2,13 @@
 
 import pytest
 
-from support.builders.tables import Network, control, enrolled, mapped
+from support.builders.tables import Network, control, enrolled
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol import devices, dns, parts
 from wgmap_cluster.responder.actions import Send
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
-from wgmap_cluster.responder.outbox import SMALL_PARTS_EVERY
 
-LONG = bytes(2000)
+LONG = bytes(800)
 FIRST, LAST = parts.split(LONG)
 
 
@@ -44,20 +43,3 @@ def test_all_but_plain_lisp_clients_get_parts() -> None:
 
 def test_the_messages_that_nobody_splits_fit_one_packet() -> None:
     assert max(MAX_JOIN_BYTES, devices.MAX_QUERY_BYTES, dns.MAX_BYTES) <= parts.PACKET_BYTES
-
-
-@pytest.mark.parametrize("keeps_asking", [False, True])
-def test_a_change_arrives_although_fragments_do_not(keeps_asking: bool) -> None:
-    addresses = [mapped("a1", f"10.66.1.{number}/32") for number in range(1, 9)]
-    network = Network(enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.1/32"), *addresses)
-    network.ask("a1", "10.66.2.1/32")
-    actions = network.change(mapped("a1", "10.66.1.1/32", version=2))
-    for _ in range(SMALL_PARTS_EVERY):
-        actions += network.ask("a1", "10.66.2.1/32") if keeps_asking else network.tick(1)
-    host = control("a2"), LISP_PORT
-    sends = [each for each in actions if isinstance(each, Send) and each.destination == host]
-    assert min(len(send.datagram) for send in sends) > parts.SMALL_PACKET_BYTES
-    datagrams = [datagram for send in sends for datagram in network.service.split(send)]
-    whole = [datagram for datagram in datagrams if len(datagram) <= parts.SMALL_PACKET_BYTES]
-    reassembly = parts.Reassembly()
-    assert any(reassembly.add(datagram, "server") for datagram in whole)

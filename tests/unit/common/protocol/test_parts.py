@@ -9,7 +9,7 @@ import pytest
 from wgmap.protocol import parts
 from wgmap.protocol.parts import Reassembly, split
 
-LONG = random.Random(1).randbytes(3000)
+LONG = random.Random(1).randbytes(1000)
 FIRST, SECOND, THIRD = split(LONG)
 INDEX_OFFSET = 18  # in a part; the number of parts follows
 _numbers = count()
@@ -29,7 +29,7 @@ def begin_messages(reassembly: Reassembly, messages: int, senders: int, tenant: 
 def test_a_message_arrives_once_whatever_the_order_of_its_parts(size: int) -> None:
     rng = random.Random(size)
     message = rng.randbytes(size)
-    datagrams = split(message)
+    datagrams = split(message, parts.PACKET_BYTES)
     assert len(datagrams) == parts.packet_count(size)
     assert max(map(len, datagrams)) <= 1232
     rng.shuffle(datagrams)
@@ -50,7 +50,7 @@ def test_a_repeated_message_fills_the_gaps_of_its_own_sender() -> None:
     "datagrams",
     [
         pytest.param([parts.MESSAGE], id="no header"),
-        pytest.param([FIRST + b"!"], id="long part"),
+        pytest.param([FIRST.ljust(parts.PACKET_BYTES + 1)], id="long part"),
         pytest.param([numbered(2, 2)], id="index"),
         pytest.param([numbered(0, parts.MAX_PARTS + 1)], id="number"),
         pytest.param([FIRST, SECOND[:-1], THIRD], id="digest"),
@@ -94,9 +94,9 @@ def test_a_full_store_keeps_a_message_whose_parts_keep_coming(
 
 def test_the_longest_message_arrives_in_parts_that_fit_the_lowest_path_mtu() -> None:
     message = bytes(parts.MAX_MESSAGE_BYTES)
-    datagrams = split(message, parts.SMALL_PACKET_BYTES)
+    datagrams = split(message)
     inner_bytes = 48 + max(map(len, datagrams))
     assert inner_bytes + -inner_bytes % 16 + 60 <= 552  # with WireGuard's padding and headers
     reassembly = Reassembly()
-    reassembly.add(split(message)[-1], "a")
+    reassembly.add(split(message, parts.PACKET_BYTES)[-1], "a")
     assert [reassembly.add(datagram, "a") for datagram in datagrams][-1] == message
