@@ -28,7 +28,6 @@ from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.schedule import BoundedDict
 from wgmap_agent.host.names.dns import Asker, Forwarder
 from wgmap_agent.host.names.dns_listener import (
-    IDLE_TIMEOUT_S,
     LENGTH_BYTES,
     DnsSockets,
     read_tcp_query,
@@ -44,6 +43,9 @@ QUIET_QUERIES = 0.5  # a second
 QUIET_BURST = 10
 MAX_CONNECTIONS = 64  # A further one evicts the oldest.
 CONNECTIONS_PER_DEVICE = 4
+# dnsmasq has 20 processes for TCP, and one waits up to this long for a silent server, even if its
+# client has left. The device's connection must count for as long.
+RELAY_TIMEOUT_S = 300.0
 MAX_RELAYED = 1 << 14  # unanswered queries; the oldest is forgotten
 _ID_BYTES = 2  # at the start of a message (RFC 1035, section 4.1.1)
 
@@ -172,7 +174,7 @@ class Resolver(DnsSockets):
 
     async def _relay_over_tcp(self, query: bytes) -> bytes:
         """Return the reply, which begins with its length. Raises OSError or EOFError."""
-        async with asyncio.timeout(IDLE_TIMEOUT_S):
+        async with asyncio.timeout(RELAY_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(str(self._address), DNS_PORT)
             with closing(writer):
                 writer.write(len(query).to_bytes(LENGTH_BYTES) + query)

@@ -23,6 +23,7 @@ from wgmap.net.nftables.nftmaps import EndpointSet
 from wgmap.net.nftables.nftsets import Element, PrefixSet
 from wgmap.net.nftables.syntax import (
     FAMILIES,
+    MAX_SENDERS,
     address_rules,
     base_chain,
     chain,
@@ -70,6 +71,7 @@ FIRST_PACKET_BURST = 200
 # DNS packets from each prefix of a device, and from all peers together.
 DNS_PACKETS_PER_S = 50
 DNS_PACKET_BURST = 200
+DNS_CONNECTIONS = 4  # likewise, of the 20 that dnsmasq serves at a time
 ALL_DNS_PACKETS_PER_S = 1_000  # that the agent takes from all devices
 # Packets beyond a quiet device's rate share only a part of that, so the rest is a reserve.
 QUIET_DNS_PACKETS_PER_S = 2
@@ -180,12 +182,12 @@ def presence_chains(settings: Settings, prefix_sets: Collection[PrefixSet]) -> s
 
 
 def _sender_limits(
-    prefix_sets: Collection[PrefixSet], meter: str, too_fast: str, verdict: str
+    prefix_sets: Collection[PrefixSet], meter: str, is_over: str, verdict: str, verb: str = "update"
 ) -> list[str]:
-    """Return the rules for the packets with which a prefix of a device exceeds a rate."""
+    """Return the rules for the packets with which a prefix of a device exceeds a limit."""
     return [
-        f"{each.source_match} update @{meter}{each.version}"
-        f" {{ {each.key('saddr')} {too_fast} }} {verdict}"
+        f"{each.source_match} {verb} @{meter}{each.version}"
+        f" {{ {each.key('saddr')} {is_over} }} {verdict}"
         for each in sorted(prefix_sets)
     ]
 
@@ -212,12 +214,24 @@ def query_chains(settings: Settings, prefix_sets: Collection[PrefixSet]) -> str:
     The member's resolver has one table for all unanswered queries (``dnsmasq.MAX_QUERIES``).
     """
     too_fast = over_rate(DNS_PACKETS_PER_S, DNS_PACKET_BURST)
+    too_many = f"ct count over {DNS_CONNECTIONS}"
+    counts = (
+        f"set streams{version} {{ type ipv{version}_addr; size {MAX_SENDERS}; flags dynamic; }}\n"
+        for version in FAMILIES
+    )
     return (
         meters("askers", timeout_s=DNS_PACKET_BURST // DNS_PACKETS_PER_S)
+        + "".join(counts)
+        + chain(
+            "new_streams",
+            f'iifname "{settings.data_interface}" {too_many} drop',
+            *_sender_limits(prefix_sets, "streams", too_many, "drop", verb="add"),
+        )
         + chain(
             "askers",
             f'iifname "{settings.data_interface}" {too_fast} drop',
             *_sender_limits(prefix_sets, "askers", too_fast, "drop"),
+            "meta l4proto tcp ct state new goto new_streams",
         )
         + base_chain(
             "query_limits",

@@ -218,3 +218,27 @@ async def test_a_gateway_limits_the_connections_of_each_device_and_has_room_for_
         for device in range(resolver.MAX_CONNECTIONS // each):
             assert [await is_served(device) for _ in range(each + 1)] == [*each * [True], False]
         assert await is_served(255)
+
+
+async def test_a_device_keeps_its_place_while_the_members_resolver_works_for_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    key = PrivateKey.generate().public
+    forwarder = Mock(is_ours=lambda _: False)
+    sockets = resolver.Resolver(
+        Endpoint(LISTEN, PORT), "lo", forwarder, resolver.QueryLimit(), lambda _: key
+    )
+    loop = asyncio.get_running_loop()
+    clock = loop.time
+
+    async def answer_late(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            query = await reader.readexactly(len(FRAMED))
+            monkeypatch.setattr(loop, "time", lambda: clock() + 150)
+            await asyncio.sleep(0.01)  # All earlier timers run first.
+            writer.write(query)
+
+    async with await asyncio.start_server(answer_late, str(LISTEN), 53), AsyncExitStack() as stack:
+        await sockets.open()
+        stack.push_async_callback(sockets.close)
+        assert await exchange(FRAMED + b"\0\0") == FRAMED

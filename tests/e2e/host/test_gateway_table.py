@@ -24,6 +24,7 @@ from wgmap_agent.gateway.settings import Settings
 from wgmap_agent.gateway.table import (
     ALL_DNS_PACKETS_PER_S,
     BUSY_DNS_PACKETS_PER_S,
+    DNS_CONNECTIONS,
     DNS_PACKET_BURST,
     HANDSHAKES_PER_SOURCE,
     NEW_HANDSHAKES,
@@ -338,6 +339,34 @@ def test_the_members_resolver_gets_only_a_share_of_each_device_and_of_the_peers(
     share = [DNS_PACKET_BURST]
     assert count_arrivals(SETTINGS, resolver, flood, other, link_is="interface") == 2 * share
     assert count_arrivals(SETTINGS, resolver, peer, link_is="data_interface") == share
+
+
+@pytest.mark.parametrize("senders", ["devices", "peers"])
+def test_a_sender_takes_only_a_few_connections_of_the_members_resolver(senders: str) -> None:
+    resolver, hostile, honest = (POOL[number] for number in (1, 2, 3))
+    with netbed("dc") as bed, ExitStack() as stack:
+        gateway = bed.namespace("gw")
+        tunnel = bed.namespace("dev")
+        link, _ = bed.veth(gateway, tunnel, [f"{resolver}/18"], [f"{hostile}/18", f"{honest}/18"])
+        with gateway.entered(), closing(Table(SETTINGS.table)) as table:
+            if senders == "devices":
+                table.rules.write_rules(table.render(SETTINGS._replace(interface=link), ()))
+                table.set_present({host_prefix(hostile): True, host_prefix(honest): True})
+            else:
+                table.rules.write_rules(table.render(SETTINGS._replace(data_interface=link), ()))
+            stack.enter_context(socket.create_server((str(resolver), 53)))
+
+        def connect(source: IPAddress, timeout_s: float = TIMEOUT_S) -> None:
+            with tunnel.entered():
+                client = socket.create_connection((str(resolver), 53), timeout_s, (str(source), 0))
+            stack.enter_context(client)
+
+        for _ in range(DNS_CONNECTIONS):
+            connect(hostile)
+        with pytest.raises(TimeoutError):
+            connect(hostile, timeout_s=0.2)
+        if senders == "devices":
+            connect(honest)
 
 
 def test_the_outer_flow_of_a_device_can_be_evicted() -> None:
