@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import select
 import socket
 import subprocess
@@ -190,6 +191,16 @@ def test_fragments_are_judged_as_their_datagram(site: Site, family: int) -> None
     ends = site.web.netns, site.db.netns, str(site.db.eids[family])
     assert attempt(*ends, "udp/5432", size=5000) is ARRIVED
     assert attempt(*ends, "udp/22", size=5000) is PROHIBITED
+
+
+def test_a_host_counts_the_connections_of_each_peer(site: Site) -> None:
+    def is_counted() -> bool:
+        assert outcome(site.web, site.db, "tcp/5432") is ARRIVED
+        rules = site.lab.run(site.db.netns, "nft", "list ruleset")
+        owner = re.search(rf"{site.web.eids[0]} : (\w+:\w+)", rules)
+        return owner is not None and f"{owner[1]} limit rate" in rules
+
+    wait_until(is_counted, "web has a share at db")
 
 
 def test_a_right_ends_at_a_host_whose_store_of_fragments_is_full(site: Site) -> None:

@@ -15,6 +15,7 @@ from wgmap.lisp.messages import NOTIFIES, Eid, Locator, MapRegister, Record
 from wgmap_agent.core.control.subscriptions import RELAXED_SPREAD_S
 from wgmap_agent.core.packet import Header
 from wgmap_agent.core.settings import Settings
+from wgmap_agent.core.types import Kind
 from wgmap_cluster.responder import notifier
 from wgmap_cluster.state.commands import Done, Register, decode
 
@@ -54,6 +55,14 @@ def grants(host: Host, source: Host) -> str:
     if not host.agent.access.is_enforced:
         return "everything"
     return host.agent.access.grants.get(ip_network(source.eid), "")
+
+
+def test_a_first_policy_gives_a_connected_peer_its_own_share_of_connections(delay: float) -> None:
+    lab, web, db = connected(delay, policy=None)
+    owner = Kind.OWNER, ip_network(web.eid)
+    assert owner not in db.agent._tunnels.state
+    apply(lab, WIDE)
+    lab.wait_until(lambda: owner in db.agent._tunnels.state, IN_FORCE_S)
 
 
 def test_a_first_contact_takes_no_extra_round_trip(delay: float) -> None:

@@ -55,11 +55,14 @@ class Host:
         self._server.settimeout(TIMEOUT_S)
         self._count_arrivals()
 
-    def limit(self, limits: Limits) -> None:
+    def limit(self, limits: Limits, *, forwards: bool = True) -> None:
         known = enumerate(self.senders[:KNOWN], 1)
         self.table.update_elements([StateChange(Kind.OWNER, net, None, n) for n, net in known])
         maps = [each for each in self.table.prefix_sets if each.group == Kind.OWNER]
-        text = connections.peer_chains(self._link, maps, [self.overlay], limits)
+        if forwards:
+            text = connections.peer_chains(self._link, maps, [self.overlay], limits)
+        else:
+            text = connections.host_chains(self._link, maps, limits)
         self.table.write_rules(text + connections.tunnel_chains(PORT, limits))
 
     def flood(self, sender: int, destination: IPAddress | None = None) -> int:
@@ -101,6 +104,15 @@ def test_busy_senders_leave_a_reserve_and_all_fit_the_table(host: Host) -> None:
     assert [host.flood(sender) for sender in range(6)] == [12, 12, QUIET, QUIET, QUIET, 0]
 
 
+def test_a_host_that_forwards_nothing_has_shares_and_a_reserve(host: Host, tmp_path: Path) -> None:
+    host.limit(Limits(total=30, share=10), forwards=False)
+    passed = [host.flood(sender) for sender in (0, 0, 1, 2, 3, 4, 5)]
+    assert passed == [QUIET + 10, 0, QUIET + 10, QUIET, QUIET, QUIET, 0]
+    saved = tmp_path / "ruleset"
+    saved.write_text("flush ruleset\n" + host.namespace.run("nft", "list ruleset"))
+    host.namespace.run("nft", "-f", str(saved))
+
+
 def test_the_ports_for_one_destination_are_shared(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,12 +122,13 @@ def test_the_ports_for_one_destination_are_shared(
     assert host.flood(3, host.internet[2]) == 18
 
 
+@pytest.mark.parametrize("forwards", [True, False])
 def test_connections_that_no_longer_count_still_have_a_rate(
-    host: Host, monkeypatch: pytest.MonkeyPatch
+    host: Host, forwards: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "over_rate", "limit rate over 1/day burst {1} packets".format)
     host.namespace.run("sysctl", "-qw", "net.netfilter.nf_conntrack_udp_timeout=0")
-    host.limit(Limits(total=10_000, share=20))
+    host.limit(Limits(total=10_000, share=20), forwards=forwards)
     assert [host.flood(sender) for sender in (0, 0, 1)] == [20, 0, 20]
 
 

@@ -697,7 +697,7 @@ class Tunnels:
             entries[Kind.PEER, (Interface.DATA, tunnel.key)] = peer
         for prefix in self._direct_prefixes(tunnel):
             entries[Kind.UP, prefix] = True
-        if self._is_forwarding:
+        if self._is_forwarding or tunnel.mapping.grants is not None:
             number = _owner_number(tunnel.mapping)
             entries |= {(Kind.OWNER, prefix): number for prefix in tunnel.mapping.prefixes}
         if mtu := tunnel.mtu:

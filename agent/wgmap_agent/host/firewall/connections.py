@@ -23,6 +23,7 @@ from wgmap.net.nftables.syntax import (
     address_rules,
     base_chain,
     chain,
+    dynamic_set,
     meters,
     over_rate,
 )
@@ -41,6 +42,7 @@ REFILL_S = 32
 # The kernel walks the whole list of a count for a new connection, so a common limit has many lists.
 LIST_LENGTH = 256
 USUAL_TABLE_SIZE = 65_536
+BUSY_S = 60  # On a host that forwards nothing, a peer stays busy for this long.
 UNTRACKED_S = 60  # longer than the kernel keeps an unanswered flow
 _IS_FIRST_PACKET = "ct state new ct status & confirmed == 0"
 _PEER = "meta priority"  # holds the sender's number, since nft takes no map's result as a key
@@ -53,14 +55,14 @@ class Limits(NamedTuple):
     share: int  # of each sender
 
 
-def read_limits(part: Fraction, max_share: int) -> Limits:
+def read_limits(part: Fraction, max_share: int | None = None) -> Limits:
     """Return the limits for a part of the kernel's table, at its current size."""
     try:
         size = int(sysctl.read("net", "netfilter", "nf_conntrack_max"))
     except NetworkError:  # The kernel loads its module with the first rule that needs it.
         size = 0
     total = int(part * (size or USUAL_TABLE_SIZE))
-    return Limits(total, share=min(max_share, total // 4))
+    return Limits(total, share=min(max_share or total, total // 4))
 
 
 def chains(
@@ -88,18 +90,49 @@ def peer_chains(
     interface: str, maps: Collection[PrefixSet], overlay: Collection[IPNetwork], limits: Limits
 ) -> str:
     """Like ``chains``, for the peers in the ``maps`` of ``owners``. Other sources have number 0."""
-    ordered = sorted(maps)  # The longest prefix comes last, so its number stays.
     peers = [PrefixSet("peers", version, 0) for version in FAMILIES]
     sets = _Sets(limits)
     sender_chains = [_sender_chains(each, _PEER, overlay, limits, sets) for each in peers]
-    choice = chain(
+    jumps = [f"meta nfproto ipv{each.version} jump opened_by_{each.name}" for each in peers]
+    return _with_hook(interface, sets, *sender_chains, _numbering_chain(maps, *jumps))
+
+
+def host_chains(interface: str, maps: Collection[PrefixSet], limits: Limits) -> str:
+    """Like ``peer_chains``, for a host that forwards nothing. Its shares may be large.
+
+    So that no list grows with the share, the count that finds a busy peer skips that peer for a
+    while, and a share has many lists. It holds for both IP versions together.
+    """
+    total, share = limits
+    peer = [_PEER]
+    sets = _Sets(limits)
+    is_busy = sets.over_count("quiet_peers", peer, QUIET_CONNECTIONS)
+    busy = chain(
+        "opened_by_busy_peer",
+        _refuse(sets.over_common_count("peer_connections", peer, share)),
+        _refuse(sets.over_common_count("busy_connections", [], int(FOR_BUSY_SENDERS * total))),
+    )
+    numbering = _numbering_chain(
+        maps,
+        _refuse(sets.over_refill("new_connections", peer, share)),
+        f"{_PEER} != @busy_peers {is_busy} add @busy_peers {{ {_PEER} }}",
+        f"{_PEER} @busy_peers jump opened_by_busy_peer",
+        _refuse(sets.over_common_count("all_connections", [], total)),
+    )
+    busy_peers = dynamic_set("busy_peers", f"typeof {_PEER}", BUSY_S)
+    return _with_hook(interface, sets, busy_peers, busy, numbering)
+
+
+def _numbering_chain(maps: Collection[PrefixSet], *rules: str) -> str:
+    """Return the maps, and a chain ``new_connections`` in which ``rules`` see the peer's number."""
+    ordered = sorted(maps)  # The longest prefix comes last, so its number stays.
+    return "".join(map(owners.declaration, ordered)) + chain(
         "new_connections",
         f"{_PEER} set 0",
         *(f"{_PEER} set {each.key('saddr')} map @{each.name}" for each in ordered),
-        *(f"meta nfproto ipv{each.version} jump opened_by_{each.name}" for each in peers),
+        *rules,
         f"{_PEER} set 0",
     )
-    return _with_hook(interface, sets, *map(owners.declaration, ordered), *sender_chains, choice)
 
 
 def tunnel_chains(port: int, limits: Limits) -> str:

@@ -66,7 +66,8 @@ TOO_MANY_CONNECTIONS = Reason(
     "too_many_connections",
     "iifname",
     "their sender on {interface} has used up its share of connections",
-    "if it needs more, raise agent.connections_per_prefix, and net.netfilter.nf_conntrack_max",
+    "if it needs more, raise net.netfilter.nf_conntrack_max and, if this host forwards,"
+    " agent.connections_per_prefix",
 )
 TOO_MANY_CONTACTS = Reason(
     "too_many_contacts",

@@ -26,7 +26,10 @@ HOST_SETS = frozenset(
     )
 )
 GATEWAY_SUFFIX = "_gateway"  # in the name of its table
-MODULES = "nf_tables, nft_fib_inet, nft_limit and, to forward, nft_ct, nft_connlimit and nft_numgen"
+MODULES = (
+    "nf_tables, nft_fib_inet, nft_limit and, to forward or under a policy,"
+    " nft_ct, nft_connlimit and nft_numgen"
+)
 NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
 MASQUERADE_MODULES = "nft_ct, nft_chain_nat and nft_masq"
 
