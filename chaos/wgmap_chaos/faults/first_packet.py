@@ -19,7 +19,6 @@ from wgmap_chaos.faults.packet_loss import (
     MAP_REQUEST,
     Loss,
     match_lisp,
-    match_long_lisp,
 )
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory
 from wgmap_chaos.lab.lab import Lab
@@ -73,25 +72,26 @@ def _ipv4_eid(agent: AgentEntry) -> int:
 
 
 def _notifications(pair: Pair, count: int) -> tuple[Loss, ...]:
-    match = match_long_lisp(MAP_NOTIFY, (224, _ipv4_eid(pair.initiator)))
+    match = match_lisp(MAP_NOTIFY, (224, _ipv4_eid(pair.initiator)))
     return (Loss(pair.target.netns, pair.target.control_interface, match, count),)
 
 
 def _replies(pair: Pair, count: int) -> tuple[Loss, ...]:
-    match = match_long_lisp(MAP_REPLY, (192, _ipv4_eid(pair.target)))
+    match = match_lisp(MAP_REPLY, (192, _ipv4_eid(pair.target)))
     return (Loss(pair.initiator.netns, pair.initiator.control_interface, match, count),)
 
 
-def _at_servers(pair: Pair, match: str) -> tuple[Loss, ...]:
+def _at_servers(pair: Pair, sender: AgentEntry, message_type: int) -> tuple[Loss, ...]:
+    match = tuple(f"ip6 saddr {sender.control} {each}" for each in match_lisp(message_type))
     return tuple(Loss(server.netns, server.control_interface, match) for server in pair.lab.servers)
 
 
 def _requests(pair: Pair) -> tuple[Loss, ...]:
-    return _at_servers(pair, f"ip6 saddr {pair.initiator.control} {match_lisp(MAP_REQUEST)}")
+    return _at_servers(pair, pair.initiator, MAP_REQUEST)
 
 
 def _acks(pair: Pair) -> tuple[Loss, ...]:
-    return _at_servers(pair, f"ip6 saddr {pair.target.control} {match_lisp(MAP_NOTIFY_ACK)}")
+    return _at_servers(pair, pair.target, MAP_NOTIFY_ACK)
 
 
 def _handshakes(pair: Pair, message_type: int, length: int) -> tuple[Loss, ...]:

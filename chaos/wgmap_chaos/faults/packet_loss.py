@@ -54,12 +54,7 @@ class Losses:
         return any(lost == count for lost, count in zip(self.lost(), counts, strict=True))
 
 
-def match_lisp(message_type: int) -> str:
-    """Return the nft expression for LISP messages of one type, inside a control tunnel."""
-    return f"meta l4proto udp udp dport 4342 @th,64,4 {message_type}"
-
-
-def match_long_lisp(message_type: int, *words: tuple[int, int]) -> tuple[str, ...]:
+def match_lisp(message_type: int, *words: tuple[int, int]) -> tuple[str, ...]:
     """Return the nft expressions for LISP messages that arrive whole or in parts.
 
     ``words`` have 32 bits each: their offset in the message, in bits, and their value. A message in
@@ -75,7 +70,7 @@ def match_long_lisp(message_type: int, *words: tuple[int, int]) -> tuple[str, ..
 
 def notifications(agent: AgentEntry) -> list[Loss]:
     """Return the losses of all notifications to an agent."""
-    return [Loss(agent.netns, agent.control_interface, match_long_lisp(MAP_NOTIFY), ALL_PACKETS)]
+    return [Loss(agent.netns, agent.control_interface, match_lisp(MAP_NOTIFY), ALL_PACKETS)]
 
 
 @contextmanager
