@@ -51,6 +51,8 @@ THROTTLE_S = 600
 RAW_SOURCE_RATE = (600, 2200)
 MAX_RAW_SOURCES = 65_535  # Further ones meet only the responder's limits.
 SECOND_PORT_FLOWS = 1024  # to ``also_port``, from one IPv4 address or IPv6 /48
+ALL_SECOND_PORT_FLOWS = 131_072  # half of the kernel's usual table of connections
+_HTTPS_PORT = 443
 _FLOWS_REFILL_S = 32  # A count needs a rate too: older kernels forget refused flows slowly.
 _GATEWAY_BIT = 1 << 30  # in the mark of a throttled packet, whose lower bits tell tenants apart
 _INVITATION_BIT = 1 << 29
@@ -64,7 +66,7 @@ _MAP_SERVICE = f"udp dport {{ {DNS_PORT}, {LISP_PORT} }}"
 _CONTROL_MODULES = "nf_tables, nft_fwd_netdev and nft_limit"
 _PORTS_MODULES = (
     "nf_tables, nft_ct, nft_limit, and for control.also_port nft_chain_nat, nft_connlimit,"
-    " nft_fib_inet and nft_redir"
+    " nft_fib_inet and nft_redir, and for control.tls_port nft_fib_inet"
 )
 _LOG = Log("interfaces.firewall")
 
@@ -177,6 +179,26 @@ def _untracking_chains(control: ControlSection, spec: TunnelSpec) -> str:
     return chains + base_chain("untracked_outside", "output", "raw", answers)
 
 
+def _tls_chains(control: ControlSection) -> str:
+    """Return the chains that keep TLS links out of the kernel's table of connections.
+
+    A share for each source would let a neighbour behind the same NAT shut a host out. Half of a
+    TCP connection would count as invalid, and so would ICMP's reports of the path's MTU.
+    """
+    port = control.tls_port
+    if port != _HTTPS_PORT:  # Another port may get its connections by NAT, which needs tracking.
+        return ""
+    arrivals = (
+        f"tcp dport {port}",
+        # The offsets are those of the protocol and the source port in the quoted packet.
+        f"icmp type destination-unreachable @th,136,8 {socket.IPPROTO_TCP} @th,224,16 {port}",
+        f"icmpv6 type packet-too-big @th,112,8 {socket.IPPROTO_TCP} @th,384,16 {port}",
+    )
+    rules = (f"{arrival} fib daddr type local notrack" for arrival in arrivals)
+    chains = base_chain("untracked_tls_in", "prerouting", "raw", *rules)
+    return chains + base_chain("untracked_tls_out", "output", "raw", f"tcp sport {port} notrack")
+
+
 def _second_port_chains(control: ControlSection) -> str:
     """Return the chains that lead a second port to the control interface, if there is one."""
     if not control.also_port:
@@ -194,6 +216,25 @@ def _second_port_chains(control: ControlSection) -> str:
         sets
         + chain("second_port", *limits, f"meta l4proto udp redirect to :{control.port}")
         + base_chain("in", "prerouting", "dstnat", arrivals, kind="nat")
+        + _total_flows_chain(control)
+    )
+
+
+def _total_flows_chain(control: ControlSection) -> str:
+    """Return the chain that drops new flows to the second port while a set of all is full.
+
+    An element lasts a little longer than the kernel keeps its flow by default. ``ct count`` would
+    visit all flows for each new one.
+    """
+    options = f"typeof ct id; flags dynamic, timeout; size {ALL_SECOND_PORT_FLOWS}"
+    redirected = f"udp dport {control.port} ct status dnat"
+    return f"set all_flows {{ {options}; }}\n" + base_chain(
+        "second_port_total",
+        "input",
+        "filter",
+        f"{redirected} ct status assured update @all_flows {{ ct id timeout 125s }} accept",
+        f"{redirected} update @all_flows {{ ct id timeout 35s }} accept",
+        f"{redirected} drop",
     )
 
 
@@ -253,6 +294,7 @@ class Firewall:
             _control_chains(control, spec)
             + _mesh_chains(mesh, raft_port)
             + _untracking_chains(control, spec)
+            + _tls_chains(control)
             + _second_port_chains(control)
             + _raw_chain(control)
         )

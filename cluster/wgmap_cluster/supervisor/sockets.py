@@ -11,6 +11,7 @@ from wgmap.addresses import Endpoint
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.lisp.messages import LISP_PORT
+from wgmap.net.buffers import set_send_buffer
 from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.iproute import ChangeListener, Network
 from wgmap.net.rawport import open_raw
@@ -35,6 +36,10 @@ MIN_CHECK_INTERVAL_S = 3.0
 MAX_CHECK_INTERVAL_S = 60.0
 RAW_TYPES = (nat_probe.PROBE, search.QUERY)  # the messages that arrive outside any tunnel
 PROBE_BUFFER_BYTES = 1 << 20
+# An answer to a forged source on the server's link stays in its socket's buffer for 3 s, while the
+# kernel looks for that neighbour. Linux doubles this size, which then holds the queues of all 1,024
+# neighbours. The kernel's WireGuard leaves a packet in the buffer of the socket inside the tunnel.
+SEND_BUFFER_BYTES = 128 << 20
 TLS_BACKLOG = 4096  # connections; all hosts on TLS come back at once after a restart
 _LOG = Log("supervisor.port")
 
@@ -46,7 +51,7 @@ async def open_lisp_socket(
     if control is not None:
         wireguard = await ensure_interface(await probe.choose(), network, control)
         await wireguard.close()
-        return open_socket(control.address, LISP_PORT, control.interface)
+        return _with_send_buffer(open_socket(control.address, LISP_PORT, control.interface))
     listen = config.control.insecure_listen
     assert listen is not None, "only insecure_listen disables the control interface"
     _LOG.warning(
@@ -63,10 +68,11 @@ def open_dns_sockets(control: TunnelSpec) -> list[socket.socket]:
     If that fails, the list is empty, and agents resolve names at the other servers.
     """
     try:
-        return [open_socket(control.address, DNS_PORT, control.interface, is_shared=True)]
+        sock = open_socket(control.address, DNS_PORT, control.interface, is_shared=True)
     except NetworkError as error:
         _LOG.warning("names of peers are not answered by this server", reason=error)
         return []
+    return [_with_send_buffer(sock)]
 
 
 def open_probe_sockets(control: TunnelSpec) -> list[socket.socket]:
@@ -81,7 +87,12 @@ def open_probe_sockets(control: TunnelSpec) -> list[socket.socket]:
         except OSError as error:
             if error.errno != errno.EAFNOSUPPORT:
                 raise NetworkError("raw socket for probes", error.errno or errno.EIO) from error
-    return sockets
+    return [_with_send_buffer(sock) for sock in sockets]
+
+
+def _with_send_buffer(sock: socket.socket) -> socket.socket:
+    set_send_buffer(sock, SEND_BUFFER_BYTES)
+    return sock
 
 
 def open_tls_socket(port: int) -> socket.socket:

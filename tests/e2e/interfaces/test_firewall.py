@@ -11,6 +11,7 @@ import socket
 import subprocess
 import time
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from ipaddress import IPv6Address
 
@@ -27,6 +28,7 @@ from wgmap.addresses import (
     relay_address,
     relay_range,
 )
+from wgmap.net import rawport
 from wgmap.net.iproute import Network
 from wgmap.protocol import nat_probe, search
 from wgmap.protocol.dns import DNS_PORT
@@ -414,6 +416,7 @@ async def test_each_source_has_a_share_of_the_flows_to_the_second_port(
 ) -> None:
     share = 32
     monkeypatch.setattr("wgmap_cluster.interfaces.firewall.SECOND_PORT_FLOWS", share)
+    monkeypatch.setattr("wgmap_cluster.interfaces.firewall.ALL_SECOND_PORT_FLOWS", share + 1)
     firewall = await site.firewall(ControlSection(port=DATA_PORT, also_port=443))
     hosts = site.bed.namespace("h")
     site.bed.veth(site.server, hosts, ["192.0.2.1/24"], ["192.0.2.2/24", "192.0.2.3/24"], label="h")
@@ -431,4 +434,52 @@ async def test_each_source_has_a_share_of_the_flows_to_the_second_port(
         assert not arrives(greedy, share, SILENCE_S)
         assert arrives(greedy, 0)
         assert arrives(other, 0)
+        assert not arrives(other, 1, SILENCE_S), "all sources together have a bound too"
+        assert arrives(other, 0)
     firewall.close()
+
+
+@pytest.mark.parametrize(
+    ("near", "far", "length"), [("192.0.2.", "198.51.100.", 24), ("fd01::", "fd02::", 64)]
+)
+async def test_a_tls_link_is_not_tracked_and_learns_its_mtu(
+    site: Site, near: str, far: str, length: int
+) -> None:
+    firewall = await site.firewall(ControlSection(tls_port=443))
+    router = site.bed.namespace("r")
+    host = site.bed.namespace("h")
+    for end, network, label in ((site.server, near, "n"), (host, far, "f")):
+        site.bed.veth(end, router, [f"{network}1/{length}"], [f"{network}2/{length}"], label=label)
+        end.ip("route", "add", "default", "via", f"{network}2")
+    router.run("sysctl", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+    [route] = json.loads(router.run("ip", "-j", "route", "get", f"{far}1"))
+    router.ip("route", "add", f"{far}1", "dev", route["dev"], "mtu", "lock", "1280")
+    site.server.run(
+        "nft",
+        "add table inet own; add chain inet own in { type filter hook input priority 0; };",
+        "add rule inet own in ct state != untracked drop",
+    )
+    data = bytes(5000)
+    with site.server.entered(), supervisor_sockets.open_tls_socket(443) as listener:
+        listener.settimeout(TIMEOUT_S)
+        with host.entered():
+            client = socket.create_connection((f"{near}1", 443), TIMEOUT_S)
+        with client, client.makefile("rb") as stream, listener.accept()[0] as link:
+            link.sendall(data)
+            assert stream.read(len(data)) == data
+    assert int(site.server.run("sysctl", "-n", "net.netfilter.nf_conntrack_count")) == 0
+    firewall.close()
+
+
+async def test_answers_to_absent_neighbours_leave_room_for_others(site: Site) -> None:
+    host = site.bed.namespace("h")
+    site.bed.veth(site.server, host, ["192.0.2.1/24"], ["192.0.2.2/24"], label="h")
+    with ExitStack() as stack, site.server.entered():
+        raw, *_ = map(stack.enter_context, supervisor_sockets.open_probe_sockets(site.spec))
+        for number in range(5000):
+            forged = Endpoint.parse(f"192.0.2.{100 + number % 20}:{DATA_PORT}")
+            rawport.send(raw, forged, CONTROL_PORT, b"?")
+        receiver = stack.enter_context(udp(host, IPv6Address("::"), DATA_PORT))
+        receiver.settimeout(TIMEOUT_S)
+        rawport.send(raw, Endpoint.parse(f"192.0.2.2:{DATA_PORT}"), CONTROL_PORT, b"!")
+        assert receiver.recv(1) == b"!"
