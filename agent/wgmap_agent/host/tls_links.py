@@ -58,6 +58,7 @@ class TlsLinks:
                 link.address,
                 self._config.control.port,
                 partial(self._report_open, link),
+                key=link.server,
                 fwmark=self._config.underlay.fwmark,
             )
         except UnavailableError as error:

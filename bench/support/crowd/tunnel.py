@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from wgmap.net.wireguard_cookie import read_cookie, with_cookie
 from wgmap.protocol.parts import Reassembly
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.schedule import NEVER, Timers
@@ -139,10 +140,10 @@ class ControlTunnel:
         self._handshake_sent_at = now
         if now < self._cookie_until:
             if self._cookie_reply is not None:  # Most are never read, because a reset comes first.
-                with suppress(NoiseError):
-                    self._cookie = noise.read_cookie(self._handshake.peer, *self._cookie_reply)
+                cookie = read_cookie(self._handshake.peer, *self._cookie_reply)
+                self._cookie = cookie or self._cookie
                 self._cookie_reply = None
-            message = noise.with_cookie(message, self._cookie)
+            message = with_cookie(message, self._cookie)
         self._transmit(message)
 
     def _on_cookie_reply(self, now: float, reply: bytes) -> None:

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from wgmap.wg.keys import PrivateKey, PublicKey
@@ -30,8 +29,6 @@ _IDENTIFIER = b"WireGuard v1 zx2c4 Jason@zx2c4.com"
 _TAI64 = 1 << 62  # the TAI64 label of second 0
 _TRANSPORT = struct.Struct("<B3xIQ")
 MAC_BYTES = 16
-_CHACHA_CONSTANT = b"expand 32-byte k"
-_CHACHA_WORDS = struct.Struct("<8I")
 
 
 class NoiseError(Exception):
@@ -269,38 +266,6 @@ def _answer(own: _KeyPair, ephemeral: _KeyPair, initiation: bytes, index: int) -
     receiving, sending = state.ends()
     response = head + _mac(initiator, head) + bytes(16)
     return Answered(initiator, response, Session(index, peer_index, sending, receiving))
-
-
-def read_cookie(peer: PublicKey, sent: bytes, reply: bytes) -> bytes:
-    """Return the cookie in a busy peer's reply to the handshake message ``sent``.
-
-    Raises NoiseError.
-    """
-    nonce = reply[8:32]
-    mac1 = sent[-2 * MAC_BYTES : -MAC_BYTES]
-    cipher = ChaCha20Poly1305(_hchacha20(_hash(b"cookie--", peer), nonce[:16]))
-    try:
-        return cipher.decrypt(bytes(4) + nonce[16:], reply[32:], mac1)
-    except InvalidTag as error:
-        raise NoiseError("not genuine") from error
-
-
-def with_cookie(message: bytes, cookie: bytes) -> bytes:
-    """Return a handshake message with the second MAC, without which a busy peer refuses it."""
-    head = message[:-MAC_BYTES]
-    return head + hashlib.blake2s(head, digest_size=MAC_BYTES, key=cookie).digest()
-
-
-def _hchacha20(key: bytes, nonce: bytes) -> bytes:
-    """Return the subkey of XChaCha20 (draft-irtf-cfrg-xchacha, 2.2), which OpenSSL lacks.
-
-    It is the first and the last row of a ChaCha20 block, before the block's input is added.
-    """
-    block = Cipher(algorithms.ChaCha20(key, nonce), None).encryptor().update(bytes(64))
-    sums = _CHACHA_WORDS.unpack(block[:16] + block[48:])
-    inputs = _CHACHA_WORDS.unpack(_CHACHA_CONSTANT + nonce)
-    words = ((total - word) % 2**32 for total, word in zip(sums, inputs, strict=True))
-    return _CHACHA_WORDS.pack(*words)
 
 
 def _tai64n(at: float) -> bytes:

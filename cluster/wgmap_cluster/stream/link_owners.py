@@ -19,7 +19,7 @@ from wgmap.errors import WgmapError
 from wgmap.net import unix
 
 SOCKET_NAME = "tls.sock"  # in the state directory
-# WireGuard limits handshakes by address, so each source gets an address of its own in this network.
+# WireGuard limits handshakes by address, so each link gets an address of its own in this network.
 SOURCE_NETWORK = IPv4Network("127.128.0.0/10")
 _OWNER = struct.Struct("!IHIq")  # address, port, and the fields of ``Owner``
 _OWNERS_PER_DATAGRAM = 4096

@@ -8,12 +8,15 @@ A tenant may have many sources, and one key can get any number of connections ad
 admitted connection is *unclaimed*, and the first to be displaced, until the replica has named its
 tenant (``stream.link_owners``), and again when its tunnel has moved to another connection. A tenant
 keeps at most a quarter of the places.
+
+Customers behind a carrier's NAT are one source, but have blocks of ports of their own (RFC 7422).
+So each *block* has a small reserve beyond its source's rates. TCP proves the port.
 """
 
 import errno
 import socket
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -29,6 +32,9 @@ MAX_UNCLAIMED = MAX_ADMITTED // TENANT_SHARE  # One key can have all of these, w
 ADMISSION_TIMEOUT_S = 10.0  # from accept until WireGuard must have answered
 SILENCE_TIMEOUT_S = 300.0  # between two messages of WireGuard; a session is renewed within 180 s
 CONNECTION_RATE = (10.0, 200)  # of one source: per second, and burst
+PORTS_PER_BLOCK = 256
+# With this reserve, one source still cannot fill the anonymous pool within ADMISSION_TIMEOUT_S.
+BLOCK_CONNECTION_RATE = (0.1, 1)
 # Bytes that a connection may send beyond its WireGuard messages. TLS, HTTP and a WireGuard
 # handshake take about 3,000. Once it is admitted, the allowance must also cover all read buffers.
 ANONYMOUS_CREDIT_BYTES = 16 << 10
@@ -44,11 +50,16 @@ class Connection(socket.socket):
     """
 
     def __init__(
-        self, accepted: socket.socket, source: bytes, on_close: Callable[["Connection"], None]
+        self,
+        accepted: socket.socket,
+        source: bytes,
+        block: Hashable,
+        on_close: Callable[["Connection"], None],
     ) -> None:
         """Take over the descriptor of ``accepted``."""
         super().__init__(fileno=accepted.detach())
         self.source = source
+        self.block = block
         self.endpoint: Endpoint | None = None  # from which WireGuard gets its messages
         self.tenant = 0  # until it is claimed
         self.tunnel = 0
@@ -130,13 +141,17 @@ class Connections:
         self._admitted = Pool()
         self._unclaimed = Pool()  # a part of the admitted ones
         self._arrivals = RateLimiter(*CONNECTION_RATE)
+        self._reserves = RateLimiter(*BLOCK_CONNECTION_RATE)
 
-    def accept(self, now: float, accepted: socket.socket, source: bytes) -> Connection | None:
+    def accept(
+        self, now: float, accepted: socket.socket, source: bytes, port: int
+    ) -> Connection | None:
         """Return a new socket as a connection, or close it if its source connects too often."""
-        if not self._arrivals.allows(source, now):
+        block = source, port // PORTS_PER_BLOCK
+        if not (self._arrivals.allows(source, now) or self._reserves.allows(block, now)):
             accepted.close()
             return None
-        connection = Connection(accepted, source, self._forget)
+        connection = Connection(accepted, source, block, self._forget)
         connection.expires_at = now + ADMISSION_TIMEOUT_S
         if len(self._anonymous) >= self._max_anonymous:
             self._end(self._anonymous.oldest_of_busiest_source())

@@ -7,12 +7,11 @@ which it could register an endpoint. Decrypted packets meet the control interfac
 
 import asyncio
 import logging
-import os
+import secrets
 import socket
 from contextlib import closing
 from functools import partial
-from hashlib import blake2s
-from ipaddress import IPv4Address, ip_address
+from ipaddress import ip_address
 from ssl import SSLContext
 from typing import NoReturn
 
@@ -30,6 +29,7 @@ from wgmap_cluster.tls.connections import Connection, Connections
 
 # Of one tenant, or else of one source: per second, and burst. Beyond that, TCP slows down.
 MESSAGE_RATE = (5000.0, 5000)
+BLOCK_MESSAGE_RATE = (20.0, 250)  # the reserve of a block of ports, enough for the map service
 HANDSHAKE_COST = 50  # in messages, because WireGuard computes several Diffie-Hellman functions
 EXPIRY_INTERVAL_S = 1.0
 ACCEPT_RETRY_S = 1.0
@@ -52,7 +52,7 @@ class Listener:
         self._control_port = control_port
         self._connections = Connections()
         self._message_limit = RateLimiter(*MESSAGE_RATE)
-        self._address_key = os.urandom(blake2s.MAX_KEY_SIZE)
+        self._reserves = RateLimiter(*BLOCK_MESSAGE_RATE)
 
     async def serve(self, listening: socket.socket) -> NoReturn:
         """Accept connections on a listening TCP socket until cancelled."""
@@ -63,13 +63,13 @@ class Listener:
             tasks.create_task(self._learn_owners())
             while True:
                 try:
-                    accepted, (address, *_) = await loop.sock_accept(listening)
+                    accepted, (address, port, *_) = await loop.sock_accept(listening)
                 except OSError as error:
                     _LOG.warning("a client cannot be accepted", reason=error.strerror or error)
                     await asyncio.sleep(ACCEPT_RETRY_S)  # Descriptors may become free.
                     continue
                 source = source_of(ip_address(address))
-                if connection := self._connections.accept(now(), accepted, source):
+                if connection := self._connections.accept(now(), accepted, source, port):
                     tasks.create_task(self._start_tls(connection))
                 # sock_accept does not yield while clients wait, so a flood would stop all links.
                 await asyncio.sleep(0)
@@ -110,7 +110,8 @@ class Listener:
         if request.transport is not None:
             request.transport.set_write_buffer_limits(tls_link.MAX_UNSENT_BYTES)
             request.transport.set_read_buffer_limits(READ_AHEAD_BYTES)  # type: ignore[attr-defined]
-        address = self._loopback_address(connection.source)
+        # The last address is the broadcast address.
+        address = SOURCE_NETWORK[secrets.randbelow(SOURCE_NETWORK.num_addresses - 1)]
         try:
             with closing(tls_link.open_wireguard_socket(address, self._control_port)) as udp:
                 connection.endpoint = Endpoint(address, udp.getsockname()[1])
@@ -126,14 +127,11 @@ class Listener:
             connection.abort()  # A polite end would wait for the client.
         return websocket
 
-    def _loopback_address(self, source: bytes) -> IPv4Address:
-        """Return the address of a source. The secret key keeps others from aiming at it."""
-        digest = blake2s(source, key=self._address_key).digest()
-        return SOURCE_NETWORK[int.from_bytes(digest) % SOURCE_NETWORK.num_addresses]
-
     async def _on_client_message(self, connection: Connection, message: bytes) -> None:
         self._connections.on_client_message(connection, len(message))
         cost = 1 if message.startswith(tls_link.DATA) else HANDSHAKE_COST
+        if not connection.tenant and self._reserves.allows(connection.block, now(), cost):
+            return
         payer = connection.tenant or connection.source
         self._message_limit.charge(payer, now(), cost)
         if debt_s := self._message_limit.debt_s(payer, now()):

@@ -173,6 +173,7 @@ async def _tls_links(
                 peer.endpoint.address,
                 wireguard_port,
                 lambda endpoint: tasks.append(asyncio.create_task(move_peer(peer, endpoint))),
+                key=peer.key,
             )
 
     tasks = [asyncio.create_task(run_link(peer)) for peer in peers]

@@ -27,6 +27,7 @@ import aiohttp
 
 from wgmap.addresses import Endpoint, HostPort, IPAddress, literal_address
 from wgmap.errors import UnavailableError
+from wgmap.net.wireguard_cookie import read_cookie, with_cookie
 
 PORT = 443
 PATH = "/wgmap"
@@ -122,12 +123,39 @@ async def _send_from_interface(
             await asyncio.sleep(0)  # Nothing above yields while datagrams keep coming.
 
 
-async def run(
+class _CookieRetry:
+    """Repeats an initiation at once when a server under load demands a cookie.
+
+    WireGuard would wait 5 s. In that time an initiation of the server can arrive over UDP, which
+    takes the tunnel off its link.
+    """
+
+    def __init__(self, websocket: WebSocket, server: bytes) -> None:
+        self._websocket = websocket
+        self._server = server
+        self._initiation: bytes | None = None  # the last one, until it is repeated
+
+    async def before_sending(self, message: bytes) -> None:
+        if message.startswith(INITIATION):
+            self._initiation = message
+
+    async def before_delivery(self, message: bytes) -> None:
+        initiation = self._initiation
+        if initiation is None or not message.startswith(COOKIE_REPLY):
+            return
+        if cookie := read_cookie(self._server, initiation, message):
+            self._initiation = None
+            with suppress(OSError):  # If the WebSocket is closed, its reader ends the link.
+                await self._websocket.send_bytes(with_cookie(initiation, cookie))
+
+
+async def run(  # noqa: PLR0913  # Only tests name a port.
     host: str,
     address: IPAddress | None,
     wireguard_port: int,
     on_open: Callable[[Endpoint], object],
     *,
+    key: bytes,
     fwmark: int = 0,
     port: int = PORT,
 ) -> NoReturn:
@@ -135,7 +163,8 @@ async def run(
 
     ``host`` is the server's DNS name or address, and ``address`` the known address of it. The proxy
     in ``https_proxy``, if any, gets only ``host``. ``on_open`` gets the endpoint on loopback that
-    now leads to the server. Raises UnavailableError, which says why the link failed or ended.
+    now leads to the server, whose control key is ``key``. Raises UnavailableError, which says why
+    the link failed or ended.
     """
     proxy = None if urllib.request.proxy_bypass(host) else urllib.request.getproxies().get("https")
     if proxy is None and address is None:
@@ -162,7 +191,8 @@ async def run(
             try:
                 with closing(open_wireguard_socket(LOOPBACK, wireguard_port)) as udp:
                     on_open(Endpoint(LOOPBACK, udp.getsockname()[1]))
-                    await carry(websocket, udp)
+                    retry = _CookieRetry(websocket, key)
+                    await carry(websocket, udp, retry.before_delivery, retry.before_sending)
             finally:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(websocket.close(), CLOSE_TIMEOUT_S)

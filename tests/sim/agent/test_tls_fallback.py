@@ -5,6 +5,8 @@ import pytest
 from support.sim.agents.host import Host
 from support.sim.agents.lab import DELAYS, Lab
 from support.sim.agents.network import ALWAYS, Fault
+from wgmap.wg.interface import PeerConfig
+from wgmap_agent.core.control.tls_fallback import LAST_RESORT_AFTER_S, MAX_LAST_RESORT_S
 
 FALLBACK_S = 6.0  # from the first unanswered request until the host is registered over TLS
 RETURN_S = 40.0  # the longest pause between two checks of UDP, with a margin
@@ -134,15 +136,10 @@ def test_a_server_that_udp_does_not_reach_keeps_its_link() -> None:
     assert transports(guest) == ["udp", "tls", "udp"]
 
 
-@pytest.mark.parametrize("blocked", ["ms1", "ctl"])
-def test_no_link_is_opened_while_any_server_answers_over_udp(blocked: str) -> None:
-    """One server is dead, or all refuse the tunnel, as for a revoked host."""
+def test_no_link_is_opened_while_any_tunnel_works_over_udp() -> None:
     lab = create_lab(0.02)
     host = lab.hosts[0]
-    if blocked == "ms1":
-        lab.servers[0].die()
-    else:
-        lab.network.faults.append(Fault("ctl", count=ALWAYS))
+    lab.servers[0].die()
     host.start()
     lab.run(300)
     assert attempts(host) == 0
@@ -178,3 +175,65 @@ def test_a_move_to_a_network_with_udp_ends_the_links_at_once() -> None:
     assert transports(guest) == ["udp"] * 3
     assert not guest.tls_connections
     assert lab.registered_addresses(guest) == ["192.0.2.77"]
+
+
+def start_without_handshakes(lab: Lab) -> Host:
+    """Start both hosts, and return the one of which the servers hear only probes over UDP."""
+    victim, peer = lab.hosts
+    lab.network.faults.append(Fault("ctl", source=victim.name, count=ALWAYS))
+    victim.start()
+    peer.start()
+    lab.run(LAST_RESORT_AFTER_S)
+    assert attempts(victim) == 0
+    return victim
+
+
+@pytest.mark.parametrize("delay", DELAYS)
+def test_a_host_without_handshakes_keeps_one_link_until_another_tunnel_works(delay: float) -> None:
+    lab = create_lab(delay)
+    victim = start_without_handshakes(lab)
+    peer = lab.hosts[1]
+    lab.run(RETURN_S)
+    assert lab.is_registered()
+    lab.run(600)
+    assert sorted(transports(victim)) == ["tls", "udp", "udp"]
+    assert attempts(victim) == 1
+    lab.time_ping(peer, victim)
+    lab.run(RETURN_S)
+    assert path(victim, peer) == path(peer, victim) == "direct"
+    lab.network.faults.clear()
+    lab.run(2 * RETURN_S)
+    assert not victim.tls_connections
+
+
+@pytest.mark.parametrize("number", range(3))
+def test_the_last_resort_tries_each_server(number: int) -> None:
+    lab = create_lab(0.02, offers_tls=False)
+    lab.servers[number].offer_tls()
+    victim = start_without_handshakes(lab)
+    lab.run(3 * RETURN_S)
+    assert transports(victim)[number] == "tls"
+
+
+def test_the_only_server_gets_its_tunnel_back_on_udp() -> None:
+    lab = create_lab(0.02)
+    for server in lab.servers[1:]:
+        server.die()
+    victim = start_without_handshakes(lab)
+    lab.run(3 * RETURN_S)
+    assert victim.tls_connections
+    lab.network.faults.clear()
+    lab.run(MAX_LAST_RESORT_S + RETURN_S)
+    assert not victim.tls_connections
+    assert lab.is_registered()
+
+
+def test_a_host_that_all_servers_refuse_seldom_tries_a_link() -> None:
+    lab = create_lab(0.02)
+    host = lab.hosts[0]
+    for server in lab.servers:
+        server.wireguard.configure(PeerConfig(host.control.key, remove=True))
+    host.start()
+    lab.run(600)
+    assert not host.status().registered
+    assert 3 < attempts(host) <= 20

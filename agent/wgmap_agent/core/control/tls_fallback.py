@@ -14,7 +14,11 @@ any server answers a probe                  no link is opened, and unfinished on
 a server answers ANSWERS_TO_RETURN probes   its link is closed, and its tunnel returns to UDP
 ==========================================  ====================================================
 
-So a single dead server, an overloaded cluster and a revoked host cause no TLS connection.
+Probes may pass while handshakes do not: WireGuard limits these by address, so a neighbour behind
+the same NAT can use them up. After LAST_RESORT_AFTER_S of that, one server at a time gets a link
+that no probe ends, the *last resort*. The other tunnels keep trying UDP, and end it when one works.
+
+So a single dead server causes no TLS connection, and an overloaded cluster or a revoked host few.
 """
 
 import itertools
@@ -27,11 +31,13 @@ from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.discovery import Discovery
 from wgmap_agent.core.control.servers import SELDOM_S, Server, Servers
 from wgmap_agent.core.events import CoreEvent
-from wgmap_agent.core.schedule import backoff
+from wgmap_agent.core.schedule import NEVER, backoff
 from wgmap_agent.core.types import Attachment, Saved, TlsLink
 
 CHECK_S = 2.0  # from the probes of a check until its result; also the first pause between checks
 ANSWERS_TO_RETURN = 3  # in a row, so that a network which drops most UDP does not get the tunnel
+LAST_RESORT_AFTER_S = 30.0
+MAX_LAST_RESORT_S = 900.0  # A cluster of one server has no other tunnel that tries UDP.
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +67,9 @@ class TlsFallback:
         self._failures = Counter[Server]()  # Each one moves on to the server's next address.
         self._answers = Counter[Server]()  # to probes, since the last check began
         self._checks = 0  # since the last change, for the backoff
+        self._only_probes_since = NEVER  # Since then, servers answer probes and nothing else.
+        self._last_resort: TlsLink | None = None  # It counts only while it is in ``_links``.
+        self._last_resort_until = 0.0
         self._underlay: tuple[IPAddress, ...] = ()
 
     @property
@@ -108,11 +117,13 @@ class TlsFallback:
         """Give up unfinished links, and count the answer towards the server's return to UDP."""
         self._answers[server] += 1
         self._give_up_unfinished()
+        if server is self._server_of(self._last_resort):
+            return
         if self._answers[server] >= ANSWERS_TO_RETURN:
             self._close(now, server)
         elif server in self._links:
             self._discovery.on_server_silent(server)
-        self._set_uses_tls(uses_tls=bool(self._links))
+        self._set_uses_tls(uses_tls=self._is_any_open())
 
     def on_link_opened(self, link: TlsLink, endpoint: Endpoint) -> None:
         """Move a server's tunnel to the ``endpoint`` on loopback that its link has."""
@@ -141,6 +152,7 @@ class TlsFallback:
 
     def _check_soon(self, now: float) -> None:
         self._checks = 0
+        self._only_probes_since = NEVER
         self._timers.cancel(self._conclude)
         self._timers.call_at(now, self._check)
 
@@ -152,10 +164,10 @@ class TlsFallback:
         self._timers.call_at(now + CHECK_S * self._context.rng.uniform(1.0, 1.25), self._conclude)
 
     def _conclude(self, now: float) -> None:
-        is_any_open = any(server.tls_endpoint for server in self._links)
-        if not (is_any_open or self._servers.is_alone):
+        if not (self._is_any_open() or self._servers.is_alone):
             self._give_up_tls()
             return
+        self._review_last_resort(now)
         if not self._answers:
             for server in self._servers.all:
                 if server not in self._links:
@@ -163,6 +175,23 @@ class TlsFallback:
         pause_s = backoff(CHECK_S, SELDOM_S, self._checks, self._context.rng)
         self._checks += 1
         self._timers.call_at(now + pause_s, self._check)
+
+    def _review_last_resort(self, now: float) -> None:
+        """End a last resort that is useless or needless, or else open one if it is due."""
+        if self._answers and self._servers.is_alone:
+            self._only_probes_since = min(self._only_probes_since, now)
+        else:
+            self._only_probes_since = NEVER
+        if server := self._server_of(self._last_resort):
+            if self._servers.responsive(now) != [server] or now >= self._last_resort_until:
+                self._failures[server] += server.unresponsive
+                self._close(now, server)
+                self._set_uses_tls(uses_tls=self._is_any_open())
+        elif now >= self._only_probes_since + LAST_RESORT_AFTER_S and not self._links:
+            server = min(self._servers.order(now), key=lambda other: self._failures[other])
+            self._open(server)
+            self._last_resort = self._links[server]
+            self._last_resort_until = now + MAX_LAST_RESORT_S
 
     def _give_up_tls(self) -> None:
         self._links.clear()
@@ -196,9 +225,16 @@ class TlsFallback:
             self._servers.use_udp(now, server)
 
     def _give_up_unfinished(self) -> None:
-        self._links = {server: link for server, link in self._links.items() if server.tls_endpoint}
+        self._links = {
+            server: link
+            for server, link in self._links.items()
+            if server.tls_endpoint or link == self._last_resort
+        }
 
-    def _server_of(self, link: TlsLink) -> Server | None:
+    def _is_any_open(self) -> bool:
+        return any(server.tls_endpoint for server in self._links)
+
+    def _server_of(self, link: TlsLink | None) -> Server | None:
         return next((server for server, own in self._links.items() if own == link), None)
 
     def _set_uses_tls(self, *, uses_tls: bool) -> None:

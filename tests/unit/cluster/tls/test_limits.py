@@ -28,8 +28,8 @@ class Clients:
         self._stack = stack
         self._ports = count(40000)
 
-    def try_connect(self, source: bytes, now: float = 0.0) -> Connection | None:
-        connection = self.limits.accept(now, socket.socket(), source)
+    def try_connect(self, source: bytes, now: float = 0.0, port: int = 1024) -> Connection | None:
+        connection = self.limits.accept(now, socket.socket(), source, port)
         return None if connection is None else self._stack.enter_context(connection)
 
     def anonymous(self, source: bytes) -> Connection:
@@ -115,9 +115,16 @@ def test_connections_end_unless_wireguard_answers_through_them(clients: Clients)
 def test_a_source_that_connects_too_often_is_refused_before_tls(clients: Clients) -> None:
     _, burst = CONNECTION_RATE
     accepted = [clients.try_connect(b"flood") is not None for _ in range(burst + 10)]
-    assert burst - 1 <= sum(accepted) <= burst
+    assert sum(accepted) == burst + 1  # with the reserve of its block
     assert clients.try_connect(b"other") is not None
     assert clients.try_connect(b"flood", now=1.0) is not None
+
+
+def test_a_neighbour_behind_the_same_nat_leaves_another_block_its_reserve(clients: Clients) -> None:
+    flood = [clients.try_connect(b"nat", port=port) for port in range(1024, 2048)]
+    assert flood[-1] is None
+    assert clients.try_connect(b"nat", port=2048) is not None
+    assert clients.try_connect(b"nat", port=2049) is None
 
 
 def test_one_key_cannot_fill_the_free_places(

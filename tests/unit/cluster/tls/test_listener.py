@@ -19,16 +19,24 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.net import tls_link
+from wgmap.net.wireguard_cookie import read_cookie, with_cookie
 from wgmap.protocol import nat_probe, search
 from wgmap.token_bucket import RateLimiter
+from wgmap.wg.keys import PublicKey
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.tls import certificate, connections
 from wgmap_cluster.tls.listener import Listener
 
-INITIATION = tls_link.INITIATION.ljust(148, b"i")
+# A busy wireguard-go with this key has sent this reply to a message with this first MAC.
+KEY = PublicKey.parse("hWbaOGTawlPEMmWRGaLaP9K9K5Sp4aT2qHMw3I6ehzI=")
+MAC1 = bytes.fromhex("6d6b17ec2117f5747c2add5075705c02")
+COOKIE_REPLY = bytes.fromhex(
+    "03000000429f1ba536f9524276ea8782e66042b560a33cfc99b5a266af03b902"
+    "691517971262cc325fbf5aea24b92ff349dcf4339c15451c2f7c5cbb0c410515"
+)
+INITIATION = tls_link.INITIATION.ljust(116, b"i") + MAC1 + bytes(16)
 RESPONSE = tls_link.RESPONSE.ljust(92, b"r")
-COOKIE_REPLY = tls_link.COOKIE_REPLY.ljust(64, b"c")
 DATA = tls_link.DATA.ljust(1452, b"d")
 
 
@@ -113,11 +121,14 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     await eventually(lambda: all(each.fileno() < 0 for each in accepted), "all sockets are closed")
 
 
-async def assert_link_works(site: Site, host: str, address: Any) -> None:
+async def assert_link_works(site: Site, host: str, address: Any) -> tuple[socket.socket, Any]:
+    """Return the socket of the host's device, and the link's address at the control port."""
     device = site.open_udp()
     opened = asyncio.Queue[Endpoint]()
     site.start(
-        tls_link.run(host, address, device.getsockname()[1], opened.put_nowait, port=site.port)
+        tls_link.run(
+            host, address, device.getsockname()[1], opened.put_nowait, port=site.port, key=KEY
+        )
     )
     endpoint = await asyncio.wait_for(opened.get(), TIMEOUT_S)
     destination = str(endpoint.address), endpoint.port
@@ -127,10 +138,25 @@ async def assert_link_works(site: Site, host: str, address: Any) -> None:
     assert message == INITIATION
     site.control.sendto(RESPONSE, sender)
     assert await receive(device) == (RESPONSE, destination)
+    return device, sender
 
 
 async def test_a_link_carries_the_devices_messages_both_ways(site: Site) -> None:
     await assert_link_works(site, "ms1.example", tls_link.LOOPBACK)
+
+
+async def test_a_link_repeats_an_initiation_once_with_the_servers_cookie(site: Site) -> None:
+    device, link = await assert_link_works(site, "ms1.example", tls_link.LOOPBACK)
+    destination: Any = None
+    for reply in (COOKIE_REPLY[:-1], COOKIE_REPLY[:-1] + b"?", COOKIE_REPLY, COOKIE_REPLY):
+        site.control.sendto(reply, link)
+        delivered, destination = await receive(device)
+        assert delivered == reply
+    device.sendto(DATA, destination)
+    cookie = read_cookie(KEY, INITIATION, COOKIE_REPLY)
+    assert cookie is not None
+    assert await receive(site.control) == (with_cookie(INITIATION, cookie), link)
+    assert await receive(site.control) == (DATA, link)
 
 
 async def test_the_links_of_a_tenant_share_places_and_one_rate(site: Site, tmp_path: Path) -> None:
@@ -178,7 +204,7 @@ async def test_a_proxy_gets_the_name_and_its_password_appears_in_no_error(
     place = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     monkeypatch.setenv("https_proxy", f"http://user:wrong@{place}")
     with pytest.raises(UnavailableError) as failure:
-        await tls_link.run("ms1.example", None, 1, print)
+        await tls_link.run("ms1.example", None, 1, print, key=KEY)
     reason = "the proxy answers with HTTP status 407"
     assert str(failure.value) == f"ms1.example:443 through https_proxy: {reason}"
     monkeypatch.setenv("https_proxy", f"user:right@{place}")
@@ -191,9 +217,9 @@ async def test_a_failed_link_says_why(site: Site) -> None:
         closed.bind(("127.0.0.1", 0))
         port = closed.getsockname()[1]
         with pytest.raises(UnavailableError, match=f"^127.0.0.1:{port}: Connection refused$"):
-            await tls_link.run("ms1.example", tls_link.LOOPBACK, 1, print, port=port)
+            await tls_link.run("ms1.example", tls_link.LOOPBACK, 1, print, port=port, key=KEY)
     with pytest.raises(UnavailableError, match=r"ms1\.example cannot be resolved"):
-        await tls_link.run("ms1.example", None, 1, print, port=site.port)
+        await tls_link.run("ms1.example", None, 1, print, port=site.port, key=KEY)
 
 
 async def test_the_redirect_of_a_login_page_is_not_followed(site: Site) -> None:
@@ -207,7 +233,7 @@ async def test_the_redirect_of_a_login_page_is_not_followed(site: Site) -> None:
     port = portal.sockets[0].getsockname()[1]
     async with asyncio.timeout(TIMEOUT_S):
         with pytest.raises(UnavailableError, match="another service answers, with HTTP status 302"):
-            await tls_link.run("ms1.example", tls_link.LOOPBACK, 1, print, port=port)
+            await tls_link.run("ms1.example", tls_link.LOOPBACK, 1, print, port=port, key=KEY)
 
 
 @pytest.mark.parametrize(
@@ -233,14 +259,14 @@ async def test_other_paths_are_refused(site: Site) -> None:
         await site.connect(path="/v1/status")
 
 
-async def test_each_source_has_its_own_address_at_the_control_port(site: Site) -> None:
+async def test_each_link_has_its_own_address_at_the_control_port(site: Site) -> None:
     seen = []
     for source in ("127.0.0.2", "127.0.0.2", "127.0.0.3"):
         await (await site.connect(source)).send_bytes(INITIATION)
         _, (address, _) = await receive(site.control)
         assert Endpoint.parse(f"{address}:1").address in link_owners.SOURCE_NETWORK
         seen.append(address)
-    assert seen[0] == seen[1] != seen[2]
+    assert len(set(seen)) == 3
 
 
 async def test_only_a_client_with_a_key_may_send_much(site: Site) -> None:
@@ -264,11 +290,19 @@ async def test_frames_without_messages_use_up_the_credit(
 
 async def test_a_source_over_its_rate_waits_and_another_does_not(site: Site) -> None:
     site.listener._message_limit = RateLimiter(1.0, 2)
+    site.listener._reserves = RateLimiter(1.0, 0)
     flooder = await site.connect("127.0.0.2")
     await flooder.send_bytes(INITIATION)  # This costs more than the burst.
     await (await site.connect("127.0.0.3")).send_bytes(DATA)
     first, _ = await receive(site.control)
     assert first == DATA
+
+
+async def test_a_block_of_ports_has_a_reserve_of_messages(site: Site) -> None:
+    site.listener._message_limit = Mock(**{"debt_s.return_value": 0.0})
+    site.listener._reserves = RateLimiter(0.001, 3)
+    assert await site.count_passing(await site.connect(), 5) == 5
+    assert site.listener._message_limit.charge.call_count == 2
 
 
 def test_an_operators_certificate_is_served_and_a_wrong_one_is_named(tmp_path: Path) -> None:
