@@ -99,3 +99,8 @@ def test_the_scenario_has_the_tenant_and_calm_periods_to_judge_it_in(name: str) 
     loaded = scenario.load(name)
     assert loaded.load.hostile_tenant
     assert loaded.faults.rest_s > loaded.bounds.data_grace_s + loaded.bounds.wait_s
+
+
+def test_each_parameter_of_a_path_is_replaced() -> None:
+    attack = requests.RequestAttack("POST /v1/gateways/{gateway}/seats/{seat}", subject="1")
+    assert attack.target == "/v1/gateways/1/seats/1"

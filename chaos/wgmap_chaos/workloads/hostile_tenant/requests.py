@@ -78,7 +78,7 @@ class RequestAttack:
     @property
     def target(self) -> str:
         """The path and the query."""
-        path = re.sub(r"\{.*\}", self.subject, self.route.split()[1])
+        path = re.sub(r"\{.*?\}", self.subject, self.route.split()[1])
         return f"{path}?{self.query}" if self.query else path
 
 
