@@ -2,6 +2,7 @@
 
 from ipaddress import ip_network
 from itertools import count
+from unittest.mock import patch
 
 import pytest
 
@@ -30,8 +31,8 @@ def apply(lab: Lab, text: str) -> None:
         assert isinstance(lab.apply(command), Done)
 
 
-def start(delay: float, policy: str | None) -> tuple[Lab, Host, Host]:
-    lab = Lab(delay=delay, agents=0)
+def start(delay: float, policy: str | None, servers: int = 3) -> tuple[Lab, Host, Host]:
+    lab = Lab(delay=delay, agents=0, servers=servers)
     web = lab.start_host(1)
     db = lab.start_host(2)
     lab.set_peer(web, tags=("web",))
@@ -111,6 +112,28 @@ def test_narrowing_keeps_the_tunnel(delay: float, before: str | None) -> None:
     lab.wait_until(lambda: grants(db, web) == "tcp/5432", IN_FORCE_S)
     lab.run(10)
     assert (lab.resets(), lab.is_up()) == (resets, True)
+
+
+@pytest.mark.parametrize("servers", [1, 3])
+@pytest.mark.parametrize(("policy", "left"), [(NARROW, "tcp/5432"), ("", "")], ids=["old", "new"])
+def test_an_overtaken_notification_keeps_no_right(
+    delay: float, servers: int, policy: str, left: str
+) -> None:
+    lab, web, db = start(delay, policy, servers)
+    web.app.ping(db.eid)
+    lab.run(20)
+    with patch.object(db.agent, "on_server_message") as delayed:
+        apply(lab, WIDE)
+        web.app.ping(db.eid)
+        lab.run(0.3)
+    with patch.object(web.agent, "on_server_message"):  # A hostile peer keeps its end open.
+        apply(lab, policy)
+        lab.run(0.3)
+        for message in delayed.call_args_list:
+            db.call(db.agent.on_server_message, *message.args[1:])
+        assert "tcp/22" in grants(db, web)
+        lab.run(IN_FORCE_S)
+    assert grants(db, web) == left
 
 
 def test_a_right_ends_although_its_subscription_was_refused(

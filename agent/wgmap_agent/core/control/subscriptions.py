@@ -13,6 +13,9 @@ ended, or if it never had one. It is then refreshed in *trials* of RETRY_S each.
 server answers another lookup with authority meanwhile, and a few failures in a row end the mapping.
 So nobody keeps a right by suppressing the records about it, and an outage takes no right away.
 
+Grants have no version, so a delayed record can replace a newer one. New grants are therefore
+*tentative*, and refreshed, until a server has repeated them after the staleness limit.
+
 The list of map servers is kept up to date in the same way, under the key SERVER_LIST.
 """
 
@@ -57,6 +60,12 @@ class Subscription:
     overdue_at: float = -NEVER
     trial_began_at: float = NEVER  # NEVER: No trial is under way.
     failed_trials: int = 0  # in a row
+    tentative_since: float = NEVER  # NEVER: A server has repeated the grants.
+
+    @property
+    def is_tentative(self) -> bool:
+        """Whether the grants may come from a record that a newer one has overtaken."""
+        return self.tentative_since != NEVER
 
     @property
     def expires(self) -> float:
@@ -98,11 +107,14 @@ class Subscriptions:
         if subscription is None:
             subscription = Subscription(mapping, confirm_by=mapping.expires)
             self._by_key[mapping.key] = subscription
+            if mapping.grants is not None:
+                subscription.tentative_since = now
         if is_up:
             self._update_known_peer(now, subscription, mapping)
         if subscription.mapping.grants != mapping.grants:
             # Two servers may disagree for the staleness limit, and the one that is behind may die.
             subscription.servers.clear()
+            subscription.tentative_since = now
         subscription.mapping = mapping
         if mapping.confirmed is not None and now < mapping.expires:
             subscription.overdue_at = mapping.expires
@@ -116,7 +128,7 @@ class Subscriptions:
             if server not in subscription.servers or len(subscription.servers) >= WANTED_SERVERS:
                 subscription.refresh_count = 0
                 self._timers.cancel(self._refresh, mapping.key)
-            delay_s = self._on_confirmed(subscription, server)
+            delay_s = self._on_confirmed(now, subscription, server)
         delay_s = max(delay_s, self._round_s())
         refresh_at = min(now + delay_s, subscription.expires, subscription.confirm_by)
         self._refresh_by(refresh_at, mapping.key)
@@ -145,7 +157,7 @@ class Subscriptions:
         for key, subscription in self._by_key.items():
             if lost is not None:
                 subscription.servers.pop(lost, None)
-            if len(subscription.servers) >= WANTED_SERVERS:
+            if len(subscription.servers) >= WANTED_SERVERS and not subscription.is_tentative:
                 continue
             spread_s = RELAXED_SPREAD_S if lost and subscription.servers else URGENT_SPREAD_S
             spread_s = max(spread_s, self._round_s())
@@ -189,12 +201,14 @@ class Subscriptions:
             return 0.0
         return backoff(UNCONFIRMED_RETRY_S, RETRY_S, retries - 1, self._context.rng)
 
-    def _on_confirmed(self, subscription: Subscription, server: Server) -> float:
+    def _on_confirmed(self, now: float, subscription: Subscription, server: Server) -> float:
         """Record a server's subscription, and return the delay until the next server is asked."""
         subscription.unconfirmed_count = 0
         subscription.confirm_by = NEVER
         subscription.servers[server] = subscription.mapping.expires
-        if len(subscription.servers) >= WANTED_SERVERS:
+        if now >= subscription.tentative_since + self._settings.staleness_s:
+            subscription.tentative_since = NEVER
+        if len(subscription.servers) >= WANTED_SERVERS and not subscription.is_tentative:
             return NEVER
         factor: int = 2 ** min(subscription.refresh_count, MAX_DOUBLINGS)
         return SECOND_SERVER_MARGIN * self._settings.staleness_s * factor
@@ -259,9 +273,10 @@ class Subscriptions:
         servers = self._servers.responsive(now)
         if subscription.mapping.confirmed is None:
             return servers  # Any of them may confirm the mapping.
-        if len(subscription.servers) >= WANTED_SERVERS:
-            return []
-        return [server for server in servers if server not in subscription.servers]
+        others = [server for server in servers if server not in subscription.servers]
+        if others and len(subscription.servers) < WANTED_SERVERS:
+            return others
+        return servers if subscription.is_tentative else []
 
 
 def _prefix_to_refresh(now: float, mapping: Mapping) -> IPNetwork:
