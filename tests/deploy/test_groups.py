@@ -21,7 +21,7 @@ import dns.rrset
 import pytest
 
 from support.lab import bare_underlay
-from support.processes.ansible import REPOSITORY, ControlHost, Done, needs_ansible
+from support.processes.ansible import REPOSITORY, ControlHost, Done, needs_ansible, write_script
 from support.processes.ui_cluster import ui_server
 from support.waiting import wait_until
 from wgmap.cli.api_client import Client
@@ -58,20 +58,20 @@ def play(directory: Path, inventory: dict[str, Any], tasks: list[Any], **book: A
 
 def enrol(directory: Path) -> Done:
     """Run only those tasks of the playbook ``enrol`` that make the key and change the cluster."""
-    (directory / "bin").mkdir(exist_ok=True)
     wgmap = Path(sys.executable).with_name("wgmap")
-    for name, script in (
-        ("bin/wgmap", f'exec {wgmap} --socket {directory}/admin.sock "$@"'),
-        ("python", f"echo '{json.dumps({'rc': 0, 'stat': {'exists': True}})}'"),
-    ):
-        (directory / name).write_text(f"#!/bin/sh\n{script}\n")
-        (directory / name).chmod(0o755)
+    socket_path = directory / "admin.sock"
+    write_script(directory / "bin/wgmap", f'#!/bin/sh\nexec {wgmap} --socket {socket_path} "$@"\n')
+    hosts = {}
+    for name in MEMBERS:
+        key = Client(socket_path).get(f"/v1/peers/{name}")["control_key"]
+        result = json.dumps({"rc": 0, "stdout": key, "stat": {"exists": True}})  # of every module
+        python = write_script(directory / name, f"#!/bin/sh\necho '{result}'\n")
+        hosts[name] = {"ansible_python_interpreter": python}
     files = {"common_bin": f"{directory}/bin", "agent_group_key_file": f"{directory}/edge.key"}
-    member = {"ansible_python_interpreter": str(directory / "python")}
     inventory = {
         "all": {"vars": VARIABLES | files},
         "map_servers": {"hosts": {"ms1": {}}},
-        "agents": {"hosts": dict.fromkeys(MEMBERS, member)},
+        "agents": {"hosts": hosts},
     }
     roles = [{"name": "wgmap.rollout.agent", "tasks_from": name} for name in ("main", "enrol")]
     return play(directory, inventory, [{"ansible.builtin.include_role": role} for role in roles])

@@ -34,6 +34,7 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
     asked.touch()
     peer = {
         "tenant": "default",
+        "control_key": "key of the former machine",
         "revoked": False,
         "prefixes": [],
         "allowed_endpoints": [],

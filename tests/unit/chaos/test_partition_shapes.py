@@ -50,7 +50,9 @@ def test_each_engine_has_its_own_faults_and_the_common_ones() -> None:
     embedded, etcd = (
         {
             kind.name
-            for kind in catalogue.choose([], 5, 3, 2, engine, device_count=3, signed_count=2)
+            for kind in catalogue.choose(
+                [], 5, 3, 2, engine, device_count=3, signed_count=2, has_shared_gateway=True
+            )
         }
         for engine in Engine
     )
