@@ -56,6 +56,23 @@ async def test_data_survives_a_restart_of_all_servers(three: Servers, from_snaps
         assert machine.indices == [*(result.index for result in results), proposal.index]
 
 
+async def test_a_restarted_server_says_that_it_replays_until_it_has_its_data(
+    three: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.log.raft.node._START_APPLY_S", 0.0)  # as with a long log
+    commands = [b"first", b"second", b"third"]
+    for command in commands:
+        await (await three.leader()).propose(command)
+    await three.settled()
+    name = three.names[0]
+    await three.stop(name)
+
+    await three.start(name)
+    assert three.logs[name].status().is_replaying
+    await eventually(lambda: not three.logs[name].status().is_replaying)
+    assert three.machines[name].commands == commands
+
+
 async def test_three_servers_apply_alike_from_leader_and_follower(three: Servers) -> None:
     leader = await three.leader()
     follower = three.follower()

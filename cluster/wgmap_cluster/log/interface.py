@@ -101,6 +101,7 @@ class LogStatus:
     problems: tuple[Problem, ...] = ()  # those that only the engine can name, most urgent first
     fsync_s: float = 0.0  # the median duration of this server's last fsyncs
     extension_s: float = 0.0  # added to deadlines now, because of slow disks or long round trips
+    is_replaying: bool = False  # After a start, the state passes through its former values.
 
 
 class StateMachine(Protocol):

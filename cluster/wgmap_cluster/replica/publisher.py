@@ -79,6 +79,7 @@ FRAME_ROWS = 256  # rows per frame of a full copy: under 2 ms of work on either 
 CHANGE_ROWS = 16
 MAX_SESSIONS = 16
 MAX_WAITING = 10_000  # messages that wait for the changes to be sent; more are dropped
+REPLAY_POLL_S = 0.05
 BARRIER_TIMEOUT_S = 1.0
 QUERY_TIMEOUT_S = 0.5  # for a responder's reply to a Query
 REPORT_TIMEOUT_S = 3.0  # A responder that has not reported for this long counts as hung.
@@ -153,6 +154,9 @@ class Session:
 
     async def _send_loop(self) -> None:
         await self._attached.wait()
+        # Even without authority, an answer from a former state would take rights from live tunnels.
+        while not self.is_admin and self._publisher.log.status().is_replaying:  # noqa: ASYNC110
+            await asyncio.sleep(REPLAY_POLL_S)
         while True:
             if not await self._send_changes():
                 await self._send_full_copy()

@@ -25,6 +25,7 @@ class MemoryLog:
         self.machine = machine
         self.commands: list[bytes] = []
         self.quorum = True
+        self.is_replaying = False
         self.barriers = 0  # the number of read barriers requested
         # Each entry makes the leader die during one proposal. True means that the proposal is
         # committed nevertheless.
@@ -79,7 +80,8 @@ class MemoryLog:
             for name in self.servers
             if name != "ms1"
         }
-        return LogStatus(self.leads if self.quorum else None, 1, index, others)
+        leader = self.leads if self.quorum else None
+        return LogStatus(leader, 1, index, others, is_replaying=self.is_replaying)
 
     def is_candidate(self) -> bool:
         return not self.quorum

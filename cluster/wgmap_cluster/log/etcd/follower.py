@@ -60,6 +60,7 @@ class Follower:
         self.generation = 0
         self.log_bytes = 0  # of the entries since the last snapshot
         self.is_current = False  # True from a successful listing until its watch ends
+        self.is_replaying = True  # until the entries of the first listing are applied
         self.loss = ""  # the difference, while etcd does not hold the log that this server knows
         self.removed = False
         self.counters = Counter({"etcd_listings": 0, "snapshots_installed": 0})
@@ -209,6 +210,7 @@ class Follower:
             self._apply(entry)
             await self._share_loop()
         self._revision = summary.revision
+        self.is_replaying = False
 
     async def _on_loss(self, loss: str) -> None:
         if not self.loss:

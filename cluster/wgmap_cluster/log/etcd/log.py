@@ -207,6 +207,7 @@ class EtcdLog:
             others,
             removed=self._follower.removed,
             problems=self._problems(),
+            is_replaying=self._follower.is_replaying,
         )
 
     def _is_writable(self) -> bool:

@@ -313,6 +313,7 @@ class RaftLog:
             removed=is_removed,
             fsync_s=node.timeouts.typical_fsync_s,
             extension_s=node.timeouts.extension_s,
+            is_replaying=node.last_applied < node.commit_at_start,
         )
 
     def histograms(self) -> dict[str, Buckets]:

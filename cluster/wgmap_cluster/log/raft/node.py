@@ -116,6 +116,7 @@ class RaftNode(RaftCore):
         self._update_members()
         if not self.voters():
             self.expire_election_timer()  # A single server need not wait for a leader.
+        self.commit_at_start = self.commit_index
         self._apply_for(_START_APPLY_S)
 
     # Input and output.

@@ -102,6 +102,20 @@ def same_tables(bench: Bench, client: Client) -> bool:
     return all(its == (own if kind in RESPONDER_TABLES else {}) for kind, own, its in both)
 
 
+async def test_a_responder_sees_no_state_that_the_log_only_replays(bench: Bench) -> None:
+    bench.log.is_replaying = True
+    client = await Client.attach(bench.path)
+    barrier = asyncio.create_task(client.barrier(1))
+    await eventually(lambda: bench.log.barriers)  # So the publisher knows the responder.
+    await bench.do(register(1, 7, PREFIX))
+    assert not bench.publisher.responders[0].is_streaming
+    assert not client.state.peers
+    bench.log.is_replaying = False
+    assert await barrier
+    assert same_tables(bench, client)
+    await client.close()
+
+
 # Proposals from responders.
 
 
