@@ -52,6 +52,20 @@ def set_backlog(listeners: Iterable[socket.socket], backlog: int = BACKLOG) -> N
         loop.set_exception_handler(on_loop_exception)
 
 
+async def close(server: asyncio.Server) -> None:
+    """Close a server without TLS, after each accepted client has reached ``connection_made``.
+
+    That takes asyncio two turns of the loop, and a plain ``close`` between them leaks the socket.
+    """
+    for listener in server.sockets:
+        asyncio.get_running_loop().remove_reader(listener.fileno())
+    try:
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+    finally:
+        server.close()
+
+
 def on_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Log a failed accept in one line, and pass all other errors to asyncio's default handler."""
     error = context.get("exception")

@@ -336,11 +336,11 @@ class MeshTransport(Transport):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         self._dialling.clear()
+        if self._server is not None:
+            await tcp_listener.close(self._server)
         connections = [*self._connections.values(), *self._unidentified]
         for connection in connections:
             connection.abort("stopping")
-        if self._server is not None:
-            self._server.close()
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
 
     def send(self, name: str, frame: bytes) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 import socket
+from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -12,7 +13,7 @@ import pytest
 
 from support.builders.log_cluster import ListMachine
 from support.builders.raft_cluster import Cluster, loopback_members
-from support.waiting import eventually
+from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.messages import Note, encode
 from wgmap_cluster.log.raft.transport import MeshTransport
@@ -76,3 +77,19 @@ async def test_the_round_trip_of_a_connection_is_measured(tmp_path: Path) -> Non
     await eventually(lambda: 0 < transport.round_trip_s("ms2") < 1)
     await cluster.stop()
     assert transport.round_trip_s("ms2") == 0
+
+
+@pytest.mark.parametrize("turns", range(5))
+async def test_a_stop_closes_a_connection_that_is_being_accepted(
+    tmp_path: Path, turns: int
+) -> None:
+    own, other = loopback_members(2)
+    log = RaftLog(own.name, [own, other], tmp_path, ListMachine())
+    await log.start()
+    host, port = own.address.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), TIMEOUT_S) as client:
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        await log.stop()
+        with suppress(ConnectionResetError):
+            assert client.recv(1) == b""
