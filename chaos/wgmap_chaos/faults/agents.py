@@ -157,9 +157,12 @@ def _update_server_keys(lab: Lab, agent: AgentEntry) -> None:
 
 @asynccontextmanager
 async def route_own_network(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
-    """Let the second agent announce a LAN of the first, which must keep its local route."""
+    """Let the second agent announce a LAN that the first has in ``underlay.local_networks``."""
     host, router = map(lab.agent, names)
     ip = ["ip", "-n", host.netns]
+    host_config = host.config.read_text()
+    host_document = tomllib.loads(host_config)
+    host_document.setdefault("underlay", {})["local_networks"] = [str(LAN)]
     config = router.config.read_text()
     document = tomllib.loads(config)
     original = document["agent"]["prefixes"]
@@ -168,6 +171,7 @@ async def route_own_network(lab: Lab, names: Sequence[str]) -> AsyncIterator[Eff
     await asyncio.to_thread(shell.run, [*ip, "link", "add", "lan0", "up", "type", "bridge"])
     await asyncio.to_thread(shell.run, [*ip, "address", "add", f"{LAN[1]}/24", "dev", "lan0"])
     await lab.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": extended})
+    await _reboot_with(lab, host, tomli_w.dumps(host_document))
     await _reboot_with(lab, router, tomli_w.dumps(document))
 
     async def has_learned() -> bool:
@@ -181,7 +185,9 @@ async def route_own_network(lab: Lab, names: Sequence[str]) -> AsyncIterator[Eff
     await _reboot_with(lab, router, config)
     await lab.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": original})
     await asyncio.to_thread(shell.run, [*ip, "link", "delete", "lan0"])
-    await lab.wait_until_registered(router.name)
+    await _reboot_with(lab, host, host_config)
+    for name in names:
+        await lab.wait_until_registered(name)
 
 
 @asynccontextmanager

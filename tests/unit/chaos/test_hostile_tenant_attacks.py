@@ -7,6 +7,7 @@ If a test here fails for a new one, add its most expensive form to a table in
 import importlib
 import json
 import pkgutil
+import re
 from collections import Counter
 from ipaddress import IPv6Address
 from pathlib import Path
@@ -53,6 +54,12 @@ async def test_a_route_that_is_open_to_tenants_has_an_attack_of_its_own(
     for name, route in routes.items():
         is_open = route.is_for_tenants and route.role <= Role.OPERATE
         assert is_open == (name not in requests.CLOSED_ROUTES), name
+
+
+def test_every_path_fits_its_route() -> None:
+    for attack in requests.ATTACKS:
+        pattern = re.sub(r"\{.*?\}", "[^/]+", attack.route.split()[1])
+        assert re.fullmatch(pattern, attack.target.partition("?")[0]), attack.name
 
 
 async def test_every_body_reaches_its_handler(routes: dict[str, Route]) -> None:

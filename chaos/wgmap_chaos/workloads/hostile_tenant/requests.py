@@ -58,7 +58,7 @@ class RequestAttack:
     """A request, of which several copies are sent at once."""
 
     route: str  # the method and the path, as the API declares them
-    subject: str = NAME  # replaces the parameters of that path
+    subject: str = NAME  # the values of that path's parameters, separated by slashes
     query: str = ""
     body: Callable[[], Json] | None = None
     variant: str = ""  # tells the attacks on one route apart
@@ -78,7 +78,8 @@ class RequestAttack:
     @property
     def target(self) -> str:
         """The path and the query."""
-        path = re.sub(r"\{.*?\}", self.subject, self.route.split()[1])
+        values = itertools.cycle(self.subject.split("/"))
+        path = re.sub(r"\{.*?\}", lambda _: next(values), self.route.split()[1])
         return f"{path}?{self.query}" if self.query else path
 
 
