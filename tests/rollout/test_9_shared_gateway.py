@@ -103,7 +103,7 @@ def test_a_frozen_agent_is_restarted(fleet: Fleet) -> None:
     [owner] = owners(fleet)
     pid = fleet.on(owner, AGENT_PID)
     fleet.on(owner, f"kill -STOP {pid}")
-    time.sleep(MAX_SILENCE_S)
+    time.sleep(MAX_SILENCE_S)  # The pause is the fault.
     fleet.until(lambda: fleet.on(owner, AGENT_PID) not in ("0", pid), "a new agent")
     check_device(fleet)
 
