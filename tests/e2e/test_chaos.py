@@ -7,11 +7,12 @@ import pytest
 from support.lab import running_lab
 from support.waiting import wait_until
 from wgmap_chaos.checkers import all as checkers
-from wgmap_chaos.faults import membership, networks
+from wgmap_chaos.faults import agents, membership, networks
 from wgmap_chaos.history import file
 from wgmap_chaos.run import runner
 from wgmap_chaos.run.cli import text
 from wgmap_chaos.run.scenario import FaultsSection, LoadSection, RunSection, Scenario
+from wgmap_chaos.workloads.flow import Flow
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 MAIN = (
@@ -37,6 +38,16 @@ def test_every_promise_is_put_to_the_test_and_holds(tmp_path: Path) -> None:
     names = [fault.name for fault in history.faults]
     assert len(names) >= LEAST
     assert len({*names}) >= min(len(names) // 3, len(MAIN) - 3), "they are of all kinds"
+
+
+async def test_a_host_keeps_its_local_network_that_a_peer_announces(tmp_path: Path) -> None:
+    with running_lab(tmp_path, "--servers=1", "--agents=2", "--patient") as lab:
+        host, router = lab.file.agents
+        async with (
+            Flow(host.netns, router.netns, router.eids[0], rate=5),
+            agents.route_own_network(lab, lab.agent_names),
+        ):
+            assert "dev lan0" in lab.run(host.netns, "ip", "route", "get", str(agents.LAN[2]))
 
 
 @pytest.mark.drill

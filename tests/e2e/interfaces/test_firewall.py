@@ -156,8 +156,9 @@ async def test_the_relay_passes_data_tunnels_and_nothing_else(site: Site) -> Non
     a = await site.agent("a", "192.0.2")
     b = await site.agent("b", "198.51.100")
     with a.udp(a.relay, DATA_PORT) as sender, b.udp(b.relay, DATA_PORT) as receiver:
+        sender.sendto(bytes(4000), receiver.getsockname())
         assert passes(sender, receiver)
-        assert site.counted("relayed")[0] == 1
+        assert site.counted("relayed")[0] == 1, "no fragment was relayed before it"
         with b.udp(b.relay, LISP_PORT) as other, a.udp(a.relay, LISP_PORT) as another:
             assert not passes(sender, other, wait_s=SILENCE_S)
             assert not passes(another, receiver, wait_s=SILENCE_S)
