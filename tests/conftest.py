@@ -18,6 +18,8 @@ from hypothesis import HealthCheck, Phase, settings
 
 from support import contained, diagnostics
 from wgmap.daemon import collector
+from wgmap.net.nftables import text_rules
+from wgmap_chaos.lab.waiting import time_scale
 from wgmap_cluster import rate_limit
 
 OBJECTS_PER_COLLECTION = 20_000  # Simulations make many objects; the interpreter's default is 700.
@@ -70,6 +72,14 @@ def _stop_processor_clock() -> Iterator[None]:
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rate_limit, "thread_time", lambda: 0.0)
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _scale_nft_timeout() -> Iterator[None]:
+    """Give nft the lab's patience: an emulated kernel takes seconds to load its modules."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(text_rules, "NFT_TIMEOUT_S", text_rules.NFT_TIMEOUT_S * time_scale())
         yield
 
 
