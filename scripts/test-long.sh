@@ -15,14 +15,14 @@ usage: make test-long SUITE=NAME [ARGS=...]
   handshakes     the handshake model, and first contacts; ARGS is their number (1000)
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
   packaged       the packages under systemd, on the kernel's WireGuard (12 min); ARGS=-kNAME selects
-  kernel         the packet filters and WireGuard's interface on Linux 6.1, in QEMU (20 min); ARGS selects files
+  kernel         the packet filters and WireGuard's interface on Linux 6.1, in QEMU (25 min); ARGS selects files
   alerts         the fault of each alert, with Prometheus and Alertmanager
   rollout        playbooks and packages on booted containers (50 min); ARGS selects files
   release        packages from the apt repository, and pipx, on each distribution; ARGS=-kNAME selects one
   image          the agent's container image, built and run in a lab
   ansible-lint   the style of the Ansible collection
   audit          the pinned dependencies, against published advisories
-  mutants        that the tests catch planted bugs (1 h); ARGS selects by name
+  mutants        that the tests catch planted bugs (5 min); ARGS selects by name
   raft-mutants   the same for the tests of Raft
   chaos-mutants  the same for the checkers of chaos (30 min)
 END
