@@ -5,12 +5,11 @@ The protocol is https://www.wireguard.com/xplatform/#configuration-protocol: a m
 """
 
 import errno
-import ipaddress
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from wgmap.addresses import Endpoint, IPNetwork
+from wgmap.addresses import Endpoint, IPNetwork, parse_network
 from wgmap.errors import WgmapError
 from wgmap.wg.interface import (
     InterfaceConfig,
@@ -56,6 +55,11 @@ def encode(config: InterfaceConfig) -> bytes:
         lines.append(f"fwmark={config.fwmark}")
     for peer in config.peers:
         lines.extend(_peer_lines(peer))
+    # The zone of an IPv6 address is free text, and a line break in it would inject a command.
+    for line in lines:
+        if not line.isascii() or not line.isprintable():
+            msg = f"{line!r} is not printable ASCII"
+            raise UapiError(msg)
     return ("\n".join(lines) + "\n\n").encode("ascii")
 
 
@@ -67,21 +71,12 @@ def _peer_lines(peer: PeerConfig) -> Iterator[str]:
     if peer.update_only:
         yield "update_only=true"
     if peer.endpoint is not None:
-        yield f"endpoint={_endpoint_text(peer.endpoint)}"
+        yield f"endpoint={peer.endpoint}"
     if peer.keepalive_s is not None:
         yield f"persistent_keepalive_interval={peer.keepalive_s}"
     if peer.allowed_ips is not None:
         yield "replace_allowed_ips=true"
         yield from (f"allowed_ip={prefix}" for prefix in peer.allowed_ips)
-
-
-def _endpoint_text(endpoint: Endpoint) -> str:
-    # The zone of an IPv6 address is free text, and a line break in it would inject a command.
-    text = str(endpoint)
-    if not text.isascii() or not text.isprintable():
-        msg = f"{text!r} is no endpoint"
-        raise UapiError(msg)
-    return text
 
 
 def parse_errno(answer: bytes | bytearray) -> int:
@@ -235,11 +230,7 @@ class _PeerBuilder:
 
 # An interface is read often, and its endpoints and prefixes rarely change.
 _endpoint = lru_cache(CACHE_SIZE)(Endpoint.parse)
-
-
-@lru_cache(CACHE_SIZE)
-def _network(text: str) -> IPNetwork:
-    return ipaddress.ip_network(text)
+_network = lru_cache(CACHE_SIZE)(parse_network)
 
 
 def _read_endpoint(peer: _PeerBuilder, value: str) -> None:

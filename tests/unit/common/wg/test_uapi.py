@@ -106,8 +106,10 @@ class TestEncode:
 
     def test_a_zone_cannot_smuggle_a_line(self) -> None:
         endpoint = Endpoint(ipaddress.ip_address("fe80::1%x\nprivate_key=00"), 1)
-        with pytest.raises(uapi.UapiError, match="no endpoint"):
-            uapi.encode(InterfaceConfig(peers=(PeerConfig(KEY, endpoint),)))
+        prefix = ipaddress.ip_network(endpoint.address)
+        for peer in (PeerConfig(KEY, endpoint), PeerConfig(KEY, allowed_ips=(prefix,))):
+            with pytest.raises(uapi.UapiError, match="not printable"):
+                uapi.encode(InterfaceConfig(peers=(peer,)))
 
 
 class TestParse:
