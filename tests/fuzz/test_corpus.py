@@ -21,6 +21,7 @@ REACHES = {
     "expired-cookie": "registration.endpoints_rejected",
     "redirected-cookie": "registration.endpoints_rejected",
     "guessed-cookie": "registration.endpoints_rejected",
+    "extension-message": "extension",
     "foreign-key": "rejected.data_key_taken",
     "foreign-prefix": "rejected.not_owner",
     "join": "joined",

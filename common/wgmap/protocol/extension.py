@@ -5,14 +5,14 @@ from typing import TypeVar
 from msgspec.msgpack import Decoder
 
 HEADER_BYTES = 2
-_TYPE = 15
+TYPE = 15
 _SUBTYPE_BITS = 12
 MessageT = TypeVar("MessageT")
 
 
 def header(subtype: int) -> bytes:
     """Return the bytes that start each message of a sub-type."""
-    return (_TYPE << _SUBTYPE_BITS | subtype).to_bytes(HEADER_BYTES)
+    return (TYPE << _SUBTYPE_BITS | subtype).to_bytes(HEADER_BYTES)
 
 
 def decode(decoder: Decoder[MessageT], data: bytes) -> MessageT:

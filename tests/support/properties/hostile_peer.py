@@ -29,7 +29,7 @@ from support.sim.registering import Registering
 from wgmap.addresses import Endpoint, HostPort, IPAddress, host_prefix
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
-from wgmap.protocol import joining
+from wgmap.protocol import extension, joining
 from wgmap.protocol.dns import DNS_PORT, MAX_BYTES
 from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
@@ -50,6 +50,7 @@ from wgmap_agent.core.types import (
 )
 from wgmap_chaos.checkers.hostile import MAX_PREFIXES
 from wgmap_chaos.workloads.attacks import DATA_PORT, Attacker, Datagram, Knowledge
+from wgmap_chaos.workloads.lisp import message_type
 from wgmap_cluster.responder.actions import Send
 from wgmap_cluster.responder.cookies import PERIOD_S
 from wgmap_cluster.state.commands import Expire, Invite, Revoke
@@ -366,7 +367,9 @@ class Siege:
                 host.agent.on_server_message(self.now, SERVER.control_address, sent.datagram)
         if address == control(HOSTILE):
             assert not self.is_revoked, "the server talks to a revoked peer"
-            if isinstance(message := decode(sent.datagram), MapNotify):
+            if message_type(sent.datagram) == extension.TYPE:
+                self.reached["extension"] += 1
+            elif isinstance(message := decode(sent.datagram), MapNotify):
                 self.attacker.notified(message)
 
     def arrive_early(self, sender: Host, target: Endpoint, data: bytes) -> None:
