@@ -23,6 +23,11 @@ NOT_CHECKED = ("ignored_auth", "missing_required_header", "positive_data_accepta
 # These paths stream without end, change the cluster's members, or could revoke the test's own
 # token. They have their own tests.
 NOT_ASKED = ("/v1/events", "/v1/restore", "/v1/leader", "/v1/servers/{name}", "/v1/tokens/{name}")
+# Schemathesis does not count 413 as a refusal, but an array with too many items can be too large.
+CONFIG = """
+[checks.negative_data_rejection]
+expected-statuses = [400, 401, 403, 404, 405, 406, 409, 413, 415, 422, 428, 429]
+"""
 
 
 @pytest.fixture
@@ -37,6 +42,7 @@ def test_whatever_is_asked_the_answer_is_as_described(api: Api, tmp_path: Path) 
     described = tmp_path / "openapi.json"
     described.write_bytes(api.description())
     assert len(json.loads(described.read_bytes())["paths"]) > 15
+    (tmp_path / "schemathesis.toml").write_text(CONFIG)
     command = [
         str(ST),
         "run",
@@ -70,6 +76,6 @@ def test_whatever_is_asked_the_answer_is_as_described(api: Api, tmp_path: Path) 
     ]
     ended = subprocess.run(command, capture_output=True, text=True, check=False, cwd=tmp_path)
     output = api.server.output()
-    assert ended.returncode == 0, ended.stdout[-8000:] + ended.stderr[-2000:] + output[-4000:]
+    assert ended.returncode == 0, ended.stdout + ended.stderr[-2000:] + output[-4000:]
     assert "a request failed" not in output
     assert api.token not in output

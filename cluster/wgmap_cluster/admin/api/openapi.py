@@ -12,7 +12,7 @@ from typing_extensions import TypedDict
 
 from wgmap import __version__
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.route import BYTES, JSON, LAST_EVENT_ID, Route, is_message
+from wgmap_cluster.admin.api.route import BYTES, IF_MATCH, JSON, LAST_EVENT_ID, Route, is_message
 from wgmap_cluster.state.rows import Role
 
 Json: TypeAlias = dict[str, Any]
@@ -131,7 +131,7 @@ def _headers(route: Route) -> list[Json]:
         return [{"name": LAST_EVENT_ID, "in": "header", "description": text, "schema": schema}]
     if "revision" not in route.hints:
         return []
-    schema = {"type": "string", "pattern": '^("[0-9]{1,18}"|\\*)$'}
+    schema = {"type": "string", "pattern": IF_MATCH.pattern}
     text = "Only if its ETag is still this one."
     return [{"name": "If-Match", "in": "header", "description": text, "schema": schema}]
 

@@ -18,6 +18,7 @@ The command line imports request models, so this module must not import aiohttp,
 """
 
 import inspect
+import re
 import typing
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
@@ -36,6 +37,8 @@ JSON = "application/json"
 JSON_LINES = "application/jsonl"
 BYTES = "application/octet-stream"
 LAST_EVENT_ID = "Last-Event-ID"
+# 18 digits fit 63 bits. A proxy that compresses a response marks its ETag as weak.
+IF_MATCH = re.compile(r'^(?:(?:W/)?"([0-9]{1,18})"|\*)$')
 MAX_BODY_BYTES = 64 * 1024
 _SPECIAL_PARAMETERS = frozenset({"body", "caller", "pieces", "origin", "revision", "last_event_id"})
 

@@ -29,7 +29,7 @@ from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.openapi import PROBLEM_JSON, Problem
 from wgmap_cluster.admin.api.paging import Page
-from wgmap_cluster.admin.api.route import LAST_EVENT_ID, Pieces, Polled, Route, parse_body
+from wgmap_cluster.admin.api.route import IF_MATCH, LAST_EVENT_ID, Pieces, Polled, Route, parse_body
 from wgmap_cluster.admin.tokens import Holder, Person
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
@@ -43,7 +43,6 @@ READ_BYTES = 64 * 1024
 READ_S = 60.0  # timeout for reading one piece of a request
 # A tenant's policy fits with JSON's escapes. Validation can take a hundred times a body's size.
 MAX_TENANT_BODY_BYTES = 400 * 1024
-MAX_ETAG_DIGITS = 18  # so that the number fits 63 bits
 HOLDER: web.RequestKey[Holder] = web.RequestKey("holder")  # set if the request has a valid token
 CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler runs without them
 # The last check of a token, just before the handler runs.
@@ -175,13 +174,10 @@ def _caller_name(request: web.Request) -> str:
 
 
 def _parse_if_match(header: str) -> int | None:
-    # A proxy that compresses a response marks its ETag as weak.
-    number = header.strip().removeprefix("W/").strip('"')
-    if number == "*":
-        return None
-    if not (number.isascii() and number.isdigit() and len(number) <= MAX_ETAG_DIGITS):
-        raise ConfigError(f"If-Match: {header!r} is not a valid ETag")
-    return int(number)
+    match = IF_MATCH.fullmatch(header.strip())
+    if match is None:
+        raise ConfigError(f"If-Match: {header!r} is not a valid ETag; send it with its quotes")
+    return int(match[1]) if match[1] else None
 
 
 async def _stream_body(request: web.Request) -> Pieces:

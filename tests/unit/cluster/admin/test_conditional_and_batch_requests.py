@@ -51,6 +51,12 @@ async def test_etag_and_if_match(http: Http) -> None:
         assert (await response.json())["changed"] is False
 
 
+async def test_a_malformed_etag_is_refused(http: Http) -> None:
+    for tag in (str(revision(1)), f'"{revision(1)}', '"*"', '""', f'"{10**18}"'):
+        async with http.delete("/v1/peers/a1", headers={"If-Match": tag}) as response:
+            assert response.status == 400, tag
+
+
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [("peers", {"prefixes": ["10.66.2.1/32"], "control_address": "127.0.0.2"}), ("tenants", {})],
