@@ -229,6 +229,8 @@ def test_a_server_less(fleet: Fleet) -> None:
 
 
 def test_a_server_comes_to_the_host_of_an_agent_and_leaves_again(fleet: Fleet) -> None:
+    tables = fleet.on("a2", "nft list tables | sort")
+    assert "wgmap_" in tables
     with fleet.watch() as watched:
         fleet.servers.append("a2")
         fleet.play("deploy")
@@ -244,9 +246,7 @@ def test_a_server_comes_to_the_host_of_an_agent_and_leaves_again(fleet: Fleet) -
     assert watched.unhurt, watched
     assert fleet.property("a2", "wgmap-agent", "MainPID") == agent
     assert fleet.agent("a2")["problems"] == []
-    tables = fleet.on("a2", "nft list tables")
-    assert "wgmap-agent" in tables
-    assert "wgmap-server" not in tables
+    assert fleet.on("a2", "nft list tables | sort") == tables
     assert fleet.on("a2", "wgmap-agent --version && ls /etc/wgmap/agent.toml")
 
 
