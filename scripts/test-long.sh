@@ -17,7 +17,7 @@ usage: make test-long SUITE=NAME [ARGS=...]
   packaged       the packages under systemd, on the kernel's WireGuard (12 min); ARGS=-kNAME selects
   kernel         the packet filters and WireGuard's interface on Linux 6.1, in QEMU (25 min); ARGS selects files
   alerts         the fault of each alert, with Prometheus and Alertmanager
-  rollout        playbooks and packages on booted containers (50 min); ARGS selects files
+  rollout        playbooks and packages on booted containers (1 to 2 h); ARGS selects files
   release        packages from the apt repository, and pipx, on each distribution; ARGS=-kNAME selects one
   image          the agent's container image, built and run in a lab
   ansible-lint   the style of the Ansible collection
