@@ -11,7 +11,6 @@ import secrets
 import socket
 from contextlib import closing
 from functools import partial
-from ipaddress import ip_address
 from ssl import SSLContext
 from typing import NoReturn
 
@@ -19,6 +18,7 @@ from aiohttp import web, web_ws
 
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
+from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.net import tls_link
 from wgmap.token_bucket import RateLimiter
@@ -32,7 +32,6 @@ MESSAGE_RATE = (5000.0, 5000)
 BLOCK_MESSAGE_RATE = (20.0, 250)  # the reserve of a block of ports, enough for the map service
 HANDSHAKE_COST = 50  # in messages, because WireGuard computes several Diffie-Hellman functions
 EXPIRY_INTERVAL_S = 1.0
-ACCEPT_RETRY_S = 1.0
 # TLS and WebSocket each read this far ahead of a link that waits. Their defaults add up to 768 KB.
 READ_AHEAD_BYTES = 4096
 _LOG = Log("tls")
@@ -56,23 +55,15 @@ class Listener:
 
     async def serve(self, listening: socket.socket) -> NoReturn:
         """Accept connections on a listening TCP socket until cancelled."""
-        loop = asyncio.get_running_loop()
         listening.setblocking(False)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._expire_connections())
             tasks.create_task(self._learn_owners())
             while True:
-                try:
-                    accepted, (address, port, *_) = await loop.sock_accept(listening)
-                except OSError as error:
-                    _LOG.warning("a client cannot be accepted", reason=error.strerror or error)
-                    await asyncio.sleep(ACCEPT_RETRY_S)  # Descriptors may become free.
-                    continue
-                source = source_of(ip_address(address))
-                if connection := self._connections.accept(now(), accepted, source, port):
+                accepted, remote = await tcp_listener.accept(listening)
+                source = source_of(remote.address)
+                if connection := self._connections.accept(now(), accepted, source, remote.port):
                     tasks.create_task(self._start_tls(connection))
-                # sock_accept does not yield while clients wait, so a flood would stop all links.
-                await asyncio.sleep(0)
 
     async def _expire_connections(self) -> NoReturn:
         while True:

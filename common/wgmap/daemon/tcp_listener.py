@@ -4,17 +4,22 @@ In each iteration asyncio tries to accept as many clients as its ``backlog`` arg
 a free descriptor every attempt fails, logs a traceback and sets its own retry timer: hundreds of
 lines a second and a fifth of a processor (Python 3.11). With a backlog of ``ACCEPT_BATCH`` it
 retries once a second. ``set_backlog`` then gives the kernel the real backlog.
+
+A server that must see each socket before asyncio gets it calls ``accept`` instead.
 """
 
 import asyncio
 import socket
 from collections.abc import Iterable
+from ipaddress import ip_address
 from typing import Any
 
 from wgmap.addresses import Endpoint
 from wgmap.daemon.log import Log
+from wgmap.net.readiness import wait_readable
 
 ACCEPT_BATCH = 1  # pass it as ``backlog`` to ``create_server`` and similar functions
+ACCEPT_RETRY_S = 1.0
 BACKLOG = 100  # asyncio's own default
 _IP_FREEBIND = 15  # ip(7); it also works for IPv6
 
@@ -37,6 +42,26 @@ def bind(endpoint: Endpoint, *, is_dual: bool = False) -> socket.socket:
         listener.close()
         raise
     return listener
+
+
+async def accept(listener: socket.socket) -> tuple[socket.socket, Endpoint]:
+    """Return the next client of a non-blocking TCP socket, and its source. Errors are retried.
+
+    ``loop.sock_accept`` does not yield while clients wait, so a flood would stop the loop. And if
+    it is cancelled just as a client arrives, it drops that client with a traceback (Python 3.11).
+    """
+    await asyncio.sleep(0)
+    while True:
+        try:
+            client, (address, port, *_) = listener.accept()
+        except BlockingIOError:
+            await wait_readable(listener.fileno())
+        except OSError as error:
+            _log_failure(error)
+            await asyncio.sleep(ACCEPT_RETRY_S)  # Descriptors may become free.
+        else:
+            client.setblocking(False)
+            return client, Endpoint(ip_address(address), port)
 
 
 def set_backlog(listeners: Iterable[socket.socket], backlog: int = BACKLOG) -> None:
@@ -70,6 +95,10 @@ def on_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) 
     """Log a failed accept in one line, and pass all other errors to asyncio's default handler."""
     error = context.get("exception")
     if isinstance(error, OSError) and "accept" in context["message"]:
-        log.warning("a client cannot be accepted", reason=error.strerror or error)
+        _log_failure(error)
     else:
         loop.default_exception_handler(context)
+
+
+def _log_failure(error: OSError) -> None:
+    log.warning("a client cannot be accepted", reason=error.strerror or error)

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from wgmap.net.readiness import wait_readable
 from wgmap.wg import uapi
 from wgmap.wg.interface import InterfaceConfig, WireGuardError
 from wgmap.wg.userspace import CONNECTION_LOST, Connection, UserspaceInterface, socket_path
@@ -252,16 +253,11 @@ async def _terminate(interface: str, connection: Connection) -> None:
 
 
 async def _wait_for_exit(pidfd: int) -> bool:
-    loop = asyncio.get_running_loop()
-    exited = asyncio.Event()
-    loop.add_reader(pidfd, exited.set)
     try:
         async with asyncio.timeout(EXIT_TIMEOUT_S):
-            await exited.wait()
+            await wait_readable(pidfd)
     except TimeoutError:
         return False
-    finally:
-        loop.remove_reader(pidfd)
     return True
 
 

@@ -21,13 +21,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from ipaddress import ip_address
 from ssl import SSLContext
 from typing import Any, NoReturn
 
 from aiohttp import web
 
 from wgmap.clock import now
+from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.admin import tokens
@@ -52,7 +52,6 @@ MAX_READ_BYTES = 4096  # from one connection in one turn of the event loop
 RECORD_S = 0.000012  # of processor time for the costliest record, a KeyUpdate
 AUTH_TIMEOUT_S = 10.0  # from accept until a valid token must have been shown
 SWEEP_S = 1.0  # between two checks of deadlines and tokens
-ACCEPT_RETRY_S = 1.0
 HANDSHAKES = (100.0, 600)  # per second and burst, of all sources
 SOURCE_HANDSHAKES = (50.0, 300)  # likewise of each
 HANDSHAKE_S = 0.002  # of processor time, which a tenant pays when it shows its token
@@ -172,26 +171,18 @@ class Connections:
         self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: Certificate
     ) -> NoReturn:
         """Accept connections until cancelled; ``factory`` makes the HTTP protocol of each."""
-        loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._sweep())
             tasks.create_task(tls.run())
             tasks.create_task(self._start_handshakes(tasks, tls))
             while True:
-                try:
-                    client, address = await loop.sock_accept(listener)
-                except OSError as error:
-                    _LOG.warning("a client cannot be accepted", reason=error.strerror or error)
-                    await asyncio.sleep(ACCEPT_RETRY_S)
-                    continue
+                client, remote = await tcp_listener.accept(listener)
                 protocol = factory()
-                source = source_of(ip_address(address[0]))
+                source = source_of(remote.address)
                 self._open[protocol] = Connection(_ClientSocket(client), source, now())
                 self._limit_anonymous()
                 self._limit_garbage()
                 self._has_waiting.set()
-                # sock_accept does not yield while clients wait, so a flood would stop the loop.
-                await asyncio.sleep(0)
 
     async def _start_handshakes(self, tasks: asyncio.TaskGroup, tls: Certificate) -> NoReturn:
         """Start the handshakes of waiting connections, at most one in each turn of the loop."""

@@ -1,5 +1,6 @@
-"""A server without free descriptors logs few lines, and recovers when it has some again."""
+"""Accepting clients: without free descriptors, in a flood, and while the server stops."""
 
+import asyncio
 import contextlib
 import socket
 import subprocess
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.waiting import wait_until
+from wgmap.daemon import tcp_listener
 from wgmap_chaos.faults.descriptors import limited
 
 # This program serves a unix socket with stock asyncio ("plain") or with our listener, and prints
@@ -58,6 +60,35 @@ def test_it_is_reported_in_a_few_lines_and_all_are_served_in_the_end(
         assert all(answered(client) for client in connected[SERVED:])  # none was turned away
     if how == "ours":
         assert len(log.read_text().splitlines()) <= MAX_LINES
+
+
+@pytest.fixture
+def listener() -> Iterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        yield listener
+
+
+async def test_a_cancelled_accept_takes_no_client(listener: socket.socket) -> None:
+    accepting = asyncio.create_task(tcp_listener.accept(listener))
+    await asyncio.wait([accepting], timeout=0.01)
+    with socket.create_connection(listener.getsockname()) as client:
+        # This runs in the turn in which the loop finds the client, and before the socket's reader.
+        asyncio.get_running_loop().call_soon(accepting.cancel)
+        with pytest.raises(asyncio.CancelledError):
+            await accepting
+        accepted, source = listener.accept()
+        with accepted:
+            assert source == client.getsockname()
+
+
+async def test_other_tasks_run_although_a_client_waits(listener: socket.socket) -> None:
+    has_run = asyncio.Event()
+    with socket.create_connection(listener.getsockname()):
+        asyncio.get_running_loop().call_soon(has_run.set)
+        accepted, _ = await tcp_listener.accept(listener)
+        accepted.close()
+    assert has_run.is_set()
 
 
 @contextlib.contextmanager
