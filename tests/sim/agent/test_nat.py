@@ -184,6 +184,19 @@ def test_the_path_search_after_a_move_is_repeated(delay: float) -> None:
     assert longest_gap(lab, alice, bob, 6) < 1.0, lab.trace()
 
 
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_a_relay_loses_nothing_while_its_server_owes_an_answer(delay: float) -> None:
+    lab, alice, bob = start_with_tunnel(delay, "symmetric", "keep")
+    for kind in ("reply", "push", "notify"):
+        lab.network.faults.append(Fault(f"ctl.data.{kind}", count=ALWAYS))
+    lab.after(10, lab.network.faults.clear)
+    alice.app.ping_every(0.03, bob.eid, 700)
+    lab.run(22)
+    assert not alice.app.unanswered
+    assert alice.counter("handshake_resets_control") == 0
+    assert alice.counter("server_recovered") == 1
+
+
 def test_a_direct_path_is_found_without_early_packets() -> None:
     _, alice, bob = start_with_tunnel(0.02, "keep", "change", early=False)
     assert paths(alice, bob) == {"direct"}

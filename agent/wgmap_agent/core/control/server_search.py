@@ -60,7 +60,7 @@ class ServerSearch:
         self._timers.call_at(search.ends_at, self._finish)
         if search.is_answered and not was_answered:
             # The network may just be back, so the known servers get a chance before the end.
-            self._servers.reset_tunnels()
+            self._servers.reset_tunnels(now)
 
     def _schedule(self, now: float) -> None:
         # The names of removed servers may lead to their successors.

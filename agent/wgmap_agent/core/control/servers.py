@@ -3,7 +3,8 @@
 Only a LISP message shows that a server is alive, because its WireGuard outlives its processes. An
 idle agent asks each server a question every few minutes. A server that owes an answer for long
 becomes *unresponsive*. Its control tunnel is then reset with backoff, and after each handshake it
-is asked again.
+is asked again. A tunnel that still delivers packets is not reset, which would lose relayed ones:
+its server is only asked again.
 
 A stateful firewall on this host admits a server's notifications only soon after a datagram to that
 server. So the agent keeps sending *openers*: empty datagrams, which the kernel discards behind the
@@ -122,6 +123,8 @@ class Server:
     timed_since: float = 0.0  # when that was sent; NEVER: its reply measures nothing
     heard_at: float | None = None  # its last LISP message
     last_handshake: float | None = None  # as the interface reports it
+    rx_bytes: int = 0  # likewise
+    delivered_after: float = -NEVER  # Its control tunnel has delivered a packet after this time.
     unanswered_since: float = NEVER  # when its oldest unanswered request was sent
     is_overtaken: bool = False  # A server that was asked later has answered first.
     unresponsive: bool = False
@@ -182,6 +185,7 @@ class Servers:
         self._shut_out_until = -NEVER
         self.all: list[Server] = []
         self._polled_at = -NEVER
+        self._dumped_at = -NEVER
         self._timers.call_at(0.0, self._poll_interface)
         # A fleet that starts at one moment must not repeat its handshakes at one moment.
         jitter_s = context.rng.randint(0, context.settings.keepalive_s // 5)
@@ -360,6 +364,10 @@ class Servers:
             handshake = peer.last_handshake if peer else None
             has_new_session = not is_first and handshake not in {None, server.last_handshake}
             server.last_handshake = handshake
+            rx_bytes = peer.rx_bytes if peer else 0
+            if rx_bytes > server.rx_bytes and not has_new_session:  # A handshake has bytes too.
+                server.delivered_after = self._dumped_at
+            server.rx_bytes = rx_bytes
             if server.unresponsive:
                 is_due = has_new_session
             elif server.heard_at is None:
@@ -368,6 +376,7 @@ class Servers:
                 is_due = now >= server.heard_at + _max_idle_s(server)
             if is_due:
                 self.ping(now, server)
+        self._dumped_at = now
 
     def ping(self, now: float, server: Server) -> None:
         """Ask a server for the list of servers, only to see whether it answers."""
@@ -547,15 +556,19 @@ class Servers:
         resolved = {**self._saved.resolved, name: addresses}
         self._saved.resolved = {name: resolved[name] for name in resolved if name in names}
 
-    def reset_tunnels(self) -> None:
-        """Start a new handshake with every server now, whatever its backoff."""
+    def reset_tunnels(self, now: float) -> None:
+        """Start a new handshake on every silent tunnel now, whatever its backoff."""
         for server in self.all:
-            server.resets += 1
+            if not _still_delivers(now, server):
+                server.resets += 1
 
     def _reset_tunnel(self, now: float, server: Server) -> None:
-        """Start a new handshake with a silent server, and repeat that with backoff."""
-        server.resets += 1
-        self._counters["handshake_resets_control"] += 1
+        """Reset the tunnel of a silent server unless it works, and repeat that with backoff."""
+        if _still_delivers(now, server):
+            self.ping(now, server)
+        else:
+            server.resets += 1
+            self._counters["handshake_resets_control"] += 1
         wait_s = reset_wait_s(now - server.unanswered_since, self._context.rng)
         self._timers.call_at(now + wait_s, self._reset_tunnel, server)
         self._context.effects.resolve.update(dns_names(server.info.endpoints))
@@ -726,6 +739,11 @@ def _hash_keys(identity: Identity) -> str:
     """Return a hash of the configured keys: those of the servers, and that of the cluster."""
     keys = sorted(str(server.control_key) for server in identity.servers)
     return sha256(" ".join((*keys, str(identity.cluster_key))).encode()).hexdigest()
+
+
+def _still_delivers(now: float, server: Server) -> bool:
+    """Return whether a server's tunnel has delivered a packet lately, although no answer came."""
+    return server.delivered_after >= max(server.unanswered_since, now - RESET_S)
 
 
 def _max_idle_s(server: Server) -> float:
