@@ -16,6 +16,7 @@ from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import NOTHING_HELD, TRACED, SyncToken
 from wgmap.protocol import joining, nat_probe, parts
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.interfaces.firewall import HOST_RATE
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.rows import (
@@ -198,5 +199,6 @@ ATTACKS = (
     Attack("DNS queries of 64 KB", _repeat(_query(b"\1a" * 32_000)), 100, "dns"),
     Attack("requests to join", _joins, 100, sender=INVITED),
     Attack("NAT probes", _repeat(_PROBE), 4000, "probe"),
+    Attack("as many lookups as the firewall passes", FLOOD.datagrams, HOST_RATE[0], burst=10),
     FLOOD,
 )

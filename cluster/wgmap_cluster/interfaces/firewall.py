@@ -41,6 +41,9 @@ from wgmap_cluster.state.prefixes import MESH_BITS
 CONTROL_TABLE = "wgmap_control"  # of the family netdev
 PORTS_TABLE = "wgmap_ports"  # of the family inet
 MAX_SENDERS = 262_144  # with a rate limit each; packets of further senders are not relayed
+# Packets of any host to the server: per second, and burst. The responder serves fewer, but must
+# read a datagram even to discard it. The rate is high enough for the responder to notice a flood.
+HOST_RATE = (10_000, 6000)
 # For a tenant that floods the responder: packets a second from all its hosts, and from each.
 THROTTLED_TENANT_RATE = 6000
 THROTTLED_HOST_RATE = 1000
@@ -103,6 +106,7 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
     set senders {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set tenants {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set usage {{ type ipv6_addr; flags dynamic; size {MAX_SENDERS}; }}
+    set hosts {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     map throttled {{ type ipv6_addr : mark; timeout {THROTTLE_S}s; }}
     set throttled_hosts {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set throttled_tenants {{ type mark; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
@@ -138,6 +142,7 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
         ip6 daddr {relay} goto relay
         ip6 saddr {relay} drop
         ip6 daddr != {spec.address} drop
+        add @hosts {{ ip6 saddr {over_rate(*HOST_RATE)} }} drop
         meta mark set ip6 saddr map @throttled jump throttle
         meta l4proto ipv6-icmp accept
         {_MAP_SERVICE} accept

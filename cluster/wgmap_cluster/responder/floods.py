@@ -2,7 +2,7 @@
 
 All tenants share the sockets' buffers, and even to discard a datagram the responder must read
 it. A control address does not show its tenant, so the firewall is told the addresses of a tenant
-once that floods. In normal times it knows none, and costs nothing.
+once that floods. In normal times it knows none, and only limits each host by itself.
 """
 
 import asyncio

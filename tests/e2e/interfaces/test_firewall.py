@@ -243,6 +243,44 @@ async def test_the_hosts_of_a_tenant_get_a_quarter_of_the_relay(site: Site) -> N
     firewall.close()
 
 
+def flood(site: Site, agents: list[Agent], service: socket.socket) -> None:
+    """Send many packets from each agent, and wait until the firewall has seen them all."""
+    for agent in agents:
+        with agent.udp(agent.control) as sender:
+            for _ in range(50):
+                sender.sendto(b"flood", service.getsockname())
+        with agent.udp(agent.relay) as last:
+            for _ in range(50):  # A host's other address is no way around a limit.
+                last.sendto(b"flood", service.getsockname())
+            last.sendto(b"counted", (str(agent.relay + 1), DATA_PORT))
+    wait_until(lambda: site.counted("relay_dropped")[0] == len(agents), "all packets have arrived")
+
+
+def count_flood(service: socket.socket) -> int:
+    """Empty a socket, and return how many packets of a flood it had."""
+    arrived = 0
+    while select.select([service], [], [], 0)[0]:
+        arrived += service.recv(100) == b"flood"
+    return arrived
+
+
+async def test_a_host_of_the_default_tenant_cannot_flood_the_responder(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    burst = 5
+    monkeypatch.setattr("wgmap_cluster.interfaces.firewall.HOST_RATE", (1, burst))
+    firewall = await site.firewall()
+    flooder = await site.agent("a", "192.0.2", 0)
+    honest = await site.agent("b", "198.51.100", 0)
+    began = time.monotonic()
+    with udp(site.server, site.spec.address, LISP_PORT) as service:
+        flood(site, [flooder], service)
+        assert 0 < count_flood(service) <= burst + time.monotonic() - began
+        with honest.udp(honest.control) as sender:
+            assert passes(sender, service)
+    firewall.close()
+
+
 async def test_the_hosts_of_a_throttled_tenant_share_one_rate(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -256,19 +294,8 @@ async def test_the_hosts_of_a_throttled_tenant_share_one_rate(
         await firewall.apply()  # The addresses are no damage that it repairs.
     began = time.monotonic()
     with udp(site.server, site.spec.address, LISP_PORT) as service:
-        for agent in (a, b):
-            with agent.udp(agent.control) as sender:
-                for _ in range(50):
-                    sender.sendto(b"flood", service.getsockname())
-            with agent.udp(agent.relay) as last:
-                for _ in range(50):  # A host's other address is no way around the limit.
-                    last.sendto(b"flood", service.getsockname())
-                last.sendto(b"counted", (str(agent.relay + 1), DATA_PORT))
-        wait_until(lambda: site.counted("relay_dropped")[0] == 2, "all packets have arrived")
-        arrived = 0
-        while select.select([service], [], [], 0)[0]:
-            arrived += service.recv(100) == b"flood"
-        assert 0 < arrived <= rate * (1 + time.monotonic() - began)
+        flood(site, [a, b], service)
+        assert 0 < count_flood(service) <= rate * (1 + time.monotonic() - began)
         with site.server.entered():
             await throttle({7: [a.control.packed, b.control.packed]}, gateways=[b.control.packed])
         with b.udp(b.control) as sender:
