@@ -23,6 +23,7 @@ from bench.samples import Sample
 from bench.support.processes import forked
 from bench.throughput import establish
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, MapReply
+from wgmap.protocol import parts
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
@@ -72,12 +73,16 @@ async def compare(
     server = str(lab.file.servers[0].control)
     eid = target.eids[0]
     lisp = LispClient(source.control, itertools.count(NOTIFIES), max_register_nonce=0)
+    reassembly = parts.Reassembly()
     loop = asyncio.get_running_loop()
 
     async def by_lisp() -> None:
         nonce, request = lisp.lookup(eid)
         await loop.sock_sendall(udp, request)
-        reply = lisp.receive(await loop.sock_recv(udp, 4096))
+        message = None
+        while message is None:
+            message = reassembly.add(await loop.sock_recv(udp, 4096), server)
+        reply = lisp.receive(message)
         assert isinstance(reply, MapReply), reply
         assert reply.nonce == nonce, reply
         assert reply.records[0].locators, reply
