@@ -1,8 +1,11 @@
 """Agents behind NATs register at real servers, and are reachable through the relay."""
 
 import asyncio
+import socket
 import subprocess
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -18,10 +21,12 @@ from wgmap_chaos.faults import nats
 from wgmap_chaos.faults.fault import Effect
 from wgmap_chaos.faults.reconfigure import reconfigure
 from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.workloads import nat_paths
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
+CONNECTIONS = Path("/proc/net/nf_conntrack")
 OPTIONS = ("--servers", "1", "--agents", "4", "--nat", "a1=keep", "--nat", "a2,a3=cgnat")
 
 
@@ -85,6 +90,18 @@ async def test_nats_restart_and_hosts_move_between_them(lab: Lab) -> None:
     async with nats.move(lab, Random(1)) as effect:
         seen(effect, 11 + 12 - outside[effect.targets[0]])
     seen(effect, outside[effect.targets[0]])
+
+
+@pytest.mark.skipif(not CONNECTIONS.exists(), reason="this kernel lists no connections in /proc")
+async def test_a_nat_forgets_connections_that_it_has_not_translated(lab: Lab) -> None:
+    router = lab.plan.routers[0]
+    lab.run(router.netns, "ip", "link", "set", "lo", "up")
+    with socket_in(router.netns, socket.AF_INET) as udp:
+        udp.sendto(b"tracked", ("127.0.0.77", 9))
+    connections = partial(lab.run, router.netns, "cat", str(CONNECTIONS))
+    assert "127.0.0.77" in connections()
+    await nats.reboot(router)
+    assert "127.0.0.77" not in connections()
 
 
 @pytest.fixture(scope="module")

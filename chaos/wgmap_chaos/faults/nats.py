@@ -6,12 +6,13 @@ from contextlib import asynccontextmanager
 from ipaddress import IPv4Interface
 from random import Random
 
+from wgmap.net import conntrack
 from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.lab.topology import Agent, Node, Router
-from wgmap_chaos.lab.waiting import until_true
 
 STEP = 200  # gives unused addresses: agents start at .11 and move by up to 150
 
@@ -114,15 +115,12 @@ def _is_behind(agent: Agent, router: Router) -> bool:
 
 
 async def reboot(router: Router, *changes: str) -> None:
-    """Take a NAT's port down, which flushes its connections, and up again. Raises LabError."""
+    """Take a NAT's port down, flush its connections, and bring it up. Raises WgmapError."""
     port = f"dev {router.port.host}"
     await _ip(router.netns, f"link set {port} down")
-    count_connections = shell.inside(
-        router.netns, ["sysctl", "-n", "net.netfilter.nf_conntrack_count"]
-    )
-    await until_true(
-        lambda: shell.run(count_connections).strip() == "0", f"{router.name} forgets all"
-    )
+    # The port takes only translated connections with it, and none between the NAT's own hosts.
+    with Namespace(router.netns).entered():
+        conntrack.flush()
     lines = [*(f"{change} {port}" for change in changes), f"link set {port} up"]
     if router.router:
         lines.append(f"route add default via {router.router.gateway.ip}")

@@ -2,7 +2,8 @@
 
 import errno
 import socket
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from ipaddress import IPv4Address
 
 from wgmap.net import netlink
@@ -24,10 +25,7 @@ def delete_from(source: IPv4Address) -> None:
     address = netlink.attribute(_CTA_IP_V4_SRC, source.packed)
     query = _nest(_CTA_TUPLE_ORIG, _nest(_CTA_TUPLE_IP, address))
     query += _nest(_CTA_FILTER, netlink.u32_attribute(_CTA_FILTER_ORIG_FLAGS, _BY_SOURCE))
-    with (
-        named_errors("connections, which need the kernel module nf_conntrack_netlink"),
-        closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as kernel,
-    ):
+    with _connect() as kernel:
         for entry in kernel.ask(netlink.request(_GET, netlink.NLM_F_DUMP, _HEADER + query)):
             original = netlink.nested(entry[len(_HEADER) :], _CTA_TUPLE_ORIG)
             # An older kernel ignores the filter.
@@ -35,6 +33,21 @@ def delete_from(source: IPv4Address) -> None:
                 body = _HEADER + _nest(_CTA_TUPLE_ORIG, original)
                 with suppress_errno(errno.ENOENT):  # It has expired meanwhile.
                     kernel.ask(netlink.request(_DELETE, netlink.NLM_F_ACK, body))
+
+
+def flush() -> None:
+    """Delete all connections of this network namespace. Raises NetworkError."""
+    with _connect() as kernel:
+        kernel.ask(netlink.request(_DELETE, netlink.NLM_F_ACK, _HEADER))
+
+
+@contextmanager
+def _connect() -> Iterator[netlink.Netlink]:
+    with (
+        named_errors("connections, which need the kernel module nf_conntrack_netlink"),
+        closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as kernel,
+    ):
+        yield kernel
 
 
 def _nest(kind: int, content: bytes) -> bytes:
