@@ -205,7 +205,10 @@ class HostilePeers:
             self._is_under_way.set()
         end = now() + life_s
         while now() < end and not self._stopped.is_set():
-            await client.send(attacker.attack() if client.accepted else attacker.introduce(), rate)
+            attack = attacker.attack() if client.accepted else attacker.introduce()
+            # One attack can outlast the time in which the run must see everything recover.
+            until_stopped = itertools.takewhile(lambda _: not self._stopped.is_set(), attack)
+            await client.send(until_stopped, rate)
         await client.send(attacker.introduce(), rate)
         await self._connect(client, rng)
         await client.send(attacker.hide(), rate)
