@@ -5,6 +5,7 @@ Give all processes that a benchmark compares the same priority.
 
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from wgmap_chaos.lab.inventory import Inventory
@@ -35,13 +36,17 @@ def run_first(pids: Iterable[int]) -> None:
 def favour(pids: Iterable[int], nice: int = 0) -> None:
     """Set the nice value of processes to NICE + ``nice``; skip those that have exited."""
     for pid in pids:
-        # With autogroups the kernel shares the CPU by session, so the session needs the nice value
-        # too (sched(7)).
-        group = Path(f"/proc/{pid}/autogroup")
-        try:
+        with suppress(FileNotFoundError, ProcessLookupError):
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), NICE + nice)
-            if group.exists():
-                group.write_text(f"{NICE}")
-        except (FileNotFoundError, ProcessLookupError):
-            continue
+        set_session_nice(pid, NICE)
+
+
+def set_session_nice(pid: int, nice: int) -> None:
+    """Set the weight of a process's session, if the kernel shares the CPU by session.
+
+    See "The autogroup feature" in sched(7). A process that has exited is skipped.
+    """
+    group = Path(f"/proc/{pid}/autogroup")
+    with suppress(FileNotFoundError, ProcessLookupError):
+        group.write_text(f"{nice}")

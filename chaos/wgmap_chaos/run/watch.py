@@ -9,17 +9,23 @@ import psutil
 from wgmap.clock import now
 from wgmap_chaos.faults.fault import WIREGUARD
 from wgmap_chaos.history.records import Logged, Record, Sample, Vanished
-from wgmap_chaos.lab import observation, removal
+from wgmap_chaos.lab import observation, priority, removal
 from wgmap_chaos.lab.lab import Lab
 
 POLL_INTERVAL_S = 1.0
 POLLS_PER_SAMPLE = 5
+# Linux gives each session the same part of a busy machine, so all processes of a server together
+# would get as much as one agent. A real server has its own cores. This is nine times the weight.
+SERVER_NICE = -10
 _ERROR_MARKERS = ("Traceback (most recent call last)", "was never retrieved", "ResourceWarning")
 _MAX_LOGGED = 20  # tracebacks from one log
 
 
 class Watch:
-    """Polls all processes, and records exits and samples of their resource usage."""
+    """Polls all processes, and records exits and samples of their resource usage.
+
+    It sees each start of a server, and so it also gives servers their part of the machine.
+    """
 
     def __init__(self, lab: Lab, record: Callable[[Record], None]) -> None:
         self._lab = lab
@@ -32,6 +38,7 @@ class Watch:
         while True:
             pids = dict(self._processes())
             self._compare(pids)
+            _favour_servers(pids)
             if number % POLLS_PER_SAMPLE == 0:
                 self._sample(pids)
             number += 1
@@ -74,6 +81,12 @@ class Watch:
                 rss_mb = process.memory_info().rss / 1e6
                 fds = process.num_fds()
                 self._record(Sample(at=time, host=host, role=role, pid=pid, rss_mb=rss_mb, fds=fds))
+
+
+def _favour_servers(pids: dict[tuple[str, str], int]) -> None:
+    for (_, role), pid in pids.items():
+        if role == "supervisor":
+            priority.set_session_nice(pid, SERVER_NICE)
 
 
 def find_tracebacks(lab: Lab) -> Iterator[Logged]:
