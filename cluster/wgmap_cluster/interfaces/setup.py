@@ -24,6 +24,9 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
 CONTROL_MTU = 1420  # for relayed packets; the route to the agents has MIN_MTU
+# All answers and relayed packets wait for wireguard-go in one queue. Its usual 500 places are full
+# after a few large answers to one tenant. The kernel's WireGuard does not use this queue.
+QUEUE_PACKETS = 8192
 RETRY_S = 1.0
 _LOG = Log("interfaces")
 
@@ -124,7 +127,7 @@ async def configure_network(network: Network, spec: TunnelSpec) -> None:
     the servers' underlay through its control tunnel.
     """
     await network.forbid_forwarding(spec.interface)
-    await network.up(spec.interface, spec.mtu)
+    await network.up(spec.interface, spec.mtu, QUEUE_PACKETS)
     own = ip_interface(host_prefix(spec.address))
     await network.add_address(spec.interface, own)
     index = network.index(spec.interface)

@@ -6,7 +6,9 @@
 import asyncio
 import ipaddress
 import json
+import os
 import select
+import signal
 import socket
 import subprocess
 import time
@@ -30,10 +32,11 @@ from wgmap.addresses import (
 )
 from wgmap.net import rawport
 from wgmap.net.iproute import Network
-from wgmap.protocol import nat_probe, search
+from wgmap.protocol import nat_probe, parts, search
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.lab.observation import wireguard_pid
 from wgmap_cluster.config import CONTROL_PORT, RAFT_PORT, ControlSection
 from wgmap_cluster.interfaces.firewall import Firewall, read_relay_usage, throttle
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
@@ -149,6 +152,24 @@ async def site(backend: Backend) -> AsyncIterator[Site]:
             async with Network() as network:
                 await (await ensure_interface(backend, network, site.spec)).close()
         yield site
+
+
+async def test_a_burst_of_answers_to_one_host_costs_another_no_packet(site: Site) -> None:
+    pid = wireguard_pid(site.spec.interface)
+    if pid is None:
+        pytest.skip("only wireguard-go reads from a queue of the interface")
+    greedy = await site.agent("a", "192.0.2", 7)
+    honest = await site.agent("b", "198.51.100")
+    with udp(site.server, site.spec.address) as service, honest.udp(honest.control) as receiver:
+        os.kill(pid, signal.SIGSTOP)  # as if it waited for a processor
+        try:
+            for _ in range(20 * parts.MAX_PARTS):
+                service.sendto(bytes(parts.SMALL_PACKET_BYTES), (str(greedy.control), LISP_PORT))
+            service.sendto(b"answer", receiver.getsockname())
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        receiver.settimeout(TIMEOUT_S)
+        assert receiver.recv(100) == b"answer"
 
 
 async def test_the_relay_passes_data_tunnels_and_nothing_else(site: Site) -> None:
