@@ -4,14 +4,17 @@ Give all processes that a benchmark compares the same priority.
 """
 
 import os
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.observation import wireguard_pids
 
 NICE = -15
+# Linux gives each session the same part of a busy machine, so a few busy agents would starve the
+# servers and their clients. Outside of a lab, those have their own cores.
+OWN_MACHINE_NICE = -10
 
 
 def of_lab(lab: Inventory) -> list[int]:
@@ -42,11 +45,21 @@ def favour(pids: Iterable[int], nice: int = 0) -> None:
         set_session_nice(pid, NICE)
 
 
+@contextmanager
+def favoured_session() -> Iterator[None]:
+    """Give this process's session the weight of a server during the block."""
+    set_session_nice(os.getpid(), OWN_MACHINE_NICE)
+    try:
+        yield
+    finally:
+        set_session_nice(os.getpid(), 0)
+
+
 def set_session_nice(pid: int, nice: int) -> None:
     """Set the weight of a process's session, if the kernel shares the CPU by session.
 
-    See "The autogroup feature" in sched(7). A process that has exited is skipped.
+    See "The autogroup feature" in sched(7). Nothing happens if the process has exited, or in a
+    container that may not raise priorities.
     """
-    group = Path(f"/proc/{pid}/autogroup")
-    with suppress(FileNotFoundError, ProcessLookupError):
-        group.write_text(f"{nice}")
+    with suppress(OSError):
+        Path(f"/proc/{pid}/autogroup").write_text(f"{nice}")

@@ -49,6 +49,7 @@ def run(name: str, out: Path | None, **overrides: float | str | None) -> None:
 
     from wgmap_chaos.checkers import all as checkers
     from wgmap_chaos.history import file
+    from wgmap_chaos.lab import priority
     from wgmap_chaos.report import ledger, writing
     from wgmap_chaos.run import runner, scenario
 
@@ -68,7 +69,8 @@ def run(name: str, out: Path | None, **overrides: float | str | None) -> None:
         value = settings["run"][key]
         argv += [f"--{key}", f"{value:.15g}" if isinstance(value, float) else str(value)]
     try:
-        history = file.read(runner.run(chosen, out, shlex.join(argv)))
+        with priority.favoured_session():  # It times the servers' answers.
+            history = file.read(runner.run(chosen, out, shlex.join(argv)))
     except WgmapError as error:
         if (out / file.NAME).exists() and (partial := file.read(out / file.NAME)).runs:
             ledger.write(out / ledger.NAME, ledger.entry(partial, (), str(error).splitlines()[0]))

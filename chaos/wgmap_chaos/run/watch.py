@@ -14,9 +14,6 @@ from wgmap_chaos.lab.lab import Lab
 
 POLL_INTERVAL_S = 1.0
 POLLS_PER_SAMPLE = 5
-# Linux gives each session the same part of a busy machine, so all processes of a server together
-# would get as much as one agent. A real server has its own cores. This is nine times the weight.
-SERVER_NICE = -10
 _ERROR_MARKERS = ("Traceback (most recent call last)", "was never retrieved", "ResourceWarning")
 _MAX_LOGGED = 20  # tracebacks from one log
 
@@ -38,7 +35,7 @@ class Watch:
         while True:
             pids = dict(self._processes())
             self._compare(pids)
-            _favour_servers(pids)
+            self._favour_servers(pids)
             if number % POLLS_PER_SAMPLE == 0:
                 self._sample(pids)
             number += 1
@@ -73,6 +70,11 @@ class Watch:
                 del self._seen[process]
         self._seen.update({process: (pid, time) for process, pid in pids.items()})
 
+    def _favour_servers(self, pids: dict[tuple[str, str], int]) -> None:
+        for (host, _), pid in pids.items():
+            if host in self._lab.server_names:
+                priority.set_session_nice(pid, priority.OWN_MACHINE_NICE)
+
     def _sample(self, pids: dict[tuple[str, str], int]) -> None:
         time = now()
         for (host, role), pid in pids.items():
@@ -81,12 +83,6 @@ class Watch:
                 rss_mb = process.memory_info().rss / 1e6
                 fds = process.num_fds()
                 self._record(Sample(at=time, host=host, role=role, pid=pid, rss_mb=rss_mb, fds=fds))
-
-
-def _favour_servers(pids: dict[tuple[str, str], int]) -> None:
-    for (_, role), pid in pids.items():
-        if role == "supervisor":
-            priority.set_session_nice(pid, SERVER_NICE)
 
 
 def find_tracebacks(lab: Lab) -> Iterator[Logged]:
