@@ -7,6 +7,8 @@ from contextlib import suppress
 import psutil
 
 from wgmap.clock import now
+from wgmap.net.buffers import enlarge_udp_buffers
+from wgmap.net.udp import RECEIVE_BUFFER_BYTES
 from wgmap_chaos.faults.fault import WIREGUARD
 from wgmap_chaos.history.records import Logged, Record, Sample, Vanished
 from wgmap_chaos.lab import observation, priority, removal
@@ -21,7 +23,8 @@ _MAX_LOGGED = 20  # tracebacks from one log
 class Watch:
     """Polls all processes, and records exits and samples of their resource usage.
 
-    It sees each start of a server, and so it also gives servers their part of the machine.
+    It sees each start, and so it also gives processes what they would have on their own machines:
+    the processor time of a server, and the socket buffers that docs/requirements.md asks for.
     """
 
     def __init__(self, lab: Lab, record: Callable[[Record], None]) -> None:
@@ -35,7 +38,7 @@ class Watch:
         while True:
             pids = dict(self._processes())
             self._compare(pids)
-            self._favour_servers(pids)
+            self._equip(pids)
             if number % POLLS_PER_SAMPLE == 0:
                 self._sample(pids)
             number += 1
@@ -70,10 +73,14 @@ class Watch:
                 del self._seen[process]
         self._seen.update({process: (pid, time) for process, pid in pids.items()})
 
-    def _favour_servers(self, pids: dict[tuple[str, str], int]) -> None:
-        for (host, _), pid in pids.items():
+    def _equip(self, pids: dict[tuple[str, str], int]) -> None:
+        for (host, role), pid in pids.items():
             if host in self._lab.server_names:
                 priority.set_session_nice(pid, priority.OWN_MACHINE_NICE)
+            if role == f"{WIREGUARD} ctl":
+                # This stands for net.core.rmem_default, which a namespace cannot have for itself.
+                with suppress(OSError):
+                    enlarge_udp_buffers(pid, RECEIVE_BUFFER_BYTES)
 
     def _sample(self, pids: dict[tuple[str, str], int]) -> None:
         time = now()
