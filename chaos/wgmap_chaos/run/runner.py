@@ -159,7 +159,9 @@ class _Run:
         if load.hostile_tenant or self._scenario.run.shared_gateway:
             await portal.open_api(self._lab)  # This restarts processes, so it precedes the watch.
         self._record(self._header(command))
-        watch = asyncio.create_task(Watch(self._lab, self._record).run())
+        # Only beside a hostile tenant is each answer of a server timed.
+        favoured = self._lab.server_names if load.hostile_tenant else []
+        watch = asyncio.create_task(Watch(self._lab, self._record, favoured).run())
         try:
             await self._enrol()
             path = self._recorder.path.with_name("flows.jsonl")

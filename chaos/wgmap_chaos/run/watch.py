@@ -1,7 +1,7 @@
 """Monitor the processes of a lab for exits, resource usage and tracebacks."""
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 
 import psutil
@@ -24,10 +24,14 @@ class Watch:
     """Polls all processes, and records exits and samples of their resource usage.
 
     It sees each start, and so it also gives processes what they would have on their own machines:
-    the processor time of a server, and the socket buffers that docs/requirements.md asks for.
+    processor time, and the socket buffers that docs/requirements.md asks for.
     """
 
-    def __init__(self, lab: Lab, record: Callable[[Record], None]) -> None:
+    def __init__(
+        self, lab: Lab, record: Callable[[Record], None], favoured: Container[str]
+    ) -> None:
+        """Give the hosts in ``favoured`` more processor time than the others."""
+        self._favoured = favoured
         self._lab = lab
         self._record = record
         self._seen: dict[tuple[str, str], tuple[int, float]] = {}  # process -> pid, last seen
@@ -75,7 +79,7 @@ class Watch:
 
     def _equip(self, pids: dict[tuple[str, str], int]) -> None:
         for (host, role), pid in pids.items():
-            if host in self._lab.server_names:
+            if host in self._favoured:
                 priority.set_session_nice(pid, priority.OWN_MACHINE_NICE)
             if role == f"{WIREGUARD} ctl":
                 # This stands for net.core.rmem_default, which a namespace cannot have for itself.
