@@ -6,9 +6,7 @@
 import asyncio
 import ipaddress
 import json
-import os
 import select
-import signal
 import socket
 import subprocess
 import time
@@ -20,7 +18,7 @@ from ipaddress import IPv6Address
 import pytest
 import pytest_asyncio
 
-from support.netns import Namespace, Netbed, netbed
+from support.netns import Namespace, Netbed, netbed, paused
 from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import (
     Endpoint,
@@ -161,13 +159,10 @@ async def test_a_burst_of_answers_to_one_host_costs_another_no_packet(site: Site
     greedy = await site.agent("a", "192.0.2", 7)
     honest = await site.agent("b", "198.51.100")
     with udp(site.server, site.spec.address) as service, honest.udp(honest.control) as receiver:
-        os.kill(pid, signal.SIGSTOP)  # as if it waited for a processor
-        try:
+        with paused(pid):  # as if it waited for a processor
             for _ in range(20 * parts.MAX_PARTS):
                 service.sendto(bytes(parts.SMALL_PACKET_BYTES), (str(greedy.control), LISP_PORT))
             service.sendto(b"answer", receiver.getsockname())
-        finally:
-            os.kill(pid, signal.SIGCONT)
         receiver.settimeout(TIMEOUT_S)
         assert receiver.recv(100) == b"answer"
 
