@@ -267,6 +267,7 @@ class Sample(_Record):
     pid: int
     rss_mb: float
     fds: int
+    run_delay_s: float = 0.0  # for which its main thread has waited for a core, since its start
 
 
 class Vanished(_Record):

@@ -26,6 +26,17 @@ def of_lab(lab: Inventory) -> list[int]:
     return [pid for pid in pids if pid is not None]
 
 
+def run_delay_s(pid: int) -> float:
+    """Return how long a process's main thread has waited for a core, or 0 if Linux does not tell.
+
+    See "Scheduler Statistics" in the kernel's documentation.
+    """
+    with suppress(OSError):
+        _, delay_ns, _ = Path(f"/proc/{pid}/schedstat").read_text().split()
+        return int(delay_ns) / 1e9
+    return 0.0
+
+
 def run_first(pids: Iterable[int]) -> None:
     """Give processes and their future children real-time priority (SCHED_RR in sched(7)).
 

@@ -141,7 +141,9 @@ class _Run:
         rates = Rates(load.registers, load.lookups, load.refreshes, load.askers)
         self._fleet = Fleet(rates, self._rng("fleet"), self._record)
         seed = scenario.run.seed
-        self._hostile = HostilePeers(self._lab, netns, self._servers, seed, self._record)
+        self._hostile = HostilePeers(
+            lab, netns, self._servers, seed, self._record, churn_prefixes=load.churn_prefixes
+        )
         self._tenant = HostileTenant(
             lab, netns, load.hostile_tenant, self._rng("tenant"), self._record
         )

@@ -12,6 +12,7 @@ from wgmap import config
 from wgmap.config import Section
 from wgmap_chaos.checkers.all import ALL_CHECKERS
 from wgmap_chaos.lab.topology import Engine, GroupOptions, NatGroup
+from wgmap_chaos.workloads.attacks import MAX_PREFIXES
 
 BUILT_IN = Path(__file__).with_name("scenarios")
 
@@ -87,6 +88,7 @@ class LoadSection(Section):
     rotations: Rate = 0.05  # of agents' data keys
     renewals: Rate = 0.03  # of the signed agents' certificates
     hostile: Rate = 20.0  # datagrams of a hostile peer; a flood counts as one
+    churn_prefixes: Annotated[int, Field(ge=2, le=MAX_PREFIXES)] = MAX_PREFIXES  # of that peer
     hostile_tenant: Rate = 0.0  # volleys of its token; its hosts send twice as many
     access: Rate = 5.0  # probes of each port while policies change; 0 means no policy at all
     probes: Annotated[float, Field(ge=0, le=100)] = 20.0  # calls of each kind that measure gaps

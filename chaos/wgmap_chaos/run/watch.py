@@ -91,9 +91,16 @@ class Watch:
         for (host, role), pid in pids.items():
             with suppress(psutil.Error):
                 process = psutil.Process(pid)
-                rss_mb = process.memory_info().rss / 1e6
-                fds = process.num_fds()
-                self._record(Sample(at=time, host=host, role=role, pid=pid, rss_mb=rss_mb, fds=fds))
+                sample = Sample(
+                    at=time,
+                    host=host,
+                    role=role,
+                    pid=pid,
+                    rss_mb=process.memory_info().rss / 1e6,
+                    fds=process.num_fds(),
+                    run_delay_s=priority.run_delay_s(pid),
+                )
+                self._record(sample)
 
 
 def find_tracebacks(lab: Lab) -> Iterator[Logged]:

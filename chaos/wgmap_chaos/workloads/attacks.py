@@ -88,8 +88,14 @@ class Knowledge:
 class Attacker:
     """Generates the messages of one hostile peer."""
 
-    def __init__(self, knowledge: Knowledge, number: Callable[[int], int]) -> None:
-        """``number(n)`` returns a choice from 0 to n - 1; n is at most 256."""
+    def __init__(
+        self, knowledge: Knowledge, number: Callable[[int], int], churn_prefixes: int = MAX_PREFIXES
+    ) -> None:
+        """``number(n)`` returns a choice from 0 to n - 1; n is at most 256.
+
+        ``churn_prefixes`` is the size of each registration in a series of changes.
+        """
+        self._churn_prefixes = churn_prefixes
         self.knowledge = knowledge
         self._number = number
         seeds = (f"{knowledge.name} {index}".encode() for index in range(KEYS))
@@ -186,7 +192,7 @@ class Attacker:
         """Change prefixes faster than servers notify of it, while one of them stays."""
         yield from self.introduce()
         for _ in range(self._pick((3, CHURN))):
-            prefixes = [self._home(), *self._new_hosts(MAX_PREFIXES - 1)]
+            prefixes = [self._home(), *self._new_hosts(self._churn_prefixes - 1)]
             yield self._register(prefixes, [self._locator()])
 
     def _odd_lookup(self) -> Iterator[Datagram]:

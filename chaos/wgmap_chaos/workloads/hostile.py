@@ -27,7 +27,7 @@ from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import DEFAULT_TENANT
 from wgmap_chaos.workloads import client_host
-from wgmap_chaos.workloads.attacks import Attacker, Datagram, Knowledge
+from wgmap_chaos.workloads.attacks import MAX_PREFIXES, Attacker, Datagram, Knowledge
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.lisp import NONCE, Probe, message_type
 from wgmap_chaos.workloads.operators import insist, operate
@@ -105,8 +105,11 @@ class HostilePeers:
         servers: Sequence[ServerEndpoint],
         seed: int,
         record: Callable[[Record], None],
+        *,
+        churn_prefixes: int = MAX_PREFIXES,
     ) -> None:
-        """``netns`` is the namespace of the simulated clients."""
+        """``netns`` is the namespace of the simulated clients. See ``Attacker`` for the churn."""
+        self._churn_prefixes = churn_prefixes
         self._lab = lab
         self._netns = netns
         self._servers = servers
@@ -184,7 +187,8 @@ class HostilePeers:
             foreign_endpoints=tuple(agent.underlay[0] for agent in agents),
             foreign_keys=self._foreign_keys,
         )
-        attacker = Attacker(knowledge, Random(rng.random()).randrange)  # noqa: S311  # as above
+        choices = Random(rng.random())  # noqa: S311  # as above
+        attacker = Attacker(knowledge, choices.randrange, self._churn_prefixes)
         self._key_owners |= dict.fromkeys(attacker.secrets, identity.name)
         self._subnet_owners |= dict.fromkeys(subnets, identity.name)
         return HostileClient(identity, self._netns, self._servers, rng, attacker)
