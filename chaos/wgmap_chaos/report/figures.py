@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from wgmap_chaos.checkers.dataflow import bursts
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import Call, Fault, Flow, Op, Outcome
+from wgmap_chaos.history.records import Call, Fault, Flow, Op, Outcome, Sample
 
 AFTER_S = 5.0  # an outage counts for a fault until this long after its heal
 QUANTILES = (0.5, 0.9, 0.99, 1.0)
@@ -62,6 +62,19 @@ def latencies(history: History) -> list[Latency]:
             )
             rows.append(Latency(op, len(calls), len(calls) - len(durations), quantiles))
     return rows
+
+
+def run_delays(history: History) -> dict[str, list[float]]:
+    """Return, by role, the part of each sampling interval in which a process waited for a core."""
+    parts = defaultdict[str, list[float]](list)
+    previous: dict[tuple[str, str], Sample] = {}
+    for sample in history.samples:
+        before = previous.get((sample.host, sample.role))
+        previous[sample.host, sample.role] = sample
+        if before and before.pid == sample.pid and sample.run_delay_s:
+            delay_s = sample.run_delay_s - before.run_delay_s
+            parts[sample.role].append(delay_s / (sample.at - before.at))
+    return dict(parts)
 
 
 def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[float, float]]:

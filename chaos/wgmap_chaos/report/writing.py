@@ -3,6 +3,7 @@
 import base64
 import html
 import math
+import statistics
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -89,6 +90,14 @@ def _latencies(history: History) -> Table:
     return [header, *rows]
 
 
+def _run_delays(history: History) -> Table:
+    rows = [
+        (role, f"{100 * statistics.median(parts):.0f} %", f"{100 * max(parts):.0f} %")
+        for role, parts in sorted(figures.run_delays(history).items())
+    ]
+    return [("waiting for a core", "median", "worst"), *rows]
+
+
 def _gaps(gaps: Iterable[figures.Gap]) -> Table:
     header = (
         "fault",
@@ -161,6 +170,7 @@ def _markdown(history: History, results: Sequence[Result]) -> str:
             f"![over time]({PLOT})\n",
             "## Latencies\n",
             _as_markdown(_latencies(history)),
+            _as_markdown(_run_delays(history)),
             "## Failover\n",
             f"{GAPS_LEGEND}\n",
             _as_markdown(_gaps(figures.gaps(history))),
@@ -180,6 +190,7 @@ def _page(history: History, results: Sequence[Result], picture: bytes) -> str:
         f'<img alt="over time" src="data:image/png;base64,{image}">',
         "<h2>Latencies</h2>",
         _as_html(_latencies(history)),
+        _as_html(_run_delays(history)),
         f"<h2>Failover</h2><p>{GAPS_LEGEND}</p>",
         _as_html(_gaps(figures.gaps(history))),
     ]

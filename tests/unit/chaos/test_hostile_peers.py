@@ -2,11 +2,15 @@
 
 import itertools
 from collections.abc import Iterable
+from ipaddress import IPv6Address, ip_address, ip_network
 from random import Random
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from wgmap.lisp.codec import decode
+from wgmap.lisp.messages import MapRegister
+from wgmap_chaos.workloads.attacks import Attacker, Knowledge
 from wgmap_chaos.workloads.hostile import HostilePeers
 
 
@@ -26,3 +30,13 @@ async def test_a_stop_ends_an_attack_at_its_next_datagram(monkeypatch: pytest.Mo
     client.attacker.attack.return_value = itertools.repeat(b"attack", 40)
     await peers._run_peer(client, 3600.0, 1.0, Random(1))
     assert sent == [b"attack"]
+
+
+def test_a_smaller_churn_leaves_the_largest_registration() -> None:
+    subnets = (ip_network("10.66.0.0/24"),)
+    knowledge = Knowledge("x0", IPv6Address("fd00::1"), ip_address("192.0.2.1"), subnets, (), (), ())
+    attacker = Attacker(knowledge, lambda _: 0, churn_prefixes=12)
+    _, *changes = attacker._churn()
+    messages = [decode(each.data) for each in (*changes, next(attacker._largest_registration()))]
+    sizes = [len(message.records) for message in messages if isinstance(message, MapRegister)]
+    assert sizes == [12, 12, 12, 64]

@@ -10,7 +10,7 @@ from support.builders import chaos_run
 from wgmap.errors import ConfigError
 from wgmap_chaos.checkers import all as checkers
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import Call, Contact, Fault, Flow, Late, Op, Outcome
+from wgmap_chaos.history.records import Call, Contact, Fault, Flow, Late, Op, Outcome, Sample
 from wgmap_chaos.report import figures, ledger, writing
 
 RUN = chaos_run.RUN.model_copy(
@@ -50,6 +50,13 @@ def history() -> History:
     made.add(fault("kill", 120.2, 120.4))
     made.add(RUN)
     return made
+
+
+def test_the_wait_for_a_core_is_not_counted_across_a_restart(history: History) -> None:
+    process: dict[str, Any] = {"host": "a1", "role": "agent", "rss_mb": 50.0, "fds": 9}
+    for at, pid, delay_s in ((100, 1, 7.0), (105, 1, 11.5), (110, 2, 1.0), (115, 2, 1.5)):
+        history.add(Sample(at=at, pid=pid, run_delay_s=delay_s, **process))
+    assert figures.run_delays(history) == {"agent": [0.9, 0.1]}
 
 
 def test_gaps_of_faults(history: History) -> None:
