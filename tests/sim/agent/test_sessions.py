@@ -178,6 +178,27 @@ def test_overloaded_agents_get_through_a_series_of_new_keys(message_cost_s: floa
     assert [stream.lost for stream in streams] == [0, 0]
 
 
+@each_delay
+@each_order
+def test_a_slow_peer_that_has_consented_is_waited_for(delay: float, reverse: bool) -> None:
+    """Its own reset is still to come, and would destroy a session that Bob had made alone."""
+    lab = start_lab(delay)
+    alice, bob = pair(lab, reverse)
+    alice.app.ping_every(0.1, bob.eid, 120)
+    lab.run(2)
+    alice.dump_wait_s = 3.0
+    lab.network.faults.append(Fault("early.sync", source=bob.name, delay_s=2.7, count=ALWAYS))
+    lab.network.faults.append(Fault("early.sync", source=alice.name, delay_s=0.9, count=ALWAYS))
+    alice.rotate(107)
+    lab.run(7)
+    alice.dump_wait_s = 0.0
+    lab.network.faults.clear()
+    lab.run(8)
+    assert not alice.app.unanswered
+    assert not any(host.counter("handshake_resets_alone") for host in lab.hosts)
+    assert lab.is_up()
+
+
 def test_an_agent_that_has_become_slow_gets_its_tunnel_back() -> None:
     """It gets three times the packets that it can handle, and only the tunnel ends that."""
     lab = start_lab(0.002)

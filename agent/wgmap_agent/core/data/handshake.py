@@ -12,7 +12,7 @@ STALE        No handshake is needed; a reset must come first.  -
 PASSIVE      We wait for the peer's initiation, or our turn.   INITIATING
 INITIATING   Our interface has sent an initiation.                NEGOTIATING
 DRAINING     Packets that are queued in the interface leave.      NEGOTIATING
-NEGOTIATING  The agents agree on a reset; then PASSIVE.        repeat; after 5 s ALONE
+NEGOTIATING  The agents agree on a reset; then PASSIVE.        repeat; if silent, ALONE
 ALONE        We reset without consent, and WireGuard retries.  ALONE
 ===========  ================================================  =========================
 """
@@ -25,6 +25,9 @@ from wgmap_agent.core.settings import Settings
 
 DRAIN_S = 0.05  # for the interface to send the packets that it got before traffic was taken from it
 ALONE_RETRY_S = 6.0  # longer than WireGuard's 5 s, so that each endpoint gets an initiation
+# A peer's syncs prolong a negotiation by at most this. They may come from the thief of its former
+# key, which stays on the interface until the reset.
+MAX_EXTENSION_S = 10.0
 
 
 class HandshakeState(Enum):
@@ -58,6 +61,7 @@ class Handshake:
         self.resets = 0  # Each increase makes the host remove the peer and add it again.
         self._started_at = 0.0
         self._asked_at = 0.0  # when the current negotiation began
+        self._extension_s = 0.0  # from then until the peer's last sync
         self._is_sync_due = False
 
     @property
@@ -116,6 +120,8 @@ class Handshake:
         if self.state is HandshakeState.DRAINING:
             agreement.step = Step.OFF  # Our number is still unsent, so an echo of it is a guess.
             return
+        # A slow peer's own reset is still to come, and would destroy a session that we made alone.
+        self._extension_s = min(max(self._extension_s, now - self._asked_at), MAX_EXTENSION_S)
         if before.step is Step.OFF and agreement.step is not Step.OFF:
             self.resets += 1
         if (agreement.ours, agreement.step) != (before.number, before.step):
@@ -160,7 +166,7 @@ class Handshake:
             self.request_reset(now, timeout_s)
         elif self.state is HandshakeState.ALONE:
             self.deadline = now + ALONE_RETRY_S
-        elif now < self._asked_at + self._settings.consent_timeout_s:
+        elif now < self._give_up_at():
             self._negotiate(now, timeout_s)
         else:
             self.agreement.give_up()
@@ -188,11 +194,14 @@ class Handshake:
         """Send our message, and wait for the answer as long as the negotiation has taken."""
         if self.state is not HandshakeState.NEGOTIATING:
             self._asked_at = now
+            self._extension_s = 0.0
         self.state = HandshakeState.NEGOTIATING
         self.changed_at = now
         self._is_sync_due = True
-        give_up_at = self._asked_at + self._settings.consent_timeout_s
-        self.deadline = min(now + max(timeout_s, now - self._asked_at), give_up_at)
+        self.deadline = min(now + max(timeout_s, now - self._asked_at), self._give_up_at())
+
+    def _give_up_at(self) -> float:
+        return self._asked_at + self._extension_s + self._settings.consent_timeout_s
 
     def _enter(self, state: HandshakeState, now: float, timeout_s: float) -> None:
         self.state = state

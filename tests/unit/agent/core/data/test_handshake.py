@@ -113,6 +113,21 @@ def test_an_unanswered_request_backs_off_and_ends_alone_after_five_seconds() -> 
     assert (handshake.changed_at, handshake.resets) == (5.0, 1)
 
 
+@pytest.mark.parametrize(("last_sync_at", "alone_at"), [(3, 8), (60, 15)])
+def test_syncs_without_consent_delay_the_reset_only_up_to_a_limit(
+    last_sync_at: int, alone_at: int
+) -> None:
+    """The thief of a former key must not keep that key on the interface."""
+    handshake = asking()
+    for second in range(1, alone_at + 1):
+        assert handshake.resets == 0
+        if second <= last_sync_at:
+            handshake.on_sync(second, Sync(second, 0, Step.OFF), TIMEOUT_S, is_initiator=True)
+        if handshake.deadline <= second:
+            handshake.on_deadline(second, TIMEOUT_S)
+    assert (handshake.state, handshake.resets) == (HandshakeState.ALONE, 1)
+
+
 def test_an_agent_that_is_alone_stays_open_until_the_peer_is_heard() -> None:
     handshake = asking()
     run_until_alone(handshake)
