@@ -3,6 +3,7 @@
 import importlib
 import os
 import platform
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -178,4 +179,5 @@ def collect(measurement: Iterator[Record], path: Path) -> list[Record]:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Like Ctrl-C, it removes the lab.
     main()
