@@ -13,10 +13,13 @@ Within a class, the sources are served round-robin. One that sends a thousand da
 its own.
 
 A datagram that has waited too long is shed. Its sender has retried or asked another server by then,
-and a server that spends its time on stale requests answers none in time.
+and a server that spends its time on stale requests answers none in time. A queue of lookups that
+never runs empty is a *standing queue* (RFC 8289, section 3.1), and sheds much sooner. Each of its
+answers would otherwise be too old for the agent, whose next lookup would keep the overload going.
 """
 
 from collections import Counter, OrderedDict, defaultdict, deque
+from math import inf
 
 from msgspec import Struct
 
@@ -35,7 +38,8 @@ from wgmap_cluster.stream.messages import Source
 MAX_QUEUED = 4096  # packets of a tenant in one class; further ones are shed and counted
 TENANT_QUEUED = 1024  # likewise of a tenant with the default limits
 MAX_QUEUED_PER_SOURCE = 512  # in one class, so that other sources have room
-MAX_WAIT_S = 1.0
+MAX_WAIT_S = 1.0  # also the time after which a queue is standing
+STANDING_WAIT_S = 0.1  # Then an agent repeats its lookup.
 RESERVED_TURN = 16  # One turn in this many goes to the other classes, if they have datagrams.
 _LOOKUPS = "lookup"
 _DEFERRED = "later"
@@ -60,22 +64,42 @@ class _TenantQueues:
 
     def __init__(self) -> None:
         self.classes = {name: OrderedDict[str, deque[QueuedDatagram]]() for name in _CLASSES}
-        self.keeps_turn = False  # The last class's datagram was shed, which is not a turn.
+        self._keeps_turn = False  # The last class's datagram was shed, which is not a turn.
+        self._busy_since = 0.0  # when the lookups' queue last ceased to be empty
+        self._shed_at = -inf  # when a lookup was last too late
         self._turn = 0
         self._is_turn_of_acks = False
         self._last_class = _LOOKUPS
 
+    def add(self, name: str, datagram: QueuedDatagram) -> None:
+        """Queue a datagram in a class."""
+        queues = self.classes[name]
+        # A queue that is empty only because it sheds has not caught up.
+        if name == _LOOKUPS and not queues and datagram.received_at > self._shed_at + MAX_WAIT_S:
+            self._busy_since = datagram.received_at
+        queues.setdefault(datagram.source[0], deque()).append(datagram)
+
     def pop(self) -> tuple[str, QueuedDatagram]:
         """Remove and return the next datagram, with its class. Raises KeyError if empty."""
-        if not (self.keeps_turn and self.classes[self._last_class]):
+        if not (self._keeps_turn and self.classes[self._last_class]):
             self._last_class = self._next_class()
-        self.keeps_turn = False
+        self._keeps_turn = False
         queues = self.classes[self._last_class]
         address, queue = queues.popitem(last=False)
         datagram = queue.popleft()
         if queue:
             queues[address] = queue
         return self._last_class, datagram
+
+    def is_standing(self, now: float) -> bool:
+        """Return whether the last datagram came from a standing queue of lookups."""
+        return self._last_class == _LOOKUPS and now - self._busy_since > MAX_WAIT_S
+
+    def on_late(self, now: float) -> None:
+        """Record that the last datagram was shed."""
+        self._keeps_turn = True
+        if self._last_class == _LOOKUPS:
+            self._shed_at = now
 
     def _next_class(self) -> str:
         lookups, deferred, acks = self.classes.values()
@@ -127,7 +151,7 @@ class Backlog:
         if is_full and datagram.deadline is None:
             self._count_shed(name, tenant, datagram.received_at)
             return
-        queues.setdefault(address, deque()).append(datagram)
+        self._tenants[tenant].add(name, datagram)
         room.count(tenant, packets)
         self.size += 1
         self._turns.add(tenant, datagram.received_at)
@@ -150,15 +174,19 @@ class Backlog:
         return datagram
 
     def shed_if_late(self, datagram: QueuedDatagram, now: float) -> bool:
-        """Return True, and count the datagram, if it has waited too long to be worth serving.
+        """Return True, and count the datagram, if the one just popped has waited too long.
 
         A requeued datagram is never shed here, because it has a deadline of its own. The class of
         a shed one keeps its turn: a full queue would otherwise spend all its turns on late ones.
         """
-        is_late = datagram.deadline is None and now - datagram.received_at > MAX_WAIT_S
+        queues = self._tenants[datagram.tenant]
+        # The turns of a tenant that is held back are too far apart for the short limit.
+        is_strict = queues.is_standing(now) and not self._accounts.is_low(datagram.tenant, now)
+        max_wait_s = STANDING_WAIT_S if is_strict else MAX_WAIT_S
+        is_late = datagram.deadline is None and now - datagram.received_at > max_wait_s
         if is_late:
             self._count_shed("late", datagram.tenant, now)
-            self._tenants[datagram.tenant].keeps_turn = True
+            queues.on_late(now)
         return is_late
 
     def _count_shed(self, reason: str, tenant: int, now: float) -> None:

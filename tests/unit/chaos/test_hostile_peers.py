@@ -34,7 +34,9 @@ async def test_a_stop_ends_an_attack_at_its_next_datagram(monkeypatch: pytest.Mo
 
 def test_a_smaller_churn_leaves_the_largest_registration() -> None:
     subnets = (ip_network("10.66.0.0/24"),)
-    knowledge = Knowledge("x0", IPv6Address("fd00::1"), ip_address("192.0.2.1"), subnets, (), (), ())
+    knowledge = Knowledge(
+        "x0", IPv6Address("fd00::1"), ip_address("192.0.2.1"), subnets, (), (), ()
+    )
     attacker = Attacker(knowledge, lambda _: 0, churn_prefixes=12)
     _, *changes = attacker._churn()
     messages = [decode(each.data) for each in (*changes, next(attacker._largest_registration()))]

@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 
+import pytest
+
 from support.builders.tables import request
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import MapNotifyAck, MapRegister
@@ -11,6 +13,7 @@ from wgmap_cluster.responder.backlog import (
     MAX_QUEUED_PER_SOURCE,
     MAX_WAIT_S,
     RESERVED_TURN,
+    STANDING_WAIT_S,
     Backlog,
     QueuedDatagram,
     is_deferrable,
@@ -126,11 +129,51 @@ def test_the_acknowledgements_of_many_subscribers_delay_no_lookup_and_no_registr
 
 def test_what_waited_for_too_long_is_not_served_but_counted() -> None:
     queue, counters = backlog()
-    queue.add(QueuedDatagram(LOOKUP, A1, received_at=5.0, tenant=0))
-    queue.add(QueuedDatagram(LOOKUP, A1, received_at=5.5, tenant=0))
+    queue.add(QueuedDatagram(REGISTER, A1, received_at=5.0, tenant=0))
+    queue.add(QueuedDatagram(REGISTER, A1, received_at=5.5, tenant=0))
     late = [queue.shed_if_late(queued, 5.2 + MAX_WAIT_S) for queued in drain(queue)]
     assert late == [True, False]
     assert counters == {"shed.late": 1}
+
+
+def serve_overload(queue: Backlog) -> list[float]:
+    """Offer 300 lookups a second for 3 s, serve 100 a second, and return how long these waited."""
+    waits_s = []
+    for turn in range(300):
+        now = turn / 100
+        for number in range(3):
+            queue.add(QueuedDatagram(LOOKUP, (f"fd77::{turn}:{number}", 4342), now, tenant=0))
+        while (queued := queue.pop(now)) and queue.shed_if_late(queued, now):
+            pass
+        assert queued is not None
+        waits_s.append(now - queued.received_at)
+    return waits_s
+
+
+def test_a_lasting_overload_gives_fresh_answers() -> None:
+    queue, _ = backlog(capacity=1000)
+    assert max(serve_overload(queue)[101:]) <= STANDING_WAIT_S
+
+
+@pytest.mark.parametrize(("at", "is_late"), [(3.1, True), (4.1, False)])
+def test_a_burst_may_wait_again_a_second_after_an_overload(at: float, *, is_late: bool) -> None:
+    queue, _ = backlog(capacity=1000)
+    serve_overload(queue)
+    list(iter(lambda: queue.pop(3.0), None))
+    queue.add(QueuedDatagram(LOOKUP, A1, received_at=at, tenant=0))
+    queued = queue.pop(at + 0.9)
+    assert queued is not None
+    assert queue.shed_if_late(queued, at + 0.9) == is_late
+
+
+def test_the_lookups_of_a_tenant_that_is_held_back_may_wait_for_its_turn() -> None:
+    accounts = TenantTime(0.25)
+    queue = Backlog(Counter(), accounts)
+    for source, received_at in ((A1, 0.0), (A2, 1.5)):
+        queue.add(QueuedDatagram(LOOKUP, source, received_at, tenant=1))
+    accounts.charge_s(1, 2.0, 0.2)
+    late = [queue.shed_if_late(queued, 2.0) for queued in iter(lambda: queue.pop(2.0), None)]
+    assert late == [True, False]
 
 
 def test_a_refresh_whose_barrier_came_has_its_place_and_an_end_of_its_own() -> None:
