@@ -59,49 +59,58 @@ class QueuedDatagram(Struct, frozen=True):
     is_dns: bool = False
 
 
-class _TenantQueues:
-    """The datagrams of one tenant: in each class, a FIFO queue for each source address."""
+class _ClassQueue:
+    """The datagrams of one tenant in one class: a FIFO queue for each source address."""
 
     def __init__(self) -> None:
-        self.classes = {name: OrderedDict[str, deque[QueuedDatagram]]() for name in _CLASSES}
-        self._keeps_turn = False  # The last class's datagram was shed, which is not a turn.
-        self._busy_since = 0.0  # when the lookups' queue last ceased to be empty
-        self._shed_at = -inf  # when a lookup was last too late
-        self._turn = 0
-        self._is_turn_of_acks = False
-        self._last_class = _LOOKUPS
+        self.sources = OrderedDict[str, deque[QueuedDatagram]]()
+        self._busy_since = 0.0
+        self._shed_at = -inf
 
-    def add(self, name: str, datagram: QueuedDatagram) -> None:
-        """Queue a datagram in a class."""
-        queues = self.classes[name]
-        # A queue that is empty only because it sheds has not caught up.
-        if name == _LOOKUPS and not queues and datagram.received_at > self._shed_at + MAX_WAIT_S:
-            self._busy_since = datagram.received_at
-        queues.setdefault(datagram.source[0], deque()).append(datagram)
-
-    def pop(self) -> tuple[str, QueuedDatagram]:
-        """Remove and return the next datagram, with its class. Raises KeyError if empty."""
-        if not (self._keeps_turn and self.classes[self._last_class]):
-            self._last_class = self._next_class()
-        self._keeps_turn = False
-        queues = self.classes[self._last_class]
-        address, queue = queues.popitem(last=False)
-        datagram = queue.popleft()
-        if queue:
-            queues[address] = queue
-        return self._last_class, datagram
+    def __bool__(self) -> bool:
+        return bool(self.sources)
 
     def is_standing(self, now: float) -> bool:
-        """Return whether the last datagram came from a standing queue of lookups."""
-        return self._last_class == _LOOKUPS and now - self._busy_since > MAX_WAIT_S
+        """Return whether the queue has not caught up for MAX_WAIT_S."""
+        return now - self._busy_since > MAX_WAIT_S
 
-    def on_late(self, now: float) -> None:
-        """Record that the last datagram was shed."""
-        self._keeps_turn = True
-        if self._last_class == _LOOKUPS:
+    def add(self, datagram: QueuedDatagram) -> None:
+        """Queue a datagram behind the others of its source."""
+        # A queue that is empty only because it sheds has not caught up.
+        if not self.sources and datagram.received_at > self._shed_at + MAX_WAIT_S:
+            self._busy_since = datagram.received_at
+        self.sources.setdefault(datagram.source[0], deque()).append(datagram)
+
+    def pop(
+        self, now: float, max_wait_s: float
+    ) -> tuple[QueuedDatagram | None, list[QueuedDatagram]]:
+        """Remove and return the next datagram that is not late, and the late ones before it.
+
+        A requeued datagram is never late here, because it has a deadline of its own.
+        """
+        late: list[QueuedDatagram] = []
+        while self.sources:
+            address, queue = self.sources.popitem(last=False)
+            datagram = queue.popleft()
+            if queue:
+                self.sources[address] = queue
+            if datagram.deadline is not None or now - datagram.received_at <= max_wait_s:
+                return datagram, late
+            late.append(datagram)
             self._shed_at = now
+        return None, late
 
-    def _next_class(self) -> str:
+
+class _TenantQueues:
+    """The datagrams of one tenant, and the turns of their classes."""
+
+    def __init__(self) -> None:
+        self.classes = {name: _ClassQueue() for name in _CLASSES}
+        self._turn = 0
+        self._is_turn_of_acks = False
+
+    def next_class(self) -> str:
+        """Begin the next turn, and return its class."""
         lookups, deferred, acks = self.classes.values()
         self._turn = (self._turn + 1) % RESERVED_TURN
         if lookups and (self._turn or not (deferred or acks)):
@@ -143,55 +152,53 @@ class Backlog:
         address = datagram.source[0]
         packets = packet_count(len(datagram.data))
         room = self._rooms[name]
-        queues = self._tenants[tenant].classes[name]
+        queue = self._tenants[tenant].classes[name]
         # A source leaves as much room as it takes, so many of them together still leave some.
-        queued = len(queues.get(address, ()))
+        queued = len(queue.sources.get(address, ()))
         left = room.limit(tenant) - room.held[tenant] - packets
         is_full = room.is_full(tenant) or queued >= MAX_QUEUED_PER_SOURCE or queued > left
         if is_full and datagram.deadline is None:
             self._count_shed(name, tenant, datagram.received_at)
             return
-        self._tenants[tenant].add(name, datagram)
+        queue.add(datagram)
         room.count(tenant, packets)
         self.size += 1
         self._turns.add(tenant, datagram.received_at)
 
     def next_due(self) -> float:
-        """Return the time from which ``pop`` returns a datagram, or infinity."""
+        """Return the time from which ``pop`` has work to do, or infinity."""
         return self._turns.next_due()
 
     def pop(self, now: float) -> QueuedDatagram | None:
-        """Remove and return the next datagram, or None if no tenant has one and time for it."""
-        tenant = self._turns.pop(now)
-        if tenant is None:
-            return None
-        queues = self._tenants[tenant]
-        name, datagram = queues.pop()
-        self._rooms[name].count(tenant, -packet_count(len(datagram.data)))
-        self.size -= 1
-        if any(queues.classes.values()):
-            self._turns.add(tenant, now)
+        """Remove and return the next datagram, or None if no tenant has one and time for it.
+
+        Late datagrams are shed on the way. In an overload they are most, so they take no turns.
+        """
+        while (tenant := self._turns.pop(now)) is not None:
+            queues = self._tenants[tenant]
+            datagram = self._pop_from(tenant, queues.next_class(), now)
+            if any(queues.classes.values()):
+                self._turns.add(tenant, now)
+            if datagram is not None:
+                return datagram
+        return None
+
+    def _pop_from(self, tenant: int, name: str, now: float) -> QueuedDatagram | None:
+        queue = self._tenants[tenant].classes[name]
+        is_standing = name == _LOOKUPS and queue.is_standing(now)
+        # The turns of a tenant that is held back are too far apart for the short limit.
+        is_strict = is_standing and not self._accounts.is_low(tenant, now)
+        datagram, late = queue.pop(now, STANDING_WAIT_S if is_strict else MAX_WAIT_S)
+        if late:
+            self._count_shed("late", tenant, now, len(late))
+        for removed in filter(None, (*late, datagram)):
+            self._rooms[name].count(tenant, -packet_count(len(removed.data)))
+            self.size -= 1
         return datagram
 
-    def shed_if_late(self, datagram: QueuedDatagram, now: float) -> bool:
-        """Return True, and count the datagram, if the one just popped has waited too long.
-
-        A requeued datagram is never shed here, because it has a deadline of its own. The class of
-        a shed one keeps its turn: a full queue would otherwise spend all its turns on late ones.
-        """
-        queues = self._tenants[datagram.tenant]
-        # The turns of a tenant that is held back are too far apart for the short limit.
-        is_strict = queues.is_standing(now) and not self._accounts.is_low(datagram.tenant, now)
-        max_wait_s = STANDING_WAIT_S if is_strict else MAX_WAIT_S
-        is_late = datagram.deadline is None and now - datagram.received_at > max_wait_s
-        if is_late:
-            self._count_shed("late", datagram.tenant, now)
-            queues.on_late(now)
-        return is_late
-
-    def _count_shed(self, reason: str, tenant: int, now: float) -> None:
+    def _count_shed(self, reason: str, tenant: int, now: float, count: int = 1) -> None:
         is_low = self._accounts.is_low(tenant, now)
-        self._counters["rejected.tenant_limited" if is_low else f"shed.{reason}"] += 1
+        self._counters["rejected.tenant_limited" if is_low else f"shed.{reason}"] += count
 
 
 def _class_of(datagram: QueuedDatagram) -> str:

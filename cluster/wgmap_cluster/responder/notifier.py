@@ -79,7 +79,8 @@ MAX_CONTACTS = 500  # in one answer to an operator
 MAX_PAIRS = 2048  # in one page for an operator; also the peers that are searched for it
 REVIEW_STEPS = 4  # in place of one other notification; each may send one
 SEND_S = 0.00002  # is charged for each packet, because the runner sends it after the measurement
-SWEEP_STEPS = 64  # subscriptions that are checked for expiry in one tick
+SWEEP_STEPS = 64  # subscriptions that are checked for expiry at a time
+SWEEP_INTERVAL_S = 0.02  # at least; a busy responder ticks after every few notifications
 
 
 @dataclass(slots=True)
@@ -164,6 +165,7 @@ class Notifier:
         self._destination_limit = RateLimiter(*settings.per_destination)
         self._change_limit = RateLimiter(*settings.changes_per_subject)
         self._per_turn = settings.notifications_per_turn
+        self._next_sweep_at = 0.0
         self._agendas: dict[int, Agenda] = {}  # by tenant
         self._timers = Timetable()  # of tenants; when its time comes, each waits for a turn
         self._turns = Turns(budget.notification_time)
@@ -581,8 +583,10 @@ class Notifier:
         actions: list[Action] = []
         room = SUBSCRIPTIONS_PER_PEER * len(self._tables.peers)
         self._subscriptions.room.capacity = max(MIN_SUBSCRIPTIONS, room)
-        self._subscriptions.sweep(now, SWEEP_STEPS)
-        self._negative_subscriptions.sweep(now, SWEEP_STEPS)
+        if now >= self._next_sweep_at:
+            self._next_sweep_at = now + SWEEP_INTERVAL_S
+            self._subscriptions.sweep(now, SWEEP_STEPS)
+            self._negative_subscriptions.sweep(now, SWEEP_STEPS)
         if self._unannounced and now >= self._next_announcement_at:
             self._next_announcement_at = now + ANNOUNCE_INTERVAL_S
             for _ in range(min(ANNOUNCE_BATCH, len(self._unannounced))):

@@ -194,8 +194,7 @@ class Responder:
         started_at = now()
         time_s = started_at
         while queued := self._backlog.pop(time_s):
-            if not self._backlog.shed_if_late(queued, time_s):
-                self._serve(queued, time_s)
+            self._serve(queued, time_s)
             time_s = now()  # The clock is not free, so this also serves as the next start time.
             # The wait of a tenant that is beyond its share says nothing about this server.
             is_held_back = self._request_time.is_low(queued.tenant, time_s)

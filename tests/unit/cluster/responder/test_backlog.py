@@ -33,8 +33,8 @@ def backlog(capacity: int = 8) -> tuple[Backlog, Counter[str]]:
     return Backlog(counters, TenantTime(1.0), capacity), counters
 
 
-def drain(queue: Backlog) -> Iterator[QueuedDatagram]:
-    return iter(lambda: queue.pop(0.0), None)
+def drain(queue: Backlog, now: float = 0.0) -> Iterator[QueuedDatagram]:
+    return iter(lambda: queue.pop(now), None)
 
 
 def test_what_comes_first() -> None:
@@ -109,7 +109,7 @@ def test_that_share_is_not_spent_on_shedding_late_ones() -> None:
         queue.add(QueuedDatagram(REGISTER, A1, received_at, tenant=0))
     for _ in range(100):
         queue.add(QueuedDatagram(LOOKUP, A2, 5.0, tenant=0))
-    served = [queued.data for queued in drain(queue) if not queue.shed_if_late(queued, 5.0)]
+    served = [queued.data for queued in drain(queue, 5.0)]
     assert served.index(REGISTER) < RESERVED_TURN
     assert counters == {"shed.late": 100}
 
@@ -131,8 +131,8 @@ def test_what_waited_for_too_long_is_not_served_but_counted() -> None:
     queue, counters = backlog()
     queue.add(QueuedDatagram(REGISTER, A1, received_at=5.0, tenant=0))
     queue.add(QueuedDatagram(REGISTER, A1, received_at=5.5, tenant=0))
-    late = [queue.shed_if_late(queued, 5.2 + MAX_WAIT_S) for queued in drain(queue)]
-    assert late == [True, False]
+    assert [queued.received_at for queued in drain(queue, 5.2 + MAX_WAIT_S)] == [5.5]
+    assert queue.size == 0
     assert counters == {"shed.late": 1}
 
 
@@ -143,10 +143,7 @@ def serve_overload(queue: Backlog) -> list[float]:
         now = turn / 100
         for number in range(3):
             queue.add(QueuedDatagram(LOOKUP, (f"fd77::{turn}:{number}", 4342), now, tenant=0))
-        while (queued := queue.pop(now)) and queue.shed_if_late(queued, now):
-            pass
-        assert queued is not None
-        waits_s.append(now - queued.received_at)
+        waits_s.append(now - next(drain(queue, now)).received_at)
     return waits_s
 
 
@@ -159,11 +156,9 @@ def test_a_lasting_overload_gives_fresh_answers() -> None:
 def test_a_burst_may_wait_again_a_second_after_an_overload(at: float, *, is_late: bool) -> None:
     queue, _ = backlog(capacity=1000)
     serve_overload(queue)
-    list(iter(lambda: queue.pop(3.0), None))
+    list(drain(queue, 3.0))
     queue.add(QueuedDatagram(LOOKUP, A1, received_at=at, tenant=0))
-    queued = queue.pop(at + 0.9)
-    assert queued is not None
-    assert queue.shed_if_late(queued, at + 0.9) == is_late
+    assert (queue.pop(at + 0.9) is None) == is_late
 
 
 def test_the_lookups_of_a_tenant_that_is_held_back_may_wait_for_its_turn() -> None:
@@ -172,12 +167,11 @@ def test_the_lookups_of_a_tenant_that_is_held_back_may_wait_for_its_turn() -> No
     for source, received_at in ((A1, 0.0), (A2, 1.5)):
         queue.add(QueuedDatagram(LOOKUP, source, received_at, tenant=1))
     accounts.charge_s(1, 2.0, 0.2)
-    late = [queue.shed_if_late(queued, 2.0) for queued in iter(lambda: queue.pop(2.0), None)]
-    assert late == [True, False]
+    assert [queued.source for queued in drain(queue, 2.0)] == [A2]
 
 
 def test_a_refresh_whose_barrier_came_has_its_place_and_an_end_of_its_own() -> None:
     queue, counters = backlog(capacity=0)
     queue.add(QueuedDatagram(REFRESH, A1, received_at=5.0, deadline=50.0, tenant=0))
-    assert not queue.shed_if_late(next(drain(queue)), 6.0 + MAX_WAIT_S)
+    assert queue.pop(6.0 + MAX_WAIT_S) is not None
     assert not counters
