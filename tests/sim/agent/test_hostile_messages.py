@@ -19,8 +19,9 @@ from wgmap_agent.core.settings import Settings
 
 DELAY_S = 0.001
 INTERVAL_S = 0.05  # between two moves of the attacker, which is more than a round trip
-ATTACK_S = 6.0  # longer than an agent waits for consent, and shorter than a contact is kept
+ATTACK_S = 6.0  # shorter than a contact is kept
 SETTINGS = Settings(share_per_s=200.0, share_burst_s=4.0)  # A small share needs a short test.
+GIVE_UP_S = SETTINGS.consent_timeout_s + SETTINGS.poll_s  # from the last sync to a reset alone
 FLOOD = 20  # messages in one move, which is twice the share
 SHARE = SETTINGS.share_per_s * (SETTINGS.share_burst_s + ATTACK_S)
 MAX_EVENTS = SHARE / SETTINGS.event_cost + 1  # The last one may overdraw the share.
@@ -148,10 +149,11 @@ def test_sync_messages_cause_few_resets_and_harm_no_other_tunnel(
 ) -> None:
     attacker = Attacker(has_lower_key=has_lower_key)
     attacker.run(move)
-    assert 0 < attacker.victim.data.removals <= MAX_EVENTS
     sent = attacker.sent_by_victim()
     assert sent["data.init"] <= MAX_EVENTS
     assert sent["ctl.data.request"] <= MAX_EVENTS * RETRIES
+    attacker.lab.run(GIVE_UP_S)
+    assert 0 < attacker.victim.data.removals <= MAX_EVENTS
 
 
 def test_a_flood_of_old_syncs_is_answered_within_the_share() -> None:
@@ -163,8 +165,9 @@ def test_a_flood_of_old_syncs_is_answered_within_the_share() -> None:
             attacker.send_sync(Sync(number, 0, Step.OPEN))
 
     attacker.run(flood)
-    assert attacker.victim.data.removals == 1, "when the victim stops waiting for consent"
     assert SHARE / 2 < attacker.sent_by_victim()["early.sync"] <= SHARE
+    attacker.lab.run(GIVE_UP_S)
+    assert attacker.victim.data.removals == 1, "when the victim stops waiting for consent"
 
 
 def test_mtu_probes_get_short_answers_within_the_share() -> None:
