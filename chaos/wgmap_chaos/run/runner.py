@@ -26,7 +26,7 @@ from wgmap_chaos.lab.topology import Nat
 from wgmap_chaos.run import convergence
 from wgmap_chaos.run.injector import Injector
 from wgmap_chaos.run.scenario import Scenario
-from wgmap_chaos.run.watch import Watch, find_tracebacks
+from wgmap_chaos.run.watch import Watch, favoured_hosts, find_tracebacks
 from wgmap_chaos.workloads import (
     agents,
     client_host,
@@ -161,8 +161,7 @@ class _Run:
         if load.hostile_tenant or self._scenario.run.shared_gateway:
             await portal.open_api(self._lab)  # This restarts processes, so it precedes the watch.
         self._record(self._header(command))
-        # Only beside a hostile tenant is each answer of a server timed.
-        favoured = self._lab.server_names if load.hostile_tenant else []
+        favoured = favoured_hosts(self._scenario, self._lab.server_names)
         watch = asyncio.create_task(Watch(self._lab, self._record, favoured).run())
         try:
             await self._enrol()

@@ -1,7 +1,7 @@
 """Monitor the processes of a lab for exits, resource usage and tracebacks."""
 
 import asyncio
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 
 import psutil
@@ -13,11 +13,24 @@ from wgmap_chaos.faults.fault import WIREGUARD
 from wgmap_chaos.history.records import Logged, Record, Sample, Vanished
 from wgmap_chaos.lab import observation, priority, removal
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.run.scenario import Scenario
 
 POLL_INTERVAL_S = 1.0
 POLLS_PER_SAMPLE = 5
 _ERROR_MARKERS = ("Traceback (most recent call last)", "was never retrieved", "ResourceWarning")
 _MAX_LOGGED = 20  # tracebacks from one log
+
+
+def favoured_hosts(scenario: Scenario, servers: Iterable[str]) -> set[str]:
+    """Return the hosts that get more processor time than the others.
+
+    Only beside a hostile tenant is each answer of a server timed. Failovers are timed too, so the
+    gateways must then not come after the servers.
+    """
+    if not scenario.load.hostile_tenant:
+        return set()
+    group = scenario.run.group
+    return {*servers, *(group.members if group else ())}
 
 
 class Watch:

@@ -22,6 +22,7 @@ from wgmap_chaos.history.records import (
 )
 from wgmap_chaos.lab.topology import Engine
 from wgmap_chaos.run import scenario
+from wgmap_chaos.run.watch import favoured_hosts
 
 RUN = chaos_run.RUN.model_copy(update={"devices": ("d1", "d3"), "gateways": ("a2", "a3")})
 
@@ -129,6 +130,11 @@ def test_only_a_run_with_devices_has_their_checkers() -> None:
 
     without = names(RUN.model_copy(update={"devices": ()}))
     assert names(RUN) - without == set(checkers.GATEWAY_CHECKERS)
+
+
+def test_gateways_never_get_less_processor_time_than_servers() -> None:
+    assert favoured_hosts(scenario.load("release"), ["ms1"]) == {"ms1", "a2", "a3"}
+    assert favoured_hosts(scenario.load("gateways"), ["ms1"]) == set()
 
 
 def test_the_scenario_has_every_fault_of_gateways_and_other_runs_have_none() -> None:
