@@ -199,6 +199,24 @@ def test_a_slow_peer_that_has_consented_is_waited_for(delay: float, reverse: boo
     assert lab.is_up()
 
 
+@each_delay
+@each_order
+def test_a_peer_that_answers_packets_is_waited_for(delay: float, reverse: bool) -> None:
+    """A busy agent answers at once, but sends a sync only after it has changed its interface."""
+    lab = start_lab(delay)
+    alice, bob = pair(lab, reverse)
+    bob.app.ping_every(0.2, alice.eid, 60)
+    lab.run(2)
+    lab.network.faults.append(Fault("early.sync", source=alice.name, count=ALWAYS))
+    alice.rotate(107)
+    lab.run(8)
+    lab.network.faults.clear()
+    lab.run(7)
+    assert not any(host.counter("handshake_resets_alone") for host in lab.hosts)
+    assert not bob.app.unanswered
+    assert lab.is_up()
+
+
 def test_an_agent_that_has_become_slow_gets_its_tunnel_back() -> None:
     """It gets three times the packets that it can handle, and only the tunnel ends that."""
     lab = start_lab(0.002)

@@ -25,8 +25,8 @@ from wgmap_agent.core.settings import Settings
 
 DRAIN_S = 0.05  # for the interface to send the packets that it got before traffic was taken from it
 ALONE_RETRY_S = 6.0  # longer than WireGuard's 5 s, so that each endpoint gets an initiation
-# A peer's syncs prolong a negotiation by at most this. They may come from the thief of its former
-# key, which stays on the interface until the reset.
+# A peer's messages prolong a negotiation by at most this. They may come from the thief of its
+# former key, which stays on the interface until the reset.
 MAX_EXTENSION_S = 10.0
 
 
@@ -61,7 +61,7 @@ class Handshake:
         self.resets = 0  # Each increase makes the host remove the peer and add it again.
         self._started_at = 0.0
         self._asked_at = 0.0  # when the current negotiation began
-        self._extension_s = 0.0  # from then until the peer's last sync
+        self._extension_s = 0.0  # from then until the peer's last message
         self._is_sync_due = False
 
     @property
@@ -120,8 +120,6 @@ class Handshake:
         if self.state is HandshakeState.DRAINING:
             agreement.step = Step.OFF  # Our number is still unsent, so an echo of it is a guess.
             return
-        # A slow peer's own reset is still to come, and would destroy a session that we made alone.
-        self._extension_s = min(max(self._extension_s, now - self._asked_at), MAX_EXTENSION_S)
         if before.step is Step.OFF and agreement.step is not Step.OFF:
             self.resets += 1
         if (agreement.ours, agreement.step) != (before.number, before.step):
@@ -137,7 +135,9 @@ class Handshake:
             self.initiate(now, timeout_s)
 
     def on_peer_heard(self, now: float, timeout_s: float) -> None:
-        """Record a message of the peer's agent, which therefore can agree to a reset again."""
+        """Record a message of the peer's agent, which therefore can agree to a reset."""
+        # A slow peer's own reset is still to come, and would destroy a session that we made alone.
+        self._extension_s = min(max(self._extension_s, now - self._asked_at), MAX_EXTENSION_S)
         if self.state is HandshakeState.ALONE:
             self.state = HandshakeState.INITIATING
             self.deadline = now + timeout_s

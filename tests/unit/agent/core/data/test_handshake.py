@@ -122,6 +122,7 @@ def test_syncs_without_consent_delay_the_reset_only_up_to_a_limit(
     for second in range(1, alone_at + 1):
         assert handshake.resets == 0
         if second <= last_sync_at:
+            handshake.on_peer_heard(second, TIMEOUT_S)
             handshake.on_sync(second, Sync(second, 0, Step.OFF), TIMEOUT_S, is_initiator=True)
         if handshake.deadline <= second:
             handshake.on_deadline(second, TIMEOUT_S)
