@@ -5,9 +5,10 @@ import errno
 import os
 import random
 import socket
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 from io import FileIO
 from ipaddress import ip_network
@@ -458,6 +459,33 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
         )
         await Loop.apply(loop)
     assert times["asked"] < times["decided"]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_a_busy_source_gives_way_to_effects_that_are_late(
+    waiting: Service, monkeypatch: pytest.MonkeyPatch, is_late: bool
+) -> None:
+    """Otherwise each of their steps waits for a batch of input, and a reset takes many seconds."""
+    steps = 20
+    effects = Effects([StateChange(Kind.PEER, "a peer", None, None)] * steps)
+    batch = MagicMock(side_effect=lambda: time.sleep(0.02 if is_late else 0.0))
+    monkeypatch.setattr("wgmap_agent.host.loop.EFFECTS_LATE_S", 0.0 if is_late else TIMEOUT_S)
+    async with AsyncExitStack() as stack:
+        tun: Any = stack.enter_context(NoTun(""))
+        loop = NoInterfaces(
+            waiting.config, waiting.store, tun, waiting._on_answer, waiting._on_role
+        )
+        await loop.open(stack)
+        wireguard = SimpleNamespace(apply=lambda _: asyncio.sleep(0))
+        monkeypatch.setattr(loop, "_wireguard", wireguard, raising=False)
+        monkeypatch.setattr(loop.agent, "take_effects", lambda _: effects)
+        source, sender = (stack.enter_context(end) for end in socket.socketpair())
+        sender.send(b"never read")
+        with closing(loop._start_readers()) as readers:
+            readers.add(source, batch)
+            await Loop.apply(loop)
+    assert batch.called
+    assert (batch.call_count < steps / 2) == is_late
 
 
 @pytest.mark.usefixtures("alone")
