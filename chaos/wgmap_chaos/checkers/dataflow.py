@@ -1,7 +1,8 @@
 """Established tunnels lose no packet while only the control plane is broken.
 
-There are three exceptions. Rotating the data key of one end briefly loses the packets in transit.
-An agent that is down during a peer's rotation learns the new key only after its restart. And a
+These are the exceptions. Rotating the data key of one end briefly loses the packets in transit.
+An agent that is down during a peer's rotation learns the new key only after its restart. An agent
+that is killed just after a rotation loses the packets that it holds for the new session. And a
 relayed tunnel passes through a server, so faults of servers are faults of its data plane.
 """
 
@@ -10,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 
 from wgmap_chaos.checkers.result import Result
-from wgmap_chaos.history.history import History
+from wgmap_chaos.history.history import RECOVERY_S, History
 from wgmap_chaos.history.records import Fault, Flow, Op, Outcome, Run
 
 KEY_SPREAD_S = 1.0  # from the end of a rotation until all peers have the new key
@@ -29,7 +30,7 @@ def check(history: History) -> Result:
             for fault in history.faults
             if _disturbs(fault, flow)
         ]
-        periods = (*excused, *_stale_key_periods(history, flow))
+        periods = (*excused, *_stale_key_periods(history, flow), *_queued_periods(history, flow))
         lost = [at for at in flow.lost if not _within(at, periods)]
         rotations = _rotations(history, flow)
         for burst in bursts(lost, flow.interval_s):
@@ -115,6 +116,17 @@ def _stale_key_periods(history: History, flow: Flow) -> Iterator[Period]:
             is_over = rotation.ended is not None and rotation.ended + KEY_SPREAD_S < fault.begun
             if is_down and not is_over and rotation.begun < fault.healed:
                 yield rotation.begun - TRANSIT_S, fault.healed
+
+
+def _queued_periods(history: History, flow: Flow) -> Iterator[Period]:
+    """Yield the periods from a rotation until one end's agent is killed, if that follows soon."""
+    for fault in history.faults:
+        hits_end = any(_other_ends(history.run, flow, name) for name in fault.targets)
+        if "agent" in fault.roles and hits_end:
+            earliest = fault.begun - RECOVERY_S
+            for since, until in _rotations(history, flow):
+                if since < fault.begun and earliest < until < math.inf:
+                    yield max(since, earliest), fault.begun
 
 
 def _within(at: float, spans: Sequence[Period]) -> bool:

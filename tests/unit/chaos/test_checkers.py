@@ -442,6 +442,20 @@ def test_a_moment_of_silence_while_the_key_of_one_end_rotates(who: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("rotated_at", "killed", "killed_at", "is_broken"),
+    [(41, "a1", 44, False), (41, "a3", 44, True), (41, "a1", 48, True), (30, "a1", 44, True)],
+    ids=["just after", "somebody else", "a later kill", "an earlier rotation"],
+)
+def test_an_agent_that_is_killed_after_a_rotation_loses_its_queue(
+    rotated_at: float, killed: str, killed_at: float, is_broken: bool
+) -> None:
+    lost = tuple(41.0 + number / 20 for number in range(24))
+    kill = fault("kill", killed_at).model_copy(update={"targets": (killed,), "roles": ("agent",)})
+    history = told(flow(*lost), rotated("a1", rotated_at - 0.1, rotated_at), kill)
+    assert bool(dataflow.check(history).broken) is is_broken
+
+
+@pytest.mark.parametrize(
     ("turn", "packets"),
     [(rotated("a1", 40.9, 42.0), 12), (rotated("a3", 40.9, 42.0), 3), (rotated("a1", 30, 39), 3)],
     ids=["for too long", "of somebody else", "over before"],
