@@ -1,5 +1,6 @@
 """The command line of the benchmark runner."""
 
+import asyncio
 import importlib
 import os
 import platform
@@ -17,6 +18,7 @@ from bench import report, samples
 from bench.runner import ROOT, Benchmark, Run
 from bench.samples import Origin, Record
 from wgmap.errors import WgmapError
+from wgmap.wg import kernel
 
 NAMES = (
     "first_reply",
@@ -60,6 +62,8 @@ def describe_origin() -> Origin:
         commit += "+"
     memory_gb = psutil.virtual_memory().total / 1e9
     machine = f"{psutil.cpu_count()} cores, {platform.machine()}, {memory_gb:.0f} GB"
+    if asyncio.run(kernel.available()):
+        machine += f", {samples.KERNEL_BACKEND}"
     return Origin(commit, datetime.now(UTC).date().isoformat(), machine)
 
 

@@ -25,10 +25,9 @@ def measure(run: Run) -> Iterator[Sample]:
         closing(Application(lab.file.agents[0].netns)) as application,
     ):
         [agent] = lab.file.agents
-        groups = {
-            "agent": [agent.pids["agent"]],
-            "agent's wireguard-go": [agent.wireguard[agent.data_interface]],
-        }
+        groups = {"agent": [agent.pids["agent"]]}
+        if pid := agent.wireguard[agent.data_interface]:  # The kernel's WireGuard has no process.
+            groups["agent's wireguard-go"] = [pid]
         fleet.add(max(sizes))
         eids = [Member(number).eid for number in range(fleet.size)]
         previous = 0

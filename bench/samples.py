@@ -9,6 +9,7 @@ from statistics import median
 from typing import NamedTuple
 
 RESULTS = Path(__file__).parent / "results"
+KERNEL_BACKEND = "the kernel's WireGuard"  # ends ``Origin.machine``, unless wireguard-go was used
 LOST = math.inf  # the latency of a request that was never answered
 
 

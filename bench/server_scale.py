@@ -187,7 +187,9 @@ async def _save_endpoints(lab: Lab, count: int) -> None:
 def _lab_pids(lab: Lab) -> dict[str, int | None]:
     [server] = lab.file.servers
     pids = {role: lab.role_pid(server.name, role) for role in SERVER_ROLES}
-    return {**pids, "wireguard-go": server.wireguard[server.control_interface]}
+    if pid := server.wireguard[server.control_interface]:  # The kernel's WireGuard has no process.
+        pids["wireguard-go"] = pid
+    return pids
 
 
 # --------------------------------------------------------------------------------- without tunnels

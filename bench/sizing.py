@@ -59,18 +59,23 @@ def estimate(agents: int, servers: int) -> Needs:
         large = median(scale[f"tunnels/idle/{LARGE_RUN:,} agents", metric])
         return large + (large - small) / (LARGE_RUN - SMALL_RUN) * (agents - LARGE_RUN)
 
+    processes = [
+        name
+        for name in PROCESSES
+        if (f"tunnels/idle/{SMALL_RUN:,} agents", f"{name} load") in scale
+    ]
     contact_us = median(contacts["contacts/100,000 peers", "processor time"])
     replicas_us = median(commits["committed/64 in flight/leader", "time of all replicas"])
     commit_us = replicas_us / REPLICAS_MEASURED
     contacts_per_s = agents * CONTACTS_PER_HOUR / 3600 / servers
     moves_per_s = agents * MOVES_PER_DAY / 86_400
-    idle_cores = sum(extrapolate(f"{process} load") for process in PROCESSES) / 100
+    idle_cores = sum(extrapolate(f"{process} load") for process in processes) / 100
     contact_cores = contacts_per_s * contact_us / 1e6
     move_cores = moves_per_s * commit_us / 1e6
     return Needs(
         cores=idle_cores + (1 + WIREGUARD_PER_CONTACT) * contact_cores + move_cores,
         responder_share=extrapolate("responder load") / 100 + contact_cores,
-        memory_gb=sum(extrapolate(f"{process} memory") for process in PROCESSES) / 1000,
+        memory_gb=sum(extrapolate(f"{process} memory") for process in processes) / 1000,
         outgoing_mbit_per_s=extrapolate("outgoing traffic"),
         return_s=return_s(agents, median(scale["tunnels/queue", "rate"])),
     )

@@ -29,7 +29,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.append(str(ROOT))  # The package bench is not installed.
 
 from bench import sizing  # noqa: E402
-from bench.samples import group, read_published  # noqa: E402
+from bench.samples import KERNEL_BACKEND, group, read_published  # noqa: E402
 
 
 def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
@@ -49,6 +49,12 @@ class _Results:
         self._series = group(self._records)
         self.cases = list(dict.fromkeys(case.removeprefix(prefix) for case, _ in self._series))
         self.groups = list(dict.fromkeys(case.partition("/")[0] for case in self.cases))
+
+    @property
+    def backend(self) -> str:
+        """The name of the WireGuard on which the samples were measured."""
+        is_kernel = self._records[0].origin.machine.endswith(KERNEL_BACKEND)
+        return KERNEL_BACKEND if is_kernel else "wireguard-go"
 
     def values(self, case: str, metric: str) -> list[float]:
         return self._series[self._prefix + case, metric]
@@ -342,7 +348,7 @@ def _headline() -> str:
             f"**{move_s:.2f} s**",
         ),
     )
-    head = "[measured](docs/benchmarks.md) with wireguard-go, at 20 ms one-way delay"
+    head = f"[measured](docs/benchmarks.md) with {pauses.backend}, at 20 ms one-way delay"
     return table((head, ""), rows)
 
 
@@ -397,7 +403,7 @@ def _paper() -> str:
             "11: throughput",
             "UDP falls off from about 900 Mbit/s, as with IPsec; with OOR from 800",
             compare("throughput", "direct/wgmap", "by hand", "throughput", "{:.0f} Mbit/s"),
-            "`throughput`, `direct`: TCP on wireguard-go",
+            f"`throughput`, `direct`: TCP on {_Results('throughput').backend}",
         ),
     )
     return table(("figure", "the paper", "our medians", "benchmark and case"), rows)

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from support.backends import KERNEL_HAS_WIREGUARD, interface_indexes
 from support.lab import Lab, chaos, execute, leftovers, program, running_lab
+from support.netns import Namespace
 from support.signals import kill
 from support.waiting import wait_until
 from wgmap_chaos.lab import removal, topology
@@ -22,10 +24,11 @@ def run_command(lab: Lab, *arguments: str) -> str:
 
 
 def pids_of(lab: Lab) -> list[tuple[str, int]]:
-    """(namespace, pid) of every process in lab.json; fails where one is null."""
+    """(namespace, pid) of every process in lab.json; fails if one is missing."""
     found = []
     for host in lab.file.members:
-        for name, pid in (host.pids | host.wireguard).items():
+        expected = host.pids if KERNEL_HAS_WIREGUARD else host.pids | host.wireguard
+        for name, pid in expected.items():
             assert pid is not None, f"{host.name}: {name} does not run"
             found.append((host.netns, pid))
     return found
@@ -114,10 +117,11 @@ def test_unknown_names_are_refused(lab: Lab) -> None:
 @pytest.mark.slow
 def test_a_dead_server_is_started_again_with_its_interfaces(lab: Lab) -> None:
     before = lab.file.servers[1]
+    indexes = interface_indexes(Namespace(before.netns), *before.wireguard)
     kill(*lab.pids(before.name))
     run_command(lab, "start-servers", before.name)
     after = lab.file.server(before.name)
-    assert after.wireguard == before.wireguard
+    assert interface_indexes(Namespace(after.netns), *after.wireguard) == indexes
     assert None not in after.pids.values()
     assert not set(after.pids.values()) & set(before.pids.values())
     states = {one["name"]: one["state"] for one in lab.status(after)["servers"]}
@@ -127,10 +131,11 @@ def test_a_dead_server_is_started_again_with_its_interfaces(lab: Lab) -> None:
 @pytest.mark.slow
 def test_a_dead_agent_is_started_again_with_its_interfaces(lab: Lab) -> None:
     before = lab.file.agents[3]
+    indexes = interface_indexes(Namespace(before.netns), *before.wireguard)
     kill(before.pids["agent"])
     run_command(lab, "start-agents", before.name)
     after = lab.file.agent(before.name)
-    assert after.wireguard == before.wireguard
+    assert interface_indexes(Namespace(after.netns), *after.wireguard) == indexes
     assert after.pids["agent"] not in (None, before.pids["agent"])
     wait_until(lambda: lab.agent_status(after)["registered"], "it is registered again")
 

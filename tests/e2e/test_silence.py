@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from support.backends import destroy_interface
 from support.lab import Lab
 from support.lanes import drill
 from support.netns import Namespace
@@ -124,9 +125,9 @@ async def test_a_new_endpoint_that_nobody_announced_is_found(
 
 
 def lose_the_key(lab: Lab, agent: AgentEntry) -> None:
-    """Restart an agent with a new data key, after killing the device that has the old one."""
+    """Restart an agent with a new data key, after ending the interface that has the old one."""
     kill(lab.agent(agent.name).pids["agent"])
-    kill(agent.wireguard[agent.data_interface])
+    destroy_interface(Namespace(agent.netns), agent.data_interface)
     (agent.state_dir / "data.key").unlink()
     restart(lab, [agent.name])
 

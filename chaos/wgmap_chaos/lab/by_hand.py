@@ -6,12 +6,13 @@ import os
 from dataclasses import dataclass, field
 
 from wgmap.addresses import Endpoint, IPAddress
+from wgmap.wg import probe
 from wgmap.wg.keys import PrivateKey
-from wgmap.wg.process import UserspaceBackend
 from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
+from wgmap_chaos.lab.observation import wireguard_pids
 
 PORT = 51999
 RESOLVER_PORT = 5300  # The map server has port 53.
@@ -27,25 +28,26 @@ class _End:
 
 
 class TunnelByHand:
-    """A second wireguard-go interface on the first two agents' hosts. It ends with the lab.
+    """A second WireGuard interface on the first two agents' hosts. It ends with the lab.
 
-    ``pids`` are its two processes. Methods raise LabError.
+    It has the same backend as the agents. ``pids`` are its processes of wireguard-go; the kernel's
+    WireGuard has none. Methods raise LabError.
     """
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
         self._ends: dict[str, _End] = {}
-        self.pids: list[int] = []
         for number, agent in enumerate(lab.file.agents[:2], start=1):
             interface = agent.data_interface.removesuffix("-dat") + "-hnd"
             end = _End(Namespace(agent.netns), interface, ipaddress.ip_address(f"10.67.0.{number}"))
             self._ends[agent.name] = end
             with end.namespace.entered():
-                self.pids.append(asyncio.run(_start_wireguard(interface)))
+                asyncio.run(_create_interface(interface))
             settings = f"listen-port {PORT} private-key /dev/stdin".split()
             end.namespace.run("wg", "set", interface, *settings, text=end.key.encode())
             end.namespace.ip("address", "add", f"{end.address}/24", "dev", interface)
             end.namespace.ip("link", "set", interface, "mtu", str(MTU), "addrgenmode", "none", "up")
+        self.pids = wireguard_pids(end.interface for end in self._ends.values())
         self.reset()
 
     def address(self, agent: AgentEntry) -> IPAddress:
@@ -92,9 +94,8 @@ class NamesByHand:
         self.pid = int(pid_file.read_text())
 
 
-async def _start_wireguard(interface: str) -> int:
-    """Start wireguard-go in the same way as an agent does, and return its process ID."""
-    device = await UserspaceBackend().open(interface)
-    pid = device.carrier_pid
-    await device.close()
-    return pid
+async def _create_interface(name: str) -> None:
+    """Create a WireGuard interface in the same way as an agent does."""
+    backend = await probe.choose()
+    interface = await backend.open(name)
+    await interface.close()

@@ -36,7 +36,7 @@ class HostEntry(_Entry):
     control_interface: str
     control: ipaddress.IPv6Address
     pids: Pids  # of wgmap's own processes, by role
-    wireguard: Pids  # of the process behind each interface
+    wireguard: Pids  # of wireguard-go, by interface; null with the kernel's WireGuard
     state_dir: Path
     config: Path
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from support.backends import destroy_interface
 from support.lanes import drill, slow
 from support.netns import paused
 from support.owned_twins import empty_twin_chain
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, contact, fleet
-from support.signals import kill
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, Eid, Locator, MapNotify, Record
@@ -115,13 +115,6 @@ def session_age_s(agent: AgentHost) -> float:
     return float(peer["last_handshake_s"] or 0)
 
 
-def carrier_of(agent: AgentHost, interface: str) -> int:
-    for pid in agent.carriers():
-        if interface in Path(f"/proc/{pid}/cmdline").read_text().split("\0"):
-            return pid
-    raise AssertionError(interface)
-
-
 @pytest.mark.parametrize(
     "fault",
     ["delete tun", *slow("delete control", "kill data"), *drill("delete data", "kill control")],
@@ -135,7 +128,7 @@ async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, fault: st
         # would then answer into the lost session until the next handshake.
         await eventually(lambda: session_age_s(bed.a2) > Settings().staleness_s)
         if how == "kill":
-            kill(carrier_of(a1, getattr(a1, which)))
+            destroy_interface(a1.namespace, getattr(a1, which))
         else:
             a1.namespace.ip("link", "del", getattr(a1, which))
         await eventually(lambda: bool(re.search(RESTARTED, a1.log())))

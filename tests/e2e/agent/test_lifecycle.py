@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from support.backends import interface_indexes
 from support.flows import exchange, flow
 from support.lanes import drill, slow
 from support.netns import WIREGUARD_SOCKETS
@@ -37,6 +38,10 @@ def states(agent: AgentHost) -> list[str]:
     return [peer["state"] for peer in agent.status()["peers"]]
 
 
+def wireguard_indexes(bed: Fleet) -> list[list[int]]:
+    return [interface_indexes(host.namespace, host.control, host.data) for host in (bed.a1, bed.a2)]
+
+
 def flow_to_two(bed: Fleet, family: int = 0) -> AbstractAsyncContextManager[FlowRecord]:
     return flow(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[family])
 
@@ -47,7 +52,7 @@ async def test_a_killed_agent_takes_no_packet_with_it_and_a_new_one_adopts(
 ) -> None:
     async with fleet(tmp_path, 1) as bed:
         await contact(bed)
-        carriers = bed.a1.carriers(), bed.a2.carriers()
+        before = wireguard_indexes(bed)
         async with flow_to_two(bed, family) as killed:
             bed.a1.kill()
             bed.a2.kill()
@@ -57,7 +62,7 @@ async def test_a_killed_agent_takes_no_packet_with_it_and_a_new_one_adopts(
             await asyncio.gather(*(asyncio.to_thread(a.start) for a in (bed.a1, bed.a2)))
             await eventually(lambda: states(bed.a1) == ["up"])
         assert restarted.lost == []
-        assert (bed.a1.carriers(), bed.a2.carriers()) == carriers
+        assert wireguard_indexes(bed) == before
         [peer] = bed.a1.status()["peers"]
         assert set(peer["eids"]) == {str(prefix) for prefix in bed.a2.prefixes}
         assert not bed.a1.counter("handshake_resets_data")

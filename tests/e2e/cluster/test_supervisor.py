@@ -9,22 +9,20 @@ import os
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from support.backends import destroy_interface, interface_indexes
 from support.builders.tables import key, request
-from support.netns import Namespace, Netbed, netbed, paused
+from support.netns import Netbed, netbed, paused
 from support.processes.supervisor import Server
-from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_chaos.lab.removal import alive
 from wgmap_cluster.state_dir import CONTROL_KEY, load_key, make_keys
 
 pytestmark = [
@@ -123,14 +121,6 @@ class Site:
         assert isinstance(reply, MapReply)
         return reply.records[0].locators[0].key == key("a2")
 
-    def wireguard(self, namespace: Namespace, interface: str) -> int:
-        """Return the pid of an interface's wireguard-go."""
-        for pid in namespace.pids():
-            with suppress(FileNotFoundError, ProcessLookupError):  # nft has exited meanwhile.
-                if f"wireguard-go\0-f\0{interface}\0" in Path(f"/proc/{pid}/cmdline").read_text():
-                    return pid
-        raise AssertionError(f"{interface} has no wireguard-go")
-
     def probe(
         self, own: str, server: str, key: PublicKey, wait_s: float = TIMEOUT_S
     ) -> nat_probe.Reflection | None:
@@ -173,8 +163,7 @@ def test_the_map_service_is_reached_through_the_tunnel_and_survives_its_interfac
 ) -> None:
     wait_until(site.asks, "answers through the tunnel")
     before = site.server.pids()
-    carrier = site.wireguard(site.server_ns, site.interface)
-    kill(carrier)
+    destroy_interface(site.server_ns, site.interface)
     wait_until(lambda: site.interface in site.server_ns.ip("-br", "link"), "it is recreated")
     wait_until(lambda: site.address in site.server_ns.ip("-br", "addr"), "and set up")
     wait_until(lambda: "UP" in site.server_ns.ip("link", "show", site.interface), "and up")
@@ -198,15 +187,15 @@ def test_probes_are_answered_next_to_wireguard(site: Site) -> None:
 
 def test_the_tunnel_outlives_the_server_and_does_not_hold_its_lock(site: Site) -> None:
     wait_until(site.asks, "answers")
-    carrier = site.wireguard(site.server_ns, site.interface)
+    before = interface_indexes(site.server_ns, site.interface)
     site.server.process.terminate()
     assert site.server.process.wait(TIMEOUT_S) == 0
-    assert alive(carrier)
+    assert interface_indexes(site.server_ns, site.interface) == before
     site.server.process = site.server.start()
     site.server.told(b"STOPPING=1")  # from the previous process
     site.server.ready()
     wait_until(site.asks, "answers through the existing tunnel")
-    assert site.wireguard(site.server_ns, site.interface) == carrier
+    assert interface_indexes(site.server_ns, site.interface) == before
 
 
 def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:

@@ -65,10 +65,10 @@ def used(server: ServerEntry) -> dict[str, tuple[float, float]]:
     """Return the seconds that each of a server's processes has run, and waited for a processor."""
     pids = {role: server.pids[role] for role in ("responder", "replica")}
     pids["tunnel"] = server.wireguard[server.control_interface]
-    return {role: _scheduled(pid) for role, pid in pids.items()}
+    return {role: _scheduled(pid) for role, pid in pids.items() if pid is not None}
 
 
-def _scheduled(pid: int | None) -> tuple[float, float]:
+def _scheduled(pid: int) -> tuple[float, float]:
     threads = [path.read_text().split() for path in Path(f"/proc/{pid}/task").glob("*/schedstat")]
     ran, waited = (sum(int(thread[n]) for thread in threads) / 1e9 for n in (0, 1))
     return ran, waited

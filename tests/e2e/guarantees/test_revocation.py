@@ -1,7 +1,6 @@
 """A revocation takes effect although a server is dead or cut off, or an agent is down."""
 
 import json
-import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -9,10 +8,9 @@ import pytest
 
 from support.lab import Lab, execute, program
 from support.lisp_client import Voice
-from support.netns import WIREGUARD_SOCKETS
+from support.netns import Namespace
 from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
-from wgmap.wg import uapi
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.workloads.nat_paths import tunnel
@@ -42,15 +40,8 @@ def kill_server(lab: Lab, server: ServerEntry) -> None:
 
 
 def holds(agent: AgentEntry, key: PublicKey) -> bool:
-    """Return whether an agent's data device has a peer with this key."""
-    path = WIREGUARD_SOCKETS / f"{agent.data_interface}.sock"
-    with socket.socket(socket.AF_UNIX) as device:
-        device.connect(str(path))
-        device.sendall(b"get=1\n\n")
-        answer = b""
-        while not answer.endswith(b"\n\n"):
-            answer += device.recv(65536)
-    return key in uapi.parse_state(agent.data_interface, answer, {}).peers
+    """Return whether an agent's data interface has a peer with this key."""
+    return str(key) in Namespace(agent.netns).run("wg", "show", agent.data_interface, "peers")
 
 
 def is_revoked(lab: Lab, name: str) -> bool:
