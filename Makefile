@@ -1,15 +1,24 @@
-.PHONY: help demo setup check format test test-all test-long chaos bench figures docs wheelhouse packages clean
+.PHONY: help demo lab-down setup check format test test-all test-long chaos bench figures docs wheelhouse packages clean
 
-# Programs start twice as fast from bytecode, which some environments forbid next to the sources.
-unexport PYTHONDONTWRITEBYTECODE
-export PYTHONPYCACHEPREFIX = $(CURDIR)/build/pycache
+# Programs start twice as fast from bytecode. It must lie next to the sources, because sudo and a
+# tenant's sandbox pass no variable on.
+unexport PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX
+# Debian leaves nft and dnsmasq out of a user's PATH.
+export PATH := $(PATH):/usr/sbin
+# Under `sudo make`, this shell leaves no file of root in the checkout.
+ifeq ($(shell id -u),0)
+SHELL = scripts/as-root
+.SHELLFLAGS = bash -c
+endif
 PARALLEL = -n 3 --dist loadscope --no-loadscope-reorder --durations=20
 
 help: ## List the targets; start with demo or test
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-12s%s\n", $$1, $$2 }' Makefile
-demo: ## Show three servers and four agents over real WireGuard; ENGINE=etcd runs them on etcd
+demo: ## Show three servers and four agents over real WireGuard; KEEP=1 leaves a lab, ENGINE=etcd uses etcd
 	@scripts/setup.sh demo $(filter etcd,$(ENGINE))
-	@scripts/as-root .venv/bin/python -m wgmap_chaos.demo $(ENGINE:%=--engine %)
+	@scripts/as-root .venv/bin/python -m wgmap_chaos.demo $(ENGINE:%=--engine %) $(if $(filter-out 0,$(KEEP)),--keep)
+lab-down: ## End the lab that `make demo KEEP=1` has left
+	@scripts/as-root .venv/bin/wgmap-chaos lab down
 setup: ## Install missing Debian packages (with sudo) and the development tools into .venv
 	@scripts/setup.sh dev
 check: setup ## Check format, lint, types and import rules
@@ -21,7 +30,7 @@ format: setup ## Format the code, apply lint fixes and regenerate the reference 
 	.venv/bin/ruff check --fix .
 	.venv/bin/ruff format .
 	.venv/bin/python scripts/reference.py
-test: $(if $(T),setup,check) ## Run the checks and the quick tests (6 min); T=PATH runs all tests of a file
+test: $(if $(T),setup,check) ## Run the checks and the quick tests (4 to 9 min); T=PATH runs all tests of a file
 	.venv/bin/pytest $(or $(T),$(PARALLEL) -m "not slow and not drill" --junitxml=build/quick.xml)
 test-all: test docs ## Run everything that CI runs (30 min)
 	@scripts/setup.sh browser firewalls resolved rollout

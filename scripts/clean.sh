@@ -14,3 +14,4 @@ if [[ -d build/roots ]]; then
 fi
 rm -rf .venv .venv-rollout build dist .fuzz .hypothesis \
     .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
+find . -name __pycache__ -prune -exec rm -r {} +

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Installs the packages that a task needs on Debian 12 or Ubuntu 24.04, unless they are there.
+# Installs the packages that a task needs on Debian or Ubuntu, unless they are there.
 # Debian packages are installed through sudo; Python packages come from the locks in requirements/.
+# Without apt, it names the missing programs, and goes on if there are none.
 #
 #   scripts/setup.sh PROFILE...     demo, dev, etcd, browser, resolved, rollout, machines, packages,
 #                                   firewalls, roots, guest, qemu, linux, image, fuzz or bench
@@ -11,8 +12,66 @@ cd "$(dirname "$0")/.."
 # optimisations takes up to 1.5 times as long.
 python=${PYTHON:-/usr/bin/python3}
 
-apt_install() {
+unset PYTHONPYCACHEPREFIX # Programs that run through sudo or in a sandbox would not look there.
+
+# The programs by which a machine without apt shows that it has what a Debian package provides.
+# Any other package stands for the program of its own name.
+declare -A PROGRAMS=(
+    [apt-utils]="" # Its tests are skipped without apt.
+    [dnsmasq-base]=dnsmasq
+    [etcd-client]=etcdctl
+    [etcd-server]=etcd
+    [groff-base]=groff
+    [iproute2]="ip ss tc"
+    [iputils-ping]=ping
+    [libc6-dev]="" # Other distributions install it with gcc.
+    [nftables]=nft
+    [procps]=sysctl
+    [wireguard-tools]="wg wg-quick"
+    [zbar-tools]=zbarimg
+)
+
+has_apt() {
+    command -v apt-get >/dev/null
+}
+
+python_says() { # EXPRESSION
+    "$python" -c "import importlib.util, os, sys, sysconfig; sys.exit(not ($1))" 2>/dev/null
+}
+
+print_missing() { # PACKAGE
+    local program
+    case $1 in
+    python3-venv)
+        python_says "importlib.util.find_spec('ensurepip')" || echo "  $python with venv and pip"
+        ;;
+    python3-dev)
+        python_says "os.path.exists(sysconfig.get_path('include') + '/Python.h')" ||
+            echo "  Python.h (on Debian in $1)"
+        ;;
+    *)
+        for program in ${PROGRAMS[$1]-$1}; do
+            command -v "$program" >/dev/null || echo "  $program (on Debian in $1)"
+        done
+        ;;
+    esac
+}
+
+require_programs() { # PACKAGE...
+    local package missing
+    missing=$(for package in "$@"; do print_missing "$package"; done)
+    [[ $missing ]] || return 0
+    echo "$0: this machine has no apt. Install these yourself, and run your command again:" >&2
+    echo "$missing" >&2
+    exit 1
+}
+
+apt_install() { # PACKAGE...
     local package missing=()
+    if ! has_apt; then
+        require_programs "$@"
+        return
+    fi
     for package in "$@"; do
         if ! dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'install ok installed'; then
             missing+=("$package")
@@ -27,7 +86,21 @@ apt_install() {
 
 pip_install() { # ENVIRONMENT OPTION...
     "$1/bin/python" -m pip install --quiet --disable-pip-version-check --no-deps \
-        --no-build-isolation "${@:2}"
+        --no-build-isolation --no-compile "${@:2}"
+}
+
+# A tenant's agent cannot write bytecode, and would compile every module at each start. As in pip, a
+# file that does not compile is no error here: whoever imports it reports that.
+compile_bytecode() { # ENVIRONMENT [OPTION...] DIRECTORY...
+    "$1/bin/python" -m compileall -qq "${@:2}" || true
+}
+
+make_environment() { # ENVIRONMENT
+    if ! python_says "sys.version_info >= (3, 11)"; then
+        echo "$0: wgmap needs Python 3.11 or later, which $python is not; name one in PYTHON" >&2
+        exit 1
+    fi
+    "$python" -m venv "$1"
 }
 
 # An environment keeps a copy of each lock that was installed into it, to see when one changes.
@@ -35,17 +108,19 @@ install_lock() { # ENVIRONMENT LOCK
     local copy=$1/${2##*/}
     cmp -s "$2" "$copy" && return 0
     echo "installing: $2"
-    [[ -x $1/bin/pip ]] || "$python" -m venv "$1"
+    [[ -x $1/bin/pip ]] || make_environment "$1"
     pip_install "$1" --require-hashes --requirement "$2"
+    compile_bytecode "$1" -j0 "$1/lib"
     cp "$2" "$copy"
 }
 
-install_wgmap() { # LOCK
+install_wgmap() { # LOCK [PACKAGE...]
     # pytricia has no wheels, and the lab compiles a library that shifts a program's clock.
-    apt_install wireguard-go wireguard-tools iproute2 iputils-ping nftables procps ethtool \
-        dnsmasq-base python3-venv python3-dev gcc libc6-dev
+    apt_install wireguard-tools iproute2 iputils-ping nftables procps ethtool jq \
+        dnsmasq-base python3-venv python3-dev gcc libc6-dev "${@:2}"
     install_lock .venv deploy/requirements-build.lock
     install_lock .venv "$1"
+    compile_bytecode .venv common agent cluster chaos
     cmp -s pyproject.toml .venv/pyproject.toml && return 0
     pip_install .venv --editable .
     cp pyproject.toml .venv/pyproject.toml
@@ -68,11 +143,13 @@ unpack() { # DIRECTORY PACKAGE...
 
 # Debian's package would start an etcd of its own, at every boot. Labs need only the programs.
 install_etcd() {
-    if ! command -v etcd >/dev/null && [[ -d /run/systemd/system ]]; then
+    local missing=()
+    if has_apt && ! command -v etcd >/dev/null && [[ -d /run/systemd/system ]]; then
         scripts/as-root systemctl mask --quiet etcd.service
     fi
-    command -v etcd >/dev/null || apt_install etcd-server
-    command -v etcdctl >/dev/null || apt_install etcd-client
+    command -v etcd >/dev/null || missing+=(etcd-server)
+    command -v etcdctl >/dev/null || missing+=(etcd-client)
+    apt_install "${missing[@]}"
 }
 
 # The OpenID Connect provider at which the tests sign in.
@@ -90,12 +167,17 @@ install_provider() {
 for profile in "$@"; do
     case $profile in
     demo)
-        install_wgmap requirements/demo.lock
+        # Not every distribution has wireguard-go, and the kernel's WireGuard is enough for the demo.
+        if ! has_apt && modprobe --dry-run --quiet wireguard 2>/dev/null; then
+            install_wgmap requirements/demo.lock
+        else
+            install_wgmap requirements/demo.lock wireguard-go
+        fi
         ;;
     dev)
-        apt_install strace jq curl openssl zsh fish groff-base zbar-tools apt-utils gpg gpg-agent
-        apt_install keepalived  # Without a configuration file its service does not start.
-        install_wgmap requirements/dev.lock
+        # Without a configuration file, the service of keepalived does not start.
+        install_wgmap requirements/dev.lock wireguard-go keepalived strace curl openssl zsh fish \
+            groff-base zbar-tools apt-utils gpg gpg-agent
         install_etcd
         ;;
     etcd)

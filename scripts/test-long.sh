@@ -14,7 +14,7 @@ usage: make test-long SUITE=NAME [ARGS=...]
   simulation     the random scenario, seed after seed; ARGS='--minutes 10 --seed 1'
   handshakes     the handshake model, and first contacts; ARGS is their number (1000)
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
-  packaged       the packages under systemd, on the kernel's WireGuard (12 min); ARGS=-kNAME selects
+  packaged       the demo, and the packages under systemd, on the kernel's WireGuard (20 min); ARGS=-kNAME selects
   kernel         the packet filters and WireGuard's interface on Linux 6.1, in QEMU (25 min); ARGS selects files
   alerts         the fault of each alert, with Prometheus and Alertmanager
   rollout        playbooks and packages on booted containers (1 to 2 h); ARGS selects files
@@ -35,7 +35,7 @@ pytest_verbosely() {
 # A guest is slow, and its RAM disk keeps no bytecode. So this machine compiles the tests first.
 pytest_in_guest() { # KERNEL TIME_SCALE ARGUMENT...; the logs stay in build/guest/SUITE
     local kernel
-    local pytest=(env PYTHONPYCACHEPREFIX="$PWD/build/pycache" WGMAP_GUEST=1 WGMAP_TIME_SCALE="$2"
+    local pytest=(env WGMAP_GUEST=1 WGMAP_TIME_SCALE="$2"
         PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 .venv/bin/pytest -p asyncio -p timeout "${@:3}")
     kernel=$(tests/guest/kernel.sh "$1")
     "${pytest[@]}" --collect-only -qq

@@ -84,6 +84,7 @@ def _scale_nft_timeout() -> Iterator[None]:
 
 
 FAILURES = Path(__file__).parent.parent / "build/failures.txt"
+NEEDS_ROOT = "needs root for network namespaces"
 
 # With these variables, tests use a lab, booted machines or mirrors outside the run's namespaces.
 OUTSIDE = {"WGMAP_GUEST", "WGMAP_LAB", "WGMAP_RELEASE", "WGMAP_ROLLOUT"}
@@ -144,7 +145,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     )
     if contained.is_allowed():
         return
-    skip = pytest.mark.skip(reason="needs root for network namespaces")
+    skip = pytest.mark.skip(reason=NEEDS_ROOT)
     for item in items:
         if item.get_closest_marker("netns"):
             item.add_marker(skip)
@@ -223,9 +224,14 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
             file.write(f"==== {report.nodeid} ({report.when})\n{report.longreprtext}{output}\n\n")
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print one line for each reason to skip. The option ``-rs`` prints one for each place."""
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Generator[None]:
+    """End with one line for each reason to skip. The option ``-rs`` prints one for each place."""
+    yield
     skipped = terminalreporter.stats.get("skipped", ())
     reasons = Counter(report.longrepr[-1].removeprefix("Skipped: ") for report in skipped)
     for reason, count in reasons.most_common():
         terminalreporter.line(f"{count} skipped: {reason}")
+    if NEEDS_ROOT in reasons:
+        remedy = "sudo make test" if os.geteuid() else "start this container with --privileged"
+        terminalreporter.line(f"The network tests were skipped. To run them: {remedy}", bold=True)

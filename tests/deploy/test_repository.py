@@ -5,11 +5,14 @@ The packages here are empty. tests/release installs the real ones on each distri
 
 import os
 import runpy
+import shutil
 import subprocess
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
+
+pytestmark = pytest.mark.skipif(not shutil.which("apt-get"), reason="this machine has no apt")
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 VERSION = "0.2.0-1~debian12"
