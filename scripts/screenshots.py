@@ -8,69 +8,28 @@ of two tenants join by invitation and exchange packets, a peer is suspended, and
 
 import os
 import signal
-import subprocess
-import sys
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 from selenium.webdriver import Keys
 
 from support.processes.browser import Browser, browser
 from support.processes.ui_proxy import proxied
-from wgmap_chaos.lab import inventory
+from wgmap_chaos.demo.playground import COMPANIES, CUSTOMERS, FIRST_ADDRESS, join_customers
 from wgmap_chaos.lab.inventory import Inventory
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.namespace import Namespace
 
 PICTURES = Path(__file__).resolve().parents[1] / "docs/pictures"
-PROGRAMS = Path(sys.executable).parent
 POOLS = {"acme": "10.66.8.0/24", "globex": "10.66.8.0/30"}  # Two hosts exhaust the second.
-COMPANIES = {"acme": "Acme Bäckerei GmbH", "globex": "Globex Logistik AG"}
-CUSTOMERS = (
-    ("acme", "cpe-berlin-01", ["plan=gold", "site=berlin"]),
-    ("acme", "cpe-hamburg-02", ["plan=basic", "site=hamburg"]),
-    ("globex", "cpe-munich-01", ["site=munich"]),
-    ("globex", "cpe-vienna-02", ["site=vienna"]),
-)
 PHONE = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}
-
-
-def run(*argv: str | Path, stdin: str | None = None) -> str:
-    """Run a program and return its output; raises CalledProcessError."""
-    result = subprocess.run(argv, input=stdin, stdout=subprocess.PIPE, text=True, check=True)  # noqa: S603
-    return result.stdout
-
-
-@contextmanager
-def running_lab() -> Iterator[Inventory]:
-    """Run three servers and four agents, with a bare host for each customer."""
-    with tempfile.TemporaryDirectory() as directory:
-        lab: list[str | Path] = [PROGRAMS / "wgmap-chaos", "lab"]
-        run(*lab, "up", "--dir", directory, "--agents=4", f"--hosts={len(CUSTOMERS)}", "--delay=20")
-        try:
-            yield inventory.read(Path(directory, "lab.json"))
-        finally:
-            run(*lab, "down", "--dir", directory)
-
-
-def join_customers(lab: Inventory) -> None:
-    """Add the tenants, invite each customer's host, and let it join."""
-    wgmap: list[str | Path] = [PROGRAMS / "wgmap", "--socket", lab.servers[0].admin_socket]
-    for tenant, pool in POOLS.items():
-        run(*wgmap, "tenant", "add", tenant, "--pool", pool, "--description", COMPANIES[tenant])
-    for host, (tenant, name, tags) in zip(lab.hosts, CUSTOMERS, strict=True):
-        options = [f"--tenant={tenant}", *(f"--tag={tag}" for tag in tags)]
-        invitation = run(*wgmap, "invite", name, *options)
-        join: list[str | Path] = [PROGRAMS / "wgmap-agent", "join", "--state-dir", host.state_dir]
-        run("ip", "netns", "exec", host.netns, *join, stdin=invitation)
 
 
 def exchange_packets(lab: Inventory) -> None:
     """Let the first agent reach the other agents, and each tenant's second host its first."""
     pings = [(lab.agents[0].netns, str(agent.eids[0])) for agent in lab.agents[1:]]
-    pings += [(host.netns, "10.66.8.1") for host in lab.hosts[1::2]]
+    pings += [(host.netns, FIRST_ADDRESS) for host in lab.hosts[1::2]]
     for netns, address in pings:
-        run("ip", "netns", "exec", netns, "ping", "-c3", address)
+        Namespace(netns).run("ping", "-c3", address)
 
 
 def photograph_fleet(window: Browser) -> None:
@@ -137,8 +96,9 @@ def photograph_dead_server(window: Browser, lab: Inventory) -> None:
 
 def main() -> None:
     """Replace the screenshots in docs/pictures."""
-    with running_lab() as lab:
-        join_customers(lab)
+    with Lab(hosts=len(CUSTOMERS), delay_ms=20) as running:
+        join_customers(running, POOLS)
+        lab = running.file
         exchange_packets(lab)
         with proxied(lab.servers[0].admin_socket, "--admin") as ui, browser(1360) as window:
             window.open(ui.address)

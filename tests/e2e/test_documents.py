@@ -5,6 +5,7 @@ With ``--log-cli-level=INFO`` the test prints every command with its full output
 
 import logging
 import re
+import shutil
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,12 +22,13 @@ from support.waiting import TIMEOUT_S
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 log = logging.getLogger(__name__)
 
+COMMAND_S = 12 * TIMEOUT_S  # The longest command is the demo.
 # They have the addresses 192.0.2.1 and following.
 HOSTS = ("ms1", "ms2", "ms3", "ms4", "web1", "web2", "db1", "gw1", "crm", "cpe1", "cpe2")
 # A reader repeats these while daemons start. Every other command must work the first time.
 REPEATED = re.compile(
     r"wgmap status|wgmap-agent resolve|wgmap peer list|wgmap tenant (list|show)|api GET 'peers"
-    r"|readlink"
+    r"|readlink|on ms1 wgmap status|on a1 wgmap-agent status"
 )
 # The provisioning guide waits for a router to be offline. The test shortens those two minutes, and
 # so its hosts must be heard more often than by their keepalives.
@@ -67,11 +69,9 @@ def follow(names: tuple[str, ...], shells: dict[str, Shell]) -> None:
 
 
 def _type(host: Shell, step: Step) -> tuple[int, str]:
-    if step.shown.endswith("^C"):
-        return host.interrupt(step.command, lines=step.shown.count("\n"))
     end = time.monotonic() + (TIMEOUT_S if REPEATED.match(step.command) else 0)
     while True:
-        code, printed = host.run(step.command, 3 * TIMEOUT_S)
+        code, printed = host.run(step.command, COMMAND_S)
         as_shown = code == 0 and pages.compare(step.shown, printed) is not None
         if as_shown or time.monotonic() > end:
             return code, printed
@@ -80,6 +80,10 @@ def _type(host: Shell, step: Step) -> tuple[int, str]:
 def test_the_quick_start(tmp_path: Path) -> None:
     (tmp_path / ".venv").mkdir()
     (tmp_path / ".venv/bin").symlink_to(PROGRAMS)
+    (tmp_path / "Makefile").symlink_to(pages.ROOT / "Makefile")
+    (tmp_path / "scripts").mkdir()
+    shutil.copy(pages.ROOT / "scripts/as-root", tmp_path / "scripts")
+    (tmp_path / "scripts/setup.sh").symlink_to("/bin/true")  # The programs are installed already.
     try:
         with shell(tmp_path) as workstation:
             follow(("quickstart",), {WORKSTATION: workstation})

@@ -3,6 +3,7 @@
 import json
 import subprocess
 from pathlib import Path
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
@@ -112,6 +113,21 @@ def test_unknown_names_are_refused(lab: Lab) -> None:
     done = chaos(lab.directory, "start-servers", "ms1", "ms9")
     assert done.returncode == 1
     assert "no 'ms9' in this lab" in done.stderr
+
+
+@pytest.mark.slow
+def test_the_link_of_lab_ui_opens_the_cluster_from_outside_the_lab(lab: Lab) -> None:
+    address, _, code = run_command(lab, "ui").strip().partition("/#once=")
+
+    def ask(method: str, path: str, secret: str, field: str) -> str:
+        request = Request(
+            address + path, None, {"Authorization": f"Bearer {secret}"}, method=method
+        )
+        with build_opener(ProxyHandler({})).open(request) as response:
+            return str(json.load(response)[field])
+
+    token = ask("POST", "/session", code, "token")
+    assert ask("GET", "/v1/status", token, "cluster_id") == lab.status()["cluster_id"]
 
 
 @pytest.mark.slow

@@ -69,7 +69,8 @@ def leftovers(directory: Path) -> list[str]:
 
 def _processes_of(lab: str, directory: Path) -> list[str]:
     """List the live processes whose command line names the lab's interfaces or files."""
-    marks = (topology.interface_prefix(lab), topology.netns_prefix(lab), f"{directory}/")
+    folders = f"{directory}/", f"{topology.paths(directory).run}/"
+    marks = (topology.interface_prefix(lab), topology.netns_prefix(lab), *folders)
     lines = []
     for process in psutil.process_iter(["cmdline"]):
         line = " ".join(process.info["cmdline"] or ())

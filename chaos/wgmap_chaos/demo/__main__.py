@@ -1,6 +1,7 @@
 """``make demo``: the exit code is 0 only if every step passed."""
 
-import os
+import asyncio
+import shutil
 import sys
 from pathlib import Path
 
@@ -8,9 +9,11 @@ import click
 
 from wgmap.clock import now
 from wgmap.errors import ExitCode, WgmapError
+from wgmap.wg import kernel
+from wgmap_chaos.demo import playground
 from wgmap_chaos.demo.steps import Demo
 from wgmap_chaos.lab import interruption
-from wgmap_chaos.lab.cli import ENGINES
+from wgmap_chaos.lab.cli import DEFAULT_DIRECTORY, ENGINES
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.netem import MAX_DELAY_MS
 from wgmap_chaos.lab.topology import Engine, GroupOptions
@@ -20,45 +23,50 @@ GROUP = GroupOptions("access", ("a3", "a4"))
 
 @click.command()
 @click.option(
-    "--out", type=click.Path(path_type=Path), default="build/demo", help="Where to put the picture."
+    "--out", type=click.Path(path_type=Path), default="build/demo", help="For the picture and logs."
 )
 @click.option(
     "--delay", type=click.FloatRange(0, MAX_DELAY_MS), default=0.0, help="One-way delay in ms."
 )
 @click.option("--engine", type=ENGINES, default=Engine.EMBEDDED, help="Where servers keep the log.")
-def main(out: Path, delay: float, engine: Engine) -> None:
-    """Bring a lab up, run the demo's steps, take the lab down, and draw the timeline."""
-    print(f"Three map servers ({engine}) and four signed agents over real WireGuard", flush=True)
-    lab = Lab(
-        servers=3, agents=4, hosts=2, engine=engine, group=GROUP, delay_ms=delay, is_signed=True
-    )
-    started = now()
+@click.option("--keep", is_flag=True, help="End with a running lab in .lab, to look around.")
+def main(*, out: Path, delay: float, engine: Engine, keep: bool) -> None:
+    """Run the demo's steps in a lab of their own, and draw their timeline."""
+    if keep and Lab(DEFAULT_DIRECTORY).paths.inventory.exists():
+        raise click.ClickException(
+            f"there is a lab in {DEFAULT_DIRECTORY} already; end it first: make lab-down"
+        )
     try:
-        with interruption.interruptible(), lab:
-            demo = Demo(lab, click.echo)
-            demo.check(f"every agent registered after {now() - started:.1f} s", held=True)
-            interruption.run(demo.run())
+        with interruption.interruptible():
+            if failures := _run_steps(out, delay, engine):
+                click.echo(f"{len(failures)} of the steps did not hold. The logs: {out / 'log'}")
+                sys.exit(ExitCode.FAILED)
+            if not keep:
+                click.echo("Every step held. For a running lab with the web UI: make demo KEEP=1")
+                return
+            click.echo("Every step held. Starting a lab for you...\n")
+            click.echo(playground.start(DEFAULT_DIRECTORY, engine))
     except WgmapError as error:
-        print(f"  FAIL {error}")
+        click.echo(f"  FAIL {error}")
         sys.exit(ExitCode.FAILED)
+
+
+def _run_steps(out: Path, delay_ms: float, engine: Engine) -> list[str]:
+    """Return the checks that failed. The picture and the daemons' logs go to ``out``."""
+    backend = "the kernel's WireGuard" if asyncio.run(kernel.available()) else "wireguard-go"
+    click.echo(f"Three map servers ({engine}) and four signed agents, on {backend}")
+    started = now()
+    with Lab(
+        servers=3, agents=4, hosts=2, engine=engine, group=GROUP, delay_ms=delay_ms, is_signed=True
+    ) as lab:
+        demo = Demo(lab, click.echo)
+        demo.passed(f"every agent registered after {now() - started:.1f} s")
+        interruption.run(demo.run())
+        shutil.copytree(lab.paths.logs, out / "log", dirs_exist_ok=True)
     picture = out / "timeline.png"
-    created = [directory for directory in picture.parents if not directory.exists()]
     demo.timeline.draw(picture)
-    _chown_to_sudo_user([*created, picture])
-    print(f"\nThe picture: {picture}")
-    if demo.failures:
-        print(f"{len(demo.failures)} of the steps did not hold.")
-        sys.exit(ExitCode.FAILED)
-    print("Every step held.")
-
-
-def _chown_to_sudo_user(paths: list[Path]) -> None:
-    uid = os.environ.get("SUDO_UID")
-    gid = os.environ.get("SUDO_GID")
-    if uid is None or gid is None:
-        return
-    for path in paths:
-        os.chown(path, int(uid), int(gid))
+    click.echo(f"\nThe picture: {picture}")
+    return demo.failures
 
 
 if __name__ == "__main__":

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.namespace import socket_in
 
-CONNECT_TIMEOUT_S = 20.0
-
 
 @dataclass(frozen=True)
 class Connection:
@@ -19,15 +17,11 @@ class Connection:
     client: socket.socket
     server: socket.socket
 
-    async def delivers(self, timeout_s: float) -> bool:
-        """Send one byte to the server, and return whether it arrives in time."""
+    async def deliver(self) -> None:
+        """Send one byte, and wait until the server has it. Raises OSError after a reset."""
         loop = asyncio.get_running_loop()
-        try:
-            async with asyncio.timeout(timeout_s):
-                await loop.sock_sendall(self.client, b"x")
-                return bool(await loop.sock_recv(self.server, 1))
-        except OSError:  # This includes the timeout.
-            return False
+        await loop.sock_sendall(self.client, b"x")
+        await loop.sock_recv(self.server, 1)
 
 
 @asynccontextmanager
@@ -41,8 +35,7 @@ async def connected(source: AgentEntry, target: AgentEntry, port: int) -> AsyncI
     ):
         listener.bind(address)
         listener.listen()
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            await loop.sock_connect(client, address)
-            server, _ = await loop.sock_accept(listener)
+        await loop.sock_connect(client, address)
+        server, _ = await loop.sock_accept(listener)
         with server:
             yield Connection(client, server)

@@ -1,17 +1,20 @@
-"""The steps of the demo. Each prints its measurements and whether they are within the limits."""
+"""The steps of the demo. Each waits for its effect, and prints how long that took.
+
+No time is judged, because the reader's machine may be slow or busy. A step fails only if its result
+is wrong, or if it is stuck. Start reading at ``Demo.run``.
+"""
 
 import asyncio
-import json
-import math
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from statistics import median
+from typing import Any
 
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.errors import WgmapError
-from wgmap_chaos.demo.connection import connected
+from wgmap_chaos.demo.connection import Connection, connected
 from wgmap_chaos.demo.timeline import FirstContact, Timeline
 from wgmap_chaos.faults import etcd, gateways, servers
 from wgmap_chaos.lab import commands
@@ -19,17 +22,15 @@ from wgmap_chaos.lab.by_hand import NamesByHand, TunnelByHand
 from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.lab.waiting import until, until_true
+from wgmap_chaos.lab.waiting import ASYNC_TIMEOUT_S, Deadline, time_scale, until, until_true
 from wgmap_chaos.workloads import by_name, thief
 from wgmap_chaos.workloads.flow import Flow, FlowRecord
 from wgmap_chaos.workloads.policies import apply_everywhere, rule
 
-CONTACT_LIMIT_MS = 1000.0
+STUCK_S = ASYNC_TIMEOUT_S  # for one effect; ``until`` waits as long
+STEP_S = 5 * STUCK_S  # for a whole step, some of whose waits have no limit of their own
 NAME_DELAY_MS = 20  # one way
-MOVE_LIMIT_S = 2.0
-CUT_LIMIT_S = 2.0
-ELECTION_LIMIT_S = 10.0
-RECOVERY_TIMEOUT_S = 20.0
+PROBE_INTERVAL_S = 0.01
 QUIET_S = 1.0  # undisturbed traffic around each fault, so that the picture shows the contrast
 HINT_S = 2.0  # for the holder to tell the other gateway of a new device
 SSH = 22
@@ -55,16 +56,12 @@ class Demo:
 
     async def run(self) -> None:
         """Run every step; one that raises an error counts as failed."""
-        a1, a2 = self._agents[:2]
         await self._step(
             f"From a name to a stranger's first reply, at {NAME_DELAY_MS} ms one way",
             partial(asyncio.to_thread, self._meet_by_name),
         )
-        self._report("\nFirst contacts of a1, one packet each")
-        await self._meet(a1, a2, family=0)
+        await self._step("First contacts of a1, one packet each", self._meet_all)
         async with self._flow:
-            await self._meet(a1, self._agents[2], family=1)
-            await self._meet(a1, self._agents[3], family=0)
             await self._step("A mapping, asked from every server", self._resolve_everywhere)
             await self._step(
                 "The leader is killed (SIGKILL) under a flow and first contacts", self._kill_leader
@@ -82,10 +79,17 @@ class Demo:
         if not held:
             self.failures.append(text)
 
+    def passed(self, text: str) -> None:
+        """Print an effect that was awaited, and has come."""
+        self.check(text, held=True)
+
     async def _step(self, title: str, step: Callable[[], Awaitable[None]]) -> None:
         self._report(f"\n{title}")
         try:
-            await step()
+            async with asyncio.timeout(STEP_S * time_scale()):
+                await step()
+        except TimeoutError:
+            self.check(f"{title}: stuck", held=False)
         except (WgmapError, OSError) as error:
             self.check(f"{title}: {error}", held=False)
 
@@ -104,58 +108,64 @@ class Demo:
             lab.settle()  # To an agent, the new interface is a change of its addresses.
             for target in strangers:
                 tunnel.reset()
-                by_hand_ms.append(by_name.by_hand_ms(names, source, strangers[0]) or math.inf)
-                wgmap_ms.append(by_name.through_wgmap_ms(source, target) or math.inf)
+                by_hand_ms.append(
+                    _until_reply_ms(partial(by_name.by_hand_ms, names, source, strangers[0]))
+                )
+                wgmap_ms.append(_until_reply_ms(partial(by_name.through_wgmap_ms, source, target)))
             lab.settle()
             for target in strangers:
                 lab.forget(source, target)
         lab.settle()
-        self.check(
+        self.passed(
             f"dnsmasq and WireGuard configured by hand: {median(by_hand_ms):.1f} ms"
-            f" (median of {len(strangers)})",
-            held=max(by_hand_ms) < CONTACT_LIMIT_MS,
+            f" (median of {len(strangers)})"
         )
         ratio = median(wgmap_ms) / median(by_hand_ms)
-        self.check(
-            f"wgmap: {median(wgmap_ms):.1f} ms, {ratio:.2f} times as long",
-            held=max(wgmap_ms) < CONTACT_LIMIT_MS,
-        )
+        self.passed(f"wgmap: {median(wgmap_ms):.1f} ms, {ratio:.2f} times as long")
 
-    async def _meet(self, source: AgentEntry, target: AgentEntry, family: int) -> None:
-        """Ping an unknown peer in one address family (0: IPv4), then in the other."""
-        await self._ping(source, target, target.eids[family], "no tunnel yet", first=True)
-        other = target.eids[1 - family]
-        await self._ping(source, target, other, "other family, same tunnel", first=False)
+    async def _meet_all(self) -> None:
+        """Ping each unknown peer in one address family, and then in the other."""
+        source, *strangers = self._agents
+        for turn, target in enumerate(strangers):
+            first, other = target.eids[turn % 2], target.eids[1 - turn % 2]
+            await self._ping(source, target, first, "no tunnel yet", first=True)
+            await self._ping(source, target, other, "other family, same tunnel", first=False)
+        await asyncio.to_thread(self._lab.settle)
 
     async def _ping(
         self, source: AgentEntry, target: AgentEntry, eid: IPAddress, remark: str, *, first: bool
     ) -> None:
+        """Send a single packet. Its loss is a wrong result, because an agent must hold it."""
         sent = now()
-        reply_ms = await asyncio.to_thread(self._lab.ping, source, target, eid)
+        reply_ms = await asyncio.to_thread(self._lab.ping, source, target, eid, STUCK_S)
         if first:
             self.timeline.contacts.append(FirstContact(sent, reply_ms))
         result = "no reply" if reply_ms is None else f"{reply_ms:.1f} ms"
         self.check(
-            f"{source.name} -> {target.name} {eid}: {result} ({remark})",
-            held=reply_ms is not None and reply_ms < CONTACT_LIMIT_MS,
+            f"{source.name} -> {target.name} {eid}: {result} ({remark})", held=reply_ms is not None
         )
 
     async def _resolve_everywhere(self) -> None:
-        eid = str(self._agents[1].eids[0])
-        answers = set()
-        for server in self._lab.file.servers:
-            text = await asyncio.to_thread(self._lab.wgmap, "resolve", eid, "--json", server=server)
-            mapping = json.loads(text)
-            answers.add((mapping["key"], mapping["version"]))
+        """Compare each server's authoritative answer with the key that a2's interface has."""
+        lab = self._lab
+        agent = self._agents[1]
+        eid = str(agent.eids[0])
+        show_key = "wg", "show", agent.data_interface, "public-key"
+        key = (await asyncio.to_thread(lab.run, agent.netns, *show_key)).strip()
+
+        async def authoritative_answer(server: str) -> Any:
+            mapping = await lab.get(server, "/v1/resolve", eid=eid)
+            return mapping if mapping and mapping["authoritative"] else None
+
+        for server in lab.server_names:
+            mapping = await until(partial(authoritative_answer, server), f"{server} answers")
             endpoints = ", ".join(
                 f"{endpoint['address']}:{endpoint['port']}" for endpoint in mapping["endpoints"]
             )
             self.check(
-                f"{server.name}: {eid} -> {mapping['key']} at {endpoints}"
-                f" (version {mapping['version']}, fresh {mapping['authoritative']})",
-                held=bool(mapping["found"] and mapping["authoritative"]),
+                f"{server}: {eid} -> {mapping['key']} at {endpoints}",
+                held=mapping["key"] == key,
             )
-        self.check("all servers say the same", held=len(answers) == 1)
 
     async def _kill_leader(self) -> None:
         """Check that the flow loses nothing, and that new pairs meet even during the election."""
@@ -167,6 +177,11 @@ class Demo:
             leader = await lab.wait_for_leader()
             return None if leader == old_leader else leader
 
+        async def state_after_return() -> str | None:
+            status = await lab.get(old_leader, "/v1/status") or {"servers": ()}
+            states = {row["name"]: row["state"] for row in status["servers"]}
+            return states[old_leader] if states.get(old_leader) in ("leader", "follower") else None
+
         await asyncio.sleep(QUIET_S)
         killed_at = self.timeline.mark(f"leader {old_leader} killed")
         async with servers.killed(lab, [old_leader]):
@@ -175,36 +190,30 @@ class Demo:
                 for turn, (source, target) in enumerate(((a2, a3), (a3, a4), (a4, a2)))
             )
             await asyncio.gather(*pings)
-            leader = await until(elected_leader, "a new leader", ELECTION_LIMIT_S)
+            leader = await until(elected_leader, "a new leader")
             election_s = self.timeline.mark(f"{leader} leads") - killed_at
-            self.check(
-                f"{leader} leads {election_s:.2f} s after {old_leader} was killed",
-                held=election_s < ELECTION_LIMIT_S,
-            )
+            self.passed(f"{leader} leads {election_s:.2f} s after {old_leader} was killed")
         self.timeline.mark(f"{old_leader} started again")
-        status = await asyncio.to_thread(lab.status, lab.server(old_leader))
-        state = next(row["state"] for row in status["servers"] if row["name"] == old_leader)
-        self.check(f"{old_leader} is back as {state}", held=state in ("leader", "follower"))
+        state = await until(state_after_return, f"{old_leader} is back")
+        self.passed(f"{old_leader} is back as {state}")
         await self._check_flow()
 
     async def _kill_etcd_leader(self) -> None:
-        """Check that the servers soon take changes again, and that the flow loses nothing."""
+        """Check that the servers take changes again, and that the flow loses nothing."""
         lab = self._lab
         leader = await asyncio.to_thread(lab.etcd.leader)
         killed_at = self.timeline.mark(f"{leader.name} killed")
         async with etcd.killed(lab, [leader]):
             await lab.change("PATCH", "/v1/peers/a1", {"description": "the web server"})
             pause_s = self.timeline.mark("a peer is changed") - killed_at
-            self.check(
-                f"a peer is changed {pause_s:.2f} s after {leader.name} was killed",
-                held=pause_s < ELECTION_LIMIT_S,
-            )
+            self.passed(f"a peer is changed {pause_s:.2f} s after {leader.name} was killed")
         await self._check_flow()
 
     async def _check_flow(self) -> None:
         record = self._flow.record
         sent = len(record.sent)
-        await asyncio.sleep(QUIET_S)  # the last of those packets are still in transit
+        await _next_echo(record, "the flow goes on")  # A tunnel keeps the order of its packets.
+        await asyncio.sleep(QUIET_S)
         lost = sum(number < sent for number in record.lost)
         self.check(f"established flow a1-a2 over {sent} packets: {lost} lost", held=lost == 0)
 
@@ -214,21 +223,15 @@ class Demo:
         first = len(record.sent)
         self.timeline.mark("a1 and a2 move")
         await asyncio.gather(*(self._lab.movers[agent.name].move() for agent in self._agents[:2]))
-        first_after = len(record.sent)
-        await until_true(
-            lambda: max(record.returned, default=0) >= first_after,
-            "the flow resumes",
-            RECOVERY_TIMEOUT_S,
-        )
+        await _next_echo(record, "the flow resumes")
         end = len(record.sent)
         await asyncio.sleep(QUIET_S)
         lost = sum(first <= number < end for number in record.lost)
         arrivals = {number: at for number, at in record.returned.items() if number >= first}
         gap_s = FlowRecord(record.interval_s, record.sent[first:], returned=arrivals).longest_gap_s
-        self.check(
+        self.passed(
             f"both endpoints changed: the flow was silent for {gap_s * 1e3:.0f} ms"
-            f" ({lost} packets lost)",
-            held=gap_s < MOVE_LIMIT_S,
+            f" ({lost} packets lost)"
         )
 
     async def _add_device(self) -> None:
@@ -236,28 +239,23 @@ class Demo:
         lab = self._lab
         device = await asyncio.to_thread(lab.add_device)
         name = f"{self._agents[0].name}.{DOMAIN}"
-        ping = partial(asyncio.to_thread, device.ping, name, 1.0)
-        reply_ms = await until(ping, f"{name} answers", RECOVERY_TIMEOUT_S)
-        self.check(
+        ping = partial(asyncio.to_thread, device.ping, name, 5.0)
+        reply_ms = await until(ping, f"{name} answers")
+        self.passed(
             f"`wgmap device add` printed a file, and `wg-quick up` behind a NAT took it:"
-            f" {device.addresses[0]} -> {name}: {reply_ms:.1f} ms",
-            held=reply_ms < CONTACT_LIMIT_MS,
+            f" {device.addresses[0]} -> {name}: {reply_ms:.1f} ms"
         )
         holder, standby = lab.group.members
         await asyncio.sleep(HINT_S)
         flow = Flow(device.netns, self._agents[0].netns, self._agents[0].eids[0])
         record = flow.record
-        async with flow, gateways.failover(gateways.unplugged, lab, (holder, standby)):
-            first = len(record.sent)
-            await until_true(
-                lambda: max(record.returned, default=-1) >= first,
-                "the phone's flow resumes",
-                RECOVERY_TIMEOUT_S,
-            )
-        self.check(
+        async with flow:
+            await _next_echo(record, "the phone's flow begins")
+            async with gateways.failover(gateways.unplugged, lab, (holder, standby)):
+                await _next_echo(record, "the phone's flow resumes")
+        self.passed(
             f"gateway {holder} is unplugged, and {standby} gets its address: the phone's flow was"
-            f" silent for {record.longest_gap_s * 1e3:.0f} ms",
-            held=record.longest_gap_s < MOVE_LIMIT_S,
+            f" silent for {record.longest_gap_s * 1e3:.0f} ms"
         )
 
     async def _cut(self) -> None:
@@ -266,29 +264,39 @@ class Demo:
         web, db = self._agents[:2]
         for agent, tag in ((web, "web"), (db, "db")):
             await lab.change("PATCH", f"/v1/peers/{agent.name}", {"tags": [tag]})
-        await apply_everywhere(lab, _web_to_db(SSH, DATABASE))
+        await self._allow(SSH, DATABASE)
         async with connected(web, db, SSH) as ssh, connected(web, db, DATABASE) as database:
-            self.check(
+            await ssh.deliver()
+            await database.deliver()
+            self.passed(
                 f"a rule lets web ({web.name}) reach db ({db.name}) at tcp/{SSH} and"
-                f" tcp/{DATABASE}: both connections carry data",
-                held=all([await each.delivers(RECOVERY_TIMEOUT_S) for each in (ssh, database)]),
+                f" tcp/{DATABASE}: both connections carry data"
             )
             started = now()
-            applied = asyncio.create_task(apply_everywhere(lab, _web_to_db(DATABASE)))
-            open_s = 0.0
-            while open_s < RECOVERY_TIMEOUT_S and await ssh.delivers(CUT_LIMIT_S):
-                open_s = now() - started
-                await asyncio.sleep(0.01)
-            await applied
-            self.check(
-                f"tcp/{SSH} is taken out of the rule: its last byte arrived after"
-                f" {open_s * 1e3:.0f} ms",
-                held=open_s < CUT_LIMIT_S,
-            )
-            self.check(
-                f"the connection to tcp/{DATABASE} still carries data",
-                held=await database.delivers(RECOVERY_TIMEOUT_S),
-            )
+            delivered = [started]
+            probe = asyncio.create_task(_probe(ssh, delivered))
+            try:
+                await self._allow(DATABASE)
+                enforced_at = now()
+                # These round trips give the probe its chance, however slow the tunnel is.
+                for _ in range(10):
+                    await database.deliver()
+                    await asyncio.sleep(PROBE_INTERVAL_S)
+            finally:
+                probe.cancel()
+                await asyncio.wait([probe])
+        self.check(
+            f"tcp/{SSH} is taken out of the rule: its last byte passed after"
+            f" {(delivered[-1] - started) * 1e3:.0f} ms",
+            held=delivered[-1] < enforced_at,
+        )
+        self.passed(f"the connection to tcp/{DATABASE} still carries data")
+
+    async def _allow(self, *ports: int) -> None:
+        """Let web reach db only at these TCP ports, and wait until all agents enforce that."""
+        policy = rule("database", ["web"], ["db"], [f"tcp/{port}" for port in ports])
+        await apply_everywhere(self._lab, policy)
+        await asyncio.to_thread(self._lab.settle)
 
     async def _steal_server(self) -> None:
         """Give a2's addresses to the thief's host. Only a host that trusts the servers follows."""
@@ -315,5 +323,29 @@ class Demo:
         )
 
 
-def _web_to_db(*ports: int) -> str:
-    return rule("database", ["web"], ["db"], [f"tcp/{port}" for port in ports])
+def _until_reply_ms(attempt: Callable[[], float | None]) -> float:
+    """Repeat a query and a ping as an application would, and return the time of all attempts."""
+    starts = []
+
+    def timed_attempt() -> float | None:
+        starts.append(now())
+        return attempt()
+
+    last_ms = Deadline(STUCK_S).wait(timed_attempt, lambda: "a name leads to a reply")
+    return (starts[-1] - starts[0]) * 1e3 + last_ms
+
+
+async def _next_echo(record: FlowRecord, event: str) -> None:
+    """Wait for the echo of a packet that a flow sends from now on. Raises LabError."""
+    first = len(record.sent)
+    await until_true(lambda: max(record.returned, default=-1) >= first, event)
+
+
+async def _probe(connection: Connection, delivered: list[float]) -> None:
+    """Send byte after byte until a reset, and append the sending time of each that arrives."""
+    with suppress(OSError):
+        while True:
+            sent_at = now()
+            await connection.deliver()
+            delivered.append(sent_at)
+            await asyncio.sleep(PROBE_INTERVAL_S)

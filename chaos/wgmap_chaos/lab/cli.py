@@ -1,6 +1,8 @@
 """The command line of ``wgmap-chaos lab``; ``commands`` does the work."""
 
 import math
+import os
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
@@ -11,8 +13,9 @@ import click
 
 from wgmap.cli.program import PATH, global_option, global_value, print_result
 from wgmap.cli.progress import Progress
-from wgmap_chaos.lab import commands, topology
+from wgmap_chaos.lab import commands, console, topology
 from wgmap_chaos.lab.inventory import Inventory
+from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.netem import MAX_DELAY_MS, Quality
 from wgmap_chaos.lab.settings import PATIENCE_S
 from wgmap_chaos.lab.topology import Engine, GroupOptions, Nat, NatGroup
@@ -28,6 +31,7 @@ class _Range(click.FloatRange):
         return number
 
 
+DEFAULT_DIRECTORY = Path(".lab")
 MILLISECONDS = _Range(0, MAX_DELAY_MS)
 PERCENT = _Range(0, 100)
 DIR_OPTION = global_option("--dir", type=PATH, help="The lab's directory (default: .lab).")
@@ -205,6 +209,29 @@ def start_etcd() -> None:
     _print_lab(inventory, "etcd runs")
 
 
+@lab.command("exec", context_settings={"allow_interspersed_args": False})
+@click.argument("host")
+@click.argument("argv", nargs=-1, required=True, metavar="COMMAND...")
+def execute(host: str, argv: tuple[str, ...]) -> None:
+    """Run a command on a host or a device, as ssh would.
+
+    wgmap and wgmap-agent talk to the daemon of that host. Other programs get its network, but see
+    the files and processes of this machine.
+    """
+    commands.require_root()
+    command = console.command(Lab(_directory()), host, argv)
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and that would be inherited.
+    os.execvp(command[0], command)  # noqa: S606  # the caller's own command
+
+
+@lab.command()
+def ui() -> None:
+    """Serve the web UI until the lab ends, and print a link that is valid once."""
+    commands.require_root()
+    link = console.start_ui(Lab(_directory()))
+    print_result({"link": link}, link)
+
+
 @lab.command()
 def down() -> None:
     """Remove a lab, or the remains of one."""
@@ -218,7 +245,7 @@ for _command in (lab, *lab.commands.values()):
 
 
 def _directory() -> Path:
-    return Path(global_value("--dir") or ".lab")
+    return Path(global_value("--dir") or DEFAULT_DIRECTORY)
 
 
 @contextmanager

@@ -64,7 +64,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     )
     if no_udp:
         topology = replace(topology, no_udp=tuple(_select(_clients(topology), no_udp)))
-    _require_root()
+    require_root()
     topology.paths.directory.mkdir(parents=True, exist_ok=True)
     with locked(topology.paths.directory) as lock, interruption.interruptible():
         if topology.paths.inventory.exists():
@@ -108,7 +108,7 @@ def _make_directories(topology: Topology) -> None:
 
 def down(directory: Path) -> None:
     """Remove the lab in a directory, or its remains; there may be none. Raises LabError."""
-    _require_root()
+    require_root()
     paths = topologies.paths(directory)
     if not paths.directory.is_dir():
         # The directory was deleted by hand, so there is no lock, but namespaces may remain.
@@ -129,7 +129,7 @@ def set_quality(
 
     Raises NotFoundError or LabError.
     """
-    _require_root()
+    require_root()
     with _running(directory) as (topology, _, lock):
         underlay = Underlay(topology, lock)
         changes = {
@@ -151,7 +151,7 @@ def relayed(directory: Path) -> Counters:
 
 def divert(directory: Path, source: str, target: str, extra_ms: float) -> None:
     """Add delay from one host to another; 0 removes it. Raises NotFoundError or LabError."""
-    _require_root()
+    require_root()
     if source == target:
         raise LabError(f"{source} sends nothing to itself")
     with _running(directory) as (topology, _, lock):
@@ -161,7 +161,7 @@ def divert(directory: Path, source: str, target: str, extra_ms: float) -> None:
 
 def set_udp(directory: Path, names: Sequence[str], *, is_blocked: bool) -> None:
     """Block or allow UDP for the named hosts (default: all). Raises NotFoundError or LabError."""
-    _require_root()
+    require_root()
     with _running(directory) as (topology, _, lock):
         for host in _select(_clients(topology), names):
             Underlay(topology, lock).set_udp(host, is_blocked=is_blocked)
@@ -176,7 +176,7 @@ def start_servers(directory: Path, names: Sequence[str]) -> Inventory:
 
     On return they answer, and know a leader if a majority runs. Raises NotFoundError or LabError.
     """
-    _require_root()
+    require_root()
     with _running(directory) as (topology, old, _):
         chosen = _select(topology.servers, names)
         daemons = Daemons(topology, Deadline(UP_TIMEOUT_S))
@@ -193,7 +193,7 @@ def start_agents(directory: Path, names: Sequence[str]) -> Inventory:
 
     On return they answer, but may not be registered yet. Raises NotFoundError or LabError.
     """
-    _require_root()
+    require_root()
     with _running(directory) as (topology, old, _):
         chosen = _select(topology.agents, names)
         daemons = Daemons(topology, Deadline(UP_TIMEOUT_S))
@@ -209,7 +209,7 @@ def start_etcd(directory: Path) -> Inventory:
 
     Raises NotFoundError or LabError.
     """
-    _require_root()
+    require_root()
     lab = inventory.read(topologies.paths(directory).inventory)
     etcd = etcd_cluster(planned(directory, lab))
     if etcd is None:
@@ -221,7 +221,7 @@ def start_etcd(directory: Path) -> Inventory:
 
 def move(directory: Path, group: str, member: str) -> None:
     """Give a group's floating address to one member. Raises NotFoundError or LabError."""
-    _require_root()
+    require_root()
     with _running(directory) as (topology, _, _):
         if topology.group is None or topology.group.options.name != group:
             raise NotFoundError(f"no group {group!r} in this lab; see `groups` in lab.json")
@@ -233,7 +233,7 @@ def add_device(directory: Path, options: Sequence[str] = ()) -> DeviceEntry:
 
     Raises NotFoundError, ConfigError or LabError.
     """
-    _require_root()
+    require_root()
     with _running(directory) as (topology, old, _):
         device = devices.add(topology, len(old.devices) + 1, options)
         updated = old.model_copy(update={"devices": (*old.devices, device)})
@@ -243,7 +243,7 @@ def add_device(directory: Path, options: Sequence[str] = ()) -> DeviceEntry:
 
 def reenrol_device(directory: Path, name: str, options: Sequence[str] = ()) -> DeviceEntry:
     """Enrol a device again after its peer was deleted. Raises NotFoundError or LabError."""
-    _require_root()
+    require_root()
     with _running(directory) as (topology, old, _):
         index = old.devices.index(old.device(name))
         devices.StockDevice(old.devices[index]).down()
@@ -291,6 +291,7 @@ def _select(hosts: Iterable[HostT], names: Sequence[str]) -> list[HostT]:
     return [by_name[name] for name in dict.fromkeys(names)] if names else list(by_name.values())
 
 
-def _require_root() -> None:
+def require_root() -> None:
+    """Raise LabError unless this process runs as root."""
     if os.geteuid():
         raise LabError("a lab needs root: network namespaces and WireGuard interfaces")

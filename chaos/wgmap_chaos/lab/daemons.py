@@ -35,7 +35,7 @@ class Daemons:
     """
 
     def __init__(self, topology: Topology, deadline: Deadline) -> None:
-        """Every wait must be over by ``deadline``."""
+        """Each wait gets the whole time of ``deadline``: a slow start is no stuck one."""
         self._topology = topology
         self._paths = topology.paths
         self._deadline = deadline
@@ -163,6 +163,7 @@ class Daemons:
             self._check_alive()
             return condition()
 
+        self._deadline.restart()
         return self._deadline.wait(
             checked, lambda: f"{host.name}: {event}\n{shell.tail(log)}", poll_s
         )

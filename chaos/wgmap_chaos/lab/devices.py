@@ -11,7 +11,7 @@ from pathlib import Path
 
 from wgmap.addresses import IPAddress
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_chaos.lab import admin, observation
+from wgmap_chaos.lab import admin, observation, shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import DeviceEntry
 from wgmap_chaos.lab.namespace import Namespace
@@ -76,8 +76,12 @@ class StockDevice:
 
     def run(self, *argv: str, check: bool = True) -> str:
         """Run a program that resolves names as the device would, and return its output."""
+        return shell.run(self.command(*argv), check=check)
+
+    def command(self, *argv: str) -> list[str]:
+        """Return the command line with which ``run`` starts a program."""
         prefix = str(self.entry.file.with_suffix(""))
-        return Namespace(self.netns).run("sh", "-c", _WITH_RESOLVER, prefix, *argv, check=check)
+        return shell.inside(self.netns, ["sh", "-c", _WITH_RESOLVER, prefix, *argv])
 
     def ping(self, destination: IPAddress | str, wait_s: float = 20.0) -> float | None:
         """Send one packet to an address or a name; return its round trip in ms, None if lost."""

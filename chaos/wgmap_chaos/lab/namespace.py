@@ -21,7 +21,9 @@ class Namespace:
 
     name: str
 
-    def run(self, *argv: str, text: str = "", timeout_s: float = 30.0, check: bool = True) -> str:
+    def run(
+        self, *argv: str, text: str = "", timeout_s: float = shell.TIMEOUT_S, check: bool = True
+    ) -> str:
         """Run a command inside with ``text`` as its input, and return its output.
 
         Raises LabError on a timeout and, with ``check``, on a non-zero exit code.

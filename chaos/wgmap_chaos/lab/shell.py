@@ -12,6 +12,7 @@ from pathlib import Path
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.waiting import time_scale
 
+TIMEOUT_S = 120.0  # It only ends a program that is stuck.
 TAIL_LINES = 15
 _TAIL_BYTES = 8192
 
@@ -30,7 +31,7 @@ def run(
     argv: Sequence[str],
     *,
     text: str = "",
-    timeout_s: float = 30.0,
+    timeout_s: float = TIMEOUT_S,
     keep: tuple[int, ...] = (),
     check: bool = True,
 ) -> str:

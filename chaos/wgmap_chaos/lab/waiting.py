@@ -40,16 +40,21 @@ class Deadline:
         """
         scale = time_scale()
         self._limit = seconds * (scale if may_shrink else max(1.0, scale))
+        self._is_expired = False
+        self.restart()
+
+    def restart(self) -> None:
+        """Grant the whole time again, after progress. This does not undo ``expire``."""
         self._end = clock.now() + self._limit
 
     @property
     def remaining(self) -> float:
         """Seconds left, never below 0."""
-        return max(0.0, self._end - clock.now())
+        return 0.0 if self._is_expired else max(0.0, self._end - clock.now())
 
     def expire(self) -> None:
         """End all waits, including those in other threads."""
-        self._end = clock.now()
+        self._is_expired = True
 
     def wait(
         self, condition: Callable[[], T | None], describe: Callable[[], str], poll_s: float = POLL_S

@@ -53,14 +53,6 @@ class Shell:
         text, _, code = printed.rpartition(mark)
         return int(code), text.strip()
 
-    def interrupt(self, command: str, lines: int) -> tuple[int, str]:
-        """Like ``run``, but press Ctrl-C once the command has printed that many lines."""
-        return self.run(
-            f": > printed; set -m; {command} >> printed 2>&1 & set +m; disown\n"
-            f"while (($(wc -l < printed) < {lines})) && kill -0 $!; do sleep 0.1; done\n"
-            "cat printed; echo ^C; kill -INT -- -$!"
-        )
-
     def _until(self, end: re.Pattern[str], deadline_s: float, command: str) -> str:
         output = self._process.stdout
         assert output is not None

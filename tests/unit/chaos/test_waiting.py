@@ -24,3 +24,17 @@ def test_what_did_not_happen_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SCALE_VARIABLE, "-1")
     with pytest.raises(LabError, match="a number from 0 to 1000"):
         Deadline(1.0)
+
+
+def test_a_restart_grants_the_time_again_unless_the_deadline_was_expired(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv(SCALE_VARIABLE, "1")
+    monkeypatch.setattr("wgmap.clock.now", lambda: 0.0)
+    deadline = Deadline(20.0)
+    monkeypatch.setattr("wgmap.clock.now", lambda: 15.0)
+    deadline.restart()
+    assert deadline.remaining == 20.0
+    deadline.expire()
+    deadline.restart()
+    assert deadline.remaining == 0.0
