@@ -29,6 +29,7 @@ from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import nftsets
 from wgmap.protocol.devices import Device, Hinted
 from wgmap.protocol.grants import EVERYTHING
+from wgmap.token_bucket import RateLimiter
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.packet import with_checksum
 from wgmap_agent.core.problems import Problems
@@ -73,6 +74,10 @@ class CountingPairs(Pairs):
     def on_packet(self, now: float, packet: Packet) -> None:
         self.handed_over += 1
         super().on_packet(now, packet)
+
+    def slow_down_refill(self) -> None:
+        """Let a scan exceed the burst even on a machine that reads it very slowly."""
+        self._packet_limit = RateLimiter(1, pairs.PACKET_BURST)
 
 
 class Agent(threading.Thread):
@@ -573,7 +578,12 @@ def test_unused_pairs_expire(site: Site) -> None:
 
 
 @pytest.mark.parametrize("sources", [1, 200])
-def test_the_kernel_shields_the_agent_from_a_scan(site: Site, sources: int) -> None:
+def test_the_kernel_shields_the_agent_from_a_scan(
+    site: Site, sources: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if sources > 1:
+        monkeypatch.setattr(pairs, "MUTE_S", 10 * TIMEOUT_S)
+        site.agent.pairs.slow_down_refill()
     site.allow(site.tablet, site.host, "udp/80")
     probes = 2_000
 
