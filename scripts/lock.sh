@@ -13,7 +13,7 @@ compile() {
 options=("$@")
 
 compile deploy/requirements-build.in -o deploy/requirements-build.lock
-compile pyproject.toml --extra etcd -o deploy/requirements.lock
+compile pyproject.toml --extra etcd -c deploy/requirements-build.lock -o deploy/requirements.lock
 compile pyproject.toml --extra chaos --extra etcd --group dev --group docs \
     -c deploy/requirements.lock -c deploy/requirements-build.lock -o requirements/dev.lock
 compile pyproject.toml --extra chaos --extra etcd -c requirements/dev.lock -o requirements/demo.lock

@@ -1,13 +1,16 @@
 """Writes the options of ``join`` and ``enable-gateway`` into the agent's configuration file."""
 
-import json
-import re
+import stat
 from collections.abc import Iterable
 from pathlib import Path
 
+import tomlkit
+from tomlkit.exceptions import TOMLKitError
+
 from wgmap.addresses import parse_network
+from wgmap.config import to_toml
 from wgmap.errors import ConfigError
-from wgmap.files import create_file
+from wgmap.files import create_file, replace_file
 from wgmap.protocol.following import MAX_ROUTES
 from wgmap_agent import config
 
@@ -19,12 +22,11 @@ def make_config(directory: Path) -> Path:
     """
     path = directory.resolve() / "agent.toml"
     if not path.exists():
-        settings = {"state_dir": path.parent, "socket": path.with_suffix(".sock")}
-        lines = (f"{name} = {json.dumps(str(value))}\n" for name, value in settings.items())
+        settings = {"state_dir": str(path.parent), "socket": str(path.with_suffix(".sock"))}
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with create_file(path) as file:
-                file.write("".join(("[agent]\n", *lines)).encode())
+                file.write(to_toml({"agent": settings}).encode())
         except OSError as error:
             raise ConfigError(f"{path}: {error.strerror}") from error
     return path
@@ -70,17 +72,28 @@ def set_flags(path: Path, **flags: bool) -> None:
 
 def set_option(path: Path, key: str, value: int | str | list[str], section: str = "agent") -> None:
     """Write a key into a configuration file, and keep the file's comments. Raises ConfigError."""
-    line = f"{key} = {json.dumps(value)}"
     try:
-        old = path.read_text() if path.exists() else ""
-        old = re.sub(rf"(?m)^ *{key} *= *(\[[^\]]*\])?.*\n?", "", old)
-        new, has_section = re.subn(rf"(?m)^ *\[{section}\].*", rf"\g<0>\n{line}", old)
-        if not has_section:
-            new = f"{old}\n[{section}]\n{line}\n".lstrip()
-        path.parent.mkdir(parents=True, exist_ok=True)
-        is_new = not path.exists()
-        path.write_text(new)
-        if is_new:
-            path.chmod(0o644)  # The agent runs as its own user, and root may have a strict umask.
+        document = tomlkit.parse(path.read_text() if path.exists() else "")
+        table = document.setdefault(section, {})
+        if not isinstance(table, dict):
+            raise ConfigError(f"{path}: {section}: expected a section")
+        table[key] = value
+        _save(path.resolve(), document.as_string())
+    except (TOMLKitError, UnicodeDecodeError) as error:
+        raise ConfigError(f"{path}: {error}; correct the file, and repeat the command") from error
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from error
+
+
+def _save(path: Path, text: str) -> None:
+    """Replace a file atomically, and keep its owner and mode. Raises OSError."""
+    if path.exists():
+        old = path.stat()
+        mode = stat.S_IMODE(old.st_mode)
+        owner = old.st_uid, old.st_gid
+    else:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        mode = 0o644
+        owner = None
+    replace_file(path, text.encode(), mode=mode, owner=owner)
+    path.chmod(mode)  # The agent runs as its own user, and root may have a strict umask.
