@@ -72,7 +72,9 @@ def configuration() -> str:
         + "# Configuration\n\nTOML. An unknown key, or a value out of its bounds, is an error that"
         " names it. A key without a default must be given.\n\n## wgmap-server\n\n"
         + "\n".join(sections(ServerConfig, ""))
-        + "\n## wgmap-agent\n\n`wgmap peer add` prints such a file, with comments.\n\n"
+        + "\n## wgmap-agent\n\nThe agent combines two files. `identity.toml` in its state"
+        " directory comes from `wgmap-agent join` or `wgmap peer add`, has all required keys, and"
+        " follows the map servers. `agent.toml` is yours, is optional, and takes precedence.\n\n"
         + "\n".join(sections(AgentConfig, ""))
         + "\n## wgmap-agent supervise\n\n`wgmap-agent enable-tenants` writes this file.\n\n"
         + "\n".join(sections(TenantsConfig, ""))

@@ -1,7 +1,8 @@
-"""The agent's configuration file (TOML), and the identity file that a host gets when it joins.
+"""The agent's two files (TOML): the host's identity, and its configuration.
 
-The configuration file belongs to the operator. It is optional once the host has joined, and its
-values override those of the identity, which the agent keeps equal to the servers' settings.
+Every host has an identity, from ``wgmap-agent join`` or ``wgmap peer add``, and the agent keeps it
+equal to the servers' settings. The configuration file is optional and belongs to the operator. It
+has local settings and the host's consent, and overrides the identity except for ``ASSIGNED_KEYS``.
 """
 
 import ipaddress
@@ -36,13 +37,13 @@ from wgmap.errors import ConfigError
 from wgmap.protocol.following import MAX_ROUTES
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.core.types import CONTROL_PREFIX, ClusterKeyField, ServerInfo
-from wgmap_agent.paths import SOCKET
+from wgmap_agent.paths import IDENTITY, SOCKET
 
-IDENTITY = "identity.toml"  # in the state directory
 SERVER_PORT = 51822  # the default of a map server's control.port
 # The ranges that a map server may route into tunnels without the operator's consent: private IPv4
 # addresses, and unique local IPv6 addresses (RFC 4193).
 PRIVATE_RANGES: tuple[IPNetwork, ...] = (*PRIVATE, ipaddress.IPv6Network("fc00::/7"))
+ASSIGNED_KEYS = "name", "tenant", "instance_id", "prefixes"  # of [agent]; only in the identity
 _SHARED_SECTIONS = "agent", "names", "control"  # Their keys may come from either file.
 Port = Annotated[int, Field(gt=0, lt=65536)]
 
@@ -72,20 +73,21 @@ class AgentSection(DocumentedSection):
     """``[agent]``: the agent's identity, prefixes and timeouts."""
 
     name: NameField
-    """Name of this peer, as enrolled."""
+    """Name of this peer. Only in the identity."""
     tenant: NameField = "default"
-    """Name of this peer's tenant, for display."""
+    """Name of this peer's tenant, for display. Only in the identity."""
     instance_id: int = Field(default=0, ge=0, lt=1 << 32)
-    """That tenant's instance ID in LISP messages, as in `wgmap tenant show`."""
+    """That tenant's instance ID in LISP messages, as in `wgmap tenant show`. Only in the
+    identity."""
     prefixes: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
-    """Overlay prefixes of this host, as enrolled."""
+    """Overlay prefixes of this host. Only in the identity."""
     overlay: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
     """Prefixes whose packets go through tunnels."""
     signed: bool = False
     """Refuse to run without the credentials of a signed invitation. Joining with one sets this, and
     false does not undo it."""
     routes: tuple[RouteField, ...] = Field(default=(), max_length=MAX_ROUTES)
-    """Networks behind this host that it offers. A joined host forwards to those parts of them that
+    """Networks behind this host that it offers. The host forwards to those parts of them that
     an operator approves, with `wgmap peer set --route`."""
     managed_routes: bool = False
     """Forward to any network that the map servers give this host, offered or not."""
@@ -240,7 +242,11 @@ class CacheSection(DocumentedSection):
 
 
 class ServerEntry(DocumentedSection):
-    """``[[server]]``: a map server."""
+    """``[[server]]``: a map server with which the agent starts, until it has the cluster's list.
+
+    Entries in the configuration file replace all those of the identity, for example to give a
+    server's new address, or the outer one of a port forwarding.
+    """
 
     name: NameField
     """Name of the server in the cluster."""
@@ -261,7 +267,7 @@ class ServerEntry(DocumentedSection):
 
 
 class AgentConfig(DocumentedSection):
-    """The whole file."""
+    """The combination of both files."""
 
     agent: AgentSection
     tun: TunSection = TunSection()
@@ -308,7 +314,7 @@ class IdentityNames(Section):
 
 
 class Identity(Section):
-    """The settings that a map server gives a joining host. No other settings are accepted."""
+    """The settings that a map server gives a host. No other settings are accepted."""
 
     agent: IdentityAgent
     names: IdentityNames | None = None
@@ -329,19 +335,18 @@ class Files(NamedTuple):
 
     path: Path  # of the configuration file
     own: dict[str, Any]
-    identity: dict[str, Any] | None  # None if the host was configured without joining
+    identity: dict[str, Any]
 
     @classmethod
     def read(cls, path: Path) -> Self:
-        """Read the configuration file and the host's identity, if any. Raises ConfigError."""
+        """Read the configuration file and the host's identity. Raises ConfigError."""
         own = _read_operator_file(path)
         identity_path = _place(own).state_dir / IDENTITY
-        if identity_path.exists():
-            return cls(path, own, read(identity_path))
-        if not path.exists():
+        if not identity_path.exists():
+            missing = identity_path if path.exists() else path
             advice = "wgmap-agent join"
-            raise ConfigError(f"{path}: no such file, and this host has not joined: {advice}")
-        return cls(path, own, None)
+            raise ConfigError(f"{missing}: no such file, and this host has not joined: {advice}")
+        return cls(path, own, read(identity_path))
 
     def sets(self, section: str, key: str) -> bool:
         """Return whether the configuration file overrides a key of the identity."""
@@ -349,8 +354,6 @@ class Files(NamedTuple):
 
     def combine(self) -> AgentConfig:
         """Return the configuration on top of the identity. Raises ConfigError."""
-        if self.identity is None:
-            return check(self.own, AgentConfig, str(self.path))
         identity = check(self.identity, Identity, str(_place(self.own).state_dir / IDENTITY))
         if not self.sets("agent", "overlay"):
             _check_private(identity.agent.overlay, "agent.overlay", self.path)
@@ -361,12 +364,11 @@ class Files(NamedTuple):
             values[name] = {**self.identity.get(name, {}), **self.own.get(name, {})}
         if identity.agent.signed:
             values["agent"]["signed"] = True
-        config = check(values, AgentConfig, str(self.path))
-        return config if self.sets("agent", "prefixes") else _without_unoffered(config)
+        return _without_unoffered(check(values, AgentConfig, str(self.path)))
 
 
 def load(path: Path) -> AgentConfig:
-    """Load the configuration file on top of the host's identity, if any. Raises ConfigError."""
+    """Load the configuration file on top of the host's identity. Raises ConfigError."""
     return Files.read(path).combine()
 
 
@@ -382,7 +384,8 @@ def _without_unoffered(config: AgentConfig) -> AgentConfig:
     prefixes = tuple(filter(agent.accepts, agent.prefixes))
     if not prefixes:
         network = agent.prefixes[0]
-        advice = f"If it is behind this host: wgmap-agent join --route {network}"
+        offer = f"name it in agent.routes, or run wgmap-agent join --route {network}"
+        advice = f"If it is behind this host, {offer}"
         raise ConfigError(f"the map servers give this host only the network {network}. {advice}")
     return config.model_copy(update={"agent": agent.model_copy(update={"prefixes": prefixes})})
 
@@ -402,18 +405,11 @@ def place(path: Path) -> Place:
     return _place(_read_operator_file(path))
 
 
-def fixed_identity(path: Path) -> list[str]:
-    """Return the configured keys that would override a new identity. Raises ConfigError."""
-    section = _read_operator_file(path).get("agent", {})
-    names = "name", "tenant", "instance_id", "prefixes"
-    return [f"agent.{name}" for name in names if name in section]
-
-
 def says_signed(path: Path) -> bool:
     """Return ``agent.signed`` of a host that may have no valid identity. Raises ConfigError."""
     files = [_read_operator_file(path)]
     with suppress(ConfigError):
-        files.append(_read_operator_file(place(path).state_dir / IDENTITY))
+        files.append(_read_sections(place(path).state_dir / IDENTITY))
     return any(values.get("agent", {}).get("signed") for values in files)
 
 
@@ -429,7 +425,18 @@ def control_prefix(path: Path) -> IPNetwork:
 
 
 def _read_operator_file(path: Path) -> dict[str, Any]:
-    """Read the configuration file, which may be absent, without validation. Raises ConfigError."""
+    """Read the configuration file. Raises ConfigError, also if it has one of ASSIGNED_KEYS."""
+    values = _read_sections(path)
+    if keys := [f"agent.{key}" for key in ASSIGNED_KEYS if key in values.get("agent", {})]:
+        raise ConfigError(
+            f"{path}: remove {', '.join(keys)}, which the map servers assign (wgmap peer set)."
+            f" The output of `wgmap peer add` belongs in {_place(values).state_dir / IDENTITY}"
+        )
+    return values
+
+
+def _read_sections(path: Path) -> dict[str, Any]:
+    """Read either file, which may be absent, without validation. Raises ConfigError."""
     values = read(path) if path.exists() else {}
     for name in _SHARED_SECTIONS:
         if not isinstance(values.get(name, {}), dict):

@@ -301,8 +301,7 @@ def cloned(lab: Lab) -> Iterator[None]:
     own = a2.config.read_text()
     state = lab.directory / "clone"
     config = tomllib.loads(own)
-    config["agent"] = tomllib.loads(a1.config.read_text())["agent"]
-    config["agent"].update(state_dir=str(state), socket=str(a2.socket))
+    config["agent"]["state_dir"] = str(state)
     with stopped(lab, "a2"):
         shutil.copytree(a1.state_dir, state)
         a2.config.write_text(tomli_w.dumps(config))

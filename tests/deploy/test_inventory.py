@@ -82,6 +82,7 @@ def wrong(path: str, value: Any) -> Any:
         wrong("map_servers.ms2.map_server_staleness_s", 0),
         wrong("agents.a2.agent_prefixes", ["10.67.2.1/32"]),
         wrong("agents.a2.agent_prefixes", ["10.66.1.1/32"]),  # a1's, which is outside the limit
+        pytest.param("agents.a2.agent_prefixes", [f"10.66.{n}.0/24" for n in range(17)], id="17"),
         wrong("agents.a2.agent_data_port", 70000),
         wrong("agents.a2.agent_tun_mtu", "jumbo"),
         wrong("agents.a2.agent_control_interface", "wgm-data"),

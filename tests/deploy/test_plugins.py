@@ -234,8 +234,8 @@ def test_a_harmful_change_of_a_group_is_refused(
 
 def test_members_offer_the_networks_that_are_no_pools() -> None:
     prefixes = ["10.66.200.0/24", "10.66.128.0/18", "10.66.0.53/32"]
-    assert GROUPS.group_routes(prefixes, has_devices=True) == prefixes[:1]
-    assert GROUPS.group_routes(prefixes, has_devices=False) == prefixes[:2]
+    assert GROUPS.offered_routes(prefixes, has_devices=True) == prefixes[:1]
+    assert GROUPS.offered_routes(prefixes, has_devices=False) == prefixes[:2]
 
 
 def test_a_new_host_has_its_tags_from_its_invitation() -> None:

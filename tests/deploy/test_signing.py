@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from support.processes.ansible import REPOSITORY, ControlHost, needs_ansible, write_script
+from wgmap_agent.config import ASSIGNED_KEYS
 
 pytestmark = [pytest.mark.slow, needs_ansible]
 TEMPLATE = '{{ lookup("pipe", "touch $WGMAP_CA") }}'
@@ -135,11 +136,15 @@ def test_a_map_server_does_not_sign(control: ControlHost, monkeypatch: pytest.Mo
     assert "must be no map server" in output
 
 
-def test_a_server_adds_no_setting_to_a_configuration(control: ControlHost) -> None:
-    lie = f'{TEMPLATE}"\n[underlay]\nlocal_networks = ["10.66.0.0/17"] #'
-    server = dict.fromkeys(("name", "control_key", "endpoint", "control_address"), lie)
-    answer = control.directory / "answer"
-    answer.write_text(json.dumps({"servers": [server]}))
+def test_a_configuration_has_the_inventorys_consent_and_no_identity(control: ControlHost) -> None:
+    """It is rendered without a server's answer, so a lying server adds nothing to it."""
+    variables = {
+        "common_overlay": ["10.66.0.0/16"],
+        "common_control_prefix": "fd77:676d:6170::/64",
+        "agent_prefixes": ["10.66.1.1/32", "10.66.50.0/24"],
+        "agent_group": "routers",
+        "agent_group_prefixes": ["10.66.60.0/24"],
+    }
     role = REPOSITORY / "deploy/ansible/roles/agent"
     config = control.directory / "agent.toml"
     template = {"src": str(role / "templates/agent.toml.j2"), "dest": str(config)}
@@ -147,10 +152,12 @@ def test_a_server_adds_no_setting_to_a_configuration(control: ControlHost) -> No
         "hosts": "localhost",
         "gather_facts": False,
         "vars_files": [str(role / "defaults/main.yml"), str(role / "vars/main.yml")],
-        "vars": {"common_overlay": [], "common_control_prefix": "", "agent_answers": ["{{ got }}"]},
-        "tasks": [{"command": f"cat {answer}", "register": "got"}, {"template": template}],
+        "tasks": [{"template": template}],
     }
     (control.directory / "render.yml").write_text(json.dumps([rendering]))
-    played = control.run("ansible-playbook", "render.yml")
+    played = control.run("ansible-playbook", "render.yml", "-e", json.dumps(variables))
     assert played.code == 0, played.output
-    assert tomllib.loads(config.read_text())["server"] == [server]
+    settings = tomllib.loads(config.read_text())
+    assert settings["agent"]["routes"] == ["10.66.50.0/24", "10.66.60.0/24"]
+    assert settings["agent"].keys().isdisjoint(ASSIGNED_KEYS)
+    assert "server" not in settings

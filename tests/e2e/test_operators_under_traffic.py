@@ -15,8 +15,10 @@ import pytest
 from support.lab import Lab, add_anew, running_lab
 from support.signals import kill
 from support.waiting import wait_until
+from wgmap.addresses import host_prefix
 from wgmap.errors import WgmapError
 from wgmap.wg import keyfile
+from wgmap_agent.config import load
 from wgmap_chaos.lab import daemons, founding
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
@@ -59,6 +61,21 @@ def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
             lab.wgmap("peer", "set", "renamed", "--name", target.name, server=second)
             lab.settle()
     lab.forget(source, target)
+    assert lab.ping(source, target) is not None
+
+
+def test_a_host_that_was_enrolled_by_key_follows_a_new_prefix(lab: Lab) -> None:
+    source, target = lab.file.agents[:2]
+    address = target.eids[0] + 100
+    try:
+        lab.wgmap("peer", "set", target.name, f"--prefix={address}")
+        lab.settle()
+        assert lab.ping(source, target, eid=address) is not None
+        saved = (host_prefix(address),)
+        wait_until(lambda: load(target.config).agent.prefixes == saved, "the identity is saved")
+    finally:
+        lab.wgmap("peer", "set", target.name, *(f"--prefix={eid}" for eid in target.eids))
+        lab.settle()
     assert lab.ping(source, target) is not None
 
 

@@ -141,10 +141,10 @@ def test_a_rollback_revives_a_server_whose_release_does_not_start(
 
 
 def test_a_deployment_repairs_an_agent_that_cannot_register(fleet: Fleet) -> None:
-    wrong = 's|^prefixes = .*|prefixes = ["10.66.99.1/32"]|'
+    wrong = 's|"wgm-tun"|"lo"|'
     fleet.on("a2", f"sed -i '{wrong}' /etc/wgmap/agent.toml")
     fleet.on("a2", "systemctl restart --no-block wgmap-agent")
-    fleet.until(lambda: not fleet.agent("a2")["registered"], "the servers refuse it")
+    fleet.until(lambda: not fleet.agent("a2")["registered"], "it cannot open its interface")
     fleet.play("deploy", "--tags", "agents", "--limit", "a2")
     assert fleet.agent("a2")["registered"]
 

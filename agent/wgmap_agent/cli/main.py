@@ -359,7 +359,7 @@ def run_tenant(slot: int, name: str, directory: Path) -> None:
     """
     from wgmap_agent.tenants import sandbox  # noqa: PLC0415
 
-    sandbox.run(directory / str(slot), sandbox.command(name))
+    sandbox.run(directory / str(slot), sandbox.command(name), is_agent=name == "agent")
 
 
 @program.group("exit-node")

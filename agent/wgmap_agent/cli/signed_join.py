@@ -11,7 +11,7 @@ from wgmap.config import parse, to_toml
 from wgmap.errors import ConfigError
 from wgmap.protocol.joining import Invitation
 from wgmap.protocol.trust import Certificate, Credentials, verify
-from wgmap_agent import config
+from wgmap_agent import config, paths
 from wgmap_agent.core.prefixes import overlaps
 from wgmap_agent.host import certified, store
 
@@ -40,8 +40,8 @@ def candidates(invitation: Invitation, path: Path, *, new: bool, force: bool) ->
         raise _refused(f"the control prefix {invitation.network} overlaps the overlay")
     _check_control_prefix(invitation.network, path)
     state_dir = config.place(path).state_dir
-    # A host that was enrolled by hand has no identity, but it has tunnels and a state.
-    has_joined = any((state_dir / name).exists() for name in (config.IDENTITY, store.STATE))
+    # A host that has lost its identity file still has the tunnels and peers of its state.
+    has_joined = any((state_dir / name).exists() for name in (paths.IDENTITY, store.STATE))
     if new or not has_joined:
         return [offered]
     trust = store.load_trust(state_dir, is_required=is_signed(path))

@@ -28,7 +28,7 @@ class Claims(NamedTuple):
 
     @classmethod
     def of(cls, source: Identity | AgentConfig) -> Self:
-        """Return the settings in an identity, or in the file of a host that has none."""
+        """Return the settings in an identity, or in a whole configuration."""
         agent = source.agent
         domain = source.names.domain if source.names else ""
         return cls(agent.name, agent.prefixes, agent.overlay, domain, source.control.prefix)
@@ -60,8 +60,6 @@ def refusal(certificate: Certificate, claims: Claims) -> str:
 
 def stored_refusal(certificate: Certificate, files: Files) -> str:
     """Like ``refusal``, for a host's files. Raises ConfigError if they are invalid."""
-    if files.identity is None:  # The supervisor of a shared gateway writes the servers' words here.
-        return refusal(certificate, Claims.of(files.combine()))
     return refusal(certificate, Claims.of(check(files.identity, Identity, "the identity")))
 
 
@@ -70,7 +68,7 @@ def conform(certificate: Certificate, files: Files) -> Files:
 
     A new certificate may come without a usable assignment, and a crash may save only the former.
     """
-    if files.identity is None or not stored_refusal(certificate, files):
+    if not stored_refusal(certificate, files):
         return files
     prefixes = [*map(prefix_from_bytes, certificate.prefixes)]
     overlay = overlay_of(certificate)

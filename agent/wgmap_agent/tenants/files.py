@@ -3,19 +3,23 @@
 import hashlib
 import tomllib
 from collections.abc import Iterable
-from typing import TypeAlias
+from pathlib import Path
+from typing import Any, TypeAlias
 
 from wgmap import __version__
 from wgmap.addresses import IPAddress, parse_address
-from wgmap.config import check, parse, to_toml
+from wgmap.config import parse, to_toml
 from wgmap.errors import ConfigError
 from wgmap.protocol.shared_gateways import ListedTenant, derive_certified_keys, derive_keys
 from wgmap.protocol.trust import Credentials, Trust, UntrustedError
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_agent.config import AgentConfig, Identity
+from wgmap_agent.config import PRIVATE_RANGES, AgentConfig, Identity
+from wgmap_agent.config import Files as AgentFiles
+from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway import dnsmasq
 from wgmap_agent.host import certified
 from wgmap_agent.host.store import CONTROL_KEY, TRUST
+from wgmap_agent.paths import IDENTITY
 from wgmap_agent.tenants.sandbox import AGENT_CONFIG, HOME, RESOLV_CONF, RESOLVER_CONFIG, STATE
 
 Files: TypeAlias = dict[str, str]  # the text by the name in the tenant's directory
@@ -47,15 +51,10 @@ def make_files(
     if derived != (tenant.gateway_key, member.control_key):
         raise ConfigError("its keys do not follow from this machine's key")
 
-    settings = tomllib.loads(member.identity)
-    settings["agent"]["state_dir"] = str(HOME / STATE)
-    settings["agent"]["socket"] = str(HOME / SOCKET)
-    settings["agent"]["offer_exit"] = True  # The servers and the machine's table decide.
-    settings["agent"]["signed"] = credentials is not None
-    settings["names"] = {"domain": tenant.domain, "resolved": False}
-    settings["gateway"] = {"key_file": str(HOME / GATEWAY_KEY), "set_source": False}
-    config = check(settings, AgentConfig, _SOURCE)
+    settings = _settings(identity, tenant.domain, is_signed=credentials is not None)
+    config = AgentFiles(Path(_SOURCE), settings, tomllib.loads(member.identity)).combine()
     files = {
+        IDENTITY: member.identity,
         AGENT_CONFIG: to_toml(settings),
         RESOLVER_CONFIG: dnsmasq.make_config(config, addresses),
         RESOLV_CONF: "".join(f"nameserver {address}\n" for address in resolvers),
@@ -66,6 +65,28 @@ def make_files(
         _check_certificate(credentials, keys.control[seat], config)
         files[TRUST] = credentials.write()
     return files
+
+
+def _settings(identity: Identity, domain: str, *, is_signed: bool) -> dict[str, Any]:
+    """Return the configuration of a tenant's agent.
+
+    Its namespace has no other traffic to protect, so it consents to public prefixes in tunnels.
+    """
+    agent = {
+        "state_dir": str(HOME / STATE),
+        "socket": str(HOME / SOCKET),
+        "offer_exit": True,  # The servers and the machine's table decide.
+        "signed": is_signed,
+    }
+    overlay = identity.agent.overlay
+    if not all(is_covered(prefix, PRIVATE_RANGES) for prefix in overlay):
+        agent["overlay"] = [*map(str, overlay)]
+    return {
+        "agent": agent,
+        "control": {"prefix": str(identity.control.prefix)},
+        "names": {"domain": domain, "resolved": False},  # The domain must stay that of dnsmasq.
+        "gateway": {"key_file": str(HOME / GATEWAY_KEY), "set_source": False},
+    }
 
 
 def _check_certificate(
@@ -90,7 +111,7 @@ def certified_digest(files: Files) -> str:
     if TRUST not in files:
         return ""
     settings = tomllib.loads(files[AGENT_CONFIG])
-    agent = settings["agent"]
+    agent = tomllib.loads(files[IDENTITY])["agent"]
     values = files[GATEWAY_KEY], agent["prefixes"], agent["overlay"], settings["names"]
     return hashlib.sha256(repr(values).encode()).hexdigest()
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from wgmap.errors import UnavailableError
+from wgmap_agent.paths import IDENTITY
 from wgmap_agent.tenants import syscalls
 
 HOME = Path("/run/tenant")  # the tenant's directory, as its programs see it
@@ -38,7 +39,7 @@ def command(program: str) -> list[str]:
     return ["dnsmasq", *options, f"--conf-file={HOME / RESOLVER_CONFIG}"]
 
 
-def run(directory: Path, argv: Sequence[str]) -> NoReturn:
+def run(directory: Path, argv: Sequence[str], *, is_agent: bool = False) -> NoReturn:
     """Replace this process by a program in the sandbox of a tenant. Raises UnavailableError."""
     try:
         network = os.open(directory / NETNS, os.O_RDONLY)
@@ -47,9 +48,22 @@ def run(directory: Path, argv: Sequence[str]) -> NoReturn:
         syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWIPC)
         _mount_files(directory)
         _become_tenant(fcntl.ioctl(network, syscalls.NS_GET_USERNS))
+        if is_agent:
+            _link_identity()
         os.execvpe(argv[0], list(argv), {"PATH": os.environ["PATH"]})  # noqa: S606
     except OSError as error:
         raise UnavailableError(f"cannot run the tenant in {directory}: {error}") from error
+
+
+def _link_identity() -> None:
+    """Let the agent start with the identity from the supervisor's list, which has today's servers.
+
+    An agent replaces the link when it follows a change. The tenant's user restores it, because root
+    opens no path in the state.
+    """
+    link = HOME / STATE / IDENTITY
+    link.unlink(missing_ok=True)
+    link.symlink_to(Path("..", IDENTITY))
 
 
 def _mount_files(directory: Path) -> None:

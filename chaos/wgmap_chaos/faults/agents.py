@@ -19,11 +19,12 @@ import tomli_w
 
 from wgmap.errors import WgmapError
 from wgmap.lisp.records import DEFAULT_PORT
-from wgmap_agent.config import IDENTITY
+from wgmap_agent.config import load
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.daemon.service import CLOCK_S
 from wgmap_agent.host.control_client import request
 from wgmap_agent.host.store import DATA_KEY, NEXT_KEY, STATE
+from wgmap_agent.paths import IDENTITY
 from wgmap_chaos.faults import cuts, processes, victims, wallclock
 from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against
 from wgmap_chaos.faults.servers import killed
@@ -104,7 +105,7 @@ async def lose_power(lab: Lab, name: str, files: Sequence[str]) -> AsyncIterator
     await _power_off(lab, name)
     for file in files:
         _write(lab.agent(name).state_dir / file, b"")
-    # Without its state, the agent knows only the server keys in its configuration. At most one of
+    # Without its state, the agent knows only the server keys in its identity. At most one of
     # those is still valid here, and that server may be replaced next.
     if len(lab.new_keys) >= len(lab.server_names) - 1:
         _update_server_keys(lab, lab.agent(name))
@@ -131,11 +132,12 @@ async def restore(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def reinstall(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Give an agent an empty disk and new keys, and enrol its new control key."""
+    """Give an agent a disk with only its identity and new keys, and enrol its new control key."""
     agent = lab.agent(name)
     await _power_off(lab, agent.name)
     for file in agent.state_dir.iterdir():
-        file.unlink()
+        if file.name != IDENTITY:
+            file.unlink()
     argv = [shell.program("wgmap-agent"), "keygen", "--dir", str(agent.state_dir), "--json"]
     key = json.loads(await asyncio.to_thread(shell.run, argv))["control_key"]
     await lab.change("PATCH", f"/v1/peers/{agent.name}", {"control_key": key})
@@ -146,9 +148,8 @@ async def reinstall(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 
 def _update_server_keys(lab: Lab, agent: AgentEntry) -> None:
-    """Write the keys of replaced servers into an agent's configuration, as an operator does."""
-    identity = agent.state_dir / IDENTITY  # Only a host that has joined has this file.
-    path = identity if identity.exists() else agent.config
+    """Write the keys of replaced servers into an agent's identity, as an operator does."""
+    path = agent.state_dir / IDENTITY
     document = tomllib.loads(path.read_text())
     for server in document["server"]:
         server["control_key"] = lab.new_keys.get(server["name"], server["control_key"])
@@ -165,9 +166,9 @@ async def route_own_network(lab: Lab, names: Sequence[str]) -> AsyncIterator[Eff
     host_document.setdefault("underlay", {})["local_networks"] = [str(LAN)]
     config = router.config.read_text()
     document = tomllib.loads(config)
-    original = document["agent"]["prefixes"]
+    original = [*map(str, load(router.config).agent.prefixes)]
     extended = [*original, str(LAN)]
-    document["agent"]["prefixes"] = extended
+    document["agent"].setdefault("routes", []).append(str(LAN))
     await asyncio.to_thread(shell.run, [*ip, "link", "add", "lan0", "up", "type", "bridge"])
     await asyncio.to_thread(shell.run, [*ip, "address", "add", f"{LAN[1]}/24", "dev", "lan0"])
     await lab.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": extended})

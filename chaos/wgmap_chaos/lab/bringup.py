@@ -1,7 +1,6 @@
 """Start a new lab: configuration files, the cluster, and the enrolment of agents."""
 
 import json
-import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv6Address
@@ -11,6 +10,7 @@ from typing import Any, TypeVar
 from wgmap.addresses import control_address
 from wgmap.config import to_toml
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.paths import IDENTITY
 from wgmap_chaos.lab import admin, founding, gateways, shell
 from wgmap_chaos.lab.daemons import Daemons
 from wgmap_chaos.lab.errors import LabError
@@ -56,7 +56,7 @@ def _bring_up(
 
     agent_keys = submit_all(lambda host: _keygen(host, topology), topology.agents)
     for host in topology.bare:
-        _write(topology.paths.state(host.name) / "agent.toml", agent_settings(topology, host, ""))
+        _write(topology.paths.state(host.name) / "agent.toml", agent_settings(topology, host))
     if etcd := etcd_cluster(topology):
         etcd.start()
     _start_cluster(topology, daemons)
@@ -110,22 +110,19 @@ def _keygen(agent: Agent, topology: Topology) -> PublicKey:
 
 
 def _enrol(agent: Agent, control_key: PublicKey, topology: Topology) -> None:
-    """Enrol an agent, or in a signed tenant invite it, and write its configuration."""
+    """Enrol an agent, or in a signed tenant invite it, and write its files."""
     topology = topology.for_tenant(topology.tenant_of(agent))
     peer = [agent.name, *(f"--prefix={eid}" for eid in agent.eids)]
     peer += [f"--allowed-endpoint={network}" for network in (UNDERLAY4, UNDERLAY6)]
     if topology.group and topology.is_member(agent):
         peer.append(f"--group={topology.group.options.name}")
     if topology.is_signed:
+        # The agent gets its identity when it joins, at its first start.
         topology.paths.invitation(agent.name).write_text(admin.wgmap(topology, "invite", *peer))
-        output = ""  # The agent gets its identity when it joins, at its first start.
     else:
-        output = admin.wgmap(topology, "peer", "add", *peer, f"--control-key={control_key}")
-    try:
-        settings = agent_settings(topology, agent, output)
-    except tomllib.TOMLDecodeError as error:
-        raise LabError(f"wgmap peer add printed no TOML ({error}):\n{output}") from error
-    _write(topology.paths.config(agent.name), settings)
+        identity = admin.wgmap(topology, "peer", "add", *peer, f"--control-key={control_key}")
+        (topology.paths.state(agent.name) / IDENTITY).write_text(identity)
+    _write(topology.paths.config(agent.name), agent_settings(topology, agent))
 
 
 def _write(path: Path, settings: Mapping[str, Any]) -> None:

@@ -1,6 +1,5 @@
 """The configuration of a lab's daemons, as dictionaries ready for TOML."""
 
-import tomllib
 from typing import Any
 
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
@@ -48,30 +47,22 @@ def server_settings(topology: Topology, server: Server) -> dict[str, Any]:
     }
 
 
-def agent_settings(topology: Topology, agent: Agent, printed: str) -> dict[str, Any]:
-    """Add the lab's paths and interface names to the configuration that enrolment printed.
-
-    Raises tomllib.TOMLDecodeError.
-    """
-    document = tomllib.loads(printed)
-    _section(document, "agent").update(
-        state_dir=str(topology.paths.state(agent.name)),
-        socket=str(topology.paths.socket(agent.name)),
-    )
-    _section(document, "tun")["interface"] = agent.tun
-    _section(document, "control")["interface"] = agent.control_interface
-    _section(document, "data")["interface"] = agent.data_interface
+def agent_settings(topology: Topology, agent: Agent) -> dict[str, Any]:
+    """Return the configuration of an agent: its paths, its interfaces' names and its consent."""
+    document: dict[str, Any] = {
+        "agent": {
+            "state_dir": str(topology.paths.state(agent.name)),
+            "socket": str(topology.paths.socket(agent.name)),
+        },
+        "tun": {"interface": agent.tun},
+        "control": {"interface": agent.control_interface},
+        "data": {"interface": agent.data_interface},
+    }
     if topology.group and topology.is_member(agent):
-        _section(document, "gateway").update(
-            interface=agent.gateway_interface, key_file=str(topology.paths.gateway_key)
-        )
+        key_file = str(topology.paths.gateway_key)
+        document["gateway"] = {"interface": agent.gateway_interface, "key_file": key_file}
         if topology.group.options.has_lan:
-            _section(document, "agent")["routes"] = [str(LAN)]
+            document["agent"]["routes"] = [str(LAN)]
         if topology.group.options.is_exit:
-            _section(document, "agent")["offer_exit"] = True
+            document["agent"]["offer_exit"] = True
     return document
-
-
-def _section(document: dict[str, Any], name: str) -> dict[str, Any]:
-    section: dict[str, Any] = document.setdefault(name, {})
-    return section

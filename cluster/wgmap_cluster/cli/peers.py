@@ -183,7 +183,7 @@ def peer() -> None:
 @tenant_option
 @with_client
 def add_peer(client: Client, **options: Any) -> Report:
-    """Enrol a peer and print its configuration."""
+    """Enrol a peer and print its identity file."""
     from wgmap_cluster.cli.peer_files import agent_file  # noqa: PLC0415  # slow to import
 
     registrar_for(client, options["tenant"]).check_enrolment_by_key()

@@ -3,14 +3,12 @@
 import re
 import shutil
 import socket
-import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 import pytest
-import tomli_w
 
 from support.lab import Lab, execute, program, running_lab
 from support.lanes import slow
@@ -278,13 +276,9 @@ def test_a_revoked_host_learns_that(lab: Lab) -> None:
 
 @pytest.mark.slow
 def test_a_cloned_host_learns_that(lab: Lab) -> None:
-    """The second host gets the first one's keys and settings, but keeps its own paths."""
+    """The second host gets the first one's keys and identity, but keeps its own paths."""
     original, clone = lab.file.agents
     kill(clone.pids["agent"])
-    config, own = (tomllib.loads(agent.config.read_text()) for agent in (original, clone))
-    config |= {section: own[section] for section in ("tun", "control", "data")}
-    config["agent"] |= {name: own["agent"][name] for name in ("state_dir", "socket")}
-    clone.config.write_text(tomli_w.dumps(config))
     shutil.copytree(original.state_dir, clone.state_dir, dirs_exist_ok=True)
     lab.start_agents(clone.name)
     wait_until(lambda: (lab.agent_status(clone) or {}).get("registered"), "the clone registers")

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.backends import interface_indexes
+from support.builders.host_files import write_files
 from support.flows import exchange, flow
 from support.lanes import drill, slow
 from support.netns import WIREGUARD_SOCKETS
@@ -205,8 +206,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
 
 
 def test_a_wrong_configuration_is_one_line_and_exit_code_2(tmp_path: Path) -> None:
-    config = tmp_path / "agent.toml"
-    config.write_text("[agent]\nnam = 1\n")
+    config = write_files(tmp_path, agent={"nam": 1})
     done = subprocess.run(
         [str(PROGRAM), "run", "--config", str(config)], capture_output=True, text=True, check=False
     )

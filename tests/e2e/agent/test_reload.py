@@ -12,6 +12,7 @@ from support.lanes import drill, slow
 from support.owned_twins import owner_of
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
+from support.processes.map_server import OVERLAY
 from support.waiting import eventually
 from wgmap.net.nftables.twin_tables import owned_name
 from wgmap_agent.host.firewall.table import table_name
@@ -91,7 +92,7 @@ async def test_what_cannot_be_taken_over_changes_nothing(
 @pytest.mark.slow
 async def test_other_prefixes_are_used_after_a_reload(tmp_path: Path) -> None:
     """A prefix that is removed from the overlay loses its route."""
-    async with fleet(tmp_path, 0) as bed:
+    async with fleet(tmp_path, 0, sections={"agent": {"overlay": OVERLAY}}) as bed:
         edit(bed.a1, '"fd88::/16"', '"fd88::/16", "fd99::/16"')
         routes = ("-6", "route", "show", "table", "all", "fd99::/16")
         assert bed.a1.data not in bed.a1.namespace.ip(*routes)

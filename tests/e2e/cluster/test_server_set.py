@@ -19,6 +19,7 @@ from support.waiting import wait_until
 from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap_agent.cli import doctor
+from wgmap_agent.paths import IDENTITY
 from wgmap_chaos.lab import founding, observation, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_cluster.log.raft.directory import WAL_NAME
@@ -136,11 +137,11 @@ def control_peers(lab: Lab, agent: AgentEntry) -> dict[str, int]:
 
 
 def test_an_agent_that_starts_again_keeps_the_tunnels_to_servers_that_it_learnt(four: Lab) -> None:
-    """Its configuration names the key that the fourth server had before it was replaced."""
+    """Its identity names the key that the fourth server had before it was replaced."""
     agent = four.file.agents[0]
     fourth = four.file.server("ms4")
     learnt = shown(four, four.file.servers[0])["ms4"]["control_key"]
-    assert learnt not in agent.config.read_text()
+    assert learnt not in (agent.state_dir / IDENTITY).read_text()
     before = wait_until(lambda: control_peers(four, agent).get(learnt), "it heard the server")
     kill(agent.pids["agent"])
     four.start_agents(agent.name)

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import tomli_w
 
 from support.lab import Lab, execute, program, running_lab
 from support.lisp_client import KEY, Voice, ports
@@ -24,9 +23,10 @@ from wgmap.addresses import Endpoint, IPNetwork, control_address, host_prefix
 from wgmap.lisp.messages import Locator
 from wgmap.net import rawport
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.cli.config_file import set_control_port
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY, STATE
+from wgmap_agent.paths import IDENTITY
 from wgmap_chaos.lab.inventory import AgentEntry
-from wgmap_chaos.lab.settings import agent_settings
 from wgmap_chaos.workloads.nat_paths import tunnel
 from wgmap_cluster.config import CONTROL_PORT
 
@@ -71,11 +71,8 @@ def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> Non
         "--allowed-endpoint",
         "2001:db8:6::/64",
     )
-    plan = lab.plan
-    place = next(other_agent for other_agent in plan.agents if other_agent.name == agent.name)
-    settings = agent_settings(plan, place, printed)
-    settings["agent"]["control_port"] = CONTROL_PORT  # With this, it asks for a relay.
-    agent.config.write_text(tomli_w.dumps(settings))
+    (agent.state_dir / IDENTITY).write_text(printed)
+    set_control_port(agent.config, CONTROL_PORT)  # With this, it asks for a relay.
 
 
 def data_key(lab: Lab, agent: AgentEntry) -> str:

@@ -67,7 +67,9 @@ def main(arguments: Sequence[str]) -> None:
     elif options.program == "wgmap-server":
         _serve(tomllib.loads(options.config.read_text())["server"])
     else:
-        _be_agent(tomllib.loads(options.config.read_text())["agent"])
+        section = tomllib.loads(options.config.read_text())["agent"]
+        identity = Path(section["state_dir"], "identity.toml")
+        _be_agent(section | tomllib.loads(identity.read_text())["agent"])
 
 
 def _say(text: str) -> None:

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 import psutil
-import tomli_w
 
+from support.builders.host_files import identity, write_files
 from support.builders.state_machine import CONTROL
 from support.diagnostics import agent_state
 from support.netns import Namespace, Netbed, netbed
@@ -109,22 +109,19 @@ class AgentHost:
         return self.tun, self.control, self.data
 
     def write_config(self, servers: list[MapServer], sections: Sections | None = None) -> None:
-        """Write the configuration file, with ``sections`` merged into it."""
+        """Write the identity, and the configuration file with ``sections`` merged into it."""
+        networks = [str(prefix) for prefix in self.prefixes if prefix.num_addresses > 1]
         document: dict[str, Any] = {
-            "agent": {
-                "name": self.name,
-                "prefixes": [str(prefix) for prefix in self.prefixes],
-                "overlay": list(OVERLAY),
-                "state_dir": str(self.directory / "state"),
-                "socket": str(self.socket),
-            },
+            "agent": {"routes": networks},
             "tun": {"interface": self.tun},
             "data": {"interface": self.data},
-            "control": {"interface": self.control, "prefix": str(CONTROL)},
+            "control": {"interface": self.control},
         }
         for name, changes in (sections or {}).items():
             document.setdefault(name, {}).update(changes)
-        document["server"] = [
+        content = identity(name=self.name, prefixes=[*map(str, self.prefixes)], overlay=OVERLAY)
+        content["control"]["prefix"] = str(CONTROL)
+        content["server"] = [
             {
                 "name": server.name,
                 "control_key": str(server.key.public),
@@ -133,7 +130,7 @@ class AgentHost:
             }
             for server in servers
         ]
-        self.config.write_text(tomli_w.dumps(document))
+        write_files(self.directory, content, **document)
 
     def start(self) -> None:
         """Start the agent and wait until it is registered."""

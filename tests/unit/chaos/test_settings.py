@@ -3,17 +3,13 @@ from pathlib import Path
 
 import tomli_w
 
+from support.builders.host_files import identity
 from wgmap.config import parse
-from wgmap.wg.keys import PrivateKey
-from wgmap_agent.config import AgentConfig
+from wgmap_agent.config import Files
 from wgmap_chaos.lab.settings import agent_settings, server_settings
 from wgmap_chaos.lab.topology import plan
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.raft.settings import Settings
-
-
-def key() -> str:
-    return str(PrivateKey.generate().public)
 
 
 def test_a_server_accepts_its_configuration(tmp_path: Path) -> None:
@@ -37,29 +33,11 @@ def test_only_a_patient_lab_changes_the_timeouts(tmp_path: Path) -> None:
     assert timeouts_s(is_patient=True) == (5.0, 5.0)
 
 
-PRINTED = """
-[agent]
-name = "a2"
-prefixes = ["10.66.2.1/32", "fd66::2/128"]
-overlay = ["10.66.0.0/16", "fd66::/64"]
-[control]
-keepalive_s = 7
-[[server]]
-name = "ms1"
-control_key = "{key}"
-endpoint = "192.0.2.1:51822"
-control_address = "fd77:676d:6170::1"
-"""
-
-
-def test_an_agent_accepts_what_the_lab_makes_of_the_printed_configuration(tmp_path: Path) -> None:
+def test_an_agent_accepts_the_configuration_of_the_lab(tmp_path: Path) -> None:
     lab = plan(tmp_path, 1, 2)
     agent = lab.agents[1]
-    settings = agent_settings(lab, agent, PRINTED.format(key=key()))
-    config = parse(tomli_w.dumps(settings).encode(), AgentConfig, "test")
+    config = Files(Path(), agent_settings(lab, agent), identity()).combine()
     assert (config.tun.interface, config.data.interface) == (agent.tun, agent.data_interface)
     assert config.control.interface == agent.control_interface
-    assert config.control.keepalive_s == 7  # other settings are preserved
     assert config.agent.state_dir == lab.paths.state("a2")
     assert config.agent.socket == lab.paths.socket("a2")
-    assert len(config.server) == 1

@@ -135,8 +135,8 @@ def resolvers(prefixes: list[str]) -> list[str]:
     return [str(pool[1]) for pool in _pools(prefixes)]
 
 
-def group_routes(prefixes: list[str], has_devices: bool) -> list[str]:  # from Jinja
-    """Return the networks that the members of a group must offer: all but the pools."""
+def offered_routes(prefixes: list[str], has_devices: bool = False) -> list[str]:  # from Jinja
+    """Return the networks that a host must offer to get these prefixes: all but devices' pools."""
     pools = _pools(prefixes) if has_devices else []
     networks = map(ipaddress.ip_network, prefixes)
     return [
@@ -171,7 +171,7 @@ class FilterModule:
         return {
             "group_changes": group_changes,
             "resolvers": resolvers,
-            "group_routes": group_routes,
+            "offered_routes": offered_routes,
             "network_versions": network_versions,
             "new_private_key": new_private_key,
             "public_key": public_key,

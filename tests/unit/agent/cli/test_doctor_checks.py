@@ -7,28 +7,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from wgmap.wg.keys import PrivateKey
+from support.builders.host_files import write_files
 from wgmap_agent.cli import doctor
 from wgmap_agent.config import load
-
-CONFIG = """
-[agent]
-name = "a1"
-prefixes = ["10.66.1.1/32"]
-overlay = ["10.66.0.0/16"]
-[[server]]
-name = "ms1"
-control_key = "{key}"
-endpoint = "192.0.2.1"
-control_address = "fd77:676d:6170::1"
-"""
 
 
 def test_the_mtu_is_checked_after_all_configured_servers_were_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path = tmp_path / "agent.toml"
-    path.write_text(CONFIG.format(key=PrivateKey.generate().public))
+    path = write_files(tmp_path)
     [configured] = load(path).server
     successor = replace(configured.info(), control_address=IPv6Address("fd77:676d:6170::2"))
 

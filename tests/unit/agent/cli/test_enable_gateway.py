@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from support.builders.host_files import identity, write_files
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
@@ -15,28 +16,14 @@ from wgmap_agent.cli import gateway
 
 KEY = PrivateKey.generate()
 GROUP = {"name": "access", "gateway_key": str(KEY.public)}
-CONFIG = """
-[agent]
-name = "gw1"
-prefixes = ["172.16.1.1/32"]
-overlay = ["172.16.0.0/12"]
-state_dir = "{directory}"
-[names]
-domain = "acme.internal"
-[[server]]
-name = "ms1"
-control_key = "{key}"
-endpoint = "192.0.2.1"
-control_address = "fd77:676d:6170::1"
-"""
+IDENTITY = identity(name="gw1", prefixes=["172.16.1.1/32"], overlay=["172.16.0.0/12"])
 
 
 class Host:
     """A member whose gateway runs if it finds KEY when it is restarted."""
 
     def __init__(self, directory: Path) -> None:
-        self.path = directory / "agent.toml"
-        self.path.write_text(CONFIG.format(directory=directory, key=KEY.public))
+        self.path = write_files(directory, IDENTITY, names={"domain": "acme.internal"})
         self.status: dict[str, Any] = {"name": "gw1", "group": GROUP, "gateway": None}
 
     def restart(self, _: str) -> None:
@@ -120,4 +107,6 @@ def test_a_refusal_changes_nothing(host: Host, key: str, group: object, error: s
     before = host.path.read_text()
     with pytest.raises(ConfigError, match=error):
         gateway.enable(host.path, key)
-    assert [file.read_text() for file in host.path.parent.iterdir()] == [before]
+    assert [file.read_text() for file in host.path.parent.iterdir() if file.name != "state"] == [
+        before
+    ]

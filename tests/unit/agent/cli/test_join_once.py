@@ -7,7 +7,7 @@ import pytest
 from wgmap.errors import ConfigError
 from wgmap_agent.cli.config_file import make_config
 from wgmap_agent.cli.join import INVITATION_VARIABLE, join_once
-from wgmap_agent.config import IDENTITY
+from wgmap_agent.paths import IDENTITY
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def test_a_host_that_was_enrolled_by_hand_needs_no_invitation(config: Path) -> N
     missing = config.with_name("invitation")
     with pytest.raises(ConfigError, match=f"into {missing} or {INVITATION_VARIABLE}"):
         join_once(config, missing)
-    config.write_text(f'{config.read_text()}name = "a1"\n')
+    config.with_name(IDENTITY).touch()
     join_once(config, missing)
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from support.builders.host_files import write_files
 from wgmap.errors import ConfigError
 from wgmap_agent import paths
 from wgmap_agent.cli import doctor
@@ -21,17 +22,6 @@ from wgmap_agent.host.control_client import Json, parse
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY
 from wgmap_agent.tenants import status as machine_status
 
-CONFIG = """
-[agent]
-name = "a1"
-prefixes = ["10.66.1.1/32"]
-overlay = ["10.66.0.0/16"]
-[[server]]
-name = "ms1"
-control_key = "YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWE="
-endpoint = "192.0.2.1:51822"
-control_address = "fd77:676d:6170::1"
-"""
 SERVER: Json = {"name": "ms1", "control": "fd77::1", "rtt_ms": 1.25, "preferred": True}
 PEER: Json = {
     "key": "KEY",
@@ -200,8 +190,7 @@ async def test_doctor_only_warns_of_an_unreachable_peer(
     status = STATUS | {"problems": [unreachable("laptop"), *STATUS["problems"]]}
     monkeypatch.setitem(ANSWERS, ("status", None), {"ok": status})
     socket = tmp_path / "agent.sock"
-    path = tmp_path / "agent.toml"
-    path.write_text(CONFIG.replace("[agent]", f'[agent]\nsocket = "{socket}"'))
+    path = write_files(tmp_path)
     async with agent(socket):
         findings = await asyncio.to_thread(list, doctor._check_agent(load(path), is_connected=True))
     verdicts = {finding.detail: finding.verdict for finding in findings}
@@ -225,7 +214,7 @@ def test_a_wrong_configuration_is_one_line_and_exit_code_2(
     assert program.main([command, "--config", str(path)]) == 2
     why = "no such file, and this host has not joined: wgmap-agent join"
     assert capsys.readouterr().err == f"wgmap-agent: {path}: {why}\n"
-    path.write_text(CONFIG.replace("[agent]", "[agent]\nidle = 900.0"))
+    write_files(tmp_path, agent={"idle": 900.0})
     assert program.main([command, "--config", str(path)]) == 2
     error = capsys.readouterr().err
     assert "agent.idle" in error

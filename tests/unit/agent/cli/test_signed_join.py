@@ -27,6 +27,7 @@ from wgmap_agent.daemon.control_socket import ControlSocket
 from wgmap_agent.daemon.service import Service
 from wgmap_agent.host import metrics
 from wgmap_agent.host.store import TRUST
+from wgmap_agent.paths import IDENTITY
 
 SERVER = InvitedServer(b"k" * 32, (HostPort("192.0.2.1", 1),), 1)
 UNSIGNED = Invitation(bytes(16), 0, 1, int(CONTROL_PREFIX[0]) >> 64, (SERVER,))
@@ -87,7 +88,7 @@ def test_a_host_joins_signed_and_takes_no_smaller_overlay(host: Host, mode: str)
     assert [*map(str, config.load(host.path).agent.overlay)] == [ADDRESS]
     with pytest.raises(ConfigError, match="has joined unsigned"):
         enrol(SIGNED)
-    host.path.with_name(config.IDENTITY).unlink()
+    host.path.with_name(IDENTITY).unlink()
     enrol(SIGNED)
     assert host.credentials() == SIGNED.credentials
     assert host.trust_file.stat().st_mode & 0o777 == 0o600

@@ -20,6 +20,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 import pytest_asyncio
 
+from support.builders.host_files import write_files
 from support.core_control import EPOCH, IDENTITY
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now, wall_time
@@ -60,26 +61,11 @@ from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.store import make_keys
 from wgmap_agent.host.upkeep import ROUTE_BATCH, Upkeep
 
-CONFIG = """
-[agent]
-name = "a1"
-prefixes = ["10.66.1.1/32"]
-overlay = ["10.66.0.0/16"]
-state_dir = "{folder}/state"
-socket = "{folder}/agent.sock"
-[[server]]
-name = "ms1"
-control_key = "{key}"
-endpoint = "192.0.2.1:51822"
-control_address = "fd77:676d:6170::1"
-"""
-
 
 @pytest_asyncio.fixture
 async def waiting(tmp_path: Path) -> AsyncIterator[Service]:
     """An agent that has not started."""
-    path = tmp_path / "agent.toml"
-    path.write_text(CONFIG.format(folder=tmp_path, key=PrivateKey.generate().public))
+    path = write_files(tmp_path)
     make_keys(tmp_path / "state")
     agent = Service(path)
     answering = ControlSocket(agent)

@@ -92,10 +92,11 @@ def test_a_stored_identity_yields_to_the_certificate() -> None:
     assert host.assignments.config == Follower(own_trust()).assignments.config
 
 
-def test_a_file_in_place_of_an_identity_must_fit_the_certificate() -> None:
-    Assignments(Files(Path(), identity(), None), Problems(), own_trust())
-    with pytest.raises(ConfigError, match="the overlay lacks"):
-        Assignments(Files(Path(), identity(overlay=[ADDRESS]), None), Problems(), own_trust())
+def test_a_stored_identity_that_the_certificate_cannot_repair_stops_the_agent() -> None:
+    lie = {"control": {"prefix": "fd66::/64"}}
+    Assignments(Files(Path(), {}, identity()), Problems(), own_trust())
+    with pytest.raises(ConfigError, match="overlaps the overlay; it must join again"):
+        Assignments(Files(Path(), {}, identity() | lie), Problems(), own_trust())
 
 
 def test_a_host_that_has_joined_without_its_certificate_is_not_healthy() -> None:

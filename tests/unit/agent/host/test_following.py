@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from wgmap.addresses import prefix_to_bytes
 from wgmap.errors import ConfigError
 from wgmap.protocol.following import Answer, Assignment, decode_report, encode
-from wgmap_agent.cli import config_file
 from wgmap_agent.config import Files
 from wgmap_agent.host.following import ORDER_MEMORY_S, Decision, NewestAnswer, decide, make_report
 
@@ -117,11 +116,35 @@ def test_a_network_in_an_invitation_needs_consent_too() -> None:
         Files(Path(), {}, identity).combine()
 
 
-def test_the_hosts_own_file_overrides_and_the_report_says_so() -> None:
-    decision = follow(assignment("10.66.0.3/32"), name="mine", prefixes=[ADDRESS])
-    assert (decision.config.agent.name, prefixes_of(decision)) == ("mine", ADDRESS)
-    assert decision.overrides == ["agent.toml sets agent.name to another value"]
-    assert decision.refusals == ["agent.toml sets agent.prefixes to another value"]
+def test_the_hosts_own_overlay_and_domain_stay_and_the_report_says_so() -> None:
+    own = {"agent": {"overlay": [OVERLAY]}, "names": {"domain": "mine"}}
+    files = Files(Path("agent.toml"), own, IDENTITY)
+    assert decide(files, files.combine(), replace(assignment(), domain="mine"), []).overrides == []
+    assigned = replace(assignment("10.66.0.3/32 10.1.0.1/32", "10.0.0.0/8"), domain="theirs")
+    decision = decide(files, files.combine(), assigned, [])
+    config = decision.config
+    assert (config.agent.overlay, config.names.domain) == ((ip_network(OVERLAY),), "mine")
+    assert prefixes_of(decision) == "10.66.0.3/32"
+    assert decision.refusals == ["10.1.0.1/32 is outside of agent.overlay in agent.toml"]
+    assert decision.overrides == [
+        "agent.toml sets agent.overlay to another value",
+        "agent.toml sets names.domain to another value",
+    ]
+
+
+def test_a_host_is_an_exit_only_with_its_consent() -> None:
+    assigned = replace(assignment(), is_exit=True)
+    assert follow(assigned).refusals == ["it does not offer to be an exit (agent.offer_exit)"]
+    assert follow(assigned, offer_exit=True).refusals == []
+
+
+def test_the_override_of_a_servers_endpoint_outlasts_a_new_identity() -> None:
+    forwarded = "198.51.100.1:4000"
+    files = Files(Path("agent.toml"), {"server": [SERVER | {"endpoint": forwarded}]}, IDENTITY)
+    decision = decide(files, files.combine(), assignment("10.66.0.3/32"), [])
+    assert prefixes_of(decision) == "10.66.0.3/32"
+    assert [str(server.endpoint) for server in decision.config.server] == [forwarded]
+    assert decision.files.identity["server"] == [SERVER]
 
 
 def test_any_reason_fits_into_a_report() -> None:
@@ -136,13 +159,3 @@ def test_an_older_answer_counts_only_from_a_restored_cluster_or_much_later() -> 
     assert not newest.accept(1.0, replace(answer, index=99))
     assert newest.accept(2.0, replace(answer, cluster=b"restored", index=5))
     assert newest.accept(2.0 + ORDER_MEMORY_S, replace(answer, cluster=b"restored", index=4))
-
-
-def test_join_saves_the_offer_in_place_of_an_earlier_one(tmp_path: Path) -> None:
-    path = tmp_path / "agent.toml"
-    path.write_text('[agent]\nroutes = [\n  "10.1.0.0/24",\n]\nttl_minutes = 5\n')
-    config_file.offer_routes(path, [LAN], is_managed=True)
-    expected = {"routes": [LAN], "managed_routes": True, "ttl_minutes": 5}
-    assert Files.read(path).own == {"agent": expected}
-    with pytest.raises(ConfigError, match="is a single address"):
-        config_file.offer_routes(path, ["192.168.1.1"], is_managed=False)

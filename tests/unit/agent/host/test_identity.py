@@ -1,4 +1,4 @@
-"""The configuration file overrides the identity that a host got when it joined."""
+"""Every host has an identity, to which its configuration file adds local settings and consent."""
 
 import os
 from pathlib import Path
@@ -11,7 +11,8 @@ from wgmap.errors import ConfigError
 from wgmap.protocol.joining import Invitation, InvitedServer
 from wgmap_agent.cli import join
 from wgmap_agent.cli.config_file import make_config
-from wgmap_agent.config import IDENTITY, load, place
+from wgmap_agent.config import load, place
+from wgmap_agent.paths import IDENTITY
 
 IDENTITY_TEXT = """
 [agent]
@@ -39,9 +40,9 @@ def path(tmp_path: Path) -> Path:
 
 def test_a_file_needs_only_what_people_decide(path: Path) -> None:
     with path.open("a") as file:
-        file.write('name = "other"\n[control]\nport = 4000\n')
+        file.write("masquerade = true\n[control]\nport = 4000\n")
     config = load(path)
-    assert (config.agent.name, config.control.port) == ("other", 4000)
+    assert (config.agent.name, config.agent.masquerade, config.control.port) == ("web1", True, 4000)
     assert config.agent.state_dir == path.parent
     assert [str(prefix) for prefix in config.agent.prefixes] == ["10.66.0.2/32"]
     assert [server.name for server in config.server] == ["ms1"]
@@ -64,14 +65,14 @@ def test_map_servers_take_over_no_public_prefix_as_their_own(path: Path) -> None
         load(path)
 
 
-def test_a_new_identity_that_the_file_would_override_is_not_asked_for(path: Path) -> None:
+def test_no_invitation_is_spent_while_the_file_sets_assigned_keys(path: Path) -> None:
     with path.open("a") as file:
         file.write('name = "db"\nprefixes = ["10.66.9.9/32"]\n')
     invitation = Invitation(
         bytes(16), 0, 1, 0, (InvitedServer(bytes(32), (HostPort("127.0.0.1", 1),), 1),)
     )
-    with pytest.raises(ConfigError, match=r"remove agent\.name and agent\.prefixes from it"):
-        next(join.join(invitation, path, new=True, progress=Progress("test")))
+    with pytest.raises(ConfigError, match=r"remove agent\.name, agent\.prefixes, which"):
+        next(join.join(invitation, path, new=False, progress=Progress("test")))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to give a directory to another user")
@@ -98,3 +99,12 @@ def test_map_servers_set_nothing_else(path: Path) -> None:
 def test_a_host_that_has_not_joined_says_so(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has not joined: wgmap-agent join"):
         load(tmp_path / "agent.toml")
+    with pytest.raises(ConfigError, match=f"{tmp_path / IDENTITY}: no such file"):
+        load(make_config(tmp_path))
+
+
+def test_an_identity_in_the_configuration_file_is_refused_with_its_place(path: Path) -> None:
+    path.write_text(IDENTITY_TEXT)
+    keys = "agent.name, agent.tenant, agent.instance_id, agent.prefixes"
+    with pytest.raises(ConfigError, match=f"{keys}.* belongs in /var/lib/wgmap-agent/{IDENTITY}"):
+        load(path)

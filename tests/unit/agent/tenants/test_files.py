@@ -1,6 +1,7 @@
 """A tenant's files follow from the list, but the servers cannot put just anything into them."""
 
 import os
+import tomllib
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,7 +12,7 @@ from wgmap.errors import ConfigError
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import ListedMember, ListedTenant, derive_keys
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.tenants import files
+from wgmap_agent.tenants import files, sandbox
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.core import Core, Version
 from wgmap_agent.tenants.slots import Slots
@@ -94,6 +95,24 @@ def test_new_settings_and_a_new_release_need_a_restart(monkeypatch: pytest.Monke
     assert files.digest(make(domain="corp")) != before
     monkeypatch.setattr(files, "__version__", "99")
     assert files.digest(make()) != before
+
+
+def test_only_a_public_overlay_is_fixed_in_a_tenants_configuration() -> None:
+    assert "overlay" not in tomllib.loads(make()["agent.toml"])["agent"]
+    public = make(identity=IDENTITY.replace("10.66.", "198.18.").replace("fd77", "2001:db8"))
+    assert tomllib.loads(public["agent.toml"])["agent"]["overlay"] == ["198.18.0.0/16"]
+
+
+def test_an_agent_starts_with_the_listed_identity_in_place_of_its_saved_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saved = tmp_path / "0/state/identity.toml"
+    saved.parent.mkdir(parents=True)
+    saved.write_text("with the former servers")
+    saved.parent.with_name(saved.name).write_text(make()[saved.name])
+    monkeypatch.setattr(sandbox, "HOME", tmp_path / "0")
+    sandbox._link_identity()
+    assert saved.read_text() == IDENTITY
 
 
 def test_a_slot_gets_its_credentials_only_once(tmp_path: Path) -> None:

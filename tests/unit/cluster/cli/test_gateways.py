@@ -522,4 +522,4 @@ async def test_only_a_typed_device_pool_is_signed(isp: Isp) -> None:
     await isp.run(f"tenant add acme --overlay 10.66.0.0/16 {option}")
     assert option in (await isp.sign(INIT, fails=True)).err
     await isp.sign(f"{INIT} {option}")
-    assert "10.66.191.253" in files_of((await isp.listed())["acme"])["agent.toml"]
+    assert "10.66.191.253" in files_of((await isp.listed())["acme"])["identity.toml"]

@@ -17,7 +17,7 @@ from support.builders.state_machine import revision
 from wgmap import __version__
 from wgmap.config import parse
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.config import AgentConfig
+from wgmap_agent.config import Identity
 
 KEY = str(PublicKey(state_machine.key(1)))
 ADD = ("peer", "add", "a1", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128")
@@ -33,11 +33,11 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 # ------------------------------------------------------------------------------------ peer add
 
 
-async def test_peer_add_prints_a_configuration_that_the_agent_takes(cluster: Cluster) -> None:
+async def test_peer_add_prints_an_identity_that_the_agent_takes(cluster: Cluster) -> None:
     ended = await wgmap(cluster, *ADD_KEY)
     assert (ended.code, ended.err) == (0, "")
 
-    config = parse(ended.out.encode(), AgentConfig, "printed")
+    config = parse(ended.out.encode(), Identity, "printed")
     assert config.agent.name == "a1"
     assert [str(prefix) for prefix in config.agent.prefixes] == ["10.66.1.1/32", "fd66::1/128"]
     assert [str(prefix) for prefix in config.agent.overlay] == ["10.66.0.0/16", "fd66::/64"]
@@ -66,8 +66,8 @@ async def test_peer_add_json(cluster: Cluster) -> None:
     await cluster.set_tenant(7)
     added = await json_of(cluster, *ADD_KEY, "--tenant", "t7")
     assert (added["name"], added["tenant"], added["control_key"]) == ("a1", "t7", KEY)
-    assert parse(added["config"].encode(), AgentConfig, "printed").agent.instance_id == 7
-    assert "/etc/wgmap/agent.toml" in added["config"], "where package and rollout have it"
+    assert parse(added["config"].encode(), Identity, "printed").agent.instance_id == 7
+    assert "/var/lib/wgmap-agent/identity.toml" in added["config"], "where the package has it"
 
 
 async def test_plain_lisp_client(cluster: Cluster) -> None:

@@ -52,3 +52,11 @@
     that: groups[agent_map_server_group] | default([]) | length > 0
     fail_msg: "agent_map_server_group: the inventory has no group {{ agent_map_server_group }}"
     quiet: true
+
+- name: Validate that the host can offer its networks
+  ansible.builtin.assert:
+    that: agent_offered_routes | length <= 16
+    fail_msg: >-
+      agent_prefixes: {{ inventory_hostname }} can offer 16 networks, including those of its group;
+      give wider ones
+    quiet: true

@@ -15,6 +15,10 @@ agent_wgmap: >-
 
 agent_has_devices: "{{ agent_group != '' and agent_group_key_file != '' }}"
 agent_offers_exit: "{{ agent_exit | bool or (agent_group != '' and agent_group_exit | bool) }}"
+# A host takes a network from the map servers only if its own file offers it.
+agent_offered_routes: >-
+  {{ agent_prefixes | wgmap.rollout.offered_routes
+     + (agent_group_prefixes if agent_group else []) | wgmap.rollout.offered_routes(agent_has_devices) }}
 # An exit forwards the IP versions of the overlay, and a router those of its networks and pools.
 agent_forwarded_versions: >-
   {{ (agent_overlay if agent_offers_exit else agent_prefixes + (agent_group_prefixes if agent_group else []))
