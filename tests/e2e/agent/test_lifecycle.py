@@ -191,7 +191,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
         assert 0 <= peer["last_handshake_s"] <= now() - began
         text = await asyncio.to_thread(a1.ask, "status", "--all")
         assert "peer: " in text
-        assert f"allowed ips: {a2.eids[0]}/32" in text
+        assert f"allowed ips: 10.77.2.0/24, {a2.eids[0]}/32" in text
         answer = json.loads(await asyncio.to_thread(a1.ask, "resolve", a2.eids[1], "--json"))
         assert answer["found"]
         assert answer["authoritative"]

@@ -28,7 +28,7 @@ from support.diagnostics import agent_state
 from support.netns import Namespace, Netbed, netbed
 from support.processes.map_server import OVERLAY, MapServer
 from support.waiting import TIMEOUT_S, wait_until
-from wgmap.addresses import Endpoint, IPNetwork, control_address
+from wgmap.addresses import Endpoint, IPNetwork, control_address, prefix_to_bytes
 from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.control_client import request
@@ -119,7 +119,9 @@ class AgentHost:
         }
         for name, changes in (sections or {}).items():
             document.setdefault(name, {}).update(changes)
-        content = identity(name=self.name, prefixes=[*map(str, self.prefixes)], overlay=OVERLAY)
+        # In another order than the server's, the agent would reload right after its start.
+        prefixes = sorted(self.prefixes, key=prefix_to_bytes)
+        content = identity(name=self.name, prefixes=[*map(str, prefixes)], overlay=OVERLAY)
         content["control"]["prefix"] = str(CONTROL)
         content["server"] = [
             {
