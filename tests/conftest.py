@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
-from support import contained, diagnostics
+from support import contained, diagnostics, lanes
 from wgmap.daemon import collector
 from wgmap.net.nftables import text_rules
 from wgmap_chaos.lab.waiting import time_scale
@@ -92,10 +92,12 @@ OUTSIDE = {"WGMAP_GUEST", "WGMAP_LAB", "WGMAP_RELEASE", "WGMAP_ROLLOUT"}
 # Tests run in three processes. Real-time tests form two groups, each of which runs serially: one
 # group shares a lab, and the other creates its own hosts. All other tests have a lower priority.
 # These modules have their own hosts, and so fit either group. They are chosen so that both groups
-# take equally long in the slow lane.
+# take about equally long.
 _WITH_OWN_HOSTS = (
     *("agent/", "test_chaos", "test_device_rules", "test_documents"),
     *("test_firewalls", "test_gateway", "test_log", "test_packet_filter"),
+    *("test_lab.py", "test_lab_group", "test_lab_nat", "test_lab_settle", "test_lab_underlay"),
+    *("test_fault_tools", "test_flows", "test_stolen_server", "test_tenants"),
 )
 _GROUPS = {  # The first matching prefix wins.
     **dict.fromkeys((f"tests/e2e/{name}/" for name in ("interfaces", "net", "wg")), ""),
@@ -132,6 +134,7 @@ def _modules_using(fixture: str, items: list[pytest.Item]) -> set[Path]:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the long real-time groups first; skip namespace tests if we lack the privilege."""
+    lanes.split_products(items)  # pytest applies the option -m after this hook.
     # The modules that use the shared lab run one after another, so that it can end after them.
     sharing = _modules_using("shared_lab", items)
     damaging = _modules_using("disposable_lab", items)

@@ -23,7 +23,7 @@ from wgmap_cluster.state.commands import Done, Register, decode
 WIDE = rule("database", "web", "db", "tcp/22", "tcp/5432")
 NARROW = rule("database", "web", "db", "tcp/5432")
 IN_FORCE_S = 2.0
-pytestmark = pytest.mark.parametrize("delay", [0.0, 0.02])
+pytestmark = [pytest.mark.parametrize("delay", [0.0, 0.02]), pytest.mark.pairwise]
 
 
 def apply(lab: Lab, text: str) -> None:
@@ -73,6 +73,7 @@ def test_a_first_contact_takes_no_extra_round_trip(delay: float) -> None:
     assert grants(web, db) == "tcp/22,reply tcp/5432,reply"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "expected"), [(NARROW, "tcp/5432"), ("", "")], ids=["narrowed", "denied"]
 )
@@ -90,6 +91,7 @@ def test_an_answer_after_the_tunnel_fetches_the_present_grants(
     assert grants(web, db).removesuffix(",reply") == expected
 
 
+@pytest.mark.slow
 def test_answers_to_many_former_clients_leave_lookups_for_first_packets(delay: float) -> None:
     lab, web, db = start(delay, WIDE)
     clients = [db.eid + 1 + number for number in range(2 * Settings().max_lookups)]
@@ -190,6 +192,7 @@ def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(
     assert lab.time_ping(web, db) < 0.5, lab.trace()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("policy", "most"), [("", ""), (NARROW, "tcp/5432")])
 def test_a_stale_server_gives_no_right(delay: float, policy: str, most: str) -> None:
     """The sender asks only a server that is cut off, and still has the wide policy."""
@@ -216,6 +219,7 @@ def test_a_reboot_without_servers_brings_no_old_grant_back(delay: float) -> None
     assert grants(db, web) == "tcp/5432"
 
 
+@pytest.mark.slow
 def test_a_host_that_cannot_enforce_has_no_tunnel(delay: float) -> None:
     lab, web, db = connected(delay)
     db.call(lambda now: db.agent.set_isolated(now, is_isolated=True))
@@ -226,6 +230,7 @@ def test_a_host_that_cannot_enforce_has_no_tunnel(delay: float) -> None:
     lab.time_outage(web, db, 60)
 
 
+@pytest.mark.slow
 def test_a_change_of_keys_keeps_no_old_grant_on_the_disk(delay: float) -> None:
     """The sender registers another key, and completes no handshake with it."""
     lab, web, db = connected(delay)
@@ -285,6 +290,7 @@ def test_a_peer_cannot_keep_a_right_by_a_record_that_looks_outdated(delay: float
     assert grants(db, web) in ("", "tcp/5432")
 
 
+@pytest.mark.slow
 def test_a_peer_cannot_let_one_of_two_subscriptions_expire(
     delay: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

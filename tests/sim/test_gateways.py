@@ -19,6 +19,8 @@ from wgmap_agent.gateway import client as server_client
 from wgmap_agent.gateway.core import MIN_HINT_INTERVAL_S
 from wgmap_cluster.state.commands import Command, Done, Revoke, SuspendTenant
 
+pytestmark = pytest.mark.pairwise
+
 CHANGE_S = 1.0  # A command or a failover has taken effect after this time.
 HINT_S = 2.5  # from a handshake until the standby's WireGuard has the device's endpoint
 WEB = rule("web", "phone", "server", "tcp/80")
@@ -216,6 +218,7 @@ def test_a_change_of_tags_cuts_a_connection_between_devices() -> None:
     assert site.phone.app.delivery(kept).is_exactly_once
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ignored", [DeviceQuery, PairQuery, type(None)])
 def test_a_right_ends_unless_answering_servers_confirm_it(
     ignored: type, monkeypatch: pytest.MonkeyPatch
@@ -258,6 +261,7 @@ def time_until(site: Site, condition: Callable[[], object]) -> float:
     return site.now - started_at
 
 
+@pytest.mark.slow
 def test_an_idle_member_rarely_reads_its_own_interfaces() -> None:
     site = idle_site(30.0)
     member = site.first
@@ -269,6 +273,7 @@ def test_an_idle_member_rarely_reads_its_own_interfaces() -> None:
     assert (control.call_count, data.call_count) == pytest.approx((10, 10), abs=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle_s", IDLE_TIMES_S)
 def test_an_idle_member_repairs_its_control_interface_after_one_heartbeat(idle_s: float) -> None:
     site = idle_site(idle_s)
@@ -276,6 +281,7 @@ def test_an_idle_member_repairs_its_control_interface_after_one_heartbeat(idle_s
     assert time_until(site, lambda: site.first.control.peers) < 1.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle_s", IDLE_TIMES_S)
 def test_an_idle_holder_removes_a_revoked_device_with_its_next_poll(idle_s: float) -> None:
     site = idle_site(idle_s)
@@ -284,6 +290,7 @@ def test_an_idle_holder_removes_a_revoked_device_with_its_next_poll(idle_s: floa
     assert time_until(site, lambda: site.phone.key not in site.first.devices.peers) < 0.65
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle_s", IDLE_TIMES_S)
 def test_an_idle_standby_takes_over_without_waiting_for_a_timer(idle_s: float) -> None:
     site = idle_site(idle_s)

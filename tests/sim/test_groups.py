@@ -15,6 +15,8 @@ from wgmap_cluster.responder.holders import CLAIM_RATE
 from wgmap_cluster.state.commands import Done, Hold, decode
 from wgmap_cluster.state.peer_spec import GroupSpec
 
+pytestmark = pytest.mark.pairwise
+
 LAN = ip_network("10.66.200.0/24")
 PRINTER = ip_address("10.66.200.7")
 GROUP = 1  # its peer number
@@ -98,6 +100,7 @@ def test_a_former_holder_and_its_successor_exchange_the_prefixes_in_their_tunnel
     assert lab.first.peer(PRINTER) == lab.first.peer(lab.second.eid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeper", ["a1", "a2"])
 def test_a_split_brain_does_not_flap_and_heals_either_way(keeper: str) -> None:
     lab = Pair(has_address=True)
@@ -123,6 +126,7 @@ def test_nobody_takes_over_without_the_address() -> None:
     assert "no member serves group lan" in lab.problems(lab.second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("phase_s", [0.0, 0.3, 0.6, 0.9])
 def test_without_an_address_another_member_takes_over_within_5_s_and_keeps_the_prefixes(
@@ -139,6 +143,7 @@ def test_without_an_address_another_member_takes_over_within_5_s_and_keeps_the_p
     lab.assert_served_by(lab.second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dead_servers", "limit_s"), [(1, 5), (2, 17)])
 def test_a_takeover_without_a_majority_of_the_servers_only_takes_longer(
     dead_servers: int, limit_s: float
@@ -152,6 +157,7 @@ def test_a_takeover_without_a_majority_of_the_servers_only_takes_longer(
     lab.wait_until(lambda: lab.holder == "a2", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deaf_servers", [1, 2])
 def test_the_holder_stays_while_most_servers_hear_it(deaf_servers: int) -> None:
     lab = Pair(has_address=False)
@@ -163,6 +169,7 @@ def test_the_holder_stays_while_most_servers_hear_it(deaf_servers: int) -> None:
     assert (lab.holder, lab.writes) == (("a1", 0) if deaf_servers == 1 else ("a2", 1))
 
 
+@pytest.mark.slow
 def test_restarts_and_outages_of_servers_and_agents_move_nothing() -> None:
     lab = Pair(has_address=False, servers=1)
     (server,) = lab.servers
@@ -194,6 +201,7 @@ def test_only_a_member_can_claim_and_only_a_new_address_displaces_a_holder(
     assert lab.writes == has_address
 
 
+@pytest.mark.slow
 def test_hostile_members_cause_a_limited_rate_of_writes() -> None:
     lab = Pair(has_address=True, delay=0.0, servers=1)
     server = lab.servers[0].info.control_address

@@ -44,6 +44,7 @@ def test_a_suspended_peer_is_cut_off_and_reached_again_when_it_is_resumed() -> N
     assert lab.time_ping(bob, alice) < 0.5, lab.trace()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout_s", [5, 30])
 def test_a_stateful_firewall_delays_no_revocation(timeout_s: int) -> None:
     lab = start_with_tunnel()

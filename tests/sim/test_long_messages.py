@@ -10,6 +10,7 @@ from wgmap_agent.core.control.servers import MAX_SERVERS
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lossy", ["register", "reply", "push", "ack"])
 def test_a_peer_with_64_prefixes_registers_and_is_reached(lossy: str) -> None:
     lab = Lab(delay=0.005, agents=0, servers=1)

@@ -10,6 +10,7 @@ import itertools
 import os
 from ipaddress import IPv4Address, IPv4Network
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -87,6 +88,7 @@ actions = st.sampled_from(("register", "register", "enrol", "remove", "send", "s
 LOW, HIGH = SPACE.subnets()
 
 
+@pytest.mark.slow
 @settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
 @given(st.lists(st.tuples(actions, st.sampled_from(OWNERS), prefixes), min_size=1, max_size=14))
 # A piece becomes the mapping of another peer, with a lower version than the piece had.

@@ -1,5 +1,7 @@
 """The leader's judgement of silence, with real agents, gateways and responders."""
 
+import pytest
+
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.device import POOL
 from support.sim.agents.lab import Lab
@@ -49,6 +51,7 @@ class Leader:
             self._received[host.name] = received
 
 
+@pytest.mark.slow
 def test_only_its_own_outage_ends_an_ephemeral_host() -> None:
     lab = Lab(delay=0.01, servers=1, agents=3)
     resident, alice, bob = lab.hosts
@@ -69,6 +72,7 @@ def test_only_its_own_outage_ends_an_ephemeral_host() -> None:
     assert list(lab.state.peers) == list(lab.state.presence) == [resident.number, alice.number]
 
 
+@pytest.mark.slow
 def test_a_device_is_online_while_its_gateway_hears_it() -> None:
     lab = Lab(delay=0.01, servers=1, agents=0)
     lab.add_gateway_group()

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from itertools import permutations
 
+import pytest
+
 from support.builders.policies import policy_commands, rule
 from support.sim.agents.device import POOL
 from support.sim.agents.lab import Lab
@@ -85,6 +87,7 @@ def log_with(hash_seed: int) -> list[str]:
     return output.decode().splitlines()
 
 
+@pytest.mark.slow
 def test_a_run_does_not_depend_on_the_hash_seed() -> None:
     first = log_with(hash_seed=1)
     assert len(first) > 1000

@@ -16,6 +16,8 @@ from wgmap_agent.core.types import ExitChoice
 from wgmap_agent.host.names import certified
 from wgmap_cluster.state.commands import SetSuspended, SuspendTenant
 
+pytestmark = pytest.mark.pairwise
+
 LAN = "10.66.200.0/24"
 PRINTER = ip_address("10.66.200.7")
 WEB = ip_address("198.51.100.7")
@@ -91,7 +93,8 @@ CHANGES: dict[str, Callable[[Lab, Host], object]] = {
 }
 
 
-@pytest.mark.parametrize("first", ["renewal", *slow("rotation", "restart", "route")])
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["renewal", "rotation", "restart", "route"])
 @pytest.mark.parametrize("second", CHANGES)
 def test_a_flow_loses_nothing_by_two_changes(lab: Lab, first: str, second: str) -> None:
     alice, bob = start_pair(lab)

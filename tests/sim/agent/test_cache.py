@@ -7,6 +7,8 @@ from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab, start_lab
 from wgmap_agent.core.settings import Settings
 
+pytestmark = pytest.mark.pairwise
+
 DELAYS = (0.0, 0.02, *slow(0.08))
 SAVED_S = 40.0  # After this time a change is on the disk.
 
@@ -52,6 +54,7 @@ def test_two_rebooted_agents_send_to_each_other_at_once() -> None:
     lab.assert_quiet()
 
 
+@pytest.mark.slow
 def test_an_idle_peer_stays_while_the_servers_are_dead() -> None:
     lab = start_with_saved_tunnel(0.02)
     alice, bob = lab.hosts
@@ -86,6 +89,7 @@ def test_a_server_that_answers_wins_over_the_cache() -> None:
     assert alice.counter("lookup_cache_hits") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("revoke", [True, False], ids=["revoked", "withdrawn"])
 def test_a_peer_that_was_removed_meanwhile_goes_when_a_server_is_back(revoke: bool) -> None:
     lab = start_with_saved_tunnel(0.02)

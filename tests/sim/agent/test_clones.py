@@ -24,6 +24,7 @@ def reports_clone(host: Host) -> bool:
     return CLONE in [problem.what for problem in host.status().problems]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("early", [True, False])
 def test_both_hosts_report_it_until_one_is_gone(early: bool) -> None:
     """A probe reveals the clone at once. Without early packets, the next registration does."""
@@ -61,6 +62,7 @@ def test_a_clone_without_saved_state_is_noticed_as_fast() -> None:
     lab.wait_until(lambda: reports_clone(original), 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("together_s", [5.0, 100.0, 350.0])
 def test_the_original_is_reachable_soon_after_the_clone_is_gone(together_s: float) -> None:
     lab = start_lab(0.02, agents=1)

@@ -12,6 +12,8 @@ from wgmap.lisp.messages import MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, SyncToken
 from wgmap_agent.core.types import Saved
 
+pytestmark = pytest.mark.pairwise
+
 each_delay = pytest.mark.parametrize("delay", [0.0, 0.02, *slow(0.08)])
 
 
@@ -99,6 +101,7 @@ def test_traffic_continues_while_an_agent_is_stopped() -> None:
     assert lab.resets() == 0
 
 
+@pytest.mark.slow
 def test_both_sides_remove_an_idle_peer() -> None:
     lab = start_with_tunnel()
     lab.run(180 + 900 + 60)  # the end of the session, the idle timeout, and a margin
@@ -109,6 +112,7 @@ def test_both_sides_remove_an_idle_peer() -> None:
     assert lab.time_ping(alice, bob) < 0.2
 
 
+@pytest.mark.slow
 def test_a_peer_without_a_handshake_is_removed_after_90_s() -> None:
     lab = start_lab(0.02)
     alice, bob = lab.hosts

@@ -4,7 +4,6 @@ from ipaddress import IPv6Address, ip_address
 
 import pytest
 
-from support.lanes import slow
 from support.sim.agents.application import PING, ip_packet
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.lab import DELAYS, Lab, start_lab
@@ -123,6 +122,7 @@ def test_a_peer_that_only_claims_to_be_an_exit_sends_nothing_from_the_internet()
     assert not client.app.received
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.0, 0.02])
 def test_an_exit_loses_its_clients_without_its_consent(delay: float) -> None:
     lab, client, impostor = start_with_impostor(delay)
@@ -159,7 +159,8 @@ def test_a_name_without_an_address_has_no_internet() -> None:
     assert (state_of(client), client.app.errors) == (ExitState.UNRESOLVED, 1)
 
 
-@pytest.mark.parametrize("outage_s", [140, *slow(*range(150, 240, 10))])
+@pytest.mark.slow
+@pytest.mark.parametrize("outage_s", range(140, 240, 10))
 def test_an_idle_client_finds_its_exit_again_after_an_outage(outage_s: int) -> None:
     """The outages end at all stages of the client's pending tunnel."""
     lab = start_lab(delay=0.02)

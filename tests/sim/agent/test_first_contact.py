@@ -4,11 +4,12 @@ from ipaddress import ip_address
 
 import pytest
 
-from support.lanes import slow
 from support.sim.agents.application import ONE_WAY, ip_packet
 from support.sim.agents.lab import COSTLY_DELAYS, DELAYS, ROUNDING_S, Lab, start_lab
 from support.sim.agents.network import ALWAYS, Fault
 from wgmap_agent.core.settings import Settings
+
+pytestmark = pytest.mark.pairwise
 
 each_delay = pytest.mark.parametrize("delay", DELAYS)
 each_costly_delay = pytest.mark.parametrize("delay", COSTLY_DELAYS)
@@ -119,8 +120,9 @@ def test_both_hosts_start_the_contact(delay: float, fault: str, apart_s: float) 
     lab.assert_quiet()
 
 
+@pytest.mark.slow
 @each_costly_delay
-@pytest.mark.parametrize("both", [True, *slow(False)])
+@pytest.mark.parametrize("both", [True, False])
 def test_jitter_reorders_datagrams(delay: float, both: bool) -> None:
     """Servers see lookups in different orders, and notifications race replies and initiations."""
     for seed in range(10):
@@ -135,6 +137,7 @@ def test_jitter_reorders_datagrams(delay: float, both: bool) -> None:
         lab.assert_quiet()
 
 
+@pytest.mark.slow
 @each_delay
 def test_the_first_hundred_packets_arrive_in_order(delay: float) -> None:
     lab = start_lab(delay)
@@ -159,6 +162,7 @@ def test_packets_left_in_the_tun_displace_no_others(delay: float) -> None:
     assert not alice.app.unanswered
 
 
+@pytest.mark.slow
 @each_delay
 def test_queued_packets_survive_a_handshake_reset(delay: float) -> None:
     lab = start_lab(delay, *FAULTS["first initiation of the initiator lost"])
@@ -169,8 +173,9 @@ def test_queued_packets_survive_a_handshake_reset(delay: float) -> None:
     assert not alice.app.unanswered, lab.trace()
 
 
+@pytest.mark.slow
 @each_costly_delay
-@pytest.mark.parametrize("both", [False, *slow(True)])
+@pytest.mark.parametrize("both", [False, True])
 @pytest.mark.parametrize("fault", [*FAULTS, "push 400 ms late"])
 def test_a_steady_flow_loses_nothing(delay: float, fault: str, both: bool) -> None:
     """Packets that are sent during the contact arrive too, even if the handshake is reset."""
@@ -184,6 +189,7 @@ def test_a_steady_flow_loses_nothing(delay: float, fault: str, both: bool) -> No
     lab.assert_quiet()
 
 
+@pytest.mark.slow
 @each_costly_delay
 @each_order
 @pytest.mark.parametrize("late", [0.1, 0.3, 0.6, 1.0, 1.5])
@@ -240,6 +246,7 @@ def test_an_acknowledged_packet_is_not_sent_again_in_a_later_contact(delay: floa
     assert bob.app.delivery(alice.app.pings).is_exactly_once
 
 
+@pytest.mark.slow
 @each_delay
 def test_a_burst_does_not_overflow_the_receiver(delay: float) -> None:
     lab = start_lab(delay)
@@ -254,6 +261,7 @@ def test_a_burst_does_not_overflow_the_receiver(delay: float) -> None:
     assert len(alice.app.unanswered) <= 2  # Packets right behind the burst may find no room.
 
 
+@pytest.mark.slow
 @each_costly_delay
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_fifty_destinations_behind_one_peer(delay: float, is_reset: bool) -> None:
@@ -272,6 +280,7 @@ def test_fifty_destinations_behind_one_peer(delay: float, is_reset: bool) -> Non
     lab.assert_quiet()
 
 
+@pytest.mark.slow
 @each_costly_delay
 def test_fifty_peers_at_once(delay: float) -> None:
     lab = start_lab(delay, agents=51)
@@ -307,6 +316,7 @@ def test_the_destination_has_rebooted_with_a_new_key(delay: float) -> None:
     assert lab.time_answer(alice, pings) <= limit_s(delay), lab.trace()
 
 
+@pytest.mark.slow
 @each_costly_delay
 @pytest.mark.parametrize("dead_servers", [1, 2])
 def test_dead_servers_delay_only_one_lookup(delay: float, dead_servers: int) -> None:
@@ -324,6 +334,7 @@ def test_dead_servers_delay_only_one_lookup(delay: float, dead_servers: int) -> 
         assert lab.time_ping(alice, carol) == pytest.approx(expected_s, abs=ROUNDING_S)
 
 
+@pytest.mark.slow
 @each_delay
 def test_a_contact_needs_one_lookup_while_all_servers_answer(delay: float) -> None:
     lab = start_lab(delay, agents=8)
@@ -339,6 +350,7 @@ def test_a_contact_needs_one_lookup_while_all_servers_answer(delay: float) -> No
     assert increase("lookup_sent") - increase("mapping_refreshed") == len(peers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow_server", ["ms1", "ms2", "ms3"])
 def test_a_slow_server_does_not_change_the_median(slow_server: str) -> None:
     slow_replies = Fault("ctl.data.reply", source=slow_server, count=ALWAYS, delay_s=0.4)
@@ -363,6 +375,7 @@ def test_without_any_server_senders_get_errors_and_nothing_stays_queued() -> Non
     lab.assert_quiet()
 
 
+@pytest.mark.slow
 @each_costly_delay
 @pytest.mark.parametrize("notified_after_s", [0, 10, 60])
 def test_peers_that_cannot_reach_each_other_give_up(delay: float, notified_after_s: float) -> None:
@@ -381,6 +394,7 @@ def test_peers_that_cannot_reach_each_other_give_up(delay: float, notified_after
         assert not host.status().peers
 
 
+@pytest.mark.slow
 @each_delay
 def test_an_end_that_has_stopped_its_lookups_makes_one_for_a_packet(delay: float) -> None:
     lab = start_lab(delay)

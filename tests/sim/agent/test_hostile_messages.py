@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 import pytest
 
-from support.lanes import slow
 from support.sim.agents.application import Delivery
 from support.sim.agents.lab import start_lab
 from wgmap.lisp.messages import BEGINS, NOTIFIES
@@ -133,7 +132,8 @@ def send_extreme_numbers(attacker: Attacker) -> None:
     )
 
 
-@pytest.mark.parametrize("has_lower_key", [False, *slow(True)])
+@pytest.mark.slow
+@pytest.mark.parametrize("has_lower_key", [False, True])
 @pytest.mark.parametrize(
     "move",
     [
@@ -156,6 +156,7 @@ def test_sync_messages_cause_few_resets_and_harm_no_other_tunnel(
     assert 0 < attacker.victim.data.removals <= MAX_EVENTS
 
 
+@pytest.mark.slow
 def test_a_flood_of_old_syncs_is_answered_within_the_share() -> None:
     attacker = Attacker()
 
@@ -170,6 +171,7 @@ def test_a_flood_of_old_syncs_is_answered_within_the_share() -> None:
     assert attacker.victim.data.removals == 1, "when the victim stops waiting for consent"
 
 
+@pytest.mark.slow
 def test_mtu_probes_get_short_answers_within_the_share() -> None:
     attacker = Attacker()
     sent = attacker.lab.network.capture()

@@ -97,6 +97,7 @@ def test_the_last_live_server_is_found_and_then_asked_first(servers: int, limit_
     assert lab.time_ping(alice, carol) == pytest.approx(lab.first_contact_s)
 
 
+@pytest.mark.slow
 def test_without_a_quorum_a_lookup_asks_only_a_few_of_many_servers() -> None:
     lab = start_large_lab(MAX_SERVERS, agents=2)
     alice, bob = lab.hosts

@@ -6,6 +6,8 @@ from support.lanes import slow
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab, start_lab
 
+pytestmark = pytest.mark.pairwise
+
 each_delay = pytest.mark.parametrize("delay", [0.0, 0.02, *slow(0.08)])
 MEDIAN_OUTAGE_S = 0.3
 MAX_OUTAGE_S = 1.0
@@ -64,6 +66,7 @@ def test_both_move_when_no_living_server_has_their_subscriptions(dead_server: in
     assert time_next_answer(lab, lab.hosts[0]) < MAX_OUTAGE_S, lab.trace()
 
 
+@pytest.mark.slow
 @each_delay
 def test_both_move_during_an_election(delay: float) -> None:
     """Registrations are repeated until the servers can commit and acknowledge them."""

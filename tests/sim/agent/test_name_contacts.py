@@ -15,6 +15,8 @@ from support.sim.agents.lab import GATEWAY_GROUP, ROUNDING_S, Lab, start_lab
 from support.sim.agents.network import ALWAYS, Fault
 from wgmap_agent.core.settings import Settings
 
+pytestmark = pytest.mark.pairwise
+
 DELAY_S = 0.02
 ROUND_TRIP_S = 2 * DELAY_S
 PREDICTABLE = ("none", "keep", "change", "cgnat", "firewall")  # one port for all destinations
@@ -103,6 +105,7 @@ def test_a_lost_or_late_reply_costs_a_lookup_and_no_reset(late_s: float | None, 
     assert lab.resets() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["none", "change", "symmetric"])
 def test_a_query_that_arrives_late_leaves_a_working_tunnel_alone(kind: str) -> None:
     lab, alice, bob = start_pair(kind, kind)

@@ -17,6 +17,8 @@ from wgmap.addresses import Endpoint
 from wgmap.protocol import nat_probe
 from wgmap_agent.core.settings import Settings
 
+pytestmark = pytest.mark.pairwise
+
 ALL_KINDS = ("none", "keep", "change", "symmetric", "cgnat", "firewall")
 MAIN_KINDS = ("none", "change", "symmetric", "firewall")
 PREDICTABLE = {"none", "keep", "change", "cgnat", "firewall"}  # one port for all destinations
@@ -71,10 +73,12 @@ def last_handshake(host: Host, peer: Host) -> float | None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("delay", [0.0, 0.02])
-@pytest.mark.parametrize("kinds", [*itertools.product(ALL_KINDS, ALL_KINDS)], ids="-".join)
-def test_every_pair_talks(kinds: tuple[str, str], delay: float) -> None:
+@pytest.mark.parametrize("delay", [0.02, 0.0])
+@pytest.mark.parametrize("peer_kind", ALL_KINDS)
+@pytest.mark.parametrize("kind", ALL_KINDS)
+def test_every_pair_talks(kind: str, peer_kind: str, delay: float) -> None:
     """The path is direct wherever the NATs allow that, and not even the first packet is lost."""
+    kinds = kind, peer_kind
     lab = create_lab(delay, *kinds)
     lab.start()
     alice, bob = lab.hosts
@@ -110,10 +114,11 @@ def test_a_nat_that_restarts_costs_seconds(
     assert last_handshake(alice, bob) == handshake
 
 
-@pytest.mark.parametrize("delay", [0.02, *slow(0.0)])
+@pytest.mark.slow
+@pytest.mark.parametrize("delay", [0.02, 0.0])
 @pytest.mark.parametrize("peer_kind", MAIN_KINDS)
 @pytest.mark.parametrize("visited_kind", MAIN_KINDS)
-@pytest.mark.parametrize("both_move", [False, *slow(True)], ids=["alone", "double jump"])
+@pytest.mark.parametrize("both_move", [False, True], ids=["alone", "double jump"])
 def test_a_host_that_leaves_home_and_returns_is_back_in_a_second(
     visited_kind: str, peer_kind: str, delay: float, both_move: bool
 ) -> None:
@@ -156,6 +161,7 @@ def test_hosts_behind_symmetric_nats_use_ipv6_if_both_have_it() -> None:
     assert alice.data.peers[bob.data_key].endpoint == Endpoint.parse("[2001:db8:2::2]:51820")
 
 
+@pytest.mark.slow
 def test_a_relay_is_left_as_soon_as_there_is_a_direct_path() -> None:
     lab, alice, bob = start_with_tunnel(0.02, "symmetric", "keep")
     assert paths(alice, bob) == {"relay"}
@@ -184,6 +190,7 @@ def test_the_path_search_after_a_move_is_repeated(delay: float) -> None:
     assert longest_gap(lab, alice, bob, 6) < 1.0, lab.trace()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.0, 0.02])
 def test_a_relay_loses_nothing_while_its_server_owes_an_answer(delay: float) -> None:
     lab, alice, bob = start_with_tunnel(delay, "symmetric", "keep")
@@ -305,6 +312,7 @@ def test_a_forged_answer_to_a_probe_changes_nothing(knows_nonce: bool) -> None:
     assert lab.registered_addresses(host) == [str(believed)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_neighbour", [False, True])
 def test_addresses_at_which_nobody_answers_get_few_packets(is_neighbour: bool) -> None:
     """A peer can register any port of its public address, and any private address."""

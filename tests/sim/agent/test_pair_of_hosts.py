@@ -12,7 +12,7 @@ from ipaddress import ip_address
 import pytest
 
 from support.builders.state_machine import set_tenant
-from support.lanes import drill, slow
+from support.lanes import drill
 from support.sim.agents.application import Delivery
 from support.sim.agents.host import Host
 from support.sim.agents.lab import COSTLY_DELAYS, DELAYS, ROUNDING_S, Lab, start_lab
@@ -21,6 +21,8 @@ from wgmap.lisp import codec
 from wgmap.lisp.messages import BEGINS, NOTIFIES, MapNotify
 from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, read_header
 from wgmap_agent.core.settings import Settings
+
+pytestmark = pytest.mark.pairwise
 
 each_delay = pytest.mark.parametrize("delay", DELAYS)
 each_costly_delay = pytest.mark.parametrize("delay", COSTLY_DELAYS)
@@ -111,10 +113,11 @@ def test_a_virtual_network_without_early_packets(delay: float) -> None:
     assert len(bob.app.received) == 2
 
 
+@pytest.mark.slow
 @each_order
 @pytest.mark.parametrize("early", ["on", "off", "blocked"])
 @pytest.mark.parametrize(
-    ("server_delay", "peer_delay"), [(0.001, 0.15), (0.1, 0.001), *slow((0.001, 0.05), (0.02, 0.2))]
+    ("server_delay", "peer_delay"), [(0.001, 0.15), (0.1, 0.001), (0.001, 0.05), (0.02, 0.2)]
 )
 def test_the_map_server_is_much_nearer_or_farther_than_the_peer(
     server_delay: float, peer_delay: float, early: str, reverse: bool
@@ -229,6 +232,7 @@ def test_a_lost_initiation_loses_no_packet(delay: float, reverse: bool) -> None:
     assert not any(host.counter("handshake_resets_alone") for host in lab.hosts)
 
 
+@pytest.mark.slow
 @each_delay
 @each_order
 def test_the_tunnel_comes_up_under_a_fast_stream(delay: float, reverse: bool) -> None:
@@ -242,6 +246,7 @@ def test_the_tunnel_comes_up_under_a_fast_stream(delay: float, reverse: bool) ->
 # Established tunnels
 
 
+@pytest.mark.slow
 @each_costly_delay
 @each_order
 def test_a_one_way_stream_is_not_mistaken_for_a_lost_session(delay: float, reverse: bool) -> None:
@@ -263,6 +268,7 @@ def test_idle_hosts_send_no_lookups(delay: float) -> None:
     assert [host.counter("lookup_sent") for host in lab.hosts] == lookups, lab.trace()
 
 
+@pytest.mark.slow
 @each_delay
 @each_order
 def test_an_idle_tunnel_comes_back_without_a_map_server(delay: float, reverse: bool) -> None:
@@ -462,6 +468,7 @@ def start_known_peers(
     return lab, alice, bob
 
 
+@pytest.mark.slow
 @each_costly_delay
 @each_order
 def test_known_peers_need_one_round_trip(delay: float, reverse: bool) -> None:
@@ -491,6 +498,7 @@ CHANGES: dict[str, tuple[Callable[[Host, Host], None], int]] = {
 }
 
 
+@pytest.mark.slow
 @each_costly_delay
 @each_order
 @pytest.mark.parametrize("is_notified", [True, False])
@@ -522,6 +530,7 @@ def test_a_notification_opens_the_firewall_of_a_known_peer(delay: float, reverse
     assert len(bob.app.received) == 1
 
 
+@pytest.mark.slow
 @each_costly_delay
 @each_order
 @pytest.mark.parametrize("cause", ["clock set back", "blocked", "blocked after a restart"])
@@ -666,6 +675,7 @@ def test_one_notification_introduces_a_peer_and_gives_its_prefix_to_another() ->
     assert alice.tunnel_state(carol) == "up"
 
 
+@pytest.mark.slow
 @each_costly_delay
 @pytest.mark.parametrize(
     ("fault", "one_way_trips"),
@@ -715,6 +725,7 @@ def test_the_first_endpoint_is_unreachable(delay: float, reverse: bool, early: b
     assert lab.is_up(), lab.trace()
 
 
+@pytest.mark.slow
 @each_costly_delay
 @each_order
 def test_a_silent_link_is_left_and_later_used_again(delay: float, reverse: bool) -> None:
@@ -757,7 +768,8 @@ def cause_random_event(lab: Lab, rng: random.Random, step: int) -> None:
             host.app.ping_every(0.02, peer.eid, 50)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, 15)), *drill(*range(15, 60))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [*range(6), *drill(*range(6, 60))])
 def test_all_hosts_reach_each_other_after_random_events(seed: int) -> None:
     rng = random.Random(seed)
     lab = Lab(seed=seed, delay=rng.choice([0.0, 0.002, 0.02, 0.08]), agents=0, servers=1)

@@ -5,6 +5,8 @@ import pytest
 from support.sim.agents.lab import start_lab
 from support.sim.agents.network import ALWAYS, Fault
 
+pytestmark = pytest.mark.pairwise
+
 each_delay = pytest.mark.parametrize("delay", [0.0, 0.02])
 each_order = pytest.mark.parametrize("reverse", [False, True])
 
@@ -35,6 +37,7 @@ def test_large_packets_cross_a_black_hole(delay: float, path_mtu: int, expected:
     assert lab.time_answer(alice, [alice.app.ping(bob.eid, size=expected)]) < 0.1
 
 
+@pytest.mark.slow
 @each_delay
 def test_an_unreachable_peer_is_a_problem_until_it_answers(delay: float) -> None:
     lab = start_lab(delay)

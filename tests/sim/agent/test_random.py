@@ -9,6 +9,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from support.lanes import drill
 from support.sim.agents.lab import start_lab
 from support.sim.agents.network import ALWAYS, Fault
 
@@ -61,7 +62,7 @@ def test_no_packet_is_lost_however_late_the_map_reply_is(
     lab.assert_quiet()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
+@pytest.mark.parametrize("delay", [0.0, 0.02, *drill(0.002, 0.08)])
 def test_five_percent_loss_never_causes_the_stall(delay: float) -> None:
     """The application retries every 100 ms, because its packets are lost like any others."""
     times = []

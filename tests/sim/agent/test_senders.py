@@ -30,6 +30,7 @@ def datagram(source: Endpoint, destination: IPAddress) -> bytes:
     return packet[:2] + len(packet).to_bytes(2) + packet[4:]  # The kernel would set the length.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scanner",
     [
@@ -59,6 +60,7 @@ def test_the_sender_with_the_most_tunnels_makes_room() -> None:
     assert router.data.peers.keys() == {peer.data_key for peer in (first, *many[:2], last)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [0.021, 1.0], ids=["during the handshake", "after it"])
 def test_a_sender_cannot_hide_its_tunnels_behind_names(pause_s: float) -> None:
     lab, router, peers = start_router(10, Settings(max_tunnels=8))

@@ -127,6 +127,7 @@ def test_a_faster_answer_under_the_old_key_loses() -> None:
     assert tunnels(host) == members(lab)
 
 
+@pytest.mark.slow
 def test_a_longer_forged_chain_stops_the_search_and_is_reported() -> None:
     lab, host, stolen = start()
     host.power_off()

@@ -8,6 +8,8 @@ from support.sim.agents.lab import DELAYS, ROUNDING_S, Lab, start_lab
 from support.sim.agents.network import ALWAYS, Fault
 from wgmap_agent.core.settings import Settings
 
+pytestmark = pytest.mark.pairwise
+
 each_delay = pytest.mark.parametrize("delay", DELAYS)
 each_order = pytest.mark.parametrize("reverse", [False, True])  # True: Alice has the higher key
 INTERVAL_S = 0.01
@@ -105,6 +107,7 @@ def test_a_peer_that_has_not_heard_of_the_new_key_gets_everything(
     lab.assert_quiet()
 
 
+@pytest.mark.slow
 @each_order
 @pytest.mark.parametrize("dropped", ["ctl.data.notify", "ctl.data"])
 def test_a_peer_that_hears_of_the_new_key_first_gets_everything(
@@ -124,6 +127,7 @@ def test_a_peer_that_hears_of_the_new_key_first_gets_everything(
     assert bob.data.peers.keys() == {alice.data_key}
 
 
+@pytest.mark.slow
 @each_delay
 def test_two_new_keys_at_once_lose_only_packets_in_transit(delay: float) -> None:
     """Each side drops the old session, in which the other side has just sent."""
@@ -141,6 +145,7 @@ def test_two_new_keys_at_once_lose_only_packets_in_transit(delay: float) -> None
     lab.assert_quiet()
 
 
+@pytest.mark.slow
 @each_order
 @pytest.mark.parametrize("after_ms", range(50, 100, 10))
 def test_a_new_key_during_the_handshake_for_the_peers_new_key(after_ms: int, reverse: bool) -> None:
@@ -178,6 +183,7 @@ def test_overloaded_agents_get_through_a_series_of_new_keys(message_cost_s: floa
     assert [stream.lost for stream in streams] == [0, 0]
 
 
+@pytest.mark.slow
 @each_delay
 @each_order
 def test_a_slow_peer_that_has_consented_is_waited_for(delay: float, reverse: bool) -> None:
@@ -199,6 +205,7 @@ def test_a_slow_peer_that_has_consented_is_waited_for(delay: float, reverse: boo
     assert lab.is_up()
 
 
+@pytest.mark.slow
 @each_delay
 @each_order
 def test_a_peer_that_answers_packets_is_waited_for(delay: float, reverse: bool) -> None:
@@ -217,6 +224,7 @@ def test_a_peer_that_answers_packets_is_waited_for(delay: float, reverse: bool) 
     assert lab.is_up()
 
 
+@pytest.mark.slow
 def test_an_agent_that_has_become_slow_gets_its_tunnel_back() -> None:
     """It gets three times the packets that it can handle, and only the tunnel ends that."""
     lab = start_lab(0.002)
@@ -254,6 +262,7 @@ def test_an_agent_restarts_during_a_key_rotation(after_s: float) -> None:
     assert lab.time_ping(alice, bob) <= 0.1, lab.trace()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down_ms", range(560, 610, 10))
 def test_a_peer_that_returns_just_as_the_wait_for_it_ends_loses_nothing(down_ms: int) -> None:
     """The peer's initiation would arrive between a slow dump and the reset that follows it."""

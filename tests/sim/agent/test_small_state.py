@@ -1,5 +1,7 @@
 """An agent's state stays small: idle peers are removed, and a scan fills no table."""
 
+import pytest
+
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.lab import Lab, start_lab
 from wgmap_agent.core.control.lookups import RESERVE
@@ -14,6 +16,7 @@ def scan(lab: Lab, host: Host, interval_s: float, addresses: int) -> None:
         lab.after(number * interval_s, host.app.ping, OVERLAY[1000 + number])
 
 
+@pytest.mark.slow
 def test_an_idle_peer_is_removed_while_another_is_in_use_and_comes_back() -> None:
     lab = start_lab(0.02, agents=3)
     alice, idle, busy = lab.hosts
@@ -24,6 +27,7 @@ def test_an_idle_peer_is_removed_while_another_is_in_use_and_comes_back() -> Non
     assert lab.time_ping(alice, idle) < 1.0, lab.trace()
 
 
+@pytest.mark.slow
 def test_a_scan_of_the_overlay_stays_within_the_limits() -> None:
     """The lab's invariants check the limits after every packet."""
     lab = start_lab(0.02, settings=SMALL_LIMITS)

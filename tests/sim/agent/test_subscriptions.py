@@ -11,6 +11,8 @@ from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab, start_lab
 from wgmap_agent.core.settings import Settings
 
+pytestmark = pytest.mark.pairwise
+
 SECOND_LOOKUP_S = Settings().staleness_s + 1.0  # After this time a second server has been asked.
 
 
@@ -107,6 +109,7 @@ def start_until_expiry() -> tuple[Lab, Host, Host]:
     return lab, alice, bob
 
 
+@pytest.mark.slow
 def test_a_right_ends_unless_answering_servers_confirm_it(monkeypatch: pytest.MonkeyPatch) -> None:
     lab, alice, bob = start_until_expiry()
     ignore_lookups(lab, bob, monkeypatch)
@@ -117,6 +120,7 @@ def test_a_right_ends_unless_answering_servers_confirm_it(monkeypatch: pytest.Mo
     assert alice.counter("peer_unconfirmed_removed") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("begin", "end"), [(Lab.kill_servers, Lab.revive_servers), (Lab.lose_quorum, Lab.regain_quorum)]
 )

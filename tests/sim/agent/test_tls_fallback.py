@@ -8,6 +8,8 @@ from support.sim.agents.network import ALWAYS, Fault
 from wgmap.wg.interface import PeerConfig
 from wgmap_agent.core.control.tls_fallback import LAST_RESORT_AFTER_S, MAX_LAST_RESORT_S
 
+pytestmark = pytest.mark.pairwise
+
 FALLBACK_S = 6.0  # from the first unanswered request until the host is registered over TLS
 RETURN_S = 40.0  # the longest pause between two checks of UDP, with a margin
 
@@ -73,6 +75,7 @@ def test_a_host_without_udp_registers_and_is_reached(delay: float, guest_begins:
     assert not guest.status().problems
 
 
+@pytest.mark.slow
 def test_without_the_setting_the_host_says_why_and_keeps_trying_udp() -> None:
     lab, guest, _ = start_without_udp(0.02, offers_tls=False)
     lab.run(600)
@@ -87,6 +90,7 @@ def test_without_the_setting_the_host_says_why_and_keeps_trying_udp() -> None:
     assert {server.tls_error for server in guest.status().servers} == {None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", DELAYS)
 def test_checks_of_udp_cost_no_packet_and_the_return_no_session(delay: float) -> None:
     lab, guest, peer = start_without_udp(delay)
@@ -148,6 +152,7 @@ def test_no_link_is_opened_while_any_tunnel_works_over_udp() -> None:
     assert "tls" in transports(host)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("event", "limit_s"), [("break", 4), ("restart", 2), ("move", 1)])
 def test_lost_links_are_replaced(event: str, limit_s: float) -> None:
     lab, guest, peer = start_without_udp(0.02)
@@ -188,6 +193,7 @@ def start_without_handshakes(lab: Lab) -> Host:
     return victim
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", DELAYS)
 def test_a_host_without_handshakes_keeps_one_link_until_another_tunnel_works(delay: float) -> None:
     lab = create_lab(delay)
@@ -215,6 +221,7 @@ def test_the_last_resort_tries_each_server(number: int) -> None:
     assert transports(victim)[number] == "tls"
 
 
+@pytest.mark.slow
 def test_the_only_server_gets_its_tunnel_back_on_udp() -> None:
     lab = create_lab(0.02)
     for server in lab.servers[1:]:

@@ -6,7 +6,8 @@ from support.lanes import drill, slow
 from support.sim.raft.world import simulate
 
 
-@pytest.mark.parametrize("first", [1, *slow(11), *drill(*range(21, 101, 10))])
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [1, *drill(*range(11, 101, 10))])
 def test_three_servers_lose_nothing(first: int) -> None:
     runs = [simulate(seed) for seed in range(first, first + 10)]
     assert sum(run.counts["applied"] for run in runs) > 1000

@@ -77,6 +77,7 @@ def test_slow_disks_elect_a_new_leader(seed: int) -> None:
     assert commit(world, survivor) is Outcome.APPLIED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_timeouts_have_a_limit_and_come_back_down(seed: int) -> None:
     world = start(seed)
