@@ -103,6 +103,7 @@ def test_latencies_and_rates(history: History) -> None:
     assert figures.rates(history.of(Op.REGISTER), 100.0, 1.0) == [(0.0, 0), (1.0, 0), (2.0, 1)]
 
 
+@pytest.mark.slow
 def test_page_and_summary_say_the_same(history: History, tmp_path: Path) -> None:
     writing.write(history, checkers.check(history), tmp_path)
     summary = (tmp_path / writing.SUMMARY).read_text()

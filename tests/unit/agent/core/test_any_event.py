@@ -4,10 +4,11 @@ import random
 
 import pytest
 
+from support.lanes import slow
 from support.properties.agent import check_life
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(10), *slow(*range(10, 40))])
 def test_no_life_breaks_the_agent(seed: int) -> None:
     rng = random.Random(seed)
     for size in (50, 200, 800):

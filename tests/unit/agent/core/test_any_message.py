@@ -143,6 +143,7 @@ class Walk:
         assert len(control.saved.peers) <= SETTINGS.max_known_peers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_any_messages_in_any_order(seed: int) -> None:
     walk = Walk(seed)

@@ -102,6 +102,7 @@ def test_contacts_of_a_peer_cause_few_device_changes(through_server: bool) -> No
     assert attack.victim.counter("tunnel_event_doubt") == handled + 1, "the share is refilled"
 
 
+@pytest.mark.slow
 def test_a_peer_can_start_only_a_limited_number_of_contacts() -> None:
     """The victim keeps the keys of each contact that it accepts, and acknowledges its greeting."""
     attack = Attack()
@@ -111,6 +112,7 @@ def test_a_peer_can_start_only_a_limited_number_of_contacts() -> None:
     assert 400 < attack.count_early_messages(sent, "early.ack") < 900
 
 
+@pytest.mark.slow
 def test_new_contacts_do_not_make_the_victim_resend_its_queue_without_limit() -> None:
     attack = Attack()
     attack.greet(CONTACT)

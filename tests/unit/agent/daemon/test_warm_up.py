@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 # The start ends at the missing configuration. A new interpreter has no modules of other tests.
 START_AND_DECODE = """
 import asyncio, contextlib, pathlib, sys
@@ -19,6 +21,7 @@ print(*set(sys.modules) - loaded)
 """
 
 
+@pytest.mark.slow
 def test_the_first_answer_to_a_name_imports_no_module() -> None:
     imported = subprocess.check_output([sys.executable, "-c", START_AND_DECODE], text=True)
     assert imported.split() == []

@@ -482,6 +482,7 @@ def test_tampering_is_repaired(world: World) -> None:
     assert world.holder.called == [HOME]
 
 
+@pytest.mark.slow
 def test_work_for_many_devices_is_paced_and_a_revocation_goes_first(world: World) -> None:
     world.loses_hints = True
     keys = adopt_many(world, 3_000)

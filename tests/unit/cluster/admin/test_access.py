@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from support.builders import groups, state_machine
 from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, issue, opening
-from support.lanes import slow
 from support.processes.ui_proxy import proxied
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import policies
@@ -192,8 +191,8 @@ async def test_the_router_has_the_routes_of_the_table_and_no_others(opened: Open
     assert {file.suffix for file in ui_files.FILES.values()} == {".html", ".css", ".js"}
 
 
-# Each request without a token costs a TLS handshake; the next test has the routes alone.
-@pytest.mark.parametrize("role", [*slow(None), *(role.name.lower() for role in Role)])
+@pytest.mark.slow
+@pytest.mark.parametrize("role", [None, *(role.name.lower() for role in Role)])
 async def test_every_route_method_and_role_over_tcp(opened: Opened, role: str | None) -> None:
     headers = {"Wgmap-Role": "admin"}  # it must count on the socket only
     if role is not None:
@@ -210,6 +209,7 @@ async def test_every_route_without_a_token(opened: Opened) -> None:
             assert status == expected_status(method, path, None, is_tenant=False), (method, path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", Role)
 async def test_every_route_method_and_role_of_a_tenant(opened: Opened, role: Role) -> None:
     async with opened.session(await issue(opened.cluster, "tenant", role, OWN)) as session:
@@ -225,7 +225,8 @@ async def test_every_route_and_method_on_the_socket(opened: Opened) -> None:
                 assert response.status == 400
 
 
-@pytest.mark.parametrize(("options", "role"), [((), "operate"), *slow((("--read-only",), "read"))])
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "role"), [((), "operate"), (("--read-only",), "read")])
 async def test_every_route_and_method_through_the_web_ui(
     opened: Opened, options: tuple[str, ...], role: str
 ) -> None:
@@ -259,6 +260,7 @@ async def test_other_spellings_of_a_request_give_a_reader_no_backup(opened: Open
     assert await raw_status(opened, "GET", "https://ms1/v1/%73tatus") == 200
 
 
+@pytest.mark.slow
 async def test_no_answer_to_a_reader_holds_a_secret(opened: Opened) -> None:
     secret = "shared-with-a-router"
     router = {"name": "r1", "prefixes": ["10.66.2.0/24"], "control_address": "192.0.2.9"}

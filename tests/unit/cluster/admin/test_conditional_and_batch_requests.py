@@ -269,6 +269,7 @@ async def test_revocations_in_bounded_answers(cluster: Cluster) -> None:
     assert MAX_REVOCATIONS >= 1000
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_read_is_dropped_and_told(
     cluster: Cluster, http: Http, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -100,6 +100,7 @@ async def stall(site: Site, source: str, phase: str) -> Client:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", ["tcp", "tls", "request"])
 async def test_strangers_displace_only_each_other(site: Site, phase: str) -> None:
     token = site.opened.tokens["read"]
@@ -213,6 +214,7 @@ async def test_full_collections_have_a_budget(site: Site, monkeypatch: pytest.Mo
     assert collector.unfreeze.call_count == 1
 
 
+@pytest.mark.slow
 async def test_closed_connections_do_not_keep_their_buffers(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -180,6 +180,7 @@ class World:
             assert self.fleet.pool_usage(tenant) == (tenant, 14, max(0, 14 - used))
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.lists(STEPS, min_size=20, max_size=50), st.lists(QUERIES, min_size=3, max_size=6))
 def test_the_index_agrees_with_a_scan_of_the_tables(

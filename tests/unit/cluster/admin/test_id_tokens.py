@@ -164,6 +164,7 @@ async def test_each_wrong_token_is_refused_with_its_reason(opened: Opened, issue
         assert reason in problem["detail"]
 
 
+@pytest.mark.slow
 async def test_a_flood_causes_one_fetch_and_shuts_nobody_out(
     opened: Opened, issuer: Issuer
 ) -> None:

@@ -85,6 +85,7 @@ async def test_every_query_that_makes_no_sense(
             await refused(cluster, http, "GET", f"{path(route)}?{query}", None)
 
 
+@pytest.mark.slow
 async def test_a_bug_tells_its_cause_only_to_the_journal_and_cannot_flood_it(
     http: aiohttp.ClientSession, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -137,6 +137,7 @@ async def test_bad_queries_are_rejected_with_a_reason(cluster: Cluster, query: s
     assert (response.status, problem["status"]) == (400, 400)
 
 
+@pytest.mark.slow
 async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
     """Other tasks wait for at most one batch of rows, however large the table is."""
     state = cluster.machine.state

@@ -349,6 +349,7 @@ async def test_a_closed_pipe_does_not_lose_the_key_silently(cluster: Cluster) ->
     assert error.endswith(b"run: wgmap device rekey phone1\n")
 
 
+@pytest.mark.slow
 @qr_codes.needs_decoder
 async def test_a_decoder_reads_the_printed_file_from_both_codes(
     cluster: Cluster, tmp_path: Path

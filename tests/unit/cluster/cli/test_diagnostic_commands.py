@@ -280,6 +280,7 @@ async def test_colours_and_hidden_keys(cluster: Cluster) -> None:
     assert "(hidden)" in hidden.out
 
 
+@pytest.mark.slow
 def test_the_web_ui_requires_the_printed_address(tmp_path: Path) -> None:
     from support.processes.ui_proxy import opened  # noqa: PLC0415
 

@@ -155,6 +155,7 @@ async def test_each_command_says_what_it_waits_for_and_leaves_nothing(
                 tasks.create_task(check(name, given, text))
 
 
+@pytest.mark.slow
 async def test_what_is_said_to_programs_is_not_touched(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "peers"
     file.write_text(peers(900))
@@ -185,6 +186,7 @@ async def test_a_warning_is_on_a_line_of_its_own(cluster: Cluster) -> None:
         assert shown.left.splitlines()[0].startswith("wgmap: not yet confirmed by: ms3")
 
 
+@pytest.mark.slow
 async def test_what_is_longer_than_the_line_is_cut(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "peers"
     file.write_text(peers(1))
@@ -198,6 +200,7 @@ async def test_what_is_longer_than_the_line_is_cut(cluster: Cluster, tmp_path: P
         assert shown.left == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["pipe", "dumb"])
 async def test_elsewhere_nothing_is_drawn(cluster: Cluster, tmp_path: Path, where: str) -> None:
     file = tmp_path / "peers"

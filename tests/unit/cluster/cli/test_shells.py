@@ -30,6 +30,7 @@ def output(*argv: str | Path, cwd: Path) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize(
     ("line", "expected"),
@@ -47,6 +48,7 @@ def test_completion(shell: str, line: str, expected: str, tmp_path: Path) -> Non
     assert output(shell, "-c", commands, cwd=tmp_path).split() == [expected]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "expected"),
     [

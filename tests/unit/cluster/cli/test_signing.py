@@ -456,6 +456,7 @@ async def test_other_signers_wait_while_a_certificate_is_under_way(
     assert methods == ["POST", "POST", "PATCH", "PATCH"]
 
 
+@pytest.mark.slow
 async def test_signers_at_once_give_no_address_twice(operator: Operator) -> None:
     await operator.run(ADD_GROUP)
     await operator.join("a")

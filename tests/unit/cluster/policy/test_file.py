@@ -86,6 +86,7 @@ def test_a_document_survives_the_log_and_a_damaged_one_denies_everything() -> No
     assert Document.decode(document.encode()[:-20]).rule_set.rules == ()
 
 
+@pytest.mark.slow
 @given(st.integers(0, len(GOOD)), st.integers(0, 8), st.text(max_size=8))
 def test_any_edit_gives_a_policy_or_a_printable_refusal(at: int, cut: int, new: str) -> None:
     text = GOOD[:at] + new + GOOD[at + cut :]

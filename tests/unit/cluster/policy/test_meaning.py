@@ -11,7 +11,7 @@ import pytest
 
 from support.builders.policies import rule
 from support.builders.state_machine import prefix
-from support.lanes import drill, slow
+from support.lanes import drill
 from support.properties.policy import SERVICES, ModelPeer, random_peer, random_policy
 from wgmap.addresses import IPAddress
 from wgmap.protocol.grants import (
@@ -65,9 +65,8 @@ def is_granted(
     )
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(30), *slow(range(30, 60)), *drill(range(60, 200))], ids=str
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [range(30), range(30, 60), *drill(range(60, 200))], ids=str)
 def test_random_policies_against_the_model(seeds: range) -> None:
     outcomes = Counter[bool]()
     for seed in seeds:

@@ -25,7 +25,6 @@ from support.builders.tables import (
     unmapped,
 )
 from support.fakes.responder import map_register
-from support.lanes import slow
 from wgmap.lisp import wire
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, acknowledgement, encode
 from wgmap.lisp.messages import Eid, Encapsulated, MapRequest, RequestRecord
@@ -171,6 +170,7 @@ def test_large_answers_are_limited_and_leave_the_other_lookups_of_their_asker_al
     assert is_answered(network, "a3", request(address(2)))
 
 
+@pytest.mark.slow
 def test_a_peer_pays_for_the_notifications_of_its_lookups_and_for_their_repeats() -> None:
     offline = range(10, 1010)
     network = Network(*router("a1"), *hosts(*offline))
@@ -193,6 +193,7 @@ def test_acknowledgements_of_large_notifications_take_nothing_from_their_sender(
     assert network.service.counters["notification.acknowledged"] == before + 1
 
 
+@pytest.mark.slow
 def test_the_changes_of_a_peer_are_paced_by_what_its_subscribers_are_sent() -> None:
     subscribers = range(10, 310)
     settings = replace(SETTINGS, changes_per_subject=(1000.0, 1000))  # or that limit comes first
@@ -389,7 +390,8 @@ def test_an_agent_that_acknowledges_nothing_evicts_only_its_own_notifications(
 # -------------------------------------------------------------------------------- honest peers
 
 
-@pytest.mark.parametrize("tenant", [7, *slow(0)])
+@pytest.mark.slow
+@pytest.mark.parametrize("tenant", [7, 0])
 def test_an_agent_makes_a_thousand_first_contacts_a_second_with_hosts_that_are_off(
     tenant: int,
 ) -> None:
@@ -412,6 +414,7 @@ def test_a_plain_client_makes_fifty_encapsulated_lookups_a_second() -> None:
         assert is_answered(network, "a1", encode(lookup))
 
 
+@pytest.mark.slow
 def test_thousands_of_subscribers_learn_of_three_quick_moves_at_once() -> None:
     subscribers = range(10, 3010)
     network = Network(*hosts(1, *subscribers))

@@ -4,6 +4,7 @@ import gc
 from itertools import permutations
 
 import dns.message
+import pytest
 from msgspec.structs import replace
 
 from support.builders.policies import policy_rows, rule
@@ -159,6 +160,7 @@ def test_removing_the_policy_lifts_the_grants() -> None:
     assert [(each.peer_id, each.grants) for each in pushed(actions, "a2")] == [(1, None)]
 
 
+@pytest.mark.slow
 def test_an_agent_with_many_peers_hears_of_every_denial() -> None:
     clients = [f"a{number}" for number in range(10, 10 + 8 * MAX_IN_FLIGHT)]
     network = start(DATABASE, *(row for name in clients for row in online(name, "web")))
@@ -181,6 +183,7 @@ def test_a_peer_cannot_hide_a_narrowing_among_its_own_changes() -> None:
     assert {each.grants for each in pushed(actions, "a2")} == {"tcp/5432"}
 
 
+@pytest.mark.slow
 def test_large_verdicts_of_a_tenant_do_not_stay_in_memory() -> None:
     """Every peer has a tag of its own, so no two pairs share a verdict."""
     names = [f"a{number}" for number in range(1, 41)]

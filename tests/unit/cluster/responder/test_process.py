@@ -271,6 +271,7 @@ async def test_buffered_changes_leave_turns_for_lookups(
     assert 1 < len(fed) < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_signal_ends_it_cleanly(rig: Rig, number: int) -> None:
     await rig.attached()
@@ -280,6 +281,7 @@ async def test_a_signal_ends_it_cleanly(rig: Rig, number: int) -> None:
     assert code == 0
 
 
+@pytest.mark.slow
 def test_a_wrong_configuration_or_socket_is_one_line_and_an_exit_code(tmp_path: Path) -> None:
     config = tmp_path / "server.toml"
     config.write_text("[server]\nnam = 1\n")

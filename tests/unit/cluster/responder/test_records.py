@@ -3,6 +3,7 @@
 import ipaddress
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -62,6 +63,7 @@ def test_what_is_read_of_a_record_is_what_was_written(mapping: Mapping) -> None:
     assert (read.ttl_minutes, read.version) == (mapping.ttl_minutes, mapping.version)
 
 
+@pytest.mark.slow
 @given(st.lists(mappings, max_size=4))
 def test_the_bit_of_authority_is_taken_away_and_nothing_else(several: list[Mapping]) -> None:
     records = [replace(record(entry), authoritative=False) for entry in several]

@@ -104,6 +104,7 @@ steps = st.one_of(
 
 
 # A newer registration with the same content arrived through another server.
+@pytest.mark.slow
 @example([REGISTERS[0], REGISTERS[8]])
 # The operator withdraws the permission, and the peer moves.
 @example([COMMANDS[2], ELSEWHERE, COMMANDS[3]])

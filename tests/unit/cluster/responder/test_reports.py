@@ -119,6 +119,7 @@ def test_an_agent_whose_key_was_enrolled_again_is_asked_to_report() -> None:
     assert messages(network.send("a1", data)) == [(control("a1"), Notice())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", [Tenant(1, domain="acme"), Tenant(1, name="acme")])
 def test_a_change_of_a_tenant_is_paced_and_stays_in_it(changed: Tenant) -> None:
     rate, burst = BROADCAST_RATE

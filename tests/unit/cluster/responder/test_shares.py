@@ -335,6 +335,7 @@ async def test_the_firewall_gets_all_addresses_of_a_flooding_tenant(
 # ---------------------------------------------------------------------------- notifications
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["changes", "policy", "retransmissions"])
 def test_all_notifications_of_a_tenant_get_a_quarter_of_the_time(
     server: Server, cause: str

@@ -1,5 +1,6 @@
 """The indexes of enrolled prefixes agree with a search of all of them."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -17,6 +18,7 @@ def prefixes(draw: st.DrawFn) -> bytes:
     return around(address, draw(st.sampled_from((0, 1, 7, 8, 9, 8 * size - 1, 8 * size))))
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.dictionaries(prefixes(), st.booleans()), st.lists(prefixes(), min_size=1))
 def test_prefixes_around_inside_and_outside(stays: dict[bytes, bool], asked: list[bytes]) -> None:

@@ -245,6 +245,7 @@ def indexes(state: State) -> list[object]:
     return [*flat, names, *prefixes, *numbers, +state.peer_counts, +state.mapping_counts]
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.lists(TENANT_COMMANDS, min_size=20, max_size=40), st.integers(0, 99))
 def test_the_order_of_rows_affects_neither_indexes_nor_decisions(
@@ -286,6 +287,7 @@ def test_commands_survive_their_bytes(command: Command) -> None:
     assert decode(encode(command)) == command
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(COMMANDS.map(encode), st.data())
 def test_damaged_commands_change_nothing_or_are_commands(data: bytes, draw: st.DataObject) -> None:
@@ -352,6 +354,7 @@ def test_the_largest_register_fits_a_command() -> None:
     assert len(encode(replace(command, offers=offers))) <= MAX_COMMAND_BYTES
 
 
+@pytest.mark.slow
 def test_snapshot_pieces_are_bounded_and_a_picture_of_the_moment() -> None:
     driver = Driver()
     for number in range(2000):

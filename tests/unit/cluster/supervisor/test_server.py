@@ -84,6 +84,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
     server.close()
 
 
+@pytest.mark.slow
 def test_a_server_serves_survives_its_parts_and_keeps_what_it_acknowledged(
     server: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:

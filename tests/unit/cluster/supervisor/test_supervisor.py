@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from support.builders.tables import request
-from support.lanes import slow
 from support.netns import paused
 from support.processes.supervisor import ROLES, Server
 from support.signals import kill
@@ -25,6 +24,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
     server.close()
 
 
+@pytest.mark.slow
 def test_it_says_ready_when_it_answers_authoritatively(server: Server) -> None:
     server.ready()
     pids = server.pids()
@@ -36,6 +36,7 @@ def test_it_says_ready_when_it_answers_authoritatively(server: Server) -> None:
     assert b"wgmap_cluster.responder\0--config" in commands["responder"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["replica", "responder"])
 def test_a_child_that_is_killed_is_started_again_and_the_port_stays(
     server: Server, role: str
@@ -51,6 +52,7 @@ def test_a_child_that_is_killed_is_started_again_and_the_port_stays(
     assert {r for r in ROLES if before[r] == after[r]} == set(ROLES) - {role}
 
 
+@pytest.mark.slow
 def test_requests_that_come_while_the_responder_restarts_are_answered(server: Server) -> None:
     server.ready()
     responder = server.pids()["responder"]
@@ -67,6 +69,7 @@ def test_requests_that_come_while_the_responder_restarts_are_answered(server: Se
         assert reply.nonce == 99
 
 
+@pytest.mark.slow
 def test_no_child_outlives_a_supervisor_that_is_killed(server: Server) -> None:
     server.ready()
     pids = server.pids()
@@ -79,7 +82,8 @@ def test_no_child_outlives_a_supervisor_that_is_killed(server: Server) -> None:
     assert server.answers()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, *slow(signal.SIGINT)])
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_ends_all_of_it_cleanly(server: Server, number: signal.Signals) -> None:
     server.ready()
     pids = server.pids()
@@ -105,8 +109,9 @@ def test_a_child_that_does_not_listen_is_killed_in_the_end(server: Server) -> No
     assert not any(alive(pids[role]) for role in ROLES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("code", "text", "ends"), [(74, "disk or Raft log", 74), *slow((2, "refuses", 2))]
+    ("code", "text", "ends"), [(74, "disk or Raft log", 74), (2, "refuses", 2)]
 )
 def test_an_end_that_another_start_would_not_mend_ends_the_server(
     server: Server, code: int, text: str, ends: int

@@ -94,6 +94,7 @@ async def test_one_that_served_is_started_again_when_the_machine_has_room(
         await keeping
 
 
+@pytest.mark.slow
 async def test_a_child_that_lives_is_left_alone(server: Server) -> None:
     """The real responder sends heartbeats, so it outlives the watchdog's timeout."""
     server.ready()
@@ -115,6 +116,7 @@ def _writes(process: Path) -> int:
     return next(int(line.split()[1]) for line in lines if line.startswith("syscw"))
 
 
+@pytest.mark.slow
 def test_a_reload_restarts_the_children_and_answers_meanwhile(
     server: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:

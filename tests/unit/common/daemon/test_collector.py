@@ -48,6 +48,7 @@ async def test_a_cycle_that_is_new_is_collected() -> None:
         await eventually(lambda: gone() is None)
 
 
+@pytest.mark.slow
 async def test_a_cycle_that_lived_is_collected_only_when_the_process_has_grown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

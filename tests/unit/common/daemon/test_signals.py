@@ -37,6 +37,7 @@ PROGRAM = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("again", ["", "cleaning", "closing"])
 @pytest.mark.parametrize("first", ["SIGTERM", "SIGINT"])
 def test_the_first_signal_ends_it_and_no_other_disturbs(first: str, again: str) -> None:

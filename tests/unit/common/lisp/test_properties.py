@@ -44,11 +44,13 @@ def test_map_request_round_trip(message: MapRequest) -> None:
     assert decode(encode(message)) == message
 
 
+@pytest.mark.slow
 @given(values.map_replies)
 def test_map_reply_round_trip(message: MapReply) -> None:
     assert decode(encode(message)) == message
 
 
+@pytest.mark.slow
 @given(values.map_registers)
 def test_map_register_round_trip(message: MapRegister) -> None:
     assert decode(encode(message)) == message
@@ -69,6 +71,7 @@ def test_encapsulated_round_trip(message: Encapsulated) -> None:
     assert decode(encode(message)) == message
 
 
+@pytest.mark.slow
 @given(values.nonces, st.lists(values.records, max_size=3))
 def test_joined_records_are_the_message(nonce: int, records: list[Record]) -> None:
     joined = b"".join(map(encode_record, records))
@@ -79,6 +82,7 @@ def test_joined_records_are_the_message(nonce: int, records: list[Record]) -> No
     assert acknowledgement(notify) == encode(MapNotifyAck(nonce, tuple(records)))
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(values.usual_records, st.data())
 def test_a_usual_record_is_read_quickly_and_as_the_general_reader_does(
@@ -112,6 +116,7 @@ def test_random_bytes_behind_a_known_type_never_surprise(kind: int, data: bytes)
     check_bytes(bytes((kind << 4,)) + data)
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.sampled_from(SEEDS), st.data())
 def test_mutated_packets_never_surprise(seed: bytes, data: st.DataObject) -> None:
@@ -123,6 +128,7 @@ def test_mutated_packets_never_surprise(seed: bytes, data: st.DataObject) -> Non
     check_bytes(bytes(mutated))
 
 
+@pytest.mark.slow
 @given(values.messages, st.data())
 def test_every_cut_is_refused(message: Message, data: st.DataObject) -> None:
     whole = encode(message)

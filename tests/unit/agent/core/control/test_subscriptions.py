@@ -172,6 +172,7 @@ def calls_after_two_servers_fail(peer_count: int) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
+@pytest.mark.slow
 def test_the_loss_of_two_servers_takes_time_in_proportion_to_the_peers() -> None:
     # A step for each pair of peers would make the factor 100.
     assert calls_after_two_servers_fail(3_000) < 15 * calls_after_two_servers_fail(300)

@@ -165,6 +165,7 @@ def test_a_message_with_an_older_version_changes_nothing_and_is_checked_by_a_ref
     assert table.all() == ()
 
 
+@pytest.mark.slow
 def test_prefixes_from_partial_answers_are_limited() -> None:
     table = tunnels()
     for number in range(2 * MAX_PREFIXES):
@@ -224,6 +225,7 @@ PREFIXES = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("confirmed", [0.0, None])
 @given(st.lists(st.tuples(KEYS, PREFIXES, st.booleans(), st.booleans()), max_size=12))
 def test_a_prefix_has_one_owner_whatever_comes(

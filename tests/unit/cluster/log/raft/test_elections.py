@@ -25,6 +25,7 @@ def test_servers_elect_one_leader_by_themselves() -> None:
     assert len({node.leader for node in rig.nodes.values()}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("floor_s", "stall_s", "is_replaced"), [(0.4, 2.0, True), (5.0, 4.5, False), (5.0, 16.0, True)]
 )

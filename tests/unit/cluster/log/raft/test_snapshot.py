@@ -250,6 +250,7 @@ def test_a_follower_answers_while_it_loads_one_for_longer_than_the_timeout() -> 
     assert rig.machines["c"].commands == rig.machines["a"].commands
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_step_of_an_install_leaves_a_server_that_continues() -> None:
     """The server has either the old or the new state, with a log that matches its snapshot."""
     completed = False
