@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 usage() {
     cat <<'END'
 usage: make test-long SUITE=NAME [ARGS=...]
-  drills         restores, a change of engine, a huge UI, and the variants that CI omits (30 min)
+  drills         restores, a change of engine, a huge UI, and the variants that CI omits (1 h)
   guarantees     the invariants, thousands of times under faults (1 h)
   first-contact  tunnel setup under every fault and delay (10 min)
   rotations      key rotations under flows; ARGS is their number in each of 8 cases (500)
@@ -63,7 +63,7 @@ shift
 
 case $suite in
 drills)
-    scripts/setup.sh browser
+    scripts/setup.sh browser rollout
     pytest_verbosely -m drill "$@"
     ;;
 guarantees)

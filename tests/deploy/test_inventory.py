@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from support.lanes import drill
 from support.processes.ansible import ControlHost, needs_ansible
 
 WHEELHOUSE = "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar"
@@ -75,23 +76,20 @@ def wrong(path: str, value: Any) -> Any:
     [
         wrong("all.vars.common_wheelhouse", None),
         wrong("all.vars.common_wheelhouse", f"gone/{WHEELHOUSE}"),
-        wrong("all.vars.common_overlay", "10.66.0.0/16"),
         wrong("all.vars.common_wireguard", "both"),
-        wrong("map_servers.ms2.map_server_endpoints", ["192.0.2"]),
         wrong("map_servers.ms2.map_server_raft_port", "many"),
-        wrong("map_servers.ms2.map_server_staleness_s", 0),
         wrong("agents.a2.agent_prefixes", ["10.67.2.1/32"]),
         wrong("agents.a2.agent_prefixes", ["10.66.1.1/32"]),  # a1's, which is outside the limit
         pytest.param("agents.a2.agent_prefixes", [f"10.66.{n}.0/24" for n in range(17)], id="17"),
         wrong("agents.a2.agent_data_port", 70000),
-        wrong("agents.a2.agent_tun_mtu", "jumbo"),
-        wrong("agents.a2.agent_control_interface", "wgm-data"),
-        wrong("agents.a2.agent_batch", "half"),
         wrong("agents.a2.agent_map_server_group", "servers"),
     ],
 )
 def test_a_wrong_variable_is_named(control: ControlHost, path: str, value: Any) -> None:
-    """It plays only one host, because Ansible's work grows with their number."""
+    """It plays only one host, because Ansible's work grows with their number.
+
+    One case stands for each source of errors. test_plugins.py has the checks of all single values.
+    """
     group, host, name = path.split(".")
     limit = "ms1" if group == "all" else host
     stops(control, changed(control, path, value), name, "deploy", "--limit", limit)
@@ -135,11 +133,11 @@ def test_a_server_and_an_agent_on_one_host_share_no_port(control: ControlHost) -
     ("name", "says"),
     [
         ("add_server", "server: say -e server=NAME, one of ms1, ms2, ms3"),
-        ("remove_server", "server: say -e server=NAME, one of ms1, ms2, ms3"),
-        ("replace_server", "server: say -e server=NAME, one of ms1, ms2, ms3"),
+        *drill(("remove_server", "server: say -e server=NAME, one of ms1, ms2, ms3")),
+        *drill(("replace_server", "server: say -e server=NAME, one of ms1, ms2, ms3")),
         ("revoke", "peer: say -e peer=NAME"),
         ("backup", "backup_dir: say where"),
-        ("restore", "backup_dir: say where"),
+        *drill(("restore", "backup_dir: say where")),
         ("uninstall", "confirm: "),
     ],
 )

@@ -193,6 +193,7 @@ def test_fragments_are_judged_as_their_datagram(site: Site, family: int) -> None
     assert attempt(*ends, "udp/22", size=5000) is PROHIBITED
 
 
+@pytest.mark.slow
 def test_a_host_counts_the_connections_of_each_peer(site: Site) -> None:
     def is_counted() -> bool:
         assert outcome(site.web, site.db, "tcp/5432") is ARRIVED
@@ -203,6 +204,7 @@ def test_a_host_counts_the_connections_of_each_peer(site: Site) -> None:
     wait_until(is_counted, "web has a share at db")
 
 
+@pytest.mark.slow
 def test_a_right_ends_at_a_host_whose_store_of_fragments_is_full(site: Site) -> None:
     """So many grants make each message about web longer than a packet."""
     ports = (f"tcp/{port}" for port in range(10_000, 10_240, 2))

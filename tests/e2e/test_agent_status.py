@@ -151,6 +151,7 @@ def applied(lab: Lab) -> int:
     return max(server["applied_index"] or 0 for server in lab.status()["servers"])
 
 
+@pytest.mark.slow
 def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
     source, target = lab.file.agents[:2]
 
@@ -186,6 +187,7 @@ def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
     assert all(step["ok"] for step in trace["steps"])
 
 
+@pytest.mark.slow
 def test_a_trace_tells_that_nobody_has_an_eid(lab: Lab) -> None:
     code, output, _ = ask(lab.file.agents[0], "trace", "10.66.200.200", "--json")
     assert code == 1
@@ -253,6 +255,7 @@ def lives(lab: Lab, measured: Path, source: AgentEntry, target: AgentEntry) -> N
     assert lab.ping(source, target) is not None
 
 
+@pytest.mark.slow
 def test_health_is_ready_only_while_registered_and_hearing_a_server(
     lab: Lab, measured: Path
 ) -> None:

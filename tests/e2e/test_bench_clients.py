@@ -13,7 +13,7 @@ from bench.support.clients.fleet import Fleet
 from bench.support.clients.members import Member
 from wgmap_chaos.lab.waiting import Deadline
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.drill]
 
 MEMBERS = [Member(number) for number in range(6)]
 

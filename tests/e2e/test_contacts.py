@@ -107,6 +107,7 @@ def test_servers_time_until_the_other_side_has_heard(lab: Lab, delay_ms: float) 
     assert mean_s > 2 * delay_ms / 1000
 
 
+@pytest.mark.slow
 def test_an_agent_that_is_paused_has_not_acknowledged(lab: Lab) -> None:
     """The notification is repeated until the agent resumes and acknowledges it."""
     server = lab.file.servers[0]

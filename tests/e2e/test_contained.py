@@ -14,7 +14,7 @@ from support.netns import NAMESPACES
 from support.waiting import wait_until
 from wgmap_chaos.lab.removal import alive
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 RUN = """
 import signal, subprocess, sys

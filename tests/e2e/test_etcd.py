@@ -93,7 +93,7 @@ async def wait_until_reconnected(lab: Lab, name: str) -> None:
 
 
 async def test_one_server_and_two_members_of_etcd_are_enough(tmp_path: Path) -> None:
-    with running_lab(tmp_path, "--engine", "etcd", "--agents", "2") as lab:
+    with running_lab(tmp_path, "--engine=etcd", "--servers=2", "--agents=2") as lab:
         source, target = lab.file.agents
         assert lab.status()["engine"] == "etcd"
         assert all(member.pid for member in lab.file.etcd)
@@ -101,10 +101,9 @@ async def test_one_server_and_two_members_of_etcd_are_enough(tmp_path: Path) -> 
 
         lab.etcd.leader().kill()
         await enrol(lab, 1)
-        for name in ("ms1", "ms2"):
-            await servers.power_off(lab, name)
+        await servers.power_off(lab, "ms1")  # One server of two is no majority.
         await lab.change("POST", f"/v1/peers/{target.name}/revoke")
-        assert await revoked_by_name(lab, "ms3") == {"a1": False, "a2": True, "new1": False}
+        assert await revoked_by_name(lab, "ms2") == {"a1": False, "a2": True, "new1": False}
 
         def has_no_tunnel() -> bool:
             return not lab.run(source.netns, "wg", "show", source.data_interface, "peers").split()

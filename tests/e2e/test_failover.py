@@ -80,6 +80,7 @@ async def test_the_status_prefers_no_server_on_hope(lab: Lab) -> None:
     wait_until(lambda: response_age_s(lab, agent, server) < 2, "it responds again", 60.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [0, *drill(1)], ids=["ipv4", "ipv6"])
 async def test_without_any_server_tunnels_continue_and_new_destinations_are_refused(
     lab: Lab, family: int

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from support.lab import Lab
-from support.lanes import slow
+from support.lanes import drill, slow
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.first_packet import SETUP_FAULTS, Pair, SetupFault, servers_delayed
 from wgmap_chaos.faults.packet_loss import losing
@@ -31,11 +31,13 @@ RANDOM_LOSS_REPEATS = 10 if LONG else 1
 QUICK_FAULTS = ("the first push is lost", "the first initiation is lost", "simultaneous setup")
 SLOW_FAULTS = [name for name in SETUP_FAULTS if name not in QUICK_FAULTS]
 CASES: list[Any] = (
-    list(product(SETUP_FAULTS, (0, 10, 50, 100)))
+    list(product(SETUP_FAULTS, (0, 10, 50, 100), DELAYS_MS))
     if LONG
     else [
-        *product(QUICK_FAULTS, [0]),
-        *slow(*product(SLOW_FAULTS, [0]), ("none", 10), ("none", 50)),
+        *product(QUICK_FAULTS, [0], [20]),
+        *slow(*product(QUICK_FAULTS, [0], [0]), *product(SLOW_FAULTS, [0], [20])),
+        *slow(("none", 10, 0), ("none", 50, 20)),
+        *drill(*product(SLOW_FAULTS, [0], [0]), ("none", 10, 20), ("none", 50, 0)),
     ]
 )
 WIREGUARD_RETRY_MS = 5000.0  # REKEY_TIMEOUT: a setup that waited for it cannot be faster
@@ -80,8 +82,7 @@ def set_up_tunnel(lab: Lab, fault: SetupFault, transit_ms: float) -> list[FirstR
     return replies if was_hit and not knew_target else None
 
 
-@pytest.mark.parametrize("delay_ms", DELAYS_MS)
-@pytest.mark.parametrize(("name", "notify_late_ms"), CASES)
+@pytest.mark.parametrize(("name", "notify_late_ms", "delay_ms"), CASES)
 def test_no_fault_shows_the_retry(
     lab: Lab, name: str, notify_late_ms: float, delay_ms: float
 ) -> None:

@@ -19,7 +19,7 @@ from wgmap_chaos.faults import cuts, memory, processes
 from wgmap_chaos.faults.descriptors import limited
 from wgmap_chaos.faults.disks import SYNCS, WRITES, injected, traced, unsynced
 
-pytestmark = [pytest.mark.netns]
+pytestmark = [pytest.mark.slow, pytest.mark.netns]
 
 # Writes a line a turn, and syncs every second one, for ever.
 WRITER = """

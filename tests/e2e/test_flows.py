@@ -19,7 +19,7 @@ from wgmap_chaos.workloads import flow_process
 from wgmap_chaos.workloads.flow import FLOW_PORT, Flow
 from wgmap_chaos.workloads.worker import Worker
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 RATE, LATE_S = 50.0, 1.0
 

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from support.lab import chaos, leftovers, program
+from support.lanes import drill
 from support.waiting import wait_until
 from wgmap_chaos.lab import removal, topology
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 
 @pytest.fixture
@@ -48,8 +49,7 @@ def begun(directory: Path, depth: int) -> subprocess.Popen[bytes]:
     return up
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("depth", [1, 5, 8])
+@pytest.mark.parametrize("depth", [8, *drill(1, 5)])
 def test_down_takes_away_what_a_killed_up_had_made(directory: Path, depth: int) -> None:
     with begun(directory, depth) as up:
         up.kill()
@@ -64,7 +64,6 @@ def test_an_up_that_is_asked_to_end_undoes_its_work(directory: Path) -> None:
     assert leftovers(directory) == []
 
 
-@pytest.mark.slow
 def test_an_up_that_fails_undoes_its_work(directory: Path) -> None:
     done = chaos(directory, "up", env={"WGMAP_TIME_SCALE": "0.001"})
     assert done.returncode == 1

@@ -26,7 +26,7 @@ from wgmap_chaos.lab.underlay import Underlay, plug_in
 from wgmap_chaos.workloads import initiations, noise
 from wgmap_chaos.workloads.initiations import SOURCES, Kind
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 Made = tuple[Topology, Underlay]
 
 

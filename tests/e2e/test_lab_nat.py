@@ -12,7 +12,7 @@ from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.topology import Agent, Nat, NatGroup, Topology
 from wgmap_chaos.lab.underlay import Underlay
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 PORT = 51820
 SILENCE_S = 0.2
 GROUPS = [

@@ -61,6 +61,7 @@ def test_addresses_are_where_lab_json_says(lab: Lab) -> None:
         )
 
 
+@pytest.mark.slow
 def test_every_agent_is_registered_and_every_server_knows_it(lab: Lab) -> None:
     assert wait_until(lambda: lab.status()["leader"], "there is a leader") in lab.server_names
     for agent in lab.file.agents:
@@ -77,6 +78,7 @@ def test_the_bridge_is_where_lab_json_says(lab: Lab) -> None:
     assert len(json.loads(text)) == len(lab.file.servers) + len(lab.file.agents)
 
 
+@pytest.mark.slow
 def test_the_underlay_changes_while_the_lab_runs(lab: Lab) -> None:
     source, target = lab.file.agents[0], lab.file.servers[0]
     ping = ["ping", "-q", "-n", "-c", "10", "-i", "0.02", str(target.underlay)]
@@ -94,6 +96,7 @@ def test_the_underlay_changes_while_the_lab_runs(lab: Lab) -> None:
     wait_until(lambda: lab.status()["leader"], "there is a leader")
 
 
+@pytest.mark.slow
 def test_up_refuses_a_lab_that_runs(lab: Lab) -> None:
     before = pids_of(lab)
     done = chaos(lab.directory, "up")
@@ -109,6 +112,7 @@ def test_starting_what_runs_changes_nothing(lab: Lab, command: str) -> None:
     assert lab.file == before
 
 
+@pytest.mark.slow
 def test_unknown_names_are_refused(lab: Lab) -> None:
     done = chaos(lab.directory, "start-servers", "ms1", "ms9")
     assert done.returncode == 1

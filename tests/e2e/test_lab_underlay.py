@@ -15,7 +15,7 @@ from wgmap_chaos.lab.netem import Quality, RelayControl
 from wgmap_chaos.lab.topology import Topology
 from wgmap_chaos.lab.underlay import RELAY_NAME, Underlay
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 SERVER4, SERVER6 = "192.0.2.1", "2001:db8:6::1"
 SLACK_MS = 1.5  # what the machine adds to its fastest round trip
 CLOCK_ERROR_MS = 0.5  # ping takes both times from the wall clock, and was seen 0.3 ms short

@@ -32,6 +32,7 @@ def peer(number: int) -> dict[str, object]:
     return {"name": f"p{number}", "prefixes": [f"fd66::1:{number:x}/128"], "control_key": key}
 
 
+@pytest.mark.drill
 def test_three_servers_keep_every_promise_under_faults(tmp_path: Path) -> None:
     raft = scenario.load("raft")
     raft = raft.model_copy(update={"run": raft.run.model_copy(update={"minutes": 0.5})})
@@ -81,6 +82,7 @@ def test_a_run_that_is_ended_leaves_nothing(number: signal.Signals, tmp_path: Pa
     assert list(temporary.iterdir()) == []
 
 
+@pytest.mark.drill
 async def test_a_follower_that_was_cut_off_for_long_comes_back_and_disturbs_nobody(
     tmp_path: Path,
 ) -> None:

@@ -52,6 +52,7 @@ def test_a_query_of_a_program_sets_up_the_tunnel(lab: Lab) -> None:
     assert_query_sets_up_tunnel(lab, source, target, lambda: ask(source, f"{target.name}.wgmap"))
 
 
+@pytest.mark.slow
 def test_a_command_of_the_agent_begins_no_contact_by_name(lab: Lab) -> None:
     source, target = lab.file.agents[:2]
     lab.forget(source, target)
@@ -104,6 +105,7 @@ def test_programs_take_names_for_addresses(lab: Lab, name: str) -> None:
         assert str(target.eids[0]) in lab.wgmap(command, name)
 
 
+@pytest.mark.slow
 def test_names_are_resolved_while_servers_are_paused(lab: Lab) -> None:
     source, _, target, _ = lab.file.agents
     servers = lab.file.servers

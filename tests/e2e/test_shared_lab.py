@@ -8,12 +8,11 @@ from support.shared_lab import problems, reset_faults
 from support.waiting import wait_until
 from wgmap_chaos.lab import commands
 
-pytestmark = [pytest.mark.netns, pytest.mark.one_server]
+pytestmark = [pytest.mark.slow, pytest.mark.netns, pytest.mark.one_server]
 
 DROP_EVERYTHING = "table inet test { chain input { type filter hook input priority 0; drop; }; }"
 
 
-@pytest.mark.slow
 def test_a_dead_agent_is_named(lab: Lab) -> None:
     with silenced(lab, "a4"):
         wait_until(lambda: problems(lab) == ["a4 does not answer"], lambda: str(problems(lab)))

@@ -17,7 +17,7 @@ from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 from wgmap_cluster.config import CONTROL_PORT
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 
-pytestmark = [pytest.mark.netns]
+pytestmark = [pytest.mark.slow, pytest.mark.netns]
 PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")
 OWN = ipaddress.IPv6Address("fd77:676d:6170::1")
 

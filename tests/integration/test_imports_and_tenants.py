@@ -150,6 +150,7 @@ async def test_drill(tmp_path: Path) -> None:
         assert (await wgmap(new, *restore)).code == 1
 
 
+@pytest.mark.slow
 async def test_who_took_a_backup_is_in_the_audit_trail(tmp_path: Path) -> None:
     operator = PrivateKey.generate().public
     async with server(tmp_path / "ms1") as replica:
@@ -190,6 +191,7 @@ async def test_a_reader_that_stops_does_not_stop_the_server(tmp_path: Path) -> N
                 pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tenant", ["acme", *drill("default")])
 async def test_tenants_over_a_real_log(tmp_path: Path, tenant: str) -> None:
     async with server(tmp_path / "ms1") as replica:

@@ -14,7 +14,7 @@ import pytest
 TESTS = Path(__file__).resolve().parent.parent
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 @pytest.mark.parametrize("proof", [f"P{number}" for number in range(1, 14)])
 def test_the_stock_library_still_has(proof: str, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(TESTS), "TMPDIR": str(tmp_path)}

@@ -18,6 +18,8 @@ from support.processes.raft import ProcessCluster, ServerProcess
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.raft.directory import check_state
 
+pytestmark = pytest.mark.slow
+
 BUSY = {
     "snapshot_entries": 150,
     "retain_entries": 20,
@@ -73,7 +75,6 @@ async def test_kill_9_one_after_another_and_all_at_once(busy: ProcessCluster) ->
 
 
 @needs_strace
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "call"),
     [
@@ -118,7 +119,6 @@ async def _logs_begin_behind(cluster: ProcessCluster, down: ServerProcess) -> No
                 await more(cluster, 20)
 
 
-@pytest.mark.slow
 async def test_a_stopped_leader_comes_back_without_a_lie(busy: ProcessCluster) -> None:
     leader = await busy.leader()
     others = [server for server in busy.servers if server is not leader]
@@ -141,7 +141,6 @@ async def test_a_stopped_leader_comes_back_without_a_lie(busy: ProcessCluster) -
 
 
 @needs_strace
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "error", "text"),
     [
@@ -168,7 +167,6 @@ async def test_a_bad_disk_ends_the_server_and_loses_nothing(
 
 
 @needs_strace
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("helper", "call", "error", "text"),
     [
@@ -199,7 +197,6 @@ async def test_a_disk_that_fails_in_a_snapshot_or_a_compaction_ends_the_server_a
 
 
 @needs_strace
-@pytest.mark.slow
 async def test_a_leader_whose_disk_blocks_is_replaced_and_what_it_says_later_is_true(
     tmp_path: Path,
 ) -> None:
@@ -236,7 +233,6 @@ async def _leader_among(servers: list[ServerProcess]) -> str | None:
 
 
 @needs_strace
-@pytest.mark.slow
 async def test_a_single_server_with_a_bad_disk_acknowledges_only_what_is_synced(
     tmp_path: Path,
 ) -> None:
@@ -253,7 +249,6 @@ async def test_a_single_server_with_a_bad_disk_acknowledges_only_what_is_synced(
 
 
 @needs_strace
-@pytest.mark.slow
 async def test_a_slow_disk_is_slow_and_nothing_else(tmp_path: Path) -> None:
     async with ProcessCluster(tmp_path, 3) as cluster:
         victim = cluster.servers[0]
@@ -265,7 +260,6 @@ async def test_a_slow_disk_is_slow_and_nothing_else(tmp_path: Path) -> None:
         await cluster.require_nothing_lost()
 
 
-@pytest.mark.slow
 async def test_a_corrupt_middle_stops_the_start_with_file_and_offset(tmp_path: Path) -> None:
     async with ProcessCluster(tmp_path, 1) as cluster:
         (server,) = cluster.servers
@@ -292,7 +286,6 @@ class Touch:
         return (Path.touch, (self._path,))
 
 
-@pytest.mark.slow
 async def test_a_pickle_on_the_port_runs_nothing(busy: ProcessCluster, tmp_path: Path) -> None:
     trap = tmp_path / "pwned"
     exploit = pickle.dumps(Touch(trap))

@@ -76,6 +76,7 @@ async def test_register_lookup_and_revoke(replica: ReplicaProcess) -> None:
     await client.close()
 
 
+@pytest.mark.slow
 async def test_what_was_acknowledged_survives_kill_and_restart(replica: ReplicaProcess) -> None:
     client = await replica.attach()
     await enrol(replica)

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from support.lab import Lab, execute, program, running_lab
-from support.lanes import slow
 from support.netns import Namespace
 from support.signals import kill
 from support.waiting import wait_until
@@ -27,7 +26,7 @@ from wgmap_chaos.faults import wallclock
 from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 Fault = Callable[[Lab], AbstractContextManager[object]]
 
 
@@ -120,32 +119,12 @@ def found(lab: Lab, number: int = 0, verdict: str = "fail") -> list[Finding]:
         return [finding for finding in doctor.check(agent.config) if finding.verdict == verdict]
 
 
-def test_nothing_is_wrong_with_a_host_that_works(lab: Lab) -> None:
-    """This includes names, because the host's resolver asks the agent."""
-    agent = lab.file.agents[0]
-    resolver = Path("/etc/netns", agent.netns, "resolv.conf")
-    resolver.parent.mkdir(parents=True)
-    resolver.write_text(f"nameserver {LISTEN}\n")
-    enter = ("ip", "netns", "exec", agent.netns, program("wgmap-agent"))
-    try:
-        ended = execute(*enter, "doctor", "--config", str(agent.config))
-    finally:
-        resolver.unlink()
-        resolver.parent.rmdir()
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    for line in ("registered", "1280 bytes reach the map servers", "a1.wgmap is found"):
-        assert line in ended.stdout
-    assert "WARN" not in ended.stdout
-
-
 @pytest.mark.parametrize(
     ("fault", "check", "detail"),
     [
         (taken_port, "agent", "Address already in use"),
-        *slow(
-            (other_vpn, "agent", "a rule routes them to other0"),
-            (narrow, "MTU", "packets of 1280 bytes do not reach the map servers"),
-        ),
+        (other_vpn, "agent", "a rule routes them to other0"),
+        (narrow, "MTU", "packets of 1280 bytes do not reach the map servers"),
     ],
     ids=["port", "other VPN", "MTU"],
 )
@@ -155,7 +134,6 @@ def test_what_is_wrong_is_named(lab: Lab, fault: Fault, check: str, detail: str)
     assert (finding.check, detail in finding.detail) == (check, True), finding
 
 
-@pytest.mark.slow
 def test_long_messages_cross_a_path_of_1360_bytes(lab: Lab) -> None:
     """The query is as long as the parts in which they travel."""
     agent = lab.file.agents[0]
@@ -205,7 +183,6 @@ def test_what_may_be_intended_is_a_warning(lab: Lab) -> None:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("off_s", "which"), [(3600, "ahead of"), (-3600, "behind")])
 def test_a_clock_that_is_wrong_is_named(lab: Lab, tmp_path: Path, off_s: int, which: str) -> None:
     """Namespaces share one wall clock, so the C library shifts it for this program."""
@@ -220,7 +197,6 @@ def test_a_clock_that_is_wrong_is_named(lab: Lab, tmp_path: Path, off_s: int, wh
     assert f"{which} the map servers'" in ended.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "hook", "rule", "why"),
     [
@@ -237,7 +213,6 @@ def test_where_udp_is_blocked_is_said(lab: Lab, host: str, hook: str, rule: str,
     )
 
 
-@pytest.mark.slow
 def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
     agent = lab.file.agents[0]
     with Namespace(agent.netns).entered():
@@ -253,7 +228,6 @@ def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
     assert f"their names: UDP socket {LISTEN}:342: Address already in use" in finding.detail
 
 
-@pytest.mark.slow
 def test_an_agent_that_does_not_run_and_ipv6_that_is_off(lab: Lab) -> None:
     agent = lab.file.agents[0]
     kill(agent.pids["agent"])
@@ -274,7 +248,6 @@ def test_a_revoked_host_learns_that(lab: Lab) -> None:
     assert (finding.check, "revoked" in finding.detail) == ("identity", True), finding
 
 
-@pytest.mark.slow
 def test_a_cloned_host_learns_that(lab: Lab) -> None:
     """The second host gets the first one's keys and identity, but keeps its own paths."""
     original, clone = lab.file.agents

@@ -27,6 +27,7 @@ from wgmap_agent.host.firewall.table import table_name
 pytestmark = pytest.mark.netns
 
 
+@pytest.mark.slow
 async def test_senders_to_unknown_eids_get_an_icmp_error_at_once(tmp_path: Path) -> None:
     async with fleet(tmp_path, 1) as bed:
         for source, target in (
@@ -66,6 +67,7 @@ async def silence_server(bed: Fleet) -> None:
     await eventually(lambda: bed.a1.counter("datagram_malformed"))
 
 
+@pytest.mark.slow
 async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0, count=1) as bed:
         a1 = bed.a1
@@ -99,6 +101,7 @@ async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) 
         assert far in a1.namespace.ip("-o", "link")
 
 
+@pytest.mark.slow
 async def test_a_real_notification_is_accepted(tmp_path: Path) -> None:
     """The control for the previous test: the same message is accepted from a server."""
     async with fleet(tmp_path, 0, count=1) as bed:
@@ -117,7 +120,7 @@ def session_age_s(agent: AgentHost) -> float:
 
 @pytest.mark.parametrize(
     "fault",
-    ["delete tun", *slow("delete control", "kill data"), *drill("delete data", "kill control")],
+    [*slow("delete tun", "delete control", "kill data"), *drill("delete data", "kill control")],
 )
 async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, fault: str) -> None:
     how, which = fault.split()

@@ -39,7 +39,7 @@ def told(*agents: AgentHost) -> str:
 
 
 @pytest.mark.parametrize(
-    ("delay_ms", "rp_filter"), [(20, 1), *slow((0, 0)), *drill((0, 1), (20, 0))]
+    ("delay_ms", "rp_filter"), [*slow((20, 1), (0, 0)), *drill((0, 1), (20, 0))]
 )
 async def test_nothing_of_a_first_contact_is_lost(
     tmp_path: Path, delay_ms: float, rp_filter: int
@@ -68,7 +68,7 @@ async def test_first_packets_do_not_wait_for_the_handshake(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("late_s", [0.05, 0.4])
+@pytest.mark.parametrize("late_s", [0.4, *drill(0.05)])
 async def test_a_late_push_costs_nothing(tmp_path: Path, late_s: float) -> None:
     """Even if the peer is reset: until the tunnel is up, all packets pass through the agent."""
     async with fleet(tmp_path, 5) as bed:

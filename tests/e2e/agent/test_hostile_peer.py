@@ -24,7 +24,7 @@ from wgmap.net import rawport
 from wgmap.net.tun import Tun
 from wgmap_agent.host.dataport import DataPort
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 DATA_PORT = 51820
 CONTROL_PORT = 51823  # the agent's
@@ -156,7 +156,6 @@ async def test_a_tunnel_is_never_routed_into_itself(tmp_path: Path) -> None:
             assert receiver.recv(64) == b"nested"
 
 
-@pytest.mark.slow
 async def test_the_control_tunnel_enters_no_tunnel(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
         await connect(bed)
@@ -177,7 +176,6 @@ def read_all(port: DataPort) -> list[bytes]:
     return messages
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 6])
 async def test_a_flood_leaves_room_for_the_messages_of_others(tmp_path: Path, version: int) -> None:
     """The host sends to itself, from forged addresses: the lab's wires would lose most of it."""

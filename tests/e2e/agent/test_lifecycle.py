@@ -11,7 +11,7 @@ import pytest
 from support.backends import interface_indexes
 from support.builders.host_files import write_files
 from support.flows import exchange, flow
-from support.lanes import drill, slow
+from support.lanes import drill
 from support.netns import WIREGUARD_SOCKETS
 from support.overlay import is_up
 from support.processes.agents import PROGRAM, AgentHost
@@ -86,7 +86,8 @@ async def test_an_upgrade_loses_no_packet(tmp_path: Path, family: int) -> None:
         assert upgraded.refused == 0
 
 
-@pytest.mark.parametrize("running", [True, *slow(False)], ids=["running", "dead"])
+@pytest.mark.slow
+@pytest.mark.parametrize("running", [True, False], ids=["running", "dead"])
 async def test_down_removes_everything_and_nothing_else(tmp_path: Path, running: bool) -> None:
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)

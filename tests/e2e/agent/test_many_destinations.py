@@ -9,13 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from support.lanes import drill
 from support.processes.agents import AgentHost
 from support.processes.fleet import fleet
 from support.waiting import wait_until
 from wgmap_chaos.lab.lab import forget
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.drill]
 
 DESTINATIONS = 50
 EACH = 2
@@ -89,7 +88,7 @@ def dropped(agent: AgentHost) -> str:
     return f"{values[names.index('RcvbufErrors')]} datagrams dropped"
 
 
-@pytest.mark.parametrize("delay_ms", [20, *drill(0)])
+@pytest.mark.parametrize("delay_ms", [20, 0])
 async def test_fifty_destinations_at_once_lose_nothing(tmp_path: Path, delay_ms: float) -> None:
     async with fleet(tmp_path, delay_ms, count=5) as bed:
         a1, *others = bed.agents

@@ -111,6 +111,7 @@ async def test_senders_get_an_icmp_error_and_what_fits_passes(
             check_underlay(a1, version)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mtu", "fits_mtu"), [(1420, 1412)])
 async def test_an_mtu_that_does_not_fit_is_reduced(tmp_path: Path, mtu: int, fits_mtu: int) -> None:
     with two_agents(tmp_path, mtu, 1492) as (_, server, a1, _two):

@@ -115,6 +115,7 @@ def problems(agent: AgentHost) -> str:
     return "; ".join(problem["what"] for problem in agent.status()["problems"])
 
 
+@pytest.mark.slow
 async def test_packets_for_the_overlay_leave_by_no_other_interface(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
         agent = bed.a1

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import pytest
 
-from support.lanes import slow
+from support.lanes import drill
 from support.processes.agents import AgentHost
 from support.processes.fleet import contact, fleet
 from support.waiting import eventually
@@ -110,7 +110,7 @@ def chosen(state: State, *, each: bool) -> Iterator[tuple[Entry, object]]:
             yield entry, state[entry]
 
 
-@pytest.mark.parametrize("each", [False, *slow(True)])
+@pytest.mark.parametrize("each", [False, *drill(True)])
 async def test_what_others_remove_is_set_again(tmp_path: Path, each: bool) -> None:
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)

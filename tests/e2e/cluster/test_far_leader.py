@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from support.lab import Lab, running_lab
+from support.lab import Lab
 from support.lanes import drill
 from support.waiting import wait_until
 from wgmap_chaos.lab.observation import admin_get
@@ -18,23 +18,17 @@ RENEWALS = 3
 
 
 @pytest.mark.parametrize("one_way_ms", [150, *drill(20)])
-def test_leases_are_renewed_with_a_leader_that_is_far_away(three: Lab, one_way_ms: int) -> None:
+def test_leases_are_renewed_with_a_leader_that_is_far_away(lab: Lab, one_way_ms: int) -> None:
     """A renewal takes two round trips, and must not be restarted before its answer arrives.
 
     If another server is elected meanwhile, the old leader is a distant follower, with the same
     need.
     """
-    leader = wait_until(lambda: three.status()["leader"], "a leader is elected")
-    with _far(three, leader, one_way_ms):
+    leader = wait_until(lambda: lab.status()["leader"], "a leader is elected")
+    with _far(lab, leader, one_way_ms):
         for _ in range(RENEWALS):
             time.sleep(LEASE_S)  # Every lease from before has expired after this.
-            wait_until(lambda: _fresh(three), lambda: f"new leases: {_fresh_by_name(three)}")
-
-
-@pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    with running_lab(tmp_path_factory.mktemp("lgfar"), "--agents", "1") as running:
-        yield running
+            wait_until(lambda: _fresh(lab), lambda: f"new leases: {_fresh_by_name(lab)}")
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from wgmap.cli.api_client import Client
 from wgmap.errors import WgmapError
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.netns,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount a file system"),
 ]

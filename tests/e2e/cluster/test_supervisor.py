@@ -218,6 +218,7 @@ def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:
             forged.recv(4096)
 
 
+@pytest.mark.slow
 def test_a_flush_just_before_the_end_is_repaired(site: Site) -> None:
     tables = site.server_ns.run("nft", "list tables").splitlines()
     assert tables

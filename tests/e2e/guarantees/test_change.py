@@ -239,6 +239,7 @@ def aim(lab: Lab, agent: AgentEntry, victim: IPAddress, server: ServerEntry, bas
         assert stored() == [str(proof.endpoint)]
 
 
+@pytest.mark.slow
 def test_after_a_move_the_new_outer_address_is_accepted(lab: Lab) -> None:
     agent = lab.file.agent("a4")
     lab.wgmap("peer", "set", "a4", "--no-allowed-endpoints")

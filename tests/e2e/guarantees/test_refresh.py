@@ -16,6 +16,7 @@ from wgmap.errors import UnavailableError
 from wgmap_chaos.lab import observation
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.netns,
     pytest.mark.timeout(3600 if os.environ.get("WGMAP_LONG") else 900),
 ]
@@ -66,7 +67,6 @@ def test_a_refresh_against_a_registration_acknowledged_just_before_elsewhere(
                 kill_the_leader(lab)
 
 
-@pytest.mark.slow
 def test_without_a_quorum_a_refresh_is_not_answered_and_the_next_server_is_asked(
     lab: Lab, base: int
 ) -> None:

@@ -124,6 +124,7 @@ def test_registers_that_race_over_ways_of_unlike_length(
     assert all(answered == {40_000 + number} for number, answered in told.items()), told
 
 
+@pytest.mark.slow
 def test_a_version_that_one_server_served_never_goes_back(
     lab: Lab, silent: AgentEntry, base: int
 ) -> None:

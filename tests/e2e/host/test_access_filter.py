@@ -18,7 +18,7 @@ import pytest
 
 from support.builders.state_machine import prefix
 from support.connections import drain, listening, open_socket
-from support.lanes import slow
+from support.lanes import drill, slow
 from support.netns import Namespace, netbed
 from support.properties.policy import ModelPeer, ModelPolicy, random_peer, random_policy
 from support.waiting import TIMEOUT_S, wait_until
@@ -126,7 +126,11 @@ def grants_at(
     return grants
 
 
-@pytest.mark.parametrize("seeds", [range(10), *slow(range(10, 120))], ids=["few", "thorough"])
+@pytest.mark.parametrize(
+    "seeds",
+    [range(10), *slow(range(10, 40)), *drill(range(40, 120))],
+    ids=["few", "thorough", "more thorough"],
+)
 def test_random_policies_against_the_model(link: Link, seeds: range) -> None:
     link.tables.write({}, OWN_PREFIXES)
     former: dict[IPNetwork, str] = {}

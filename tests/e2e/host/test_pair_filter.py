@@ -18,6 +18,7 @@ import pytest
 from support.builders import gateway_server
 from support.builders.gateway_server import GROUP, GatewayServer
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
+from support.lanes import slow
 from support.netns import Namespace, Netbed, netbed
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import prefix_to_bytes
@@ -577,7 +578,7 @@ def test_unused_pairs_expire(site: Site) -> None:
     assert [str(ip_address(pair.source)) for pair in site.grants()] == [site.phone.addresses[0]]
 
 
-@pytest.mark.parametrize("sources", [1, 200])
+@pytest.mark.parametrize("sources", [1, *slow(200)])
 def test_the_kernel_shields_the_agent_from_a_scan(
     site: Site, sources: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
