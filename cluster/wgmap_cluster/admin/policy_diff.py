@@ -37,8 +37,8 @@ def compare_rules(old: RuleSet, new: RuleSet) -> RuleChanges:
     }
 
 
-def warnings(rule_set: RuleSet, peers: Iterable[Peer]) -> list[str]:
-    """Return the likely mistakes of a policy for these peers."""
+def warnings(rule_set: RuleSet, peers: Iterable[Peer], *, is_first: bool) -> list[str]:
+    """Return the likely mistakes of a policy for these peers, and the price of a first policy."""
     unused = set(rule_set.tags)
     plain_clients = []
     for peer in peers:
@@ -50,6 +50,11 @@ def warnings(rule_set: RuleSet, peers: Iterable[Peer]) -> list[str]:
         "nothing enforces ports at the plain LISP routers": plain_clients,
     }
     texts = [f"{text} {_abridged(names)}" for text, names in findings.items() if names]
+    if is_first:
+        texts.append(
+            "a first policy may reset open TCP connections that it allows, if their client is"
+            " behind a router or has a fixed port, as with NFS"
+        )
     return texts if rule_set.rules else ["there is no rule, so every connection is denied", *texts]
 
 

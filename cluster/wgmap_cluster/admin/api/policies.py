@@ -199,7 +199,7 @@ class Policies:
             "losses": losses.listed,
             "loss_count": losses.count,
             "unreachable_servers": losses.unreachable_servers,
-            "warnings": policy_diff.warnings(new.rule_set, enrolled),
+            "warnings": policy_diff.warnings(new.rule_set, enrolled, is_first=old is None),
         }
 
     async def diff_tags(

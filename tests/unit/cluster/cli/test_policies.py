@@ -51,6 +51,14 @@ async def test_a_policy_is_applied_shown_audited_and_removed(cluster: Cluster) -
         assert words in audit
 
 
+async def test_only_a_first_policy_warns_of_resets(cluster: Cluster) -> None:
+    first = await with_file(cluster, "apply", DATABASE, "--yes")
+    second = await with_file(cluster, "apply", rule("ssh", "web", "db", "tcp/22"), "--yes")
+    assert (first.code, second.code) == (0, 0)
+    assert "may reset open TCP connections" in first.err
+    assert "reset" not in second.err
+
+
 async def test_a_bad_file_leaves_the_old_policy(cluster: Cluster) -> None:
     await apply(cluster, DATABASE)
     bad = await with_file(cluster, "apply", DATABASE + rule("ssh", "a", "b", "22"), "--yes")
