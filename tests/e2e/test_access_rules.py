@@ -71,6 +71,10 @@ class Site:
     def kill_agent(self, agent: AgentEntry) -> None:
         kill(self.lab.agent(agent.name).pids["agent"])
 
+    def is_tracking(self, agent: AgentEntry) -> bool:
+        """Return whether a rule uses conntrack. The elements of unused sets do not count."""
+        return "ct" in self.lab.run(agent.netns, "nft", "--terse", "list ruleset").split()
+
     def tables(self, agent: AgentEntry) -> list[str]:
         names = self.lab.run(agent.netns, "nft", "list tables").split()
         return [name for name in names if "_access" in name]
@@ -350,6 +354,18 @@ def test_containers_and_networks_behind_a_router(site: Site) -> None:
         syslog = behind.name, web, str(site.web.eids[0]), "udp/514"
         assert attempt(*syslog, source_address=f"{lan}.200") is ARRIVED
         assert attempt(*syslog, source_address=f"{lan}.2") is PROHIBITED
+
+
+def test_a_first_policy_keeps_the_connections_that_it_allows(site: Site) -> None:
+    site.lab.wgmap("policy", "remove", "--yes")
+    wait_until(lambda: not any(map(site.is_tracking, (site.web, site.db))), "no host tracks")
+    with (
+        conversation(site.web, site.db, "tcp/5432") as allowed,
+        conversation(site.web, site.db, "tcp/22") as forbidden,
+    ):
+        site.apply(POLICY)
+        wait_until(lambda: allowed.directions(0.1) == 2, "the allowed connection goes on")
+        assert forbidden.directions() == 0
 
 
 @pytest.mark.slow

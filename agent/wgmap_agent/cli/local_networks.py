@@ -1,20 +1,16 @@
 """The findings of ``join`` and ``doctor`` about networks that overlap with the overlay."""
 
 import asyncio
-import struct
 from collections.abc import Iterator
-from ipaddress import IPv6Address, ip_address
-from pathlib import Path
 
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.errors import ConflictError
+from wgmap.net import tcp_sockets
 from wgmap.net.iproute import Network
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.problems import Note
 from wgmap_agent.host import desired, overlaps
-
-_ESTABLISHED = "01"  # a state in /proc/net/tcp
 
 
 def read_notes(config: AgentConfig) -> list[Note]:
@@ -55,15 +51,6 @@ async def _read_underlay(config: AgentConfig) -> desired.Underlay:
 
 def _connections() -> Iterator[tuple[IPAddress, IPAddress]]:
     """Yield the near and the far address of each established TCP connection."""
-    for path in filter(Path.exists, (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))):
-        for line in path.read_text().splitlines():
-            _, near, far, state, *_ = line.split()
-            if state == _ESTABLISHED:
-                yield _parse_address(near), _parse_address(far)
-
-
-def _parse_address(endpoint: str) -> IPAddress:
-    """Parse ADDRESS:PORT, whose address is printed as words of 32 bits in the host's order."""
-    words = struct.iter_unpack("!I", bytes.fromhex(endpoint.partition(":")[0]))
-    address = ip_address(b"".join(struct.pack("=I", *word) for word in words))
-    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+    for near, far, state in tcp_sockets.read():
+        if state is tcp_sockets.State.ESTABLISHED:
+            yield near.address, far.address

@@ -33,6 +33,7 @@ from wgmap_agent.core.problems import Problems
 from wgmap_agent.gateway.device_filter import BaseFilter
 from wgmap_agent.gateway.pair_tables import FROM_SERVER, Layout, PairTables
 from wgmap_agent.gateway.pairs import Packet, Pairs
+from wgmap_agent.host.firewall import older_connections
 from wgmap_agent.host.firewall.access_filter import REQUIREMENTS
 from wgmap_agent.host.firewall.table import table_name
 from wgmap_agent.host.packets import send_raw
@@ -190,7 +191,10 @@ class PairFilter(BaseFilter):
             self._tables.remove()
 
     def _write_tables(self) -> None:
+        is_first = not self._tables.is_in_force()
         self._tables.write(self._pairs.grants)
+        if is_first:
+            older_connections.forget_for_devices(self._layout.overlay, self._layout.pools)
         # A member that takes over a second time still tracks the connections of its first turn,
         # and would find their sequence numbers invalid. A container may not change this setting.
         try:

@@ -50,7 +50,14 @@ from wgmap.protocol.dns import DNS_PORT
 from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, MAX_PORT
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway.pairs import PACKET_BURST, PACKETS_PER_S, Pair
-from wgmap_agent.host.firewall.access_filter import BEFORE_DNAT, PICKED_UP, routed_chain, verdict_of
+from wgmap_agent.host.firewall.access_filter import (
+    BEFORE_DNAT,
+    IS_MIDWAY,
+    IS_TRACKED,
+    PICKED_UP,
+    routed_chain,
+    verdict_of,
+)
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY
 from wgmap_agent.host.firewall.grant_groups import Scope, create_sets, group_grants, record_grants
 
@@ -68,8 +75,6 @@ _EXITS = {version: AddressMap(f"exits{version}", version, 1) for version in _VER
 _MAPS_BY_KEY_BYTES = {4: _EXITS[4], 8: _PAIRS[4], 16: _EXITS[6], 32: _PAIRS[6]}
 _CHAINS = ChainMap("chains")
 _METERS = [Meter(f"senders{version}", version, MAX_SENDERS, timeout_s=5) for version in _VERSIONS]
-_IS_MIDWAY = nftrules.has_state(State.NEW) + nftrules.is_tcp_without_syn()
-_IS_TRACKED = nftrules.has_state(State.NEW | State.ESTABLISHED)
 _IS_ERROR = [
     nftrules.has_state(State.RELATED) + nftrules.has_protocol(each) for each in (ICMP, ICMPV6)
 ]
@@ -237,7 +242,7 @@ class PairTables(TwinTables):
         yield new_rule(
             "prerouting", nftrules.on_interface(Hook.PREROUTING, self._layout.tun) + DROP
         )
-        is_for_device = _IS_MIDWAY + nftrules.routed_to(interface)
+        is_for_device = IS_MIDWAY + nftrules.routed_to(interface)
         yield new_rule("prerouting", is_for_device + nftrules.set_label(PICKED_UP))
         # The agent sends an outgoing packet again as its own, so all other chains must accept it.
         yield nftrules.new_base_chain("forward", Hook.FORWARD, LAST_PRIORITY + offset)
@@ -253,7 +258,7 @@ class PairTables(TwinTables):
         yield from map(Meter.create, _METERS)
         yield _CHAINS.create()
         yield new_chain("muted")
-        yield from _chain("deny", COUNT_DENIED, _IS_TRACKED + nftrules.PROHIBIT, DROP)
+        yield from _chain("deny", COUNT_DENIED, IS_TRACKED + nftrules.PROHIBIT, DROP)
         yield from _chain("known", _CHAINS.jump(), goto("deny"))
         yield from _chain("throttle", jump("muted"), *map(_drop_flood, _METERS))
         yield from self._lookup_chains(_STRAIGHT)
@@ -270,7 +275,7 @@ class PairTables(TwinTables):
         )
         yield from _chain(
             "judge",
-            _IS_MIDWAY + jump("pick_up"),
+            IS_MIDWAY + jump("pick_up"),
             nftrules.has_label(PICKED_UP) + nftrules.is_tcp_with_syn() + goto("deny"),
             _BACKWARDS.match + goto(_BACKWARDS.name),
             *(match + ACCEPT for match in self._dns_matches()),
@@ -298,8 +303,8 @@ class PairTables(TwinTables):
         yield from _chain(
             unknown,
             jump("throttle"),
-            _IS_TRACKED + nftrules.IS_ORIGINAL + nftrules.log(group, from_source),
-            _IS_TRACKED + nftrules.IS_REPLY + nftrules.log(group, from_destination),
+            IS_TRACKED + nftrules.IS_ORIGINAL + nftrules.log(group, from_source),
+            IS_TRACKED + nftrules.IS_REPLY + nftrules.log(group, from_destination),
             DROP,
         )
         yield from _chain(inside, *_lookups(_PAIRS, client, server), goto(unknown))

@@ -12,7 +12,7 @@ from functools import partial
 from ipaddress import ip_network
 from itertools import product
 from random import Random
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -23,7 +23,9 @@ from support.netns import Namespace, netbed
 from support.properties.policy import ModelPeer, ModelPolicy, random_peer, random_policy
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import IPAddress, IPNetwork
-from wgmap.protocol.grants import MAX_GRANTS
+from wgmap.net import conntrack
+from wgmap.protocol.grants import EVERYTHING, MAX_GRANTS, NOTHING
+from wgmap_agent.host.firewall import older_connections
 from wgmap_agent.host.firewall.access_filter import ANSWERS_PER_S, MAX_UNUSED_SETS, AccessFilter
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
@@ -36,6 +38,8 @@ OWN_PREFIXES = [ip_network(each) for each in RECEIVER.prefixes]
 LANS = OWN_PREFIXES[2:]
 IN_LAN = "10.77.1.1", "fd77:1::1"  # the receiver's addresses there
 SOURCE = ip_network("10.66.0.2/32")
+OVERLAY = ip_network("10.0.0.0/8"), ip_network("fd00::/8")
+HIGH_PORT = 40_001  # of a service, in the range of ephemeral ports
 SYN = 0x02
 RST = 0x04
 SILENCE_S = 0.5  # the window in which a forbidden packet must not arrive
@@ -304,12 +308,8 @@ def test_a_forged_reset_does_not_turn_a_connection_around(link: Link) -> None:
             segment = tcp_segment(client, next_sequence, flags)
             raw.sendto(segment, (destination, 0))
         wait_until(lambda: link.tables.count_denied() >= 2, "both segments are denied")
-        server.send(b"output")
-        select.select([client], [], [], SILENCE_S)
-        client.send(b"input")
-        select.select([server], [], [], SILENCE_S)
-        arrived = select.select([client, server], [], [], 0)[0]
-        assert [end.recv(100) for end in arrived] == []
+        assert_reset(server, client)
+        assert_reset(client, server)
 
 
 def tcp_segment(connection: socket.socket, sequence: int, flags: int) -> bytes:
@@ -406,3 +406,190 @@ def test_an_answer_without_a_tunnel_is_reported_and_not_sent(link: Link, family:
         link.tables.update(grants, grants)
         server.sendto(b"judged", client.getsockname())
         assert wait_until(lambda: drain(client), "an answer arrives") == [b"judged"]
+
+
+# Connections whose handshake the filter has not seen
+
+
+class Ends(NamedTuple):
+    client: socket.socket
+    server: socket.socket
+    listener: socket.socket
+
+
+class Sessions:
+    """Opens TCP connections of one IP version between "host", "peer" and "lan"."""
+
+    def __init__(self, link: Link, family: int, stack: ExitStack) -> None:
+        self._link = link
+        self._stack = stack
+        self._listeners: dict[tuple[str, int], socket.socket] = {}
+        self._places = {
+            "host": (link.host, str(RECEIVER.own[family])),
+            "peer": (link.peers, str(SENDERS[0].own[family])),
+            "lan": (link.lan, str(next(each for each in RECEIVER.behind if each in LANS[family]))),
+        }
+        self.peer = ip_network(SENDERS[0].own[family])
+        self.ssh = f"tcp/22 tcp/22,reply tcp/22,to={LANS[family]}"  # in all directions
+
+    def open(self, source: str, target: str, port: int = 22, source_port: int = 0) -> Ends:
+        namespace, address = self._places[target]
+        if (target, port) not in self._listeners:
+            opening = listening(namespace.name, "::", f"tcp/{port}")
+            self._listeners[target, port] = self._stack.enter_context(opening)
+        listener = self._listeners[target, port]
+        listener.settimeout(TIMEOUT_S)
+        namespace, own = self._places[source]
+        with namespace.entered():
+            client = socket.create_connection((address, port), TIMEOUT_S, (own, source_port))
+        self._stack.enter_context(client)
+        server = self._stack.enter_context(listener.accept()[0])
+        server.settimeout(TIMEOUT_S)
+        return Ends(client, server, listener)
+
+    def start_filter(self, grants: str) -> None:
+        with self._link.host.entered():
+            self._link.tables.start({self.peer: grants}, OWN_PREFIXES, (), OVERLAY)
+
+    def grant(self, grants: str) -> None:
+        self._link.tables.update({self.peer: grants}, [self.peer])
+
+    def forget(self) -> None:
+        """Empty the host's table. A peer does that to its own connections with forged segments."""
+        with self._link.host.entered():
+            conntrack.flush()
+
+
+@pytest.fixture(params=[0, *slow(1)], ids=["ipv4", "ipv6"])
+def sessions(link: Link, request: pytest.FixtureRequest) -> Iterator[Sessions]:
+    with ExitStack() as stack:
+        yield Sessions(link, request.param, stack)
+
+
+def assert_flows(first: socket.socket, second: socket.socket) -> None:
+    for sender, receiver in ((first, second), (second, first)):
+        sender.sendall(bytes(8_000))
+        with receiver.makefile("rb") as stream:
+            assert stream.read(8_000) == bytes(8_000)
+
+
+def assert_reset(sender: socket.socket, receiver: socket.socket) -> None:
+    """Check that the sender's data causes a reset, and does not arrive."""
+    sender.settimeout(TIMEOUT_S)
+    sender.send(b"forbidden")
+    with pytest.raises(ConnectionResetError):
+        sender.recv(100)
+    receiver.setblocking(False)
+    with suppress(BlockingIOError):
+        assert receiver.recv(100) == b""
+
+
+def test_allowed_connections_outlast_a_first_policy(link: Link, sessions: Sessions) -> None:
+    ways = [("host", "peer"), ("peer", "host"), ("peer", "lan")]
+    pairs = []
+    for _ in ("the first policy", "another one after its removal"):
+        for way in ways:
+            one, other = sessions.open(*way), sessions.open(*way)
+            pairs += [(one.client, one.server), (other.server, other.client)]
+        closed = sessions.open("peer", "host")
+        sessions.start_filter(sessions.ssh)
+        closed.client.close()  # Conntrack picks up no connection at its FIN.
+        assert closed.server.recv(1) == b""
+        for way in ways:
+            tracked = sessions.open(*way)
+            pairs.append((tracked.server, tracked.client))
+        for pair in pairs:
+            assert_flows(*pair)
+        assert link.tables.is_intact()
+        link.tables.remove()
+        for pair in pairs * 20:  # The sequence numbers leave the windows that conntrack knows.
+            assert_flows(*pair)
+
+
+@pytest.mark.parametrize("was_tracking", [False, True])
+def test_a_source_port_keeps_no_forbidden_connection(
+    link: Link, sessions: Sessions, was_tracking: bool
+) -> None:
+    """The peer may answer from port 22 and its neighbours, so it has connected from there."""
+    cases = product(("host", "lan"), (5432, HIGH_PORT), ("client", "server"))
+    pairs = []
+    listeners = []
+    for source_port, (target, port, first) in enumerate(cases, 22):
+        client, server, listener = sessions.open("peer", target, port, source_port)
+        pairs.append((client, server) if first == "client" else (server, client))
+        listeners.append(listener)
+    listeners[0].close()  # A low port is no client's, even if its service has stopped listening.
+    if was_tracking:
+        link.host.run("nft", "table inet firewall { chain unused { ct state new; }; }")
+        for pair in pairs:  # Conntrack takes the first sender for the client.
+            assert_flows(*pair)
+    sessions.start_filter(EVERYTHING)  # The agent has yet to look the peer up again.
+    for pair in pairs:
+        assert_flows(*pair)
+    for end in (
+        end for pair in pairs for end in pair
+    ):  # A delayed ACK would cause the reset before the test does.
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+    sessions.grant("tcp/22-29 tcp/22-29,reply")
+    for first_end, second_end in pairs:
+        assert_reset(first_end, second_end)
+        assert_reset(second_end, first_end)
+
+
+def test_a_client_that_nothing_proves_is_reset(sessions: Sessions) -> None:
+    unproven = [sessions.open("lan", "peer"), sessions.open("host", "peer", source_port=700)]
+    own = sessions.open("host", "peer")
+    accepted = sessions.open("peer", "host")
+    sessions.start_filter(sessions.ssh)
+    for client, server, _ in unproven:
+        assert_reset(client, server)
+        assert_reset(server, client)
+    sessions.forget()
+    sessions.start_filter(sessions.ssh)  # A repair or a restart does not ask the sockets again.
+    assert_reset(own.client, own.server)
+    assert_flows(accepted.server, accepted.client)
+
+
+@pytest.mark.slow
+def test_an_older_connection_waits_for_its_tunnel_and_grants(
+    link: Link, sessions: Sessions
+) -> None:
+    client, server, _ = sessions.open("peer", "lan")
+    link.tables.write({}, OWN_PREFIXES)
+    server.send(b"a")
+    client.send(b"b")
+    assert select.select([link.tables.answers], [], [], TIMEOUT_S)[0]
+    assert link.tables.take_answers()[0].destination in sessions.peer
+    sessions.grant(NOTHING)
+    assert select.select([client, server], [], [], SILENCE_S)[0] == []
+    sessions.grant(sessions.ssh)
+    assert (client.recv(1), server.recv(1)) == (b"a", b"b")
+
+
+@pytest.mark.slow
+def test_segments_wait_while_the_sockets_are_read(
+    sessions: Sessions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, server, _ = sessions.open("host", "peer")
+    adopt = older_connections.adopt
+
+    def send_and_adopt(*arguments: Any) -> None:
+        client.send(b"a")
+        server.send(b"b")
+        adopt(*arguments)
+
+    monkeypatch.setattr(older_connections, "adopt", send_and_adopt)
+    sessions.start_filter(sessions.ssh)
+    assert (server.recv(1), client.recv(1)) == (b"a", b"b")
+
+
+@pytest.mark.slow
+def test_a_saved_filter_treats_older_connections_alike(link: Link, sessions: Sessions) -> None:
+    allowed = sessions.open("peer", "lan")
+    forbidden = sessions.open("peer", "lan", 5432, source_port=22)
+    sessions.start_filter(sessions.ssh)
+    saved = link.host.run("nft", "list table inet wgmap_test_access")
+    link.tables.remove()
+    link.host.run("nft", "-f", "-", text=saved)
+    assert_flows(allowed.server, allowed.client)
+    assert_reset(forbidden.server, forbidden.client)

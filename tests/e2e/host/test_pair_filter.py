@@ -449,6 +449,18 @@ def test_a_new_holder_picks_connections_up_and_can_cut_them(
         assert select.select(ends, [], [], SILENCE_S)[0] == []
 
 
+@pytest.mark.slow
+def test_a_first_policy_corrects_the_direction_that_a_failover_has_left(site: Site) -> None:
+    site.allow(site.phone, site.tablet, "tcp/22")
+    with connection(site.phone, site.tablet, 22) as (near, far):
+        site.agent.stop()
+        site.nft("flush ruleset")
+        site.forget_connections()
+        assert_flows(far, near)
+        site.start()
+        assert_flows(near, far)
+
+
 def pairs_map(site: Site) -> tuple[str, ...]:
     return "inet", f"wgmap_{site.interface}_pairs", "pairs4"
 

@@ -9,6 +9,10 @@ open connections::
     sources:      longest prefix first: the peer is in @SET: goto the chain of its grants;
                   for our answer to any other peer, goto no_tunnel
     responders:   the same, to the chain of its grants to reply
+    *_turned:     the same with the ends swapped, for a MIDWAY connection in which our side
+                  has sent the first tracked segment
+    pick_up:      label a TCP connection whose first tracked segment is no SYN as MIDWAY
+    leaving:      judge our segments in a MIDWAY connection, at hooks that can send a reset
     routed:       after a grant for a network: the server is another host: accept
     programs:     a gateway's own packets with the source of a device: drop
     no_tunnel:    copy the addresses to the agent;  drop
@@ -19,13 +23,15 @@ reach the agent, which would send it early, past this filter.
 
 Replies need grants because a peer can turn a connection around. Conntrack forgets one after a
 timeout, or a reset that we have dropped, and takes our server's next packet for a new one of ours.
-For the same reason only a SYN opens a TCP connection of ours.
+For the same reason only a SYN opens a TCP connection of ours. One that conntrack meets midway
+counts as the peer's, whoever sends first, and is reset if the peer may not open it (ADR 34).
 
 The rules are in ``TwinTables``. A chain ends with its grants as comments, from which the next run
 learns the grants of the peers it adopts.
 """
 
 import errno
+import socket
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack
@@ -41,10 +47,13 @@ from wgmap.net.nftables.nftrules import ACCEPT, DROP, End, Hook, State, new_rule
 from wgmap.net.nftables.nftsets import Element, Message, PrefixSet
 from wgmap.net.nftables.syntax import MAX_SENDERS
 from wgmap.net.nftables.twin_tables import COUNT_DENIED, TwinTables
-from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6
+from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, NOTHING
 from wgmap_agent.core.packet import IPV6_HEADER_BYTES, Header, read_addresses
 from wgmap_agent.core.prefixes import is_covered, is_inside
+from wgmap_agent.host.firewall import older_connections
+from wgmap_agent.host.firewall.chains import FIRST_PRIORITY
 from wgmap_agent.host.firewall.grant_groups import Scope, create_sets, group_grants, record_grants
+from wgmap_agent.host.firewall.older_connections import MIDWAY
 
 REQUIREMENTS = (
     "Linux 5.13, and the kernel modules nfnetlink_log, nft_ct, nft_fib_inet, nft_limit, nft_log"
@@ -65,6 +74,15 @@ _ROUTED = "routed"
 _SOURCES = "sources"
 _RESPONDERS = "responders"
 _REPLIES = "_replies"  # the suffix of the chain with the grants to reply
+_TURNED = "_turned"  # the suffix of a chain for connections whose tracked source is the server
+_PICK_UP = "pick_up"
+IS_MIDWAY = nftrules.has_state(State.NEW) + nftrules.is_tcp_without_syn()
+IS_TRACKED = nftrules.has_state(State.NEW | State.ESTABLISHED)
+_IS_TCP = nftrules.has_protocol(socket.IPPROTO_TCP)
+_OPENER_UNKNOWN = nftrules.has_label(MIDWAY)
+_OPENER_KNOWN = nftrules.has_label(MIDWAY, is_set=False)
+# A peer has no grants at all until a quorum confirms them, so that is no reason for a reset.
+_WAIT_FOR_GRANTS = _OPENER_UNKNOWN + _IS_TCP + COUNT_DENIED + DROP
 
 
 class Listing(NamedTuple):
@@ -131,15 +149,37 @@ class AccessFilter(TwinTables):
 
     # Writing
 
+    def start(
+        self,
+        grants: Mapping[IPNetwork, str],
+        own_prefixes: Collection[IPNetwork],
+        pools: Collection[IPNetwork],
+        overlay: Collection[IPNetwork],
+    ) -> None:
+        """Like ``write``. If there was no filter, also adopt the open connections in ``overlay``.
+
+        The calling thread must be in the filter's network namespace.
+        """
+        if self.is_in_force():
+            self.write(grants, own_prefixes, pools)
+            return
+        # Tracking begins before the sockets are read, so that no connection falls between the two.
+        self.write(grants, own_prefixes, pools, picks_up=False)
+        older_connections.adopt(overlay, pools)
+        self._change(_pick_up_rules(picks_up=True))
+
     def write(
         self,
         grants: Mapping[IPNetwork, str],
         own_prefixes: Collection[IPNetwork],
         pools: Collection[IPNetwork] = (),
+        *,
+        picks_up: bool = True,
     ) -> None:
         """Replace both tables in one transaction. An exit's prefixes include default routes.
 
-        ``pools`` are those of ``own_prefixes`` in which a gateway has its devices.
+        ``pools`` are those of ``own_prefixes`` in which a gateway has its devices. Without
+        ``picks_up``, segments of untracked TCP connections are dropped, and TCP repeats them.
         """
         if not self.answers.is_subscribed:
             self.answers.subscribe(group_of(self._interface), IPV6_HEADER_BYTES)
@@ -147,7 +187,8 @@ class AccessFilter(TwinTables):
         self._own_prefixes = own_prefixes
         self._chains = {}
         self._sets = {}
-        self._replace([*self._layout(), *self._changes(grants, grants)], self._hooks)
+        layout = [*self._layout(), *_pick_up_rules(picks_up=picks_up)]
+        self._replace([*layout, *self._changes(grants, grants)], self._hooks)
 
     def update(self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]) -> None:
         """Apply the entries of some prefixes to the tables that ``write`` has made."""
@@ -165,10 +206,10 @@ class AccessFilter(TwinTables):
     def _hooks(self, offset: int) -> Iterator[Message]:
         hooks = [
             (Hook.PREROUTING, BEFORE_DNAT, "inbound"),
+            (Hook.FORWARD, FIRST_PRIORITY, "leaving"),
+            (Hook.OUTPUT, BEFORE_DNAT, "programs"),
             (Hook.POSTROUTING, _AFTER_SNAT, "outbound"),
         ]
-        if self._pools:
-            hooks.append((Hook.OUTPUT, BEFORE_DNAT, "programs"))
         for hook, priority, chain in hooks:
             base = hook.name.lower()
             yield nftrules.new_base_chain(base, hook, priority + offset)
@@ -177,47 +218,37 @@ class AccessFilter(TwinTables):
             )
 
     def _layout(self) -> Iterator[Message]:
-        for chain in ("inbound", "outbound"):
+        for chain in ("inbound", "leaving", "outbound"):
             yield nftrules.new_chain(chain)
             if self._pools:
                 yield new_rule(chain, nftrules.has_label(PICKED_UP) + ACCEPT)
-        yield nftrules.new_chain(_SOURCES)
-        yield nftrules.new_chain(_RESPONDERS)
+        yield from map(nftrules.new_chain, (_SOURCES, _SOURCES + _TURNED, _RESPONDERS, _PICK_UP))
         yield from routed_chain(_ROUTED, End.DESTINATION)
+        yield from routed_chain(_ROUTED + _TURNED, End.SOURCE)
         yield from self._programs_chain()
-        yield from self._no_tunnel_chain()
+        yield from map(Meter.create, _METERS)
+        yield from self._no_tunnel_chain(_NO_TUNNEL, End.SOURCE)
+        yield from self._no_tunnel_chain(_NO_TUNNEL + _TURNED, End.DESTINATION)
         yield from self._dispatch()
-        yield new_rule("inbound", nftrules.IS_ORIGINAL + nftrules.jump(_SOURCES))
-        yield new_rule("inbound", nftrules.IS_REPLY + nftrules.jump(_RESPONDERS))
-        is_picked_up = nftrules.has_state(State.NEW) + nftrules.is_tcp_without_syn()
-        yield new_rule("outbound", is_picked_up + DROP)
-        yield new_rule("outbound", nftrules.IS_ORIGINAL + ACCEPT)
-        yield new_rule("outbound", nftrules.jump(_SOURCES))
-        for chain in ("inbound", "outbound"):
-            for protocol in (ICMP, ICMPV6):
-                is_error = nftrules.has_state(State.RELATED) + nftrules.has_protocol(protocol)
-                yield new_rule(chain, is_error + ACCEPT)
-            yield new_rule(chain, COUNT_DENIED)
-        is_tracked = nftrules.has_state(State.NEW | State.ESTABLISHED)
-        yield new_rule("inbound", is_tracked + nftrules.PROHIBIT)
-        yield new_rule("inbound", DROP)
-        yield new_rule("outbound", DROP)
+        for chain, rules in _judging_rules().items():
+            for rule in rules:
+                yield new_rule(chain, rule)
 
     def _programs_chain(self) -> Iterator[Message]:
         """Keep a gateway's programs from posing as devices. In IPv6 any user can forge a source."""
         yield nftrules.new_chain("programs")
         for pool in self._pools:
             for hole in _holes_in_pool(pool, self._own_prefixes, self._pools):
-                yield new_rule("programs", nftrules.sent_from(hole) + ACCEPT)
+                yield new_rule("programs", nftrules.sent_from(hole) + nftrules.goto("leaving"))
             yield new_rule("programs", nftrules.sent_from(pool) + COUNT_DENIED + DROP)
+        yield new_rule("programs", nftrules.goto("leaving"))
 
-    def _no_tunnel_chain(self) -> Iterator[Message]:
-        yield nftrules.new_chain(_NO_TUNNEL)
+    def _no_tunnel_chain(self, name: str, client: End) -> Iterator[Message]:
+        yield nftrules.new_chain(name)
         for meter in _METERS:
-            yield meter.create()
-            client = nftrules.load_ends(meter.version, [End.SOURCE])
-            yield new_rule(_NO_TUNNEL, client + meter.is_over(ANSWERS_PER_S, ANSWERS_PER_S) + DROP)
-        yield new_rule(_NO_TUNNEL, nftrules.log(group_of(self._interface), _NO_TUNNEL) + DROP)
+            address = nftrules.load_ends(meter.version, [client])
+            yield new_rule(name, address + meter.is_over(ANSWERS_PER_S, ANSWERS_PER_S) + DROP)
+        yield new_rule(name, nftrules.log(group_of(self._interface), _NO_TUNNEL) + DROP)
 
     def _changes(
         self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]
@@ -258,26 +289,83 @@ class AccessFilter(TwinTables):
         yield from create_sets(groups.values())
         yield nftrules.new_chain(chain)
         yield nftrules.new_chain(chain + _REPLIES)
+        yield nftrules.new_chain(chain + _TURNED)
+        if grants == NOTHING:
+            yield new_rule(chain, _WAIT_FOR_GRANTS)
+            yield new_rule(chain + _TURNED, _WAIT_FOR_GRANTS)
+        prefixes = self._own_prefixes, self._pools
         for scope, ports in groups.items():
             if scope.is_reply:
                 for match in _reply_matches(scope, ports):
                     yield new_rule(chain + _REPLIES, match + ACCEPT)
-            else:
-                for match in _matches(scope, ports, self._own_prefixes, self._pools):
-                    yield new_rule(chain, match + verdict_of(scope, _ROUTED))
+                continue
+            for match in _matches(scope, ports, End.DESTINATION, *prefixes):
+                yield new_rule(chain, match + verdict_of(scope, _ROUTED))
+            if scope.protocol in (ANY_PROTOCOL, socket.IPPROTO_TCP):
+                for match in _matches(scope, ports, End.SOURCE, *prefixes):
+                    yield new_rule(chain + _TURNED, match + verdict_of(scope, _ROUTED + _TURNED))
         yield from record_grants(chain, grants)
 
     def _dispatch(self) -> Iterator[Message]:
         """Choose the chain as WireGuard chooses the peer: only the longest prefix counts."""
-        yield nftrules.flush_chain(_SOURCES)
-        yield nftrules.flush_chain(_RESPONDERS)
+        turned = _SOURCES + _TURNED
+        yield from map(nftrules.flush_chain, (_SOURCES, turned, _RESPONDERS))
         for prefix_set in sorted(self._sets, key=lambda each: -each.prefixlen):
             chain = prefix_set.group
             yield new_rule(_SOURCES, nftrules.opened_from_set(prefix_set) + nftrules.goto(chain))
             is_responder = nftrules.answered_from_set(prefix_set)
             yield new_rule(_RESPONDERS, is_responder + nftrules.goto(chain + _REPLIES))
+            yield new_rule(turned, is_responder + nftrules.goto(chain + _TURNED))
         is_answer = nftrules.IS_REPLY + nftrules.has_state(State.ESTABLISHED)
         yield new_rule(_SOURCES, is_answer + nftrules.goto(_NO_TUNNEL))
+        is_turned_answer = nftrules.IS_ORIGINAL + IS_TRACKED
+        yield new_rule(turned, is_turned_answer + nftrules.goto(_NO_TUNNEL + _TURNED))
+        yield new_rule(_SOURCES, _WAIT_FOR_GRANTS)
+        yield new_rule(turned, _WAIT_FOR_GRANTS)
+
+
+def _judging_rules() -> dict[str, list[bytes]]:
+    """Return the rules of the chains that choose the grants for a packet, and refuse the rest."""
+    is_related = nftrules.has_state(State.RELATED)
+    errors = [is_related + nftrules.has_protocol(each) + ACCEPT for each in (ICMP, ICMPV6)]
+    to_turned = _OPENER_UNKNOWN + nftrules.jump(_SOURCES + _TURNED)
+    answers = [nftrules.IS_ORIGINAL + to_turned, nftrules.IS_REPLY + nftrules.jump(_SOURCES)]
+    return {
+        "inbound": [
+            IS_MIDWAY + nftrules.jump(_PICK_UP),
+            nftrules.IS_ORIGINAL + nftrules.jump(_SOURCES),
+            nftrules.IS_REPLY + _OPENER_KNOWN + nftrules.jump(_RESPONDERS),
+            nftrules.IS_REPLY + to_turned,
+            *errors,
+            COUNT_DENIED,
+            # An open connection ignores ICMP errors, and would hang.
+            _OPENER_UNKNOWN + _IS_TCP + nftrules.RESET,
+            IS_TRACKED + nftrules.PROHIBIT,
+            DROP,
+        ],
+        "leaving": [
+            IS_MIDWAY + nftrules.jump(_PICK_UP),
+            _OPENER_KNOWN + ACCEPT,
+            *answers,
+            IS_TRACKED + _IS_TCP + COUNT_DENIED + nftrules.RESET,
+        ],
+        "outbound": [
+            # A segment misses "leaving" if NAT or a mark changes its route after that chain.
+            IS_MIDWAY + _OPENER_KNOWN + COUNT_DENIED + DROP,
+            nftrules.IS_ORIGINAL + _OPENER_KNOWN + ACCEPT,
+            *answers,
+            *errors,
+            is_related + _OPENER_UNKNOWN + ACCEPT,  # the resets of "inbound"
+            COUNT_DENIED,
+            DROP,
+        ],
+    }
+
+
+def _pick_up_rules(*, picks_up: bool) -> list[Message]:
+    # A new entry has room for labels only while some rule sets one, so both forms do.
+    label = nftrules.set_label(MIDWAY)
+    return [nftrules.flush_chain(_PICK_UP), new_rule(_PICK_UP, label if picks_up else label + DROP)]
 
 
 def routed_chain(name: str, server: End) -> Iterator[Message]:
@@ -304,22 +392,26 @@ def _chain_name(grants: str) -> str:
 
 
 def _matches(
-    scope: Scope, ports: PortSet, own_prefixes: Collection[IPNetwork], pools: Collection[IPNetwork]
+    scope: Scope,
+    ports: PortSet,
+    server: End,
+    own_prefixes: Collection[IPNetwork],
+    pools: Collection[IPNetwork],
 ) -> Iterator[bytes]:
     """Yield the expressions that match a group's connections, for each of its destinations."""
     for destination in _destinations(scope.destination, own_prefixes):
         if scope.source and scope.source.version != destination.version:
             continue
-        match = nftrules.opened_to(destination)
+        match = nftrules.end_is_in(server, destination)
         if scope.destination:
             for prefix in _holes_in_pool(destination, own_prefixes, pools):
-                match += nftrules.not_opened_to(prefix)
+                match += nftrules.end_is_outside(server, prefix)
         if scope.source:
-            match += nftrules.opened_from(scope.source)
+            match += nftrules.end_is_in(server.other, scope.source)
         if scope.protocol != ANY_PROTOCOL:
             is_icmpv6 = scope.protocol == ICMP and destination.version == 6
             match += nftrules.has_protocol(ICMPV6 if is_icmpv6 else scope.protocol)
-        yield match + ports.match(nftrules.load_port(End.DESTINATION))
+        yield match + ports.match(nftrules.load_port(server))
 
 
 def _reply_matches(scope: Scope, ports: PortSet) -> Iterator[bytes]:

@@ -47,7 +47,10 @@ class Enforcement:
             elif self._was_enforced:
                 self._tables.update(access.grants, changed)
             else:
-                self._tables.write(access.grants, self._destinations(), self._agent.identity.pools)
+                identity = self._agent.identity
+                self._tables.start(
+                    access.grants, self._destinations(), identity.pools, identity.overlay
+                )
         except NetworkError as error:
             self._on_failure(error)
             return False

@@ -7,13 +7,13 @@ them begin at register 1. Numbers are those of linux/netfilter/nf_tables.h.
 
 import socket
 import struct
-import sys
 from collections.abc import Iterator, Sequence
 from enum import Enum, IntEnum
 from typing import NamedTuple, TypeAlias
 
 from wgmap.addresses import IPNetwork
 from wgmap.net import netlink
+from wgmap.net.conntrack import label_mask
 from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, read_string, string_attribute
 from wgmap.net.nftables.nftsets import ADDRESS_BYTES, Family, Message, PrefixSet, dump, get
 from wgmap.net.udp import FAMILIES
@@ -35,9 +35,9 @@ _SOURCE_OFFSETS = {4: 12, 6: 8}  # in that header, by IP version
 _TRANSPORT_HEADER = 2  # NFT_PAYLOAD_TRANSPORT_HEADER
 _TCP_FLAGS_OFFSET = 13
 _SYN = b"\2"
+_REJECT_TCP_RESET = 1
 _REJECT_ICMPX = 2
 _ICMPX_ADMIN_PROHIBITED = b"\3"
-_LABEL_BYTES = 16
 _FIB_INTERFACE_NAME = 2  # NFT_FIB_RESULT_OIFNAME
 _FIB_ADDRESS_TYPE = 3  # NFT_FIB_RESULT_ADDRTYPE
 _FIB_BY_SOURCE = 1  # NFTA_FIB_F_SADDR
@@ -78,6 +78,11 @@ class End(Enum):
 
     SOURCE = "source"
     DESTINATION = "destination"
+
+    @property
+    def other(self) -> "End":
+        """The opposite end."""
+        return End.DESTINATION if self is End.SOURCE else End.SOURCE
 
 
 class State(IntEnum):
@@ -179,10 +184,6 @@ def _is_interface(name: str) -> bytes:
     return _compare(name.encode().ljust(_INTERFACE_NAME_BYTES, b"\0"))
 
 
-def _label_mask(label: int) -> bytes:
-    return (1 << label).to_bytes(_LABEL_BYTES, sys.byteorder)
-
-
 def _cut_to(prefix: IPNetwork) -> bytes:
     return b"" if prefix.prefixlen == prefix.max_prefixlen else _mask(prefix.netmask.packed)
 
@@ -226,6 +227,7 @@ DROP = _verdict(0)
 ACCEPT = _verdict(1)
 RETURN = _verdict(-5)
 PROHIBIT = expression("reject", {1: _REJECT_ICMPX, 2: _ICMPX_ADMIN_PROHIBITED})
+RESET = expression("reject", {1: _REJECT_TCP_RESET})  # only for TCP, and not at POSTROUTING
 IS_ORIGINAL = _conntrack(_Conntrack.DIRECTION) + _compare(_ORIGINAL)
 IS_REPLY = _conntrack(_Conntrack.DIRECTION) + _compare(_REPLY)
 FROM_OTHER_HOST = _is_elsewhere(_FIB_BY_SOURCE)
@@ -281,13 +283,13 @@ def is_tcp_with_syn() -> bytes:
 def has_label(label: int, *, is_set: bool = True) -> bytes:
     """Match a bit of the connection's labels, from 0 to 127."""
     operator = _Compare.NOT_EQUAL if is_set else _Compare.EQUAL
-    masked = _conntrack(_Conntrack.LABELS) + _mask(_label_mask(label))
-    return masked + _compare(bytes(_LABEL_BYTES), operator)
+    mask = label_mask(label)
+    return _conntrack(_Conntrack.LABELS) + _mask(mask) + _compare(bytes(len(mask)), operator)
 
 
 def set_label(label: int) -> bytes:
     """Add a label to the connection."""
-    return _constant(_label_mask(label)) + expression("ct", {2: _Conntrack.LABELS, 4: REGISTER})
+    return _constant(label_mask(label)) + expression("ct", {2: _Conntrack.LABELS, 4: REGISTER})
 
 
 def log(group: int, prefix: str) -> bytes:
@@ -337,25 +339,20 @@ def end_is_in(end: End, prefix: IPNetwork) -> bytes:
     return _address(_ADDRESSES[end], _ORIGINAL, prefix) + _compare(prefix.network_address.packed)
 
 
+def end_is_outside(end: End, prefix: IPNetwork) -> bytes:
+    """Match any address of the prefix's family that ``end_is_in`` does not."""
+    is_other = _compare(prefix.network_address.packed, _Compare.NOT_EQUAL)
+    return _address(_ADDRESSES[end], _ORIGINAL, prefix) + is_other
+
+
 def opened_to_ports(low: int, high: int) -> bytes:
     """Match the destination port of the connection's first packet."""
     return end_has_port(End.DESTINATION, low, high)
 
 
-def opened_from(prefix: IPNetwork) -> bytes:
-    """Match the source of the connection's first packet."""
-    return end_is_in(End.SOURCE, prefix)
-
-
 def opened_to(prefix: IPNetwork) -> bytes:
     """Match the destination of the connection's first packet, before any NAT."""
     return end_is_in(End.DESTINATION, prefix)
-
-
-def not_opened_to(prefix: IPNetwork) -> bytes:
-    """Match any destination of the prefix's family that ``opened_to`` does not."""
-    is_other = _compare(prefix.network_address.packed, _Compare.NOT_EQUAL)
-    return _address(_DESTINATIONS, _ORIGINAL, prefix) + is_other
 
 
 def opened_from_set(prefix_set: PrefixSet) -> bytes:

@@ -51,6 +51,10 @@ class TwinTables:
             return self._denied_before
         return self._denied_before + nftrules.read_counter(self._writer, self.owned_name)
 
+    def is_in_force(self) -> bool:
+        """Return whether there is a table, of this run or of a former one."""
+        return self._is_written or any(nftrules.list_rules(self._writer, self.name))
+
     def remove(self) -> None:
         """Remove the tables, if there are any."""
         denied = self.count_denied()

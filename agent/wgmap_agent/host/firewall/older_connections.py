@@ -1,0 +1,80 @@
+"""Tells conntrack who has opened the TCP connections that are older than the filter (ADR 34).
+
+A host without a policy tracks nothing, but it has its sockets. A connection is the host's own if
+its local port is an ephemeral one on which nothing listens. The peer's port and segments have no
+say, since a hostile peer chooses them. Start reading at ``adopt``.
+"""
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+
+from wgmap.addresses import IPNetwork
+from wgmap.daemon.log import Log
+from wgmap.net import conntrack, sysctl, tcp_sockets
+from wgmap.net.conntrack import Connection
+from wgmap.net.errors import NetworkError
+from wgmap_agent.core.prefixes import is_within
+
+# The label of a TCP connection that only counts as the peer's, because its opener is unknown.
+MIDWAY = 122
+# Entries that we make count for no peer's share, so a peer with many sockets could fill the table.
+# The filter picks further connections up at their next segment.
+MAX_ACCEPTED = 4_096
+
+log = Log("agent")
+
+
+def adopt(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:
+    """Track the connections of this host's sockets in the overlay. A failure is only logged.
+
+    Entries that began with a handshake stay. Those that conntrack has picked up are deleted, also
+    for forwarded connections: a peer may have chosen their direction. A gateway's ``pools`` are
+    left to ``forget_for_devices``.
+    """
+    with _logged_failure():
+        conntrack.delete_picked_up(
+            lambda each: _ends_in(each, overlay) > 0 and _ends_in(each, pools) == 0
+        )
+        opened, accepted = _read_connections(overlay)
+        conntrack.add_established(opened)
+        conntrack.add_established(accepted[:MAX_ACCEPTED], label=MIDWAY)
+
+
+def forget_for_devices(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:
+    """Let a gateway's new filter pick up again what conntrack has picked up at a failover.
+
+    Connections to the Internet stay, or they would lose their NAT. A failure is only logged.
+    """
+    with _logged_failure():
+        conntrack.delete_picked_up(
+            lambda each: _ends_in(each, overlay) == 2 and _ends_in(each, pools) > 0
+        )
+
+
+def _read_connections(overlay: Collection[IPNetwork]) -> tuple[list[Connection], list[Connection]]:
+    """Return the connections that this host has opened, and the others as opened by their peer."""
+    low, high = map(int, sysctl.read("net", "ipv4", "ip_local_port_range").split())
+    sockets = list(tcp_sockets.read())
+    services = {each.near.port for each in sockets if each.state is tcp_sockets.State.LISTEN}
+    opened = []
+    accepted = []
+    for near, far, state in sockets:
+        if state is tcp_sockets.State.LISTEN or _ends_in(Connection(near, far), overlay) < 2:
+            continue
+        if low <= near.port <= high and near.port not in services:
+            opened.append(Connection(near, far))
+        else:
+            accepted.append(Connection(far, near))
+    return opened, accepted
+
+
+def _ends_in(connection: Connection, networks: Collection[IPNetwork]) -> int:
+    return sum(is_within(end.address, networks) for end in connection)
+
+
+@contextmanager
+def _logged_failure() -> Iterator[None]:
+    try:
+        yield
+    except NetworkError as error:
+        log.warning("connections from before the policy may be reset", reason=error)

@@ -1,0 +1,54 @@
+"""The TCP sockets in the calling thread's network namespace, from /proc/net/tcp and tcp6."""
+
+import struct
+from collections.abc import Iterator
+from enum import IntEnum
+from ipaddress import IPv6Address, ip_address
+from pathlib import Path
+from typing import NamedTuple
+
+from wgmap.addresses import Endpoint
+from wgmap.net.errors import named_errors
+
+_TABLES = Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/tcp6")
+
+
+class State(IntEnum):
+    """The states of net/tcp_states.h in which a socket can still carry data or connections."""
+
+    ESTABLISHED = 1
+    FIN_WAIT_1 = 4
+    FIN_WAIT_2 = 5
+    CLOSE_WAIT = 8
+    LAST_ACK = 9
+    LISTEN = 10
+
+
+class TcpSocket(NamedTuple):
+    """A socket. An IPv4 connection has IPv4 addresses, also on a socket for both IP versions."""
+
+    near: Endpoint
+    far: Endpoint
+    state: State
+
+
+def read() -> Iterator[TcpSocket]:
+    """Yield the sockets of all users that have a ``State``. Raises NetworkError."""
+    states = {f"{state:02X}": state for state in State}
+    for path in filter(Path.exists, _TABLES):
+        with named_errors(str(path)):
+            lines = path.read_text().splitlines()
+        for line in lines:
+            _, near, far, state, _ = line.split(maxsplit=4)
+            if state in states:
+                yield TcpSocket(_parse_endpoint(near), _parse_endpoint(far), states[state])
+
+
+def _parse_endpoint(text: str) -> Endpoint:
+    """Parse ADDRESS:PORT, whose address is printed as words of 32 bits in the host's order."""
+    digits, _, port = text.partition(":")
+    words = struct.iter_unpack("!I", bytes.fromhex(digits))
+    address = ip_address(b"".join(struct.pack("=I", *word) for word in words))
+    if isinstance(address, IPv6Address):
+        address = address.ipv4_mapped or address
+    return Endpoint(address, int(port, 16))
