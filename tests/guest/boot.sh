@@ -41,7 +41,7 @@ else
         -virtfs "local,mount_tag=root,path=/,security_model=none,readonly=on,multidevs=remap"
         -virtfs "local,mount_tag=out,path=$out,security_model=none"
         -kernel "$kernel/vmlinuz" -initrd "$work/initrd.cpio"
-        -append "console=ttyS0 mitigations=off nokaslr tsc=reliable nowatchdog ${options[*]}")
+        -append "console=ttyS0 mitigations=off nokaslr tsc=reliable nowatchdog no_timer_check ${options[*]}")
 fi
 (cd "$work/initrd" && find . | cpio --create --format=newc --quiet) >"$work/initrd.cpio"
 
