@@ -17,11 +17,15 @@ class Connection:
     client: socket.socket
     server: socket.socket
 
-    async def deliver(self) -> None:
-        """Send one byte, and wait until the server has it. Raises OSError after a reset."""
+    async def delivers(self, timeout_s: float) -> bool:
+        """Send one byte to the server, and return whether it arrives in time."""
         loop = asyncio.get_running_loop()
-        await loop.sock_sendall(self.client, b"x")
-        await loop.sock_recv(self.server, 1)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await loop.sock_sendall(self.client, b"x")
+                return bool(await loop.sock_recv(self.server, 1))
+        except OSError:  # This includes the timeout.
+            return False
 
 
 @asynccontextmanager

@@ -6,7 +6,7 @@ is wrong, or if it is stuck. Start reading at ``Demo.run``.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from functools import partial
 from statistics import median
 from typing import Any
@@ -266,11 +266,10 @@ class Demo:
             await lab.change("PATCH", f"/v1/peers/{agent.name}", {"tags": [tag]})
         await self._allow(SSH, DATABASE)
         async with connected(web, db, SSH) as ssh, connected(web, db, DATABASE) as database:
-            await ssh.deliver()
-            await database.deliver()
-            self.passed(
+            self.check(
                 f"a rule lets web ({web.name}) reach db ({db.name}) at tcp/{SSH} and"
-                f" tcp/{DATABASE}: both connections carry data"
+                f" tcp/{DATABASE}: both connections carry data",
+                held=await ssh.delivers(STUCK_S) and await database.delivers(STUCK_S),
             )
             started = now()
             delivered = [started]
@@ -279,8 +278,9 @@ class Demo:
                 await self._allow(DATABASE)
                 enforced_at = now()
                 # These round trips give the probe its chance, however slow the tunnel is.
+                is_open = True
                 for _ in range(10):
-                    await database.deliver()
+                    is_open = is_open and await database.delivers(STUCK_S)
                     await asyncio.sleep(PROBE_INTERVAL_S)
             finally:
                 probe.cancel()
@@ -290,7 +290,7 @@ class Demo:
             f" {(delivered[-1] - started) * 1e3:.0f} ms",
             held=delivered[-1] < enforced_at,
         )
-        self.passed(f"the connection to tcp/{DATABASE} still carries data")
+        self.check(f"the connection to tcp/{DATABASE} still carries data", held=is_open)
 
     async def _allow(self, *ports: int) -> None:
         """Let web reach db only at these TCP ports, and wait until all agents enforce that."""
@@ -342,10 +342,9 @@ async def _next_echo(record: FlowRecord, event: str) -> None:
 
 
 async def _probe(connection: Connection, delivered: list[float]) -> None:
-    """Send byte after byte until a reset, and append the sending time of each that arrives."""
-    with suppress(OSError):
-        while True:
-            sent_at = now()
-            await connection.deliver()
-            delivered.append(sent_at)
-            await asyncio.sleep(PROBE_INTERVAL_S)
+    """Send byte after byte while they arrive, and append the time at which each was sent."""
+    sent_at = now()
+    while await connection.delivers(STUCK_S):
+        delivered.append(sent_at)
+        await asyncio.sleep(PROBE_INTERVAL_S)
+        sent_at = now()
