@@ -136,8 +136,13 @@ def test_a_map_server_does_not_sign(control: ControlHost, monkeypatch: pytest.Mo
     assert "must be no map server" in output
 
 
-def test_a_configuration_has_the_inventorys_consent_and_no_identity(control: ControlHost) -> None:
-    """It is rendered without a server's answer, so a lying server adds nothing to it."""
+def test_a_configuration_has_the_inventorys_consent_and_no_setting_from_a_server(
+    control: ControlHost,
+) -> None:
+    lie = f'{TEMPLATE}"\n[underlay]\nlocal_networks = ["10.66.0.0/17"] #'
+    server = dict.fromkeys(("name", "control_key", "endpoint", "control_address"), lie)
+    answer = control.directory / "answer"
+    answer.write_text(json.dumps({"servers": [server]}))
     variables = {
         "common_overlay": ["10.66.0.0/16"],
         "common_control_prefix": "fd77:676d:6170::/64",
@@ -152,7 +157,8 @@ def test_a_configuration_has_the_inventorys_consent_and_no_identity(control: Con
         "hosts": "localhost",
         "gather_facts": False,
         "vars_files": [str(role / "defaults/main.yml"), str(role / "vars/main.yml")],
-        "tasks": [{"template": template}],
+        "vars": {"agent_answers": ["{{ got }}"]},
+        "tasks": [{"command": f"cat {answer}", "register": "got"}, {"template": template}],
     }
     (control.directory / "render.yml").write_text(json.dumps([rendering]))
     played = control.run("ansible-playbook", "render.yml", "-e", json.dumps(variables))
@@ -160,4 +166,4 @@ def test_a_configuration_has_the_inventorys_consent_and_no_identity(control: Con
     settings = tomllib.loads(config.read_text())
     assert settings["agent"]["routes"] == ["10.66.50.0/24", "10.66.60.0/24"]
     assert settings["agent"].keys().isdisjoint(ASSIGNED_KEYS)
-    assert "server" not in settings
+    assert settings["server"] == [server]

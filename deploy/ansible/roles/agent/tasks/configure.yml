@@ -1,4 +1,8 @@
 ---
+- name: Read the list of map servers
+  ansible.builtin.include_tasks: servers.yml
+  when: agent_answers is not defined
+
 - name: Write the configuration
   ansible.builtin.template:
     src: agent.toml.j2
@@ -6,6 +10,7 @@
     owner: root
     group: "{{ agent_user }}"
     mode: "0640"
+  when: agent_answers | length > 0
 
 # Nothing switches forwarding off again, because other programs may have come to need it.
 - name: Switch IP forwarding on, also after a reboot
