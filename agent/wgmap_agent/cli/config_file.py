@@ -1,5 +1,6 @@
 """Writes the options of ``join`` and ``enable-gateway`` into the agent's configuration file."""
 
+import os
 import stat
 from collections.abc import Iterable
 from pathlib import Path
@@ -95,5 +96,8 @@ def _save(path: Path, text: str) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         mode = 0o644
         owner = None
-    replace_file(path, text.encode(), mode=mode, owner=owner)
-    path.chmod(mode)  # The agent runs as its own user, and root may have a strict umask.
+    umask = os.umask(0)  # The agent runs as its own user, and root may have a strict umask.
+    try:
+        replace_file(path, text.encode(), mode=mode, owner=owner)
+    finally:
+        os.umask(umask)
