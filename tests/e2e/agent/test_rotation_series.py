@@ -33,7 +33,7 @@ CASES = list(product((1, 2), ("on", "off"), (0, 20))) if IS_LONG else [(2, "on",
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.drill,
+    pytest.mark.slow,
     pytest.mark.timeout(900 + 5 * ROTATIONS),
 ]
 log = logging.getLogger(__name__)
