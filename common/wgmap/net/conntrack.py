@@ -92,6 +92,20 @@ def delete_picked_up(is_chosen: Callable[[Connection], bool]) -> None:
                     kernel.ask(netlink.request(_DELETE, netlink.NLM_F_ACK, entry))
 
 
+def delete_opened(connections: Iterable[Connection]) -> None:
+    """Delete these TCP connections, if their entry has the same client. Raises NetworkError."""
+    with _connect() as kernel:
+        for connection in connections:
+            header = bytes((FAMILIES[connection.client.address.version], 0, 0, 0))
+            query = header + _nest(_CTA_TUPLE_ORIG, _encode_tuple(*connection))
+            with suppress_errno(errno.ENOENT):
+                # The kernel finds an entry by either of its directions.
+                for entry in kernel.ask(netlink.request(_GET, netlink.NLM_F_ACK, query)):
+                    original = netlink.nested(entry[len(_HEADER) :], _CTA_TUPLE_ORIG)
+                    if _decode_tuple(original) == connection:
+                        kernel.ask(netlink.request(_DELETE, netlink.NLM_F_ACK, query))
+
+
 def delete_from(source: IPv4Address) -> None:
     """Delete the connections that an address has opened. Raises NetworkError."""
     address = netlink.attribute(_CTA_IP_V4_SRC, source.packed)

@@ -593,3 +593,24 @@ def test_a_saved_filter_treats_older_connections_alike(link: Link, sessions: Ses
     link.host.run("nft", "-f", "-", text=saved)
     assert_flows(allowed.server, allowed.client)
     assert_reset(forbidden.server, forbidden.client)
+
+
+@pytest.mark.slow
+def test_an_interrupted_adoption_is_repeated(link: Link, sessions: Sessions) -> None:
+    client, server, _ = sessions.open("host", "peer")
+    link.tables.write({sessions.peer: sessions.ssh}, OWN_PREFIXES, picks_up=False)
+    sessions.start_filter(sessions.ssh)
+    assert_flows(client, server)
+
+
+@pytest.mark.slow
+def test_the_entry_of_a_former_client_opens_no_service(link: Link, sessions: Sessions) -> None:
+    sessions.start_filter(sessions.ssh)
+    former = sessions.open("host", "peer", source_port=HIGH_PORT)
+    link.tables.remove()
+    former.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    for end in former:
+        end.close()
+    client, server, _ = sessions.open("peer", "host", HIGH_PORT, source_port=22)
+    sessions.start_filter(sessions.ssh)
+    assert_reset(client, server)

@@ -3,7 +3,7 @@
 import itertools
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from ipaddress import ip_network
 from pathlib import Path
 
@@ -17,6 +17,7 @@ from wgmap.net.udp import FAMILIES
 from wgmap_agent.core.types import Kind, StateChange
 from wgmap_agent.host.firewall import connections
 from wgmap_agent.host.firewall.connections import Limits
+from wgmap_agent.host.firewall.older_connections import MIDWAY
 from wgmap_agent.host.firewall.table import Table
 from wgmap_chaos.lab.namespace import socket_in
 
@@ -63,6 +64,7 @@ class Host:
             text = connections.peer_chains(self._link, maps, [self.overlay], limits)
         else:
             text = connections.host_chains(self._link, maps, limits)
+        text += connections.midway_chains(self._link, maps)
         self.table.write_rules(text + connections.tunnel_chains(PORT, limits))
 
     def flood(self, sender: int, destination: IPAddress | None = None) -> int:
@@ -71,6 +73,15 @@ class Host:
             source = Endpoint(self.senders[sender][1 + number], next(self._ports))
             self._send(source, destination or self.overlay[1], b"new")
         return self._count_arrivals()
+
+    def send_first(self, sender: int) -> int:
+        """Begin flows from the host to a sender, and return how many pass."""
+        passed = 0
+        for _ in range(FLOOD):
+            with suppress(PermissionError):
+                self._server.sendto(b"x", (str(self.senders[sender][1]), next(self._ports)))
+                passed += 1
+        return passed
 
     def _count_arrivals(self) -> int:
         """The last packet has an open connection, so it passes whatever is used up."""
@@ -97,6 +108,14 @@ def test_each_peer_has_a_share_which_a_new_setting_changes(host: Host) -> None:
     assert [host.flood(sender) for sender in (0, 0, 1, KNOWN, KNOWN + 1)] == [20, 0, 20, 20, 0]
     host.limit(Limits(total=10_000, share=30))
     assert host.flood(0) == 30
+
+
+def test_a_connection_that_is_picked_up_on_our_side_counts_for_its_peer(host: Host) -> None:
+    host.limit(Limits(total=10_000, share=20))
+    assert host.send_first(0) == FLOOD, "the host's own connections have no limit"
+    rules = f"type filter hook output priority 0; ct label set {MIDWAY};"
+    host.namespace.run("nft", f"table inet access {{ chain pick_up {{ {rules} }}; }}")
+    assert [host.send_first(0), host.flood(0), host.send_first(1)] == [20, 0, 20]
 
 
 def test_busy_senders_leave_a_reserve_and_all_fit_the_table(host: Host) -> None:

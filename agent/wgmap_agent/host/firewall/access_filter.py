@@ -76,6 +76,7 @@ _RESPONDERS = "responders"
 _REPLIES = "_replies"  # the suffix of the chain with the grants to reply
 _TURNED = "_turned"  # the suffix of a chain for connections whose tracked source is the server
 _PICK_UP = "pick_up"
+_ADOPTING = "adopting older connections"  # the comment on that chain's rule until they are adopted
 IS_MIDWAY = nftrules.has_state(State.NEW) + nftrules.is_tcp_without_syn()
 IS_TRACKED = nftrules.has_state(State.NEW | State.ESTABLISHED)
 _IS_TCP = nftrules.has_protocol(socket.IPPROTO_TCP)
@@ -160,13 +161,17 @@ class AccessFilter(TwinTables):
 
         The calling thread must be in the filter's network namespace.
         """
-        if self.is_in_force():
+        if self.is_in_force() and not self._was_adoption_interrupted():
             self.write(grants, own_prefixes, pools)
             return
         # Tracking begins before the sockets are read, so that no connection falls between the two.
         self.write(grants, own_prefixes, pools, picks_up=False)
         older_connections.adopt(overlay, pools)
         self._change(_pick_up_rules(picks_up=True))
+
+    def _was_adoption_interrupted(self) -> bool:
+        rules = nftrules.list_rules(self._writer, self.name)
+        return any(rule.comment == _ADOPTING for rule in rules)
 
     def write(
         self,
@@ -365,7 +370,8 @@ def _judging_rules() -> dict[str, list[bytes]]:
 def _pick_up_rules(*, picks_up: bool) -> list[Message]:
     # A new entry has room for labels only while some rule sets one, so both forms do.
     label = nftrules.set_label(MIDWAY)
-    return [nftrules.flush_chain(_PICK_UP), new_rule(_PICK_UP, label if picks_up else label + DROP)]
+    rule = new_rule(_PICK_UP, label) if picks_up else new_rule(_PICK_UP, label + DROP, _ADOPTING)
+    return [nftrules.flush_chain(_PICK_UP), rule]
 
 
 def routed_chain(name: str, server: End) -> Iterator[Message]:

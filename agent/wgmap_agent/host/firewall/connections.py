@@ -30,6 +30,7 @@ from wgmap.net.nftables.syntax import (
 from wgmap_agent.host.firewall import drops, owners
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
+from wgmap_agent.host.firewall.older_connections import MIDWAY
 
 # Parts of the kernel's table. The rest is for the host's own connections and those of its networks.
 FOR_PEERS = Fraction(7, 8)
@@ -125,13 +126,29 @@ def host_chains(interface: str, maps: Collection[PrefixSet], limits: Limits) -> 
 
 def _numbering_chain(maps: Collection[PrefixSet], *rules: str) -> str:
     """Return the maps, and a chain ``new_connections`` in which ``rules`` see the peer's number."""
+    return (
+        "".join(map(owners.declaration, sorted(maps)))
+        + chain("peer_share", *rules, f"{_PEER} set 0")
+        + chain("new_connections", *_to_peer_share(maps, "saddr"))
+    )
+
+
+def _to_peer_share(maps: Collection[PrefixSet], address: str) -> list[str]:
+    """Return the rules that count a connection for the peer at a packet's "saddr" or "daddr"."""
     ordered = sorted(maps)  # The longest prefix comes last, so its number stays.
-    return "".join(map(owners.declaration, ordered)) + chain(
-        "new_connections",
-        f"{_PEER} set 0",
-        *(f"{_PEER} set {each.key('saddr')} map @{each.name}" for each in ordered),
-        *rules,
-        f"{_PEER} set 0",
+    lookups = (f"{_PEER} set {each.key(address)} map @{each.name}" for each in ordered)
+    return [f"{_PEER} set 0", *lookups, "goto peer_share"]
+
+
+def midway_chains(interface: str, maps: Collection[PrefixSet]) -> str:
+    """Return the addition to ``peer_chains`` or ``host_chains`` for a host under a policy.
+
+    A peer can make conntrack forget its connection, and let our service send the next segment. The
+    access filter still takes that connection for the peer's, so it counts for the peer's share.
+    """
+    is_picked_up = f'oifname "{interface}" {_IS_FIRST_PACKET} ct label {MIDWAY}'
+    return chain("picked_up", *_to_peer_share(maps, "daddr")) + base_chain(
+        "midway_connections", "postrouting", "filter", f"{is_picked_up} goto picked_up"
     )
 
 

@@ -7,6 +7,7 @@ say, since a hostile peer chooses them. Start reading at ``adopt``.
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
 from wgmap.daemon.log import Log
@@ -35,7 +36,11 @@ def adopt(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:
         conntrack.delete_picked_up(
             lambda each: _ends_in(each, overlay) > 0 and _ends_in(each, pools) == 0
         )
-        opened, accepted = _read_connections(overlay)
+        opened, accepted, services = _read_sockets(overlay)
+        # Under a former policy, a client of ours may have used the port on which a service now is.
+        conntrack.delete_opened(
+            Connection(near, far) for far, near in accepted if near.port in services
+        )
         conntrack.add_established(opened)
         conntrack.add_established(accepted[:MAX_ACCEPTED], label=MIDWAY)
 
@@ -51,8 +56,13 @@ def forget_for_devices(overlay: Collection[IPNetwork], pools: Collection[IPNetwo
         )
 
 
-def _read_connections(overlay: Collection[IPNetwork]) -> tuple[list[Connection], list[Connection]]:
-    """Return the connections that this host has opened, and the others as opened by their peer."""
+class _Sockets(NamedTuple):
+    opened: list[Connection]  # by this host
+    accepted: list[Connection]  # all others, with the peer as their client
+    services: set[int]  # the ports on which something listens
+
+
+def _read_sockets(overlay: Collection[IPNetwork]) -> _Sockets:
     low, high = map(int, sysctl.read("net", "ipv4", "ip_local_port_range").split())
     sockets = list(tcp_sockets.read())
     services = {each.near.port for each in sockets if each.state is tcp_sockets.State.LISTEN}
@@ -65,7 +75,7 @@ def _read_connections(overlay: Collection[IPNetwork]) -> tuple[list[Connection],
             opened.append(Connection(near, far))
         else:
             accepted.append(Connection(far, near))
-    return opened, accepted
+    return _Sockets(opened, accepted, services)
 
 
 def _ends_in(connection: Connection, networks: Collection[IPNetwork]) -> int:
@@ -77,4 +87,4 @@ def _logged_failure() -> Iterator[None]:
     try:
         yield
     except NetworkError as error:
-        log.warning("connections from before the policy may be reset", reason=error)
+        log.warning("connections from before the policy may be reset, or outlast it", reason=error)
