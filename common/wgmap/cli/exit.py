@@ -23,20 +23,28 @@ def finish(name: str, work: Callable[[], int]) -> int:
         with _reliable_interrupts():
             return int(work())
     except WgmapError as error:
+        _discard_unwritable_output()
         print(f"{name}: {error}", file=sys.stderr)
         return int(error.exit_code)
     except UnicodeEncodeError as error:  # An argument was not valid UTF-8.
         print(f"{name}: {error}", file=sys.stderr)
         return int(ExitCode.USAGE)
     except OSError as error:
-        # The interpreter flushes standard output at exit, which would fail a second time.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        _discard_unwritable_output()
         if isinstance(error, BrokenPipeError):  # Readers such as `head -1` close the pipe early.
             return int(ExitCode.OK)
         print(f"{name}: {error.strerror or error}", file=sys.stderr)
         return int(ExitCode.FAILED)
     except KeyboardInterrupt:
         return INTERRUPTED
+
+
+def _discard_unwritable_output() -> None:
+    """Keep the interpreter's last flush from failing again, which would set the exit code 120."""
+    try:
+        print(end="", flush=True)  # Unlike sys.stdout.flush, this also works without an output.
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 @contextmanager

@@ -336,7 +336,10 @@ async def test_a_lost_answer_does_not_lose_the_key_silently(
     assert PRIVATE_KEY.sub("", await run(cluster, advice)) == FILE
 
 
-async def test_a_closed_pipe_does_not_lose_the_key_silently(cluster: Cluster) -> None:
+async def test_a_closed_pipe_does_not_lose_the_key_silently(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)  # The file stays in the buffer.
     reader, writer = os.pipe()
     os.close(reader)
     command = "--socket", str(cluster.socket), "device", "add", "phone1"
