@@ -69,7 +69,8 @@ def offered(repository: Path, key: Path, host: Path) -> str:
 
 @pytest.mark.parametrize(
     ("index", "error"),
-    [("InRelease", "BADSIG"), ("main/binary-amd64/Packages", "Hash Sum mismatch")],
+    # The details differ between the releases of apt, which has replaced gpgv with sqv.
+    [("InRelease", "is not signed"), ("main/binary-amd64/Packages", "Failed to fetch")],
 )
 def test_a_changed_index_is_refused(
     repository: Path, tmp_path: Path, index: str, error: str
@@ -96,7 +97,7 @@ def test_the_generated_key_stays_until_another_one_is_named(
     finally:
         run("gpgconf", "--kill", "gpg-agent", GNUPGHOME=keyring)
     assert f"Version: {VERSION}" in offered(repository, other / "wgmap.asc", tmp_path / "new")
-    assert "NO_PUBKEY" in offered(repository, first_key, tmp_path / "old")
+    assert "is not signed" in offered(repository, first_key, tmp_path / "old")
 
 
 def test_an_unknown_key_is_an_error_and_changes_nothing(repository: Path, tmp_path: Path) -> None:

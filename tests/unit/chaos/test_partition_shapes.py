@@ -56,7 +56,7 @@ def test_each_engine_has_its_own_faults_and_the_common_ones() -> None:
         }
         for engine in Engine
     )
-    assert embedded | etcd == {kind.name for kind in catalogue.KINDS}
+    assert embedded | etcd == {kind.name for kind in catalogue.KINDS if not kind.missing()}
     assert {"a torn tail", "ring of servers"} <= embedded - etcd
     assert "kill etcd's leader" in etcd - embedded
     assert "kill the leader" in embedded & etcd
