@@ -24,7 +24,7 @@ BACKENDS = [
         id="kernel",
         marks=pytest.mark.skipif(
             not KERNEL_HAS_WIREGUARD,
-            reason="this kernel has no WireGuard (the guests of `make test-long` have one)",
+            reason="needs root, and a kernel with WireGuard (as in the guests of `make test-long`)",
         ),
     ),
 ]
