@@ -25,6 +25,7 @@ declare -A PROGRAMS=(
     [iproute2]="ip ss tc"
     [iputils-ping]=ping
     [libc6-dev]="" # Other distributions install it with gcc.
+    [netbase]="" # Other distributions always have /etc/protocols, which nft reads.
     [nftables]=nft
     [procps]=sysctl
     [wireguard-tools]="wg wg-quick"
@@ -116,7 +117,7 @@ install_lock() { # ENVIRONMENT LOCK
 
 install_wgmap() { # LOCK [PACKAGE...]
     # pytricia has no wheels, and the lab compiles a library that shifts a program's clock.
-    apt_install wireguard-tools iproute2 iputils-ping nftables procps ethtool jq \
+    apt_install wireguard-tools iproute2 iputils-ping netbase nftables procps ethtool jq \
         dnsmasq-base python3-venv python3-dev gcc libc6-dev "${@:2}"
     install_lock .venv deploy/requirements-build.lock
     install_lock .venv "$1"
