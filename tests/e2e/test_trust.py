@@ -8,6 +8,7 @@ import json
 import select
 import socket
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -129,7 +130,8 @@ def test_an_agent_cannot_push_to_another(lab: Lab) -> None:
     thief, victim, third = lab.file.agents[:3]
     push = encode(MapNotify(7, (forged_record(third.eids[0], thief.underlay[0]),)))
     lab.ping(thief, victim)  # Their data tunnel is one more path to try.
-    with control_socket(thief) as inside:
+    # No peer has that address. wireguard-go drops the packet, and the kernel also reports that.
+    with control_socket(thief) as inside, suppress(OSError):
         inside.sendto(push, (str(victim.control), LISP_PORT))
     for address in (victim.control, victim.eids[1], *victim.underlay):
         with socket_in(thief.netns, family_of(address)) as outside:
