@@ -78,8 +78,7 @@ def _type(host: Shell, step: Step) -> tuple[int, str]:
 
 
 def test_the_quick_start(tmp_path: Path) -> None:
-    (tmp_path / ".venv").mkdir()
-    (tmp_path / ".venv/bin").symlink_to(PROGRAMS)
+    (tmp_path / ".venv").symlink_to(PROGRAMS.parent)
     (tmp_path / "Makefile").symlink_to(pages.ROOT / "Makefile")
     (tmp_path / "scripts").mkdir()
     shutil.copy(pages.ROOT / "scripts/as-root", tmp_path / "scripts")
