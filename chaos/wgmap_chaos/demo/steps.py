@@ -127,9 +127,10 @@ class Demo:
         """Ping each unknown peer in one address family, and then in the other."""
         source, *strangers = self._agents
         for turn, target in enumerate(strangers):
-            first, other = target.eids[turn % 2], target.eids[1 - turn % 2]
-            await self._ping(source, target, first, "no tunnel yet", first=True)
-            await self._ping(source, target, other, "other family, same tunnel", first=False)
+            first_eid = target.eids[turn % 2]
+            other_eid = target.eids[1 - turn % 2]
+            await self._ping(source, target, first_eid, "no tunnel yet", first=True)
+            await self._ping(source, target, other_eid, "other family, same tunnel", first=False)
         await asyncio.to_thread(self._lab.settle)
 
     async def _ping(

@@ -38,7 +38,7 @@ def compare_rules(old: RuleSet, new: RuleSet) -> RuleChanges:
 
 
 def warnings(rule_set: RuleSet, peers: Iterable[Peer], *, is_first: bool) -> list[str]:
-    """Return the likely mistakes of a policy for these peers, and the price of a first policy."""
+    """Return the likely mistakes of a policy for these peers, and what a first policy resets."""
     unused = set(rule_set.tags)
     plain_clients = []
     for peer in peers:

@@ -489,8 +489,10 @@ def test_allowed_connections_outlast_a_first_policy(link: Link, sessions: Sessio
     pairs = []
     for _ in ("the first policy", "another one after its removal"):
         for way in ways:
-            one, other = sessions.open(*way), sessions.open(*way)
-            pairs += [(one.client, one.server), (other.server, other.client)]
+            client_first = sessions.open(*way)
+            server_first = sessions.open(*way)
+            pairs.append((client_first.client, client_first.server))
+            pairs.append((server_first.server, server_first.client))
         closed = sessions.open("peer", "host")
         sessions.start_filter(sessions.ssh)
         closed.client.close()  # Conntrack picks up no connection at its FIN.
