@@ -21,7 +21,7 @@ from support.connections import Outcome, attempt, drain, listening, never_limit_
 from support.lanes import slow
 from support.netns import Namespace, Netbed, netbed
 from support.waiting import TIMEOUT_S, wait_until
-from wgmap.addresses import prefix_to_bytes
+from wgmap.addresses import IPNetwork, prefix_to_bytes
 from wgmap.clock import now
 from wgmap.net import netlink
 from wgmap.net.errors import NetworkError
@@ -71,9 +71,10 @@ class Node(NamedTuple):
 
 class CountingPairs(Pairs):
     handed_over = 0
+    scanned: IPNetwork = OVERLAY[0]  # Only the packets to this network count.
 
     def on_packet(self, now: float, packet: Packet) -> None:
-        self.handed_over += 1
+        self.handed_over += packet.destination in self.scanned
         super().on_packet(now, packet)
 
     def slow_down_refill(self) -> None:
@@ -600,27 +601,28 @@ def test_the_kernel_shields_the_agent_from_a_scan(
     site.allow(site.tablet, site.host, "udp/80")
     probes = 2_000
 
-    def scan() -> None:
+    def scan(network: IPNetwork) -> None:
+        site.agent.pairs.scanned = network
+        site.agent.pairs.handed_over = 0
         for source in list(ip_network(PHONE_LAN).hosts())[:sources]:
             with open_socket(site.phone.name, str(source), "udp") as scanner:
                 scanner.bind((str(source), 0))
                 for offset in range(probes // sources):
-                    scanner.sendto(b"x", (str(ip_address("10.66.1.0") + offset), 80))
+                    scanner.sendto(b"x", (str(network[offset]), 80))
 
     def count_handed_over() -> int:
         return site.agent.pairs.handed_over
 
-    site.agent.call(scan)
+    site.agent.call(lambda: scan(ip_network("10.66.8.0/21")))
     assert arrivals(site.tablet, site.host, 80) == [80]
     if sources == 1:
         assert pairs.PACKET_BURST // 2 <= count_handed_over() < probes // 2
     else:
         wait_until(lambda: PHONE_LAN in site.nft("list ruleset"), "the phone is muted")
-        before = count_handed_over()
-        site.agent.call(scan)
+        site.agent.call(lambda: scan(ip_network("10.66.16.0/21")))
         site.allow(site.tablet, site.phone, "udp/80")
         assert arrivals(site.tablet, site.phone, 80) == [80]
-        assert count_handed_over() == before + 1
+        assert count_handed_over() == 0
 
 
 def test_the_ports_of_a_pair_share_one_rule(site: Site) -> None:
