@@ -42,6 +42,7 @@ PEER: dict[str, Any] = {
     "endpoint": str | None,
     "path": str,
     "last_handshake_s": float | None,
+    "resets_alone": int,
     "rx": int | None,
     "tx": int | None,
     "state": str,

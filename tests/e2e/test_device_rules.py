@@ -61,6 +61,7 @@ class Site:
         path = self.lab.directory / "policy.toml"
         path.write_text(text)
         self.lab.wgmap("policy", "apply", str(path), "--yes")
+        self.lab.settle()
 
     def tag(self, node: Node, tag: str) -> None:
         self.lab.wgmap("peer", "set", node.name, "--tag", tag)
@@ -201,7 +202,6 @@ def test_a_right_that_ended_after_the_tunnel_carries_nothing(site: Site) -> None
             assert_cut(ends)
         finally:
             site.apply(WEB + OTHER_RULES)
-            site.lab.settle()
 
 
 @pytest.mark.parametrize("family", [0, 1])
@@ -247,15 +247,13 @@ def test_a_change_of_rules_cuts_only_what_it_forbids(site: Site) -> None:
         assert_flows(*cut)
         site.apply(changed)
         try:
-            # A gateway polls for changes, and ``settle`` does not wait for that.
-            wait_until(lambda: outcome(*ends, "udp/80") is PROHIBITED, "the new rules")
-            site.lab.settle()
+            assert outcome(*ends, "udp/80") is PROHIBITED
             assert outcome(site.printer, site.server, "tcp/80") is ARRIVED
             assert_cut(cut)
             assert_flows(*kept)
         finally:
             site.apply(WEB + OTHER_RULES)
-    wait_until(lambda: outcome(*ends, "tcp/80") is ARRIVED, "the old rules")
+    assert outcome(*ends, "tcp/80") is ARRIVED
 
 
 def test_connections_outlast_the_agent_and_a_failover(site: Site) -> None:

@@ -102,12 +102,17 @@ class ServerClient:
         self._refreshes: OrderedDict[Query, OnAnswer] = OrderedDict()  # not yet sent
         self._pending_refreshes = 0
         self._unconfirmed: OrderedDict[Query, _Unconfirmed] = OrderedDict()  # the oldest first
-        self._answered_polls = 0
+        self.answered_polls = 0
         self._feed_server: IPv6Address | None = None  # It has answered the last poll.
         self._poll: ChangeQuery | None = None  # while it is unanswered
         self._poll_attempts = Attempts()
         self._last_changes: Changes | None = None
         self.answered_at: float | None = None  # the time of the last answer to a poll
+
+    @property
+    def is_refreshing(self) -> bool:
+        """Whether a change that the feed has named still waits for its answer."""
+        return bool(self._unconfirmed)
 
     def start(self, now: float) -> None:
         """Begin to poll for changes."""
@@ -135,7 +140,7 @@ class ServerClient:
 
         An urgent one goes to the front. The caller limits the queue: it has each query only once.
         """
-        last_poll = self._answered_polls + MAX_UNCONFIRMED_POLLS
+        last_poll = self.answered_polls + MAX_UNCONFIRMED_POLLS
         self._unconfirmed.setdefault(query, _Unconfirmed(on_answer, last_poll))
         self._refreshes[query] = on_answer
         if is_urgent:
@@ -240,7 +245,7 @@ class ServerClient:
     def _fail_overdue_refreshes(self, now: float) -> None:
         while self._unconfirmed:
             query, oldest = next(iter(self._unconfirmed.items()))
-            if self._answered_polls < oldest.last_poll:
+            if self.answered_polls < oldest.last_poll:
                 return
             self.cancel(query)
             oldest.on_answer(now, query, None)
@@ -281,7 +286,7 @@ class ServerClient:
         self._timers.call_at(now + POLL_INTERVAL_S, self._send_poll)
         prefixes = _parse_prefixes(changes.prefixes) if is_continuation else None
         self._listener.on_changes(now, ChangeSet(changes.has_policy, prefixes))
-        self._answered_polls += 1
+        self.answered_polls += 1
         self._fail_overdue_refreshes(now)
 
 

@@ -86,6 +86,8 @@ class GatewayService:
             pools=tuple(map(str, self._settings.pools)),
             is_running=self._runner is not None,
             buffer_error=self._runner.buffer_error if self._runner else None,
+            polls=core.client.answered_polls if core else 0,
+            is_refreshing=core is not None and core.client.is_refreshing,
         )
 
     def notes(self) -> list[Note]:

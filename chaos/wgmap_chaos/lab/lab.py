@@ -381,11 +381,11 @@ class Lab:
 
         All processes of the servers have then applied the log, and agents have acknowledged every
         notification about it. No agent, not even on a host that has joined, has a registration, a
-        lookup, a handshake or a change of its host pending. All daemons must run and reach each
-        other.
+        lookup, a handshake or a change of its host pending, and gateways have polled for the
+        changes and applied them. All daemons must run and reach each other.
 
         This does not wait for what a timer begins: a search for a better path, a second
-        subscription, a gateway's poll, or the expiry of a cached denial.
+        subscription, or the expiry of a cached denial.
         """
         deadline = Deadline(SETTLE_TIMEOUT_S)
         sockets = self._agent_sockets()
@@ -399,6 +399,10 @@ class Lab:
             return indexes[-1] in indexes[:-1]
 
         deadline.wait(has_log_rested, lambda: f"the log rests; its indexes: {indexes}", poll_s=0)
+        gateways = {socket: _polling_gateway(socket) for socket in sockets}
+        for socket, gateway in gateways.items():
+            if gateway:
+                _settle_gateway(socket, gateway["polls"], deadline)
 
     def _agent_sockets(self) -> list[Path]:
         """Return the sockets of the lab's agents, and of those that run on its bare hosts."""
@@ -512,6 +516,25 @@ def _settle_agent(socket: Path, deadline: Deadline) -> None:
         return observation.agent_status(socket) or {}
 
     deadline.wait(lambda: status().get("settled"), lambda: f"{socket} settles: {status()}")
+
+
+def _polling_gateway(socket: Path) -> Any:
+    """Return the status of an agent's gateway, or None unless the servers owe it answers."""
+    status = observation.agent_status(socket) or {}
+    gateway = status.get("gateway")
+    return gateway if gateway and gateway["is_running"] and status["registered"] else None
+
+
+def _settle_gateway(socket: Path, former_polls: int, deadline: Deadline) -> None:
+    def has_followed() -> bool:
+        gateway = _polling_gateway(socket)
+        if gateway is None:
+            return True
+        # The next answer may have left its server before the change, so it takes two.
+        has_polled = gateway["polls"] not in (former_polls, former_polls + 1)
+        return has_polled and not gateway["is_refreshing"]
+
+    deadline.wait(has_followed, lambda: f"the gateway polls: {_polling_gateway(socket)}")
 
 
 class RunningAgent(Protocol):

@@ -183,6 +183,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
             "endpoint",
             "path",
             "last_handshake_s",
+            "resets_alone",
             "rx",
             "tx",
             "state",

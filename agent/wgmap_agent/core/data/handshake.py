@@ -59,6 +59,7 @@ class Handshake:
         self.attempts = 0  # deadlines that have passed since the start
         self.is_postponed = False  # The next retry has already waited for its turn.
         self.resets = 0  # Each increase makes the host remove the peer and add it again.
+        self.resets_alone = 0  # those of them without consent
         self._started_at = 0.0
         self._asked_at = 0.0  # when the current negotiation began
         self._extension_s = 0.0  # from then until the peer's last message
@@ -171,6 +172,7 @@ class Handshake:
         else:
             self.agreement.give_up()
             self.resets += 1
+            self.resets_alone += 1
             self.state = HandshakeState.ALONE
             self.changed_at = now
             self.deadline = now + ALONE_RETRY_S

@@ -200,6 +200,7 @@ class Tunnel:
             tx=dump.tx_bytes if dump else None,
             state="silent" if self.is_silent(now) else self.phase,
             name=self.mapping.name or None,
+            resets_alone=self.handshake.resets_alone,
         )
 
     def is_silent(self, now: float) -> bool:
