@@ -122,6 +122,7 @@ class Runner:
     def _apply(self, effects: Effects) -> None:
         member = self._member
         if effects.expires_sessions:
+            member.devices.configure(*effects.endpoints)
             member.devices.set_key(GATEWAY_SECRET.public)
         member.devices.configure(*effects.peers)
         if effects.terms is not None:

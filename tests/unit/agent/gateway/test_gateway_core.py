@@ -113,7 +113,7 @@ class Member:
         self.expiries += effects.expires_sessions
         self.present |= effects.present.keys()
         self.present -= {prefix for prefix, is_there in effects.present.items() if not is_there}
-        for config in effects.peers:
+        for config in (*effects.endpoints, *effects.peers):
             self._configure(config)
         if effects.terms is not None:
             self.terms = effects.terms
@@ -437,6 +437,16 @@ def test_replays_fail_after_a_failover_and_back(world: World, loses_hints: bool)
     world.run(0.1)
     assert ELSEWHERE not in world.holder.answered + world.standby.answered
     assert world.holder.called == [HOME]
+
+
+def test_a_takeover_sets_the_endpoints_before_any_call(world: World) -> None:
+    """A feed leaves this host as the endpoint, and traffic would send the handshake there."""
+    key = world.enrol(10)
+    world.connect(key)
+    world.standby.core.take_over(world.now)
+    effects = world.standby.core.take_effects()
+    assert effects.expires_sessions
+    assert effects.endpoints == [PeerConfig(key.public, HOME, update_only=True)]
 
 
 def test_a_member_that_starts_later_catches_up(world: World) -> None:
