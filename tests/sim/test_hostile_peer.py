@@ -32,6 +32,7 @@ from wgmap_agent.core.types import Saved
 from wgmap_cluster.state.commands import Done
 
 EXAMPLES = int(os.environ.get("WGMAP_SIM_EXAMPLES", "25"))
+WITHDRAWAL_S = 5.0  # from a revocation until a host that hears a server has dropped the peer
 HONEST = 1, 2, 3
 HOSTILE = 50
 NEWCOMER = 200  # gets the hostile peer's address after the revocation
@@ -206,6 +207,25 @@ def test_a_revocation_removes_the_peer_and_nothing_else_whatever_it_registered(
     for host in fleet.hosts.values():
         assert host.counter("mapping_refreshed")
         assert not host.counter("server_list_rejected")
+
+
+@pytest.mark.parametrize("delay_s", [0.02, *slow(0.0)])
+def test_a_flood_from_a_peer_does_not_hold_back_its_revocation(delay_s: float) -> None:
+    """The agent needs half a second for a large notification, as with a few percent of a core."""
+    fleet = Fleet(delay_s, servers=3)
+    fleet.hosts[1].server_byte_cost_s = 1e-4
+    for third in range(200, 216):
+        prefixes = tuple(f"10.66.{third}.{fourth}/32" for fourth in range(64))
+        fleet.register(Registration(prefixes))
+        for server in range(3):
+            fleet.look_up(1, server, wait_s=0.05)
+    assert fleet.hosts[1].counter("datagram_repeated"), "the agent is behind"
+    assert fleet.allowed_ips(1)
+    fleet.lab.revoke(HOSTILE)
+    fleet.lab.wait_until(lambda: not fleet.allowed_ips(1), WITHDRAWAL_S)
+    for _ in range(20):  # The older notifications are read only now.
+        fleet.wait(0.5)
+        assert not fleet.allowed_ips(1)
 
 
 def test_prefixes_that_a_peer_gave_up_do_not_pile_up() -> None:

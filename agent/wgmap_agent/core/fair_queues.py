@@ -10,7 +10,8 @@ superseded or repeated. To the protocols that is packet loss.
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2s
 from ipaddress import IPv6Address
@@ -28,6 +29,11 @@ MAX_SUBJECT_BYTES = 128 << 10  # of one server's messages about one peer
 MAX_WAIT_S = 2.0
 MESSAGE_OVERHEAD_BYTES = 512  # the memory of such a message besides its data
 SOURCE_BUCKETS = 128  # Sources can be forged, so they share a fixed number of queues.
+# Datagrams that are read from a socket for each message that is taken. The socket itself is one
+# queue, so the servers' one is emptied: a revocation must not wait there behind the many parts of
+# the notifications about its peer. Anybody can flood the data port, which would never be empty.
+SERVER_READ_AHEAD = 8192
+READ_AHEAD = 64
 _SOURCE_BYTES = 8  # One sender has a whole IPv6 /64.
 _SYNC = bytes((MessageType.SYNC,))
 
@@ -53,6 +59,7 @@ class FairQueues(Generic[M]):
     """Queues that take turns, with one message each. ``len()`` counts the queues."""
 
     _max_queue_bytes = MAX_TOTAL_BYTES
+    _max_read_ahead = READ_AHEAD
     _max_wait_s = NEVER
     _overhead_bytes = 0  # of each message
     _is_last_message_final = False  # Then a repeat is queued last. Otherwise it is dropped.
@@ -70,6 +77,19 @@ class FairQueues(Generic[M]):
     def _classify(self, message: M) -> Hashable:
         """Return the key of a message's queue."""
         raise NotImplementedError
+
+    def read_ahead(self, receive: Callable[[], M | None]) -> list[M]:
+        """Return the messages that must be added before the next one is taken.
+
+        ``receive`` reads one datagram, and returns the message that it completes, if any. It raises
+        BlockingIOError if there is no datagram.
+        """
+        arrived = []
+        with suppress(BlockingIOError):
+            for _ in range(self._max_read_ahead):
+                if message := receive():
+                    arrived.append(message)  # noqa: PERF401  # The loop ends by an exception.
+        return arrived
 
     def add(self, now: float, message: M) -> None:
         """Queue a message. A queue never holds two copies of it."""
@@ -124,6 +144,7 @@ class ServerQueues(FairQueues[Message]):
     """The messages of the map servers, in one queue for each server and subject."""
 
     _max_queue_bytes = MAX_SUBJECT_BYTES
+    _max_read_ahead = SERVER_READ_AHEAD
     _is_last_message_final = True  # A message about a peer supersedes the earlier ones.
 
     def _classify(self, message: Message) -> Hashable:

@@ -80,6 +80,7 @@ class Host(Machine):
         interface_queue_s: The time that a routed packet waits in front of the data interface.
         message_cost_s: The time that the agent needs for each message from a peer. Later messages
             wait in the agent's queues meanwhile, as on an overloaded machine.
+        server_byte_cost_s: Likewise, for each byte of a server's message.
         firewall_timeout_s: How long its own firewall admits a server's messages after a datagram to
             that server; None: it has no firewall.
     """
@@ -121,6 +122,7 @@ class Host(Machine):
         self.dump_age_s = 0.001
         self.interface_queue_s = 0.0
         self.message_cost_s = 0.0
+        self.server_byte_cost_s = 0.0
         self.firewall_timeout_s: float | None = None
         self._tracked_at: dict[IPAddress, float] = {}  # the last datagram to each server
         self._unread = DataPortQueues(Counter(), secret=b"")

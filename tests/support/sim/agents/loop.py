@@ -1,6 +1,7 @@
 """Runs an agent's core on a simulated host, as ``wgmap_agent.host.loop`` does on a real one."""
 
 import random
+from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import IPv6Address
@@ -17,6 +18,7 @@ from wgmap.wg.interface import InterfaceState, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
+from wgmap_agent.core.fair_queues import Message, ServerQueues
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import (
     Effects,
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from support.sim.agents.host import Host
 
 Arguments = TypeVarTuple("Arguments")
+SOCKET_DATAGRAMS = 6000  # that fit into the buffer of the socket for the servers
 WAKE_KEEPALIVE_S = 25  # Any value works: switching keepalives on makes WireGuard send one at once.
 
 
@@ -62,6 +65,9 @@ class Loop:
         rng = random.Random(host.world.rng.getrandbits(64))
         context = Context(host.settings, rng, self._epoch, problems)
         self._reassembly = Reassembly(context.counters)
+        self._socket = deque[tuple[IPv6Address, bytes]]()
+        self._unread = ServerQueues(context.counters)
+        self._is_busy = False  # with a server's message
         # The core changes its ``Saved`` in place, but only ``Effects.save`` reaches the disk.
         self._saved = replace(host.saved)
         self.agent = Agent(context, identity, host.data_secret, self._saved, base)
@@ -89,9 +95,33 @@ class Loop:
             self._host.check_invariants()
 
     def on_control_datagram(self, server: IPv6Address, datagram: bytes) -> None:
-        message = self._reassembly.add(datagram, server)
-        if message is not None:
-            self.call(self.agent.on_server_message, server, message)
+        if len(self._socket) < SOCKET_DATAGRAMS:
+            self._socket.append((server, datagram))
+        if not self._is_busy:
+            self._read_server_message()
+
+    def _receive(self) -> Message | None:
+        if not self._socket:
+            raise BlockingIOError
+        server, datagram = self._socket.popleft()
+        data = self._reassembly.add(datagram, server)
+        return None if data is None else Message(server, data)
+
+    def _read_server_message(self) -> None:
+        arrived = self._unread.read_ahead(self._receive)
+        if not self._host.server_byte_cost_s:
+            for each in arrived:
+                self.call(self.agent.on_server_message, *each)
+            return
+        for each in arrived:
+            self._unread.add(self._world.now, each)
+        cost_s = 0.0
+        if message := self._unread.take(self._world.now):
+            self.call(self.agent.on_server_message, *message)
+            cost_s = len(message.data) * self._host.server_byte_cost_s
+        self._is_busy = bool(message or self._socket)
+        if self._is_busy:
+            self._world.after(cost_s, self._read_server_message)
 
     def _call_periodic(
         self, method: Callable[[float, *Arguments], object], *arguments: *Arguments
