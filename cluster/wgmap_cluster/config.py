@@ -127,6 +127,9 @@ class MeshSection(DocumentedSection):
     election_timeout_s: float = Field(default=0.4, ge=0.4, le=8)
     """Seconds for which a leader may be silent before it is replaced; the same on all servers.
     Raise it on machines that stall. Slow disks and long round trips raise it by themselves."""
+    snapshot_entries: int = Field(default=50_000, ge=200, le=1_000_000)
+    """Entries of the log after which this server writes a snapshot. It keeps a tenth of them for
+    servers that lag; one that lags further gets the snapshot."""
     peers: dict[NameField, HostPortField] = Field(default={})
     """`NAME = "HOST[:PORT]"`: a further place at which to look for another server, with its
     `mesh.port`. It is needed only when a majority of the servers get new addresses at once."""

@@ -167,7 +167,11 @@ def open_log(
         directory,
         machine,
         bind_device=None if is_alone else config.mesh.interface,
-        settings=Settings(election_floor_s=config.mesh.election_timeout_s),
+        settings=Settings(
+            election_floor_s=config.mesh.election_timeout_s,
+            snapshot_entries=config.mesh.snapshot_entries,
+            retain_entries=config.mesh.snapshot_entries // 10,
+        ),
         cluster_id=lambda: saved.cluster_id,
         on_fatal=on_fatal,
         alone=is_alone,
