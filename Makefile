@@ -37,8 +37,8 @@ test-all: test docs ## Run everything that CI runs (25 to 50 min)
 	.venv/bin/pytest $(PARALLEL) -m "slow and not drill" --junitxml=build/slow.xml
 test-long: setup ## Run a suite that is too long for CI; without SUITE=NAME, list the suites
 	@scripts/test-long.sh $(SUITE) $(ARGS)
-chaos: setup ## Run the system under random faults: SCENARIO, ENGINE, SEED, MINUTES, SERVERS, AGENTS
-	@scripts/as-root .venv/bin/wgmap-chaos run $(SCENARIO:%=--scenario %) $(SEED:%=--seed %) \
+chaos: setup ## Kill, freeze and cut off servers under load (5 min): SCENARIO, ENGINE, SEED, ROUNDS, MINUTES, SERVERS, AGENTS
+	@scripts/as-root .venv/bin/wgmap-chaos run $(SCENARIO:%=--scenario %) $(SEED:%=--seed %) $(ROUNDS:%=--rounds %) \
 		$(ENGINE:%=--engine %) $(MINUTES:%=--minutes %) $(SERVERS:%=--servers %) $(AGENTS:%=--agents %)
 bench: setup ## Run a benchmark, with ARGS=--short briefly; without NAME=NAME, list the benchmarks
 	@scripts/setup.sh bench

@@ -59,4 +59,4 @@ nav:
       - reference/api.md
       - reference/metrics.md
       - CHANGELOG.md
-  - Contribute: [CONTRIBUTING.md, architecture.md, protocol.md, replication.md, testing.md, test-results.md, SECURITY.md]
+  - Contribute: [CONTRIBUTING.md, architecture.md, protocol.md, replication.md, testing.md, chaos.md, test-results.md, SECURITY.md]

@@ -38,19 +38,12 @@ CHAOS_SEEDS = (1, 2)  # A single seed may not trigger the bug.
 CHAOS_TIMEOUT_S = 900 * TIME_SCALE
 # A short scenario with little load is enough to expose a mutant.
 SCENARIO = """
-[run]
-warm_s = 5.0
 [load]
-clients = 60
 askers = 8
-registers = 12.0
-probes = 5.0
-[bounds]
-converge_s = 25.0
+registers = 24.0
 [faults]
 kinds = {kinds}
 hold_s = [3.0, 6.0]
-calm_s = [1.0, 3.0]
 """
 
 
@@ -73,7 +66,7 @@ class Mutant:
     servers: int = 3
     checker: str = ""
     kinds: Sequence[str] = ()
-    minutes: float = 0.7
+    minutes: float = 0.0
 
 
 UNCHANGED = "the product as it is"  # the name of a control run
@@ -175,6 +168,7 @@ def _run_scenario(mutant: Mutant, seed: int, base: Path, env: Mapping[str, str])
     process = execute(program, "run", *options, *sizes, env=env, timeout_s=CHAOS_TIMEOUT_S)
     if not (base / "out/report.html").exists():
         raise BrokenError(f"the run broke off: {process.stderr.strip()[-300:]}")
+    report = process.stdout
     history = base / "out/history.jsonl"
     process = execute(
         program, "check", history, "--json", env=os.environ, timeout_s=CHAOS_TIMEOUT_S
@@ -185,8 +179,10 @@ def _run_scenario(mutant: Mutant, seed: int, base: Path, env: Mapping[str, str])
         for result in results
         if result["checker"] == mutant.checker and result["broken"]
     ]
-    if not mutant.checker and all(result["held"] for result in results):
+    if not mutant.checker and not process.returncode:
         return "holds"
+    if not violations:
+        sys.stderr.write(report)
     return str(violations[0]) if violations else None
 
 
@@ -218,7 +214,7 @@ def load_mutants(suite: str) -> list[Mutant]:
         case "chaos":
             with_checker = [mutant for mutant in mutants if mutant.checker]
             kinds = sorted({kind for mutant in with_checker for kind in mutant.kinds})
-            return [Mutant(UNCHANGED, kinds=kinds, minutes=2.0), *with_checker]
+            return [Mutant(UNCHANGED, kinds=kinds), *with_checker]
         case _:
             return mutants
 

@@ -7,37 +7,44 @@ import pytest
 from support.lab import running_lab
 from support.waiting import wait_until
 from wgmap_chaos.checkers import all as checkers
+from wgmap_chaos.checkers.result import Verdict, verdict_of
 from wgmap_chaos.faults import agents, membership, networks
-from wgmap_chaos.history import file
-from wgmap_chaos.run import runner
-from wgmap_chaos.run.cli import text
-from wgmap_chaos.run.scenario import FaultsSection, LoadSection, RunSection, Scenario
+from wgmap_chaos.report.writing import Report
+from wgmap_chaos.run.runner import Runner
+from wgmap_chaos.run.scenario import FaultsSection, Scenario
 from wgmap_chaos.workloads.flow import Flow
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
-MAIN = (
-    *("kill the leader", "kill all servers", "the power goes", "stop the leader"),
-    *("kill a responder", "cut the leader off", "kill an agent", "both ends move"),
-    *("a clock jumps", "twice and in disorder"),
+ROUNDS = (
+    "kill the leader + both ends move",
+    "the power goes",
+    "cut the leader off",
+    "kill an agent",
 )
-LEAST = 5  # faults, on a machine that is slow
-# A loaded machine may miss the bound for a closing. test_access_rules.py has faults too.
-CHECKED = tuple(name for name in checkers.CHECKERS if name != "access rules")
+JUDGED = (
+    "linearizability",
+    "durability",
+    "agreement",
+    "staleness",
+    "data flows",
+    "access rules",
+    "hostile peers",
+    "health",
+    "service",
+    "traffic",
+    "rights",
+    "convergence",
+)
 
 
-def test_every_promise_is_put_to_the_test_and_holds(tmp_path: Path) -> None:
-    scenario = Scenario(
-        run=RunSection(seed=1, minutes=1.5, checkers=CHECKED),
-        load=LoadSection(clients=60, askers=8, probes=10, rotations=0.1, access=0),
-        faults=FaultsSection(kinds=MAIN, hold_s=(1.0, 3.0), calm_s=(0.5, 1.5), at_least=LEAST),
-    )
-    history = file.read(runner.run(scenario, tmp_path / "out", "tests/e2e/test_chaos.py"))
+def test_a_few_rounds_put_the_promises_to_the_test_and_they_hold(tmp_path: Path) -> None:
+    faults = FaultsSection(kinds=ROUNDS, hold_s=(2.0, 3.0))
+    scenario = Scenario(faults=faults, minimums=dict.fromkeys(JUDGED, 1))
+    history = Runner(scenario, "tests/e2e/test_chaos.py").run(tmp_path)
     results = checkers.check(history)
-    assert all(one.held for one in results), text(results)
+    assert verdict_of(results) is Verdict.HELD, Report(history, results).text()
     assert any(dump.sessions for dump in history.dumps), "a hostile peer had a session"
-    names = [fault.name for fault in history.faults]
-    assert len(names) >= LEAST
-    assert len({*names}) >= min(len(names) // 3, len(MAIN) - 3), "they are of all kinds"
+    assert [played.number for played in history.rounds] == [0, 1, 2, 3, 4, 0]
 
 
 async def test_a_host_keeps_its_local_network_that_a_peer_announces(tmp_path: Path) -> None:

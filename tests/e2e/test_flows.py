@@ -1,21 +1,20 @@
-"""Steady flows: what they count, how they bear a process that is late, and the program of them."""
+"""Steady flows: what they count, how they bear a process that is late, and their history."""
 
 import asyncio
 import itertools
 import time
 from collections.abc import Iterator
 from ipaddress import ip_address
-from pathlib import Path
 
 import pytest
 
 from support.netns import Namespace, netbed
-from support.waiting import wait_until
-from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing
-from wgmap_chaos.history import file
+from support.waiting import eventually
+from wgmap_chaos.faults.packet_loss import Loss, losing
+from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Flow as Recorded
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.workloads import flow_process
+from wgmap_chaos.workloads import probes, traffic
 from wgmap_chaos.workloads.flow import FLOW_PORT, Flow
 from wgmap_chaos.workloads.worker import Worker
 
@@ -55,33 +54,24 @@ async def came_back(flow: Flow, count: int) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_the_program_tells_what_was_lost(
-    ends: tuple[Namespace, Namespace], tmp_path: Path
+async def test_the_history_has_exactly_the_packets_that_were_lost(
+    ends: tuple[Namespace, Namespace],
 ) -> None:
     left, right = ends
-    pair = flow_process.Pair("a1", "a2", 0)
-    course = flow_process.Course(pair, (left.name, right.name), "192.0.2.2", FLOW_PORT)
-    out = tmp_path / "flows.jsonl"
-    part, count = await Worker.start(flow_process.__name__, [str(out), RATE, [course]])
-    assert count == 1
-    # The first packet is spared, so that one arrives however soon the flow ends.
-    after_first = f"udp dport {FLOW_PORT} numgen inc mod {ALL_PACKETS} > 0"
-    with losing(Loss(right.name, port(right), after_first, 10)) as losses:
-        await asyncio.to_thread(wait_until, losses.complete, "ten are lost")
-    await part.end()
-    (told,) = file.records(out)
-    assert isinstance(told, Recorded)
-    assert (told.name, told.interval_s) == ("a1>a2 IPv4", 1 / RATE)
-    assert len(told.lost) == 10 < told.sent
-    assert told.ended > told.begun
+    flow = Recorded(name="flow", source="a1", target="a2", interval_s=1 / RATE)
+    course = traffic.Course(flow, (left.name, right.name), ip_address("192.0.2.2"), FLOW_PORT)
+    history = History()
+    with losing(Loss(right.name, port(right), f"udp dport {FLOW_PORT}", 10)):
+        async with traffic.flowing([course], history.add):
+            log = history.flows["flow"]
+            await eventually(lambda: len(log.arrived) > RATE, "several records of packets")
+    assert list(log.bursts(until=log.last_passed())) == [log.sent[:10]]
 
 
 def port(namespace: Namespace) -> str:
     return namespace.ip("-o", "link", "show", "type", "veth").split()[1].partition("@")[0]
 
 
-async def test_a_program_that_does_not_start_is_an_error(tmp_path: Path) -> None:
-    out = tmp_path / "flows.jsonl"
-    course = flow_process.Course(flow_process.Pair("a1", "a2", 0), ("", ""), "no address", 1)
+async def test_a_worker_that_does_not_start_is_an_error() -> None:
     with pytest.raises(LabError, match="does not start"):
-        await Worker.start(flow_process.__name__, [str(out), RATE, [course]])
+        await Worker.start(probes.__name__, ["no plan"])

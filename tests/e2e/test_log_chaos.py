@@ -15,11 +15,12 @@ from support.waiting import eventually, wait_until
 from wgmap.clock import now
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.checkers import all as checkers
+from wgmap_chaos.checkers.result import Verdict, verdict_of
 from wgmap_chaos.faults import networks, servers, victims
-from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Op, Outcome
-from wgmap_chaos.run import runner, scenario
-from wgmap_chaos.run.cli import text
+from wgmap_chaos.report.writing import Report
+from wgmap_chaos.run import scenario
+from wgmap_chaos.run.runner import Runner
 from wgmap_chaos.workloads.operators import operate
 
 # The Raft library gives up a connection after half a minute.
@@ -34,11 +35,9 @@ def peer(number: int) -> dict[str, object]:
 
 @pytest.mark.drill
 def test_three_servers_keep_every_promise_under_faults(tmp_path: Path) -> None:
-    raft = scenario.load("raft")
-    raft = raft.model_copy(update={"run": raft.run.model_copy(update={"minutes": 0.5})})
-    history = file.read(runner.run(raft, tmp_path, "tests/e2e/test_log_chaos.py"))
+    history = Runner(scenario.load("raft"), "tests/e2e/test_log_chaos.py", [1, 2, 3]).run(tmp_path)
     results = checkers.check(history)
-    assert all(result.held for result in results), text(results)
+    assert verdict_of(results) is Verdict.HELD, Report(history, results).text()
     assert history.faults
     assert history.digests
     assert history.of(Op.ENROL, Outcome.OK)
@@ -69,7 +68,7 @@ def test_a_run_that_is_ended_leaves_nothing(number: signal.Signals, tmp_path: Pa
     environment = {**os.environ, "TMPDIR": str(temporary)}
     with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True, env=environment) as run:
         try:
-            wait_until((tmp_path / "out" / file.NAME).exists, "the run has begun", 120)
+            wait_until((tmp_path / "out/probes.jsonl").exists, "the load has begun", 240)
             [directory] = temporary.iterdir()
             for _ in range(3):  # an impatient operator
                 run.send_signal(number)

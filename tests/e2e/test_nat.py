@@ -18,8 +18,8 @@ from wgmap.cli.checks import Finding
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.cli import doctor
 from wgmap_chaos.faults import nats
-from wgmap_chaos.faults.fault import Effect
 from wgmap_chaos.faults.reconfigure import reconfigure
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.ping import first_reply_ms

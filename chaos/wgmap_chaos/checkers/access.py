@@ -1,54 +1,64 @@
-"""No packet arrives at a port that no policy has allowed, nor at one that a policy has closed.
+"""No packet passes without a right.
 
-No fault excuses the former. A closing may take as long as a revocation.
+None reaches a port that no policy has allowed. Once a closed port or a revoked device was seen
+closed, none passes until the next opening. ``progress`` demands that it is seen closed.
 """
 
 from collections.abc import Iterator
 from math import inf
 
-from wgmap_chaos.checkers.notifications import deadline_of
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import Op, Outcome, PortProbes
+from wgmap_chaos.history.packets import PacketLog
+from wgmap_chaos.history.records import Flow, FlowRole, Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check all probes. They count only on paths where some arrived while their port was open."""
-    working = {probes.name for probes in history.ports if probes.is_toggled and probes.arrived}
-    never_allowed = 0
-    after_closing = 0
-    violations: list[str] = []
-    for probes in history.ports:
-        periods = _closed_periods(history, probes.port) if probes.is_toggled else [(-inf, inf)]
-        for since, until in periods:
-            violations += _violations(probes, since, until)
-            if probes.name not in working:
-                continue
-            count = sum(since < sent < until for sent in probes.sent)
-            if probes.is_toggled:
-                after_closing += count
-            else:
-                never_allowed += count
-    allowed = sum(len(probes.arrived) for probes in history.ports if probes.is_toggled)
-    description = f"forbidden packets ({after_closing} after a closing; {allowed} others arrived)"
-    return Result("access rules", never_allowed + after_closing, description, tuple(violations))
+    """Check all flows that have a witness. They count only if its packets show a working path."""
+    checked = 0
+    violations = []
+    for name, log in history.flows.items():
+        witness = history.flows.get(log.flow.witness)
+        if witness is None:
+            continue
+        for since, until in _closed_periods(history, log, witness):
+            checked += len(log.between(since, until)) if witness.arrived else 0
+            passed = log.passed(since, until)
+            if log.flow.role is FlowRole.TOGGLED:
+                passed = [sent for sent in passed if not _is_rewound(history, log, sent)]
+            if passed:
+                state = "never allowed" if since == -inf else f"seen closed at {since:.3f}"
+                text = f"{name} ({state}): {len(passed)} arrived, the first sent at {passed[0]:.3f}"
+                violations.append(Violation(text, passed[0]))
+    return Result("access rules", checked, "forbidden packets", tuple(violations))
 
 
-def _closed_periods(history: History, port: int) -> Iterator[tuple[float, float]]:
-    """Yield the periods from the deadline of a closing to the next attempt to open the port."""
-    openings = [call.begun for call in history.of(Op.OPEN) if call.key == str(port)]
-    for closing in history.of(Op.CLOSE, Outcome.OK):
-        if closing.key == str(port):
-            reopened = min((at for at in openings if at > closing.begun), default=inf)
-            yield deadline_of(history, closing), reopened
+def closings(history: History, flow: Flow) -> Iterator[tuple[float, float]]:
+    """Yield each period from an acknowledged end of a flow's right to the next try to grant it."""
+    if flow.role is FlowRole.TOGGLED:
+        openings = [call.begun for call in history.of(Op.OPEN)]
+        for closing in history.of(Op.CLOSE, Outcome.OK):
+            reopened = next((at for at in openings if at > closing.begun), inf)
+            yield closing.ended or inf, reopened
+    for fault in history.faults:
+        if fault.effect.revokes_device and flow.touches(fault.effect.targets):
+            yield fault.effective, history.healing_of(fault)
 
 
-def _violations(probes: PortProbes, since: float, until: float) -> Iterator[str]:
-    """Find probes whose whole journey lies in a period; others may have waited in a queue."""
-    forbidden = [sent for sent, arrived in probes.arrived if since < sent and arrived < until]
-    if forbidden:
-        state = f"closed since {since:.3f}" if probes.is_toggled else "never allowed"
-        yield (
-            f"{probes.name}: {len(forbidden)} arrived at port {probes.port} ({state}),"
-            f" the first sent at {min(forbidden):.3f}"
-        )
+def _closed_periods(
+    history: History, log: PacketLog, witness: PacketLog
+) -> Iterator[tuple[float, float]]:
+    if log.flow.role is FlowRole.FORBIDDEN:
+        yield -inf, inf
+    for closed, reopened in closings(history, log.flow):
+        # An opening is recorded at its end, so a history that breaks off may lack the last one.
+        until = min(reopened, history.declared_until)
+        if (seen_at := log.closed_since(witness, closed, until)) is not None:
+            yield seen_at, until
+
+
+def _is_rewound(history: History, log: PacketLog, sent: float) -> bool:
+    """Return whether the filter may run from a copy of a disk that never learned of the closing."""
+    filters = {log.flow.target, *log.flow.gateways}
+    effects = history.effects_during(sent, log.arrived[sent])
+    return any(effect.rewinds_disk and filters & {*effect.targets} for effect in effects)

@@ -1,67 +1,66 @@
 """The table of all checkers."""
 
+from dataclasses import replace
+
 from wgmap_chaos.checkers import (
     access,
     agreement,
-    convergence,
     dataflow,
     durability,
     events,
-    failover,
     health,
-    holding,
     hostile,
     hostile_tenant,
     mapping,
     names,
-    notifications,
+    progress,
     revocation,
-    revoked_devices,
     staleness,
     tenants,
     usage,
 )
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 
-CHECKERS = {
+SAFETY = {
     "linearizability": mapping,
     "durability": durability,
     "agreement": agreement,
     "revocation": revocation,
-    "hostile peers": hostile,
-    "access rules": access,
     "staleness": staleness,
-    "pushes": notifications,
     "data flows": dataflow,
-    "convergence": convergence,
+    "access rules": access,
+    "hostile peers": hostile,
+    "hostile tenant": hostile_tenant,
+    "tenants": tenants,
+    "names": names,
+    "events": events,
+    "usage": usage,
     "health": health,
 }
-GATEWAY_CHECKERS = {
-    "failovers": failover,
-    "one holder": holding,
-    "revoked devices": revoked_devices,
-}
-TENANT_CHECKERS = {"tenants": tenants}
-ATTACK_CHECKERS = {"hostile tenant": hostile_tenant}
-READER_CHECKERS = {"names": names, "events": events, "usage": usage}
-ALL_CHECKERS = CHECKERS | GATEWAY_CHECKERS | TENANT_CHECKERS | ATTACK_CHECKERS | READER_CHECKERS
+NAMES = (*SAFETY, *progress.CHECKERS)
 
 
 def check(history: History) -> list[Result]:
-    """Run the checkers that the history's scenario names; ValueError if it has no header."""
-    run = history.run
-    default = list(CHECKERS)
-    if run.devices:
-        default += GATEWAY_CHECKERS
-    if run.tenants:
-        default += TENANT_CHECKERS
-    if run.attacks:
-        default += ATTACK_CHECKERS
-    if run.names:
-        default.append("names")
-    if run.events:
-        default.append("events")
-    if run.shared_gateway:
-        default.append("usage")
-    return [ALL_CHECKERS[name].check(history) for name in run.checkers or default]
+    """Run all checkers. One that saw nothing is left out, unless the scenario demands its work.
+
+    Raises ValueError if the history has no header.
+    """
+    minimums = history.run.minimums
+    results = [checker.check(history) for checker in SAFETY.values()]
+    results += progress.check(history)
+    judged = [
+        replace(result, minimum=minimums.get(result.checker, 1))
+        for result in results
+        if result.checked or result.violations or result.checker in minimums
+    ]
+    return [*judged, _completion(history)]
+
+
+def _completion(history: History) -> Result:
+    """Judge whether the run came to its end. A step that was stuck is a failure of progress."""
+    stuck = (Violation(abort.error, abort.at) for abort in history.aborts if abort.is_stuck)
+    played = len({fault.round for fault in history.faults})
+    description = f"servers told their final state, after {played} rounds"
+    checked = 0 if history.aborts else len(history.finals)
+    return Result("completion", checked, description, tuple(stuck), history.run.servers)

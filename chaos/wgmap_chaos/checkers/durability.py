@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Call, Final, Op, Outcome
 
@@ -12,12 +12,13 @@ def check(history: History) -> Result:
     writes = (Op.REGISTER, Op.ENROL, Op.REVOKE)
     acknowledged = sum(len(history.of(op, Outcome.OK)) for op in writes)
     rejected = _rejected_peers(history)
-    violations: list[str] = []
+    violations: list[Violation] = []
     for final in history.finals:
         violations += _lost_writes(history, final)
         violations += _never_registered(history, final)
-        for name in sorted(rejected & final.peers.keys()):
-            violations.append(f"{final.server}: {name} is there, but was reported as not applied")
+        for name in sorted(rejected.keys() & final.peers.keys()):
+            text = f"{final.server}: {name} is there, but was reported as not applied"
+            violations.append(Violation(text, rejected[name]))
     description = (
         f"acknowledgements and {len(rejected)} rejections, on {len(history.finals)} servers"
     )
@@ -26,24 +27,26 @@ def check(history: History) -> Result:
     )
 
 
-def _rejected_peers(history: History) -> set[str]:
-    """Return the peers for which every attempt at enrolment certainly failed."""
-    failed = {call.key for call in history.of(Op.ENROL, Outcome.FAIL)}
-    return failed - {call.key for call in history.of(Op.ENROL, Outcome.OK, Outcome.UNKNOWN)}
+def _rejected_peers(history: History) -> dict[str, float]:
+    """Return the peers for which every attempt at enrolment certainly failed, with a time."""
+    possible = {call.key for call in history.of(Op.ENROL, Outcome.OK, Outcome.UNKNOWN)}
+    return {call.key: call.begun for call in history.of(Op.ENROL) if call.key not in possible}
 
 
-def _lost_writes(history: History, final: Final) -> Iterator[str]:
+def _lost_writes(history: History, final: Final) -> Iterator[Violation]:
     for call in history.of(Op.ENROL, Outcome.OK):
         if call.key not in final.peers:
-            yield f"{final.server}: {call.key}, enrolled at {_ended(call)}, is not there"
+            text = f"{call.key}, enrolled at {_ended(call)}, is not there"
+            yield Violation(f"{final.server}: {text}", call.ended)
     for call in history.of(Op.REVOKE, Outcome.OK):
         if not final.peers.get(call.key):
-            yield f"{final.server}: {call.key}, revoked at {_ended(call)}, is not revoked"
+            text = f"{call.key}, revoked at {_ended(call)}, is not revoked"
+            yield Violation(f"{final.server}: {text}", call.ended)
     for eid, call in newest(history).items():
         number = final.numbers.get(eid)
         if number is not None and number < (call.result or 0):
             text = f"{eid} has {number}, and {call.result} was acknowledged at {_ended(call)}"
-            yield f"{final.server}: {text}"
+            yield Violation(f"{final.server}: {text}", call.ended)
 
 
 def newest(history: History) -> dict[str, Call]:
@@ -57,11 +60,11 @@ def newest(history: History) -> dict[str, Call]:
     return highest
 
 
-def _never_registered(history: History, final: Final) -> Iterator[str]:
+def _never_registered(history: History, final: Final) -> Iterator[Violation]:
     requested = {(call.key, call.value) for call in history.of(Op.REGISTER)}
     for eid, number in final.numbers.items():
         if number and (eid, number) not in requested:
-            yield f"{final.server}: {eid} has {number}, which nobody registered"
+            yield Violation(f"{final.server}: {eid} has {number}, which nobody registered")
 
 
 def _ended(call: Call) -> str:

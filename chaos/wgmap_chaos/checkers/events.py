@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
 
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Op, Outcome
 
@@ -16,27 +16,26 @@ def check(history: History) -> Result:
     reads = history.feed_reads
     seen = Counter((kind, subject) for read in reads for _, kind, subject in read.events)
     expected = [
-        (kind, call.key)
+        (kind, call.key, call.ended)
         for op, kind in EVENT_OF.items()
         for call in history.of(op, Outcome.OK)
         if reads and call.ended is not None and call.ended < reads[-1].begun
     ]
     violations = list(_flaws_of_sequence(history))
-    for kind, subject in expected:
+    for kind, subject, at in expected:
         if (count := seen[kind, subject]) != 1:
-            violations.append(f"{subject} was {kind} once, but {count} times in the feed")
+            text = f"{subject} was {kind} once, but {count} times in the feed"
+            violations.append(Violation(text, at))
     description = f"acknowledged changes among {seen.total()} events"
     return Result("events", len(expected), description, tuple(violations))
 
 
-def _flaws_of_sequence(history: History) -> Iterator[str]:
+def _flaws_of_sequence(history: History) -> Iterator[Violation]:
     reads = history.feed_reads
     for read in reads:
         if read.error:
-            yield f"{read.server} refused to continue at {read.begun:.3f}: {read.error}"
-    numbers = (number for read in reads for number, _, _ in read.events)
-    for before, after in pairwise(numbers):
+            yield Violation(f"{read.server} refused to continue: {read.error}", read.begun)
+    numbers = ((number, read.begun) for read in reads for number, _, _ in read.events)
+    for (before, _), (after, at) in pairwise(numbers):
         if after != before + 1:
-            yield f"event {after} came after event {before}"
-    if reads and history.faults and reads[-1].begun < history.faults[-1].healed:
-        yield "no server has served the feed since the last fault"
+            yield Violation(f"event {after} came after event {before}", at)

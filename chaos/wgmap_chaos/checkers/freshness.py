@@ -1,7 +1,7 @@
 """The freshness guarantees for the answers about one EID.
 
 - An authoritative answer is at most the staleness bound out of date, and a refresh is never stale.
-- A server never returns to an older registration.
+- A server never returns to an older registration, except after a crash, until it has a lease again.
 - A server that has had no quorum for that bound gives no authoritative answer or acknowledgement.
 
 One client registers with increasing numbers (the locator's port), and others look the EID up. All
@@ -13,6 +13,8 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
+
+from wgmap_chaos.checkers.result import Violation
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +52,15 @@ class Cut:
         return server in self.servers and self.since + bound_s < sent and received < self.until
 
 
+@dataclass(frozen=True, slots=True)
+class Crash:
+    """A period in which a server's replica has ended and started again."""
+
+    server: str
+    since: float
+    until: float
+
+
 @dataclass(slots=True)
 class History:
     """All acknowledgements and answers for one EID, and the partitions meanwhile."""
@@ -57,9 +68,14 @@ class History:
     acknowledged: list[Acknowledged] = field(default_factory=list)
     answered: list[Answered] = field(default_factory=list)
     cuts: list[Cut] = field(default_factory=list)
+    crashes: list[Crash] = field(default_factory=list)
 
     def broken(self, staleness_s: float) -> list[str]:
         """Return a description of every violation."""
+        return [violation.text for violation in self.violations(staleness_s)]
+
+    def violations(self, staleness_s: float) -> list[Violation]:
+        """Return every violation."""
         return [
             *self._stale_answers(staleness_s),
             *self._non_monotonic_answers(),
@@ -84,7 +100,7 @@ class History:
             "answers of servers that were cut off": len(in_cuts),
         }
 
-    def _stale_answers(self, staleness_s: float) -> Iterator[str]:
+    def _stale_answers(self, staleness_s: float) -> Iterator[Violation]:
         newest = _HighWaterMark(self.acknowledged)
         for answer in self.answered:
             if not answer.authoritative:
@@ -94,9 +110,9 @@ class History:
             if answer.number < expected:
                 kind = "a refresh" if answer.refresh else "an answer"
                 origin = f"{kind} of {answer.server} at {answer.sent:.3f}"
-                yield f"{origin}: {answer.number}, not {expected}"
+                yield Violation(f"{origin}: {answer.number}, not {expected}", answer.sent)
 
-    def _non_monotonic_answers(self) -> Iterator[str]:
+    def _non_monotonic_answers(self) -> Iterator[Violation]:
         """Find answers that are older than an earlier answer of the same server."""
         for server in {answer.server for answer in self.answered}:
             answers = [
@@ -104,19 +120,36 @@ class History:
             ]
             returned = _HighWaterMark(answers)
             for answer in answers:
-                if answer.number < returned.before(answer.sent):
-                    yield f"{server} went back to {answer.number} at {answer.sent:.3f}"
+                is_older = answer.number < returned.before(answer.sent)
+                if is_older and (answer.authoritative or not self._has_crashed(answers, answer)):
+                    text = f"{server} went back to {answer.number} at {answer.sent:.3f}"
+                    yield Violation(text, answer.sent)
 
-    def _confirmed_without_quorum(self, bound_s: float) -> Iterator[str]:
+    def _has_crashed(self, answers: list[Answered], older: Answered) -> bool:
+        """Return whether a server's last newer answer may be from before a crash.
+
+        A server saves its commit index lazily, so only a leader can tell it the last commits.
+        """
+        newer = [
+            each for each in answers if each.number > older.number and each.received < older.sent
+        ]
+        known_at = max(each.sent for each in newer)
+        return any(
+            crash.server == older.server and known_at < crash.until and crash.since < older.received
+            for crash in self.crashes
+        )
+
+    def _confirmed_without_quorum(self, bound_s: float) -> Iterator[Violation]:
         for cut in self.cuts:
             for answer in self.answered:
                 is_cut_off = cut.covers(answer.server, answer.sent, answer.received, bound_s)
                 if is_cut_off and answer.authoritative:
                     claim = f"sure of {answer.number} at {answer.sent:.3f}"
-                    yield f"{answer.server} was cut off, and {claim}"
+                    yield Violation(f"{answer.server} was cut off, and {claim}", answer.sent)
             for ack in self.acknowledged:
                 if cut.covers(ack.server, ack.sent, ack.received, bound_s):
-                    yield f"{ack.server} was cut off, and acknowledged {ack.number}"
+                    text = f"{ack.server} was cut off, and acknowledged {ack.number}"
+                    yield Violation(text, ack.sent)
 
 
 class _HighWaterMark:

@@ -4,11 +4,13 @@ from collections import defaultdict
 from collections.abc import Iterator
 from statistics import median
 
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import Fault, Sample, Vanished
+from wgmap_chaos.history.records import Sample, Vanished
 
-GRACE_S = 15.0  # a fault explains an exit for this long after its heal
+MAX_GROWTH_MB = 64.0
+MAX_GROWTH_FDS = 64
 WARM_S = 30.0  # a process that has just started still grows
 MIN_SAMPLES = 6  # Fewer samples of a process show no trend.
 # wireguard-go may grow this many times more. It has three queues of 1,024 buffers of 64 KiB, and Go
@@ -17,39 +19,37 @@ WIREGUARD_FACTOR = 8
 
 
 def check(history: History) -> Result:
-    """Check all processes; the exits that a fault declares are excused."""
+    """Check all processes; a fault of the same round must have declared each exit."""
     violations = [*_unexpected_exits(history), *_tracebacks(history), *_leaks(history)]
     return Result("health", len(history.samples), "samples of processes", tuple(violations))
 
 
-def _unexpected_exits(history: History) -> Iterator[str]:
+def _unexpected_exits(history: History) -> Iterator[Violation]:
     for process in history.vanished:
-        if not any(_explains(fault, process) for fault in history.faults):
-            when = f"between {process.seen:.1f} and {process.missed:.1f}"
-            yield f"{process.host}: {process.role} ended by itself {when}"
+        effects = history.effects_during(process.seen, process.missed)
+        is_declared = any(_ends(effect, process) for effect in effects)
+        if not is_declared and process.missed < history.declared_until:
+            yield Violation(f"{process.host}: {process.role} ended by itself", process.missed)
 
 
-def _explains(fault: Fault, process: Vanished) -> bool:
-    during = fault.begun <= process.missed and process.seen <= fault.healed + GRACE_S
-    return during and process.host in fault.targets and process.role.split()[0] in fault.roles
+def _ends(effect: Effect, process: Vanished) -> bool:
+    return process.host in effect.targets and process.role.split()[0] in effect.roles
 
 
-def _tracebacks(history: History) -> Iterator[str]:
+def _tracebacks(history: History) -> Iterator[Violation]:
     for entry in history.logged:
-        yield f"{entry.host}: {entry.text}"
+        yield Violation(f"{entry.host}: {entry.text}")
 
 
-def _leaks(history: History) -> Iterator[str]:
-    run = history.run
+def _leaks(history: History) -> Iterator[Violation]:
     for (host, role), samples in _longest_lived_samples(history).items():
         memory = _growth([sample.rss_mb for sample in samples])
         descriptors = _growth([float(sample.fds) for sample in samples])
-        max_mb = run.grown_mb * (WIREGUARD_FACTOR if role.startswith("wireguard ") else 1)
+        max_mb = MAX_GROWTH_MB * (WIREGUARD_FACTOR if role.startswith("wireguard ") else 1)
         if memory > max_mb:
-            yield f"{host}: {role} grew by {memory:.0f} MB, {max_mb:g} are allowed"
-        if descriptors > run.grown_fds:
-            max_fds = run.grown_fds
-            yield f"{host}: {role} has {descriptors:.0f} descriptors more, {max_fds} are allowed"
+            yield Violation(f"{host}: {role} grew by {memory:.0f} MB, {max_mb:g} are allowed")
+        if descriptors > MAX_GROWTH_FDS:
+            yield Violation(f"{host}: {role} has {descriptors:.0f} descriptors more")
 
 
 def _longest_lived_samples(history: History) -> dict[tuple[str, str], list[Sample]]:

@@ -1,50 +1,50 @@
-"""An agent's device holds few prefixes for a hostile peer, and nothing after its revocation."""
+"""An agent's device holds few prefixes of a hostile peer, and never takes a revoked one back.
 
-from collections.abc import Iterator
+A peer also leaves a device in a reset or a reboot. So it counts as dropped only once the agent has
+saved its revocation too (docs/security.md). ``progress`` demands that it leaves.
+"""
 
-from wgmap_chaos.checkers.notifications import deadline_of
-from wgmap_chaos.checkers.result import Result
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import dropwhile
+
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import DeviceDump, Op, Outcome
+from wgmap_chaos.history.records import DeviceDump, HostilePeer
 
 MAX_PREFIXES = 128  # the limit of a server's message about one peer
 
 
 def check(history: History) -> Result:
-    """Check each pair of a hostile peer that registered and an agent that installed it."""
+    """Check each pair of a hostile peer and an agent. It counts if the agent had installed it."""
     checked = 0
-    violations: list[str] = []
-    agents = sorted({dump.agent for dump in history.dumps})
-    for peer in history.hostile:
-        deadline = _deadline(history, peer.name)
-        for agent in agents:
-            dumps = [dump for dump in history.dumps if dump.agent == agent]
-            dumps_with_peer = [dump for dump in dumps if peer.name in dump.prefixes]
-            if not dumps_with_peer:
-                continue
-            violations += _violations(peer.name, dumps_with_peer, deadline)
-            is_decided = dumps[-1].at > min(dumps_with_peer[-1].at, deadline)
-            if peer.accepted and is_decided:
-                checked += 1
+    violations: list[Violation] = []
+    by_agent = defaultdict[str, list[DeviceDump]](list)
+    for dump in history.dumps:
+        by_agent[dump.agent].append(dump)
+    for agent, dumps in by_agent.items():
+        violations += _too_many_prefixes(dumps)
+        installed = {name for dump in dumps for name in dump.prefixes}
+        for peer in history.hostile:
+            later = _since_dropped(peer, dumps)
+            checked += bool(later) and peer.name in installed
+            if back := next((dump for dump in later if peer.name in dump.prefixes), None):
+                text = f"{agent} had dropped the revoked {peer.name}, and held it at {back.at:.3f}"
+                violations.append(Violation(text, back.at))
     accepted = sum(peer.accepted for peer in history.hostile)
     sessions = {(dump.agent, name) for dump in history.dumps for name in dump.sessions}
     effect = f"{accepted} registrations, {len(sessions)} sessions"
-    description = f"times that an agent knew one of {len(history.hostile)} ({effect})"
+    description = f"times that an agent dropped one of {len(history.hostile)} ({effect})"
     return Result("hostile peers", checked, description, tuple(violations))
 
 
-def _violations(name: str, dumps_with_peer: list[DeviceDump], deadline: float) -> Iterator[str]:
-    largest = max(dumps_with_peer, key=lambda dump: dump.prefixes[name])
-    if (count := largest.prefixes[name]) > MAX_PREFIXES:
-        yield f"{largest.agent} held {count} prefixes of {name} at {largest.at:.3f}"
-    last = dumps_with_peer[-1]
-    if last.at > deadline:
-        yield f"{last.agent} still held the revoked {name} at {last.at:.3f}, after {deadline:.3f}"
+def _since_dropped(peer: HostilePeer, dumps: Sequence[DeviceDump]) -> list[DeviceDump]:
+    informed = (dump for dump in dumps if dump.last_revocation >= peer.revocation)
+    return list(dropwhile(lambda dump: peer.name in dump.prefixes, informed))
 
 
-def _deadline(history: History, name: str) -> float:
-    """Return when every agent must have dropped a peer, or infinity if it was not revoked."""
-    for call in history.of(Op.REVOKE, Outcome.OK):
-        if call.key == name:
-            return deadline_of(history, call)
-    return float("inf")
+def _too_many_prefixes(dumps: Sequence[DeviceDump]) -> Iterator[Violation]:
+    for dump in dumps:
+        for name, count in dump.prefixes.items():
+            if count > MAX_PREFIXES:
+                yield Violation(f"{dump.agent} held {count} prefixes of {name}", dump.at)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from wgmap_chaos.checkers.linearizable import Operation, find_violation
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Call, Op, Outcome
 
@@ -49,7 +49,7 @@ def check(history: History) -> Result:
     for operation in _operations(history):
         by_eid[operation.input.key].append(operation)
     violations = tuple(
-        f"{eid}: no order explains what was seen; nothing explains {_describe(culprit)}"
+        Violation(f"{eid}: no order explains {_describe(culprit)}", culprit.ended)
         for eid, operations in by_eid.items()
         if (culprit := find_violation(Mapping(), operations))
     )

@@ -1,25 +1,57 @@
-"""The verdict of a checker."""
+"""The findings of a checker, and the verdict of a run."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class Verdict(StrEnum):
+    """The verdict of a checker, or of a run."""
+
+    HELD = "held"
+    BROKEN = "BROKEN"
+    NOT_JUDGED = "not judged"  # Nothing broke, but too little was observed.
+
+
+class Violation(NamedTuple):
+    """A breach of a promise. Its time, if it has one, tells its round."""
+
+    text: str
+    at: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A checker's findings. With ``checked`` 0 it had nothing to check, which is not a pass."""
+    """A checker's findings."""
 
     checker: str
     checked: int
     what: str  # the things that ``checked`` counts
-    broken: tuple[str, ...] = ()  # a description of each violation
+    violations: tuple[Violation, ...] = ()
+    minimum: int = 1  # of ``checked``, for the verdict "held"
+
+    @property
+    def broken(self) -> tuple[str, ...]:
+        """The description of each violation."""
+        return tuple(violation.text for violation in self.violations)
 
     @property
     def held(self) -> bool:
-        """Whether the guarantee was tested, and held."""
-        return bool(self.checked) and not self.broken
+        """Whether the promise was tested enough, and held."""
+        return self.word is Verdict.HELD
 
     @property
-    def word(self) -> str:
-        """The verdict in a word or two."""
-        if self.broken:
-            return "BROKEN"
-        return "held" if self.checked else "not tested"
+    def word(self) -> Verdict:
+        """The verdict."""
+        if self.violations:
+            return Verdict.BROKEN
+        return Verdict.HELD if self.checked >= self.minimum else Verdict.NOT_JUDGED
+
+
+def verdict_of(results: Iterable[Result]) -> Verdict:
+    """Return the verdict of a run. A violation counts even if the run did too little work."""
+    words = {result.word for result in results}
+    if Verdict.BROKEN in words:
+        return Verdict.BROKEN
+    return Verdict.HELD if words == {Verdict.HELD} else Verdict.NOT_JUDGED

@@ -1,6 +1,6 @@
 """After a revocation is acknowledged, no server confirms the peer's key any more."""
 
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Op, Outcome
 
@@ -10,15 +10,14 @@ def check(history: History) -> Result:
     acknowledged = {
         call.key: call.ended for call in history.of(Op.REVOKE, Outcome.OK) if call.ended is not None
     }
-    violations: list[str] = []
+    violations: list[Violation] = []
     owners: dict[str, str] = {}
     for call in history.of(Op.REGISTER):
         owners[call.key] = call.who
         since = acknowledged.get(call.who)
         if since is not None and call.begun > since and call.outcome is Outcome.OK:
-            violations.append(
-                f"{call.server} took a registration of {call.who} at {call.begun:.3f}"
-            )
+            text = f"{call.server} took a registration of {call.who} at {call.begun:.3f}"
+            violations.append(Violation(text, call.ended))
     checked = 0
     for call in (*history.of(Op.LOOKUP, Outcome.OK), *history.of(Op.REFRESH, Outcome.OK)):
         since = acknowledged.get(owners.get(call.key, ""))
@@ -27,8 +26,7 @@ def check(history: History) -> Result:
         checked += 1
         if call.authoritative and call.result:
             late = call.begun - since
-            violations.append(
-                f"{call.server} confirmed {call.key} {late:.3f} s after its revocation"
-            )
+            text = f"{call.server} confirmed {call.key} {late:.3f} s after its revocation"
+            violations.append(Violation(text, call.ended))
     description = f"answers about {len(acknowledged)} revoked peers"
     return Result("revocation", checked, description, tuple(violations))

@@ -1,20 +1,39 @@
-"""Authoritative answers are within the staleness bound, and refreshes are never stale."""
+"""Answers are as fresh as they claim, and no server returns to an older mapping (``freshness``)."""
 
 from collections import defaultdict
+from math import inf
 
 from wgmap_chaos.checkers import freshness
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Call, Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check each EID by ``freshness``."""
-    by_eid: dict[str, freshness.History] = defaultdict(freshness.History)
+    """Check each EID."""
+    cuts = [
+        freshness.Cut(frozenset(fault.effect.minority), fault.effective, healing)
+        for fault in history.faults
+        if fault.effect.minority and (healing := history.healing_of(fault)) < inf
+    ]
+    crashes = [
+        freshness.Crash(server, played.begun, played.ended)
+        for played in history.rounds
+        for effect in history.effects_of(played.number)
+        for server in effect.targets
+        if "replica" in effect.roles
+    ]
+    if history.aborts:
+        crashes += (
+            freshness.Crash(server, history.declared_until, inf)
+            for server in history.run.server_names
+        )
+    by_eid = defaultdict[str, freshness.History](
+        lambda: freshness.History(cuts=cuts, crashes=crashes)
+    )
     revoked_at = _revocations(history)
-    owners: dict[str, str] = {}
+    owners = {call.key: call.who for call in history.of(Op.REGISTER)}
     for call in history.of(Op.REGISTER, Outcome.OK):
-        owners[call.key] = call.who
         by_eid[call.key].acknowledged.append(
             freshness.Acknowledged(
                 call.result or 0, call.server or "", call.begun, call.ended or call.begun
@@ -22,15 +41,15 @@ def check(history: History) -> Result:
         )
     count = 0
     for call in (*history.of(Op.LOOKUP, Outcome.OK), *history.of(Op.REFRESH, Outcome.OK)):
-        until = revoked_at.get(owners.get(call.key, ""), float("inf"))
-        if call.authoritative and (call.ended or call.begun) < until:
+        if (call.ended or call.begun) < revoked_at.get(owners.get(call.key, ""), inf):
             by_eid[call.key].answered.append(_answered(call))
             count += 1
-    bound = history.run.staleness_s
-    violations = [
-        f"{eid}: {text}" for eid, answers in by_eid.items() for text in answers.broken(bound)
-    ]
-    return Result("staleness", count, "authoritative answers", tuple(violations))
+    violations = tuple(
+        Violation(f"{eid}: {text}", at)
+        for eid, answers in by_eid.items()
+        for text, at in answers.violations(history.run.staleness_s)
+    )
+    return Result("staleness", count, "answers", violations)
 
 
 def _revocations(history: History) -> dict[str, float]:
@@ -44,6 +63,6 @@ def _answered(call: Call) -> freshness.Answered:
         call.server or "",
         call.begun,
         call.ended or call.begun,
-        authoritative=True,
+        authoritative=bool(call.authoritative),
         refresh=call.op is Op.REFRESH,
     )

@@ -3,7 +3,7 @@
 All tenants have the same addresses, and some lookups name another tenant.
 """
 
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Op, Outcome
 
@@ -13,10 +13,8 @@ def check(history: History) -> Result:
     visible = {call.key for call in history.of(Op.LOOKUP, Outcome.OK) if call.result}
     checked = sum(call.key in visible for call in history.of(Op.TRESPASS))
     violations = tuple(
-        f"{call.server} showed {call.who} a key of another tenant: {call.op} of {call.key}"
-        f" at {call.begun:.3f}"
+        Violation(f"{call.server} showed {call.who} another tenant's {call.key}", call.ended)
         for call in history.calls
         if call.is_foreign
     )
-    description = f"lookups across the borders of {history.run.tenants} tenants"
-    return Result("tenants", checked, description, violations)
+    return Result("tenants", checked, "lookups in another tenant", violations)

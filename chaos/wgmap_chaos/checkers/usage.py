@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from itertools import pairwise
 
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 
 SPARE_BYTES = 1000  # for the pings before the flows, and ICMP errors after them
@@ -11,15 +11,16 @@ SPARE_BYTES = 1000  # for the pings before the flows, and ICMP errors after them
 
 def check(history: History) -> Result:
     """Check all readings, and compare the last one with the flows."""
-    if not history.usages:
-        return Result("usage", 0, "readings")
+    if not (history.usages and history.finals):  # Only a whole run ends with the final reports.
+        return Result("usage", 0, "readings", tuple(_falls(history)))
+    flows = history.flows.values()
     # A lost packet may have passed the exit or not.
-    least = sum((flow.sent - len(flow.lost)) * flow.exit_bytes for flow in history.flows)
-    most = sum(flow.sent * flow.exit_bytes for flow in history.flows) + SPARE_BYTES
+    least = sum(len(log.arrived) * log.flow.exit_bytes for log in flows)
+    most = sum(len(log.sent) * log.flow.exit_bytes for log in flows) + SPARE_BYTES
     totals = history.usages[-1].totals
     violations = list(_falls(history))
     violations += [
-        f"{name} is {totals[name]}, but {least} to {most} bytes have passed"
+        Violation(f"{name} is {totals[name]}, but {least} to {most} bytes have passed")
         for name in ("exit_in", "exit_out")
         if not least <= totals[name] <= most
     ]
@@ -27,9 +28,9 @@ def check(history: History) -> Result:
     return Result("usage", least, description, tuple(violations))
 
 
-def _falls(history: History) -> Iterator[str]:
+def _falls(history: History) -> Iterator[Violation]:
     for before, after in pairwise(history.usages):
         for name, total in after.totals.items():
             if total < before.totals[name]:
                 fall = f"from {before.totals[name]} to {total}"
-                yield f"{after.server}: {name} fell {fall} at {after.at:.3f}"
+                yield Violation(f"{after.server}: {name} fell {fall} at {after.at:.3f}", after.at)

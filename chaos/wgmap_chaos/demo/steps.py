@@ -22,12 +22,11 @@ from wgmap_chaos.lab.by_hand import NamesByHand, TunnelByHand
 from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.lab.waiting import ASYNC_TIMEOUT_S, Deadline, time_scale, until, until_true
+from wgmap_chaos.lab.waiting import STUCK_S, Deadline, time_scale, until, until_true
 from wgmap_chaos.workloads import by_name, thief
 from wgmap_chaos.workloads.flow import Flow, FlowRecord
 from wgmap_chaos.workloads.policies import apply_everywhere, rule
 
-STUCK_S = ASYNC_TIMEOUT_S  # for one effect; ``until`` waits as long
 STEP_S = 5 * STUCK_S  # for a whole step, some of whose waits have no limit of their own
 NAME_DELAY_MS = 20  # one way
 PROBE_INTERVAL_S = 0.01

@@ -26,14 +26,15 @@ from wgmap_agent.host.control_client import request
 from wgmap_agent.host.store import DATA_KEY, NEXT_KEY, STATE
 from wgmap_agent.paths import IDENTITY
 from wgmap_chaos.faults import cuts, processes, victims, wallclock
-from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against
+from wgmap_chaos.faults.fault import WIREGUARD, FaultType, against
 from wgmap_chaos.faults.servers import killed
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.observation import AGENT_ROLES, wireguard_pids
-from wgmap_chaos.lab.waiting import until
+from wgmap_chaos.lab.waiting import until, until_true
 
 # If a clone cannot reach the original, the original notices at its next renewal.
 RENEWAL_TIMEOUT_S = Settings().renew_s + 60
@@ -56,11 +57,20 @@ async def double_jump(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
+async def rotate_key(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Replace an agent's data key. ``SUITE=rotations`` counts the packets that this costs."""
+    agent = lab.agent(name)
+    await asyncio.to_thread(request, agent.socket, {"op": "rotate"})
+    await until_true(lambda: not (agent.state_dir / NEXT_KEY).exists(), f"{name} uses its new key")
+    yield Effect((name,), data=True)
+
+
+@asynccontextmanager
 async def kill_agent(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Kill an agent's daemon; its tunnels stay up."""
     await _kill(lab.agent(name))
     try:
-        yield Effect((name,), AGENT_ROLES)
+        yield Effect((name,), AGENT_ROLES, down=(name,))
     finally:
         await asyncio.to_thread(lab.start_agents, name)
         await lab.wait_until_registered(name)
@@ -71,7 +81,7 @@ async def reboot_agent(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Reboot an agent's machine, which loses the daemon, the tunnels and the TUN interface."""
     await _power_off(lab, name)
     try:
-        yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
+        yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True, down=(name,))
     finally:
         await asyncio.to_thread(lab.start_agents, name)
         await lab.wait_until_registered(name)
@@ -84,7 +94,7 @@ async def reboot_agent_alone(lab: Lab, name: str) -> AsyncIterator[Effect]:
         await _power_off(lab, name)
         await asyncio.to_thread(lab.start_agents, name)
         roles = (*servers.roles, *AGENT_ROLES, WIREGUARD)
-        yield Effect((*servers.targets, name), roles, data=True, is_outage=True)
+        yield Effect((*servers.targets, name), roles, data=True, down=servers.down)
     await lab.wait_until_registered(name)
 
 
@@ -95,7 +105,7 @@ async def reboot_without_port(lab: Lab, name: str) -> AsyncIterator[Effect]:
     with socket_in(lab.netns(name), socket.AF_INET) as other:
         other.bind(("", DEFAULT_PORT))
         await asyncio.to_thread(lab.start_agents, name)
-        yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
+        yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True, down=(name,))
     await lab.wait_until_registered(name)
 
 
@@ -126,7 +136,7 @@ async def restore(lab: Lab, name: str) -> AsyncIterator[Effect]:
     for path, content in snapshot.items():
         _write(path, content)
     await asyncio.to_thread(lab.start_agents, name)
-    yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
+    yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True, rewinds_disk=True)
     await lab.wait_until_registered(name)
 
 
@@ -200,7 +210,7 @@ async def boot_in_the_past(lab: Lab, name: str) -> AsyncIterator[Effect]:
     try:
         await asyncio.to_thread(lab.start_agents, name)
         await until(partial(_reports_problem, lab.agent(name), "clock"), f"{name} names its clock")
-        yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
+        yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True, down=(name,))
     finally:
         clock.jump(0.0)
     await lab.wait_until_registered(name)
@@ -227,7 +237,8 @@ async def clone(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
         await lab.wait_until_registered(host.name)
         is_detected = partial(_is_reported_as_clone, lab, original.name)
         await until(is_detected, "the servers name the clone", RENEWAL_TIMEOUT_S)
-        yield Effect((original.name, host.name), (*AGENT_ROLES, WIREGUARD), data=True)
+        both = original.name, host.name
+        yield Effect(both, (*AGENT_ROLES, WIREGUARD), data=True, down=both, rewinds_disk=True)
         await _reboot_with(lab, host, own_config)
     await lab.wait_until_registered(host.name)
 
@@ -266,7 +277,7 @@ async def suspend(lab: Lab, name: str) -> AsyncIterator[Effect]:
     await processes.stop(pids)
     try:
         async with cuts.dead_link(agent.netns, agent.underlay_port):
-            yield Effect((agent.name,), data=True)
+            yield Effect((agent.name,), data=True, down=(name,))
     finally:
         await processes.resume(pids)
 
@@ -339,6 +350,13 @@ KINDS = (
     FaultType("an agent moves", "underlay", against(victims.any_agent, move), servers=1, agents=1),
     FaultType(
         "both ends move", "underlay", against(victims.flow_ends, double_jump), servers=1, agents=2
+    ),
+    FaultType(
+        "an agent's key rotates",
+        "agents",
+        against(victims.any_agent, rotate_key),
+        servers=1,
+        agents=1,
     ),
     FaultType(
         "kill an agent", "agents", against(victims.any_agent, kill_agent), servers=1, agents=1

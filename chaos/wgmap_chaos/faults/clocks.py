@@ -8,7 +8,8 @@ from random import Random
 
 from wgmap.errors import UnavailableError
 from wgmap_chaos.faults import wallclock
-from wgmap_chaos.faults.fault import Effect, FaultType, against
+from wgmap_chaos.faults.fault import FaultType, against
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until
@@ -61,6 +62,8 @@ async def _wait_for_shift(lab: Lab, name: str, seconds: float) -> None:
 
 
 KINDS = (
-    FaultType("a clock jumps", "clocks", against(_one_clock, shifted), servers=1),
-    FaultType("clocks jump apart", "clocks", against(_all_clocks, shifted), servers=1),
+    FaultType("a clock jumps", "clocks", against(_one_clock, shifted), servers=1, also="servers"),
+    FaultType(
+        "clocks jump apart", "clocks", against(_all_clocks, shifted), servers=1, also="servers"
+    ),
 )

@@ -13,7 +13,8 @@ from contextlib import (
 from pathlib import Path
 
 from wgmap_chaos.faults import victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against
+from wgmap_chaos.faults.fault import FaultType, against
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until
 
@@ -37,7 +38,7 @@ async def few_descriptors(lab: Lab, name: str) -> AsyncIterator[Effect]:
                 return not await asyncio.to_thread(_is_served, path, connections)
 
             await until(refuses, f"{name} has no descriptors left")
-            yield Effect((name,))
+            yield Effect((name,), down=(name,))
         connections.close()
         await until(lambda: _answers(lab, name), f"{name} has descriptors again")
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import shutil
 import signal
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
@@ -10,7 +11,8 @@ from pathlib import Path
 from random import Random
 
 from wgmap_chaos.faults import processes, victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against, only_on
+from wgmap_chaos.faults.fault import FaultType, against, only_on
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.observation import SERVER_ROLES
@@ -119,7 +121,7 @@ async def failing_disk(lab: Lab, name: str) -> AsyncIterator[Effect]:
     await _fail_calls(lab, name, SYNCS, "EIO")
     await until_true(lambda: not lab.pids(name), f"all of {name} ends with its log")
     try:
-        yield Effect((name,), SERVER_ROLES)
+        yield Effect((name,), SERVER_ROLES, down=(name,))
     finally:
         await asyncio.to_thread(lab.start_servers, name)
 
@@ -144,7 +146,7 @@ async def torn_tail(lab: Lab, name: str, garbage: bytes) -> AsyncIterator[Effect
         file.write(_BATCH_MAGIC + garbage)
     assert log.stat().st_size > size, "it is longer"
     try:
-        yield Effect((name,), SERVER_ROLES)
+        yield Effect((name,), SERVER_ROLES, down=(name,))
     finally:
         await asyncio.to_thread(lab.start_servers, name)
 
@@ -171,7 +173,7 @@ async def power_loss(lab: Lab, trace_s: float) -> AsyncIterator[Effect]:
         lost = unsynced(traces[name].read_text())
         os.truncate(log, log.stat().st_size - lost)
     try:
-        yield Effect(tuple(names), SERVER_ROLES, is_outage=True)
+        yield Effect(tuple(names), SERVER_ROLES, down=tuple(names))
     finally:
         await asyncio.to_thread(lab.start_servers, *names)
 
@@ -202,13 +204,22 @@ def _tear_any_log(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
     return torn_tail(lab, rng.choice(lab.server_names), rng.randbytes(rng.randint(1, 400)))
 
 
+def _missing() -> str:
+    return "" if shutil.which("strace") else "strace"
+
+
 KINDS = only_on(
     Engine.EMBEDDED,
-    FaultType("a slow disk", "servers", _slow_any_disk, servers=1),
-    FaultType("a failing disk", "servers", against(victims.any_server, failing_disk)),
-    FaultType("a full disk", "servers", against(victims.any_server, full_disk)),
+    FaultType("a slow disk", "servers", _slow_any_disk, servers=1, missing=_missing),
+    FaultType(
+        "a failing disk", "servers", against(victims.any_server, failing_disk), missing=_missing
+    ),
+    FaultType("a full disk", "servers", against(victims.any_server, full_disk), missing=_missing),
     FaultType("a torn tail", "servers", _tear_any_log),
     FaultType(
-        "the power goes", "servers", lambda lab, rng: power_loss(lab, rng.uniform(*TRACED_S))
+        "the power goes",
+        "servers",
+        lambda lab, rng: power_loss(lab, rng.uniform(*TRACED_S)),
+        missing=_missing,
     ),
 )

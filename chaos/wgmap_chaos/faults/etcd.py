@@ -14,7 +14,8 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 
 from wgmap_chaos.faults import networks, processes, servers, shapes, victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against, only_on
+from wgmap_chaos.faults.fault import FaultType, against, only_on
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab.etcd.member import Member
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import ETCD_HOST, Engine
@@ -103,12 +104,12 @@ async def certificate_expired(lab: Lab) -> AsyncIterator[Effect]:
 
 def cut_off(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
     """Drop the packets between a server and etcd."""
-    return networks.cut(lab, shapes.between([name], [ETCD_HOST]))
+    return networks.cut(lab, shapes.between([name], [ETCD_HOST]), down=[name], is_minority=True)
 
 
 def unanswered(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
     """Drop etcd's packets to a server, so that it never hears of a commit that it caused."""
-    return networks.cut(lab, {(ETCD_HOST, name)})
+    return networks.cut(lab, {(ETCD_HOST, name)}, down=[name], is_minority=True)
 
 
 async def _kill(members: Sequence[Member]) -> None:

@@ -12,25 +12,12 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import TypeAlias, TypeVar
 
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import Engine
 
 VictimT = TypeVar("VictimT")
 WIREGUARD = "wireguard"  # the role of a host's wireguard-go processes
-
-
-@dataclass(frozen=True, slots=True)
-class Effect:
-    """The scope of an active fault; checkers excuse only the damage that it declares."""
-
-    targets: tuple[str, ...]  # host names
-    roles: tuple[str, ...] = ()  # the processes of those hosts that it may end
-    data: bool = False  # whether it disturbs tunnels between agents
-    is_outage: bool = False  # whether it keeps an agent from every quorum of servers
-    rekeys_server: bool = False  # whether a server has new keys once it is healed
-    is_failover: bool = False  # whether the group's address has moved to a working member
-    revokes_device: bool = False  # whether its target is a device that is revoked meanwhile
-    suspends_tenant: bool = False  # whether its targets, and no others, lose their tunnels
 
 
 Inject: TypeAlias = Callable[[Lab, Random], AbstractAsyncContextManager[Effect]]

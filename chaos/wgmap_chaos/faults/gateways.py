@@ -10,7 +10,8 @@ from random import Random
 from wgmap.cli.api_client import Client
 from wgmap.errors import WgmapError
 from wgmap_chaos.faults import agents
-from wgmap_chaos.faults.fault import Effect, FaultType, against
+from wgmap_chaos.faults.fault import FaultType, against
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
@@ -20,7 +21,6 @@ from wgmap_chaos.workloads import initiations
 
 DEVICES = 3  # two for flows, and the last one to be revoked
 FLOOD_PER_S = 5000
-HOLD_S = 8.0  # longer than the bounds for a failover and for a notification
 Failure = Callable[[Lab, str], AbstractAsyncContextManager[Effect]]
 
 
@@ -57,7 +57,7 @@ async def unplugged(lab: Lab, name: str) -> AsyncIterator[Effect]:
     set_port = partial(Namespace(lab.plan.netns).ip, "link", "set", "dev", port)
     await asyncio.to_thread(set_port, "down")
     try:
-        yield Effect((name,), data=True)
+        yield Effect((name,), data=True, down=(name,))
     finally:
         await asyncio.to_thread(set_port, "up")
 
@@ -68,14 +68,14 @@ async def split_brain(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     members = await owner_and_standby(lab, rng)
     await asyncio.to_thread(lab.floating.add, members[1])
     try:
-        yield Effect(members, data=True)
+        yield Effect(members, data=True, down=members)
     finally:
         await asyncio.to_thread(lab.floating.move, rng.choice(members))
 
 
 @asynccontextmanager
 async def flood(lab: Lab, _rng: Random) -> AsyncIterator[Effect]:
-    """Send the costliest false initiations from random sources. That excuses no loss."""
+    """Send the costliest false initiations from random sources. No flow may lose a packet."""
     kind = initiations.Kind.UNKNOWN_KEY
     async with initiations.flood(lab.group, kind, FLOOD_PER_S) as report:
         yield Effect(lab.group.members)
@@ -86,7 +86,7 @@ async def flood(lab: Lab, _rng: Random) -> AsyncIterator[Effect]:
 async def revoked(lab: Lab, device: StockDevice) -> AsyncIterator[Effect]:
     """Revoke a device, which keeps trying. Afterwards enrol it with a new key and its addresses."""
     await lab.change("POST", f"/v1/peers/{device.name}/revoke")
-    yield Effect((device.name,), revokes_device=True)
+    yield Effect((device.name,), revokes_device=True, data=True, down=(device.name,))
     options = [f"--prefix={address}/{address.max_prefixlen}" for address in device.addresses]
 
     def enrol_again() -> StockDevice | None:
@@ -106,7 +106,7 @@ async def revoked(lab: Lab, device: StockDevice) -> AsyncIterator[Effect]:
 
 def _failover_kind(name: str, failure: Failure) -> FaultType:
     inject = against(owner_and_standby, partial(failover, failure))
-    return FaultType(name, "agents", inject, servers=1, devices=DEVICES, hold_s=HOLD_S)
+    return FaultType(name, "agents", inject, servers=1, devices=DEVICES)
 
 
 KINDS = (
@@ -122,6 +122,5 @@ KINDS = (
         against(last_device, revoked),
         servers=1,
         devices=DEVICES,
-        hold_s=HOLD_S,
     ),
 )

@@ -1,6 +1,6 @@
 """Faults in which another program changes the network configuration of an agent or server.
 
-``fault`` explains the structure of a fault, and the fields of ``Effect`` and ``FaultType``.
+``fault`` explains the structure of a fault.
 """
 
 import asyncio
@@ -12,7 +12,8 @@ from wgmap.addresses import IPAddress
 from wgmap.net.routes import PROTOCOL
 from wgmap_agent.host.firewall.table import table_name
 from wgmap_chaos.faults import processes, victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against, only_on
+from wgmap_chaos.faults.fault import FaultType, against, only_on
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.lab import Lab
@@ -145,7 +146,7 @@ async def unplugged(lab: Lab, name: str) -> AsyncIterator[Effect]:
     )
     try:
         assert not await _run_script(agent, f"ip route show dev {link}"), "it has no network"
-        yield Effect((agent.name,), data=True)
+        yield Effect((agent.name,), data=True, down=(name,))
     finally:
         add_routes = (f"ip route add {route}" for route in default_routes)
         await _run_script(agent, "; ".join((f"ip link set {link} up", *add_routes)))
@@ -191,7 +192,7 @@ async def move_server(lab: Lab, name: str) -> AsyncIterator[Effect]:
     await _replace_address(server, server.underlay, SPARE_ADDRESS)
     try:
         await _wait_until_known(lab, server, SPARE_ADDRESS)
-        yield Effect((server.name,))
+        yield Effect((server.name,), down=(name,))
     finally:
         await _replace_address(server, SPARE_ADDRESS, server.underlay)
     await _wait_until_known(lab, server, server.underlay)
@@ -204,7 +205,7 @@ async def renumber_server(lab: Lab, name: str) -> AsyncIterator[Effect]:
     try:
         await _renumber(server, server.underlay, SPARE_ADDRESS)
         await _wait_until_known(lab, server, SPARE_ADDRESS, is_given=True)
-        yield Effect((server.name,), RELOADED_ROLES)
+        yield Effect((server.name,), RELOADED_ROLES, down=(name,))
     finally:
         await _renumber(server, SPARE_ADDRESS, server.underlay)
     await _wait_until_known(lab, server, server.underlay, is_given=True)

@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from wgmap_chaos.faults import victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against
+from wgmap_chaos.faults.fault import FaultType, against
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab

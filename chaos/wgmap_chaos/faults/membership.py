@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from wgmap_chaos.faults import victims
-from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against, only_on
+from wgmap_chaos.faults.fault import WIREGUARD, FaultType, against, only_on
 from wgmap_chaos.faults.servers import power_off
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import daemons, founding
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.observation import SERVER_ROLES
@@ -15,8 +16,6 @@ from wgmap_chaos.lab.topology import Engine
 from wgmap_chaos.lab.waiting import until
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME
 from wgmap_cluster.state_dir import CONTROL_KEY, load_key
-
-TIMEOUT_S = 90.0  # Another fault may cut servers off meanwhile.
 
 
 @asynccontextmanager
@@ -26,7 +25,7 @@ async def replaced(lab: Lab, name: str) -> AsyncIterator[Effect]:
     await power_off(lab, name)
     lab.replaced.append(name)
     try:
-        yield Effect((name,), (*SERVER_ROLES, WIREGUARD), rekeys_server=True)
+        yield Effect((name,), (*SERVER_ROLES, WIREGUARD), rekeys_server=True, down=(name,))
     finally:
         await add_anew(lab, name, replace=False)
 
@@ -46,8 +45,8 @@ async def log_lost(lab: Lab, name: str) -> AsyncIterator[Effect]:
         return any(f"{name} is refused" in problem["what"] for problem in status["problems"])
 
     try:
-        await until(is_refused, f"{name} says that it is refused", TIMEOUT_S)
-        yield Effect((name,), (*SERVER_ROLES, WIREGUARD), rekeys_server=True)
+        await until(is_refused, f"{name} says that it is refused")
+        yield Effect((name,), (*SERVER_ROLES, WIREGUARD), rekeys_server=True, down=(name,))
     finally:
         await power_off(lab, name)
         await add_anew(lab, name, replace=True)
@@ -69,7 +68,7 @@ async def add_anew(lab: Lab, name: str, *, replace: bool) -> None:
             row["control_key"] == lab.new_keys[name] and row["member"] for row in view["servers"]
         )
 
-    await until(votes, f"the new {name} votes", TIMEOUT_S)
+    await until(votes, f"the new {name} votes")
 
 
 KINDS = (

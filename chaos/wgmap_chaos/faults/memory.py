@@ -6,7 +6,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from pathlib import Path
 from random import Random
 
-from wgmap_chaos.faults.fault import Effect, FaultType
+from wgmap_chaos.faults.fault import FaultType
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import removal, topology
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
@@ -72,7 +73,7 @@ async def runs_out(lab: Lab, name: str, role: str) -> AsyncIterator[Effect]:
     try:
         group.fill(pid)
         await until(has_hit_limit, f"{name}: the {role} gets no more memory")
-        yield Effect((name,), (role,))
+        yield Effect((name,), (role,), down=(name,))
     finally:
         await group.end()
         if not removal.alive(pid):

@@ -7,7 +7,8 @@ from ipaddress import IPv4Interface
 from random import Random
 
 from wgmap.net import conntrack
-from wgmap_chaos.faults.fault import Effect, FaultType
+from wgmap_chaos.faults.fault import FaultType
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab

@@ -8,7 +8,8 @@ from dataclasses import asdict
 from random import Random
 
 from wgmap_chaos.faults import cuts, shapes, victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against, only_on
+from wgmap_chaos.faults.fault import FaultType, against, only_on
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import commands
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
@@ -25,9 +26,17 @@ SLOW_MS = 150.0  # extra delay each way: several times the delay to the other se
 
 @asynccontextmanager
 async def cut(
-    lab: Lab, links: shapes.Cuts, *, data: bool = False, is_outage: bool = False
+    lab: Lab,
+    links: shapes.Cuts,
+    *,
+    down: Sequence[str] = (),
+    is_minority: bool = False,
+    data: bool = False,
 ) -> AsyncIterator[Effect]:
     """Drop the packets of these (sender, receiver) pairs during the block; raises LabError.
+
+    ``down`` are hosts without which all others still reach each other. ``is_minority`` says that
+    they are servers that reach no quorum.
 
     Before healing, it waits until each pair has lost a packet. A pair is exempt if its server was
     replaced meanwhile, because a host that is cut off never learns of the new server.
@@ -42,7 +51,8 @@ async def cut(
             addresses = {sender: lab.addresses(sender) for sender in senders}
             await cuts.deafen(lab.netns(receiver), table, addresses)
         targets = tuple(sorted({name for link in links for name in link}))
-        yield Effect(targets, data=data, is_outage=is_outage)
+        minority = tuple(down) if is_minority else ()
+        yield Effect(targets, data=data, down=tuple(down), minority=minority)
         pairs = {frozenset(link) for link in links}
         await asyncio.gather(*(_wait_for_drop(lab, table, pair, replaced_before) for pair in pairs))
     finally:
@@ -68,37 +78,37 @@ async def _wait_for_drop(lab: Lab, table: str, pair: frozenset[str], replaced_be
 
 def isolated(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
     """Cut a server off from the other servers in both directions."""
-    return cut(lab, shapes.around(name, lab.server_names))
+    return cut(lab, shapes.around(name, lab.server_names), down=[name], is_minority=True)
 
 
 def deaf(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
     """Drop the packets from the other servers to this one."""
-    return cut(lab, shapes.deaf(name, lab.server_names))
+    return cut(lab, shapes.deaf(name, lab.server_names), down=[name], is_minority=True)
 
 
 def mute(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
     """Drop the packets from this server to the others."""
-    return cut(lab, shapes.mute(name, lab.server_names))
+    return cut(lab, shapes.mute(name, lab.server_names), down=[name], is_minority=True)
 
 
 def ring(lab: Lab, order: Sequence[str]) -> AbstractAsyncContextManager[Effect]:
     """Let each server reach only its neighbours in ``order``."""
-    return cut(lab, shapes.ring(order))
+    return cut(lab, shapes.ring(order), down=order[2:])
 
 
 def bridged(lab: Lab, order: Sequence[str]) -> AbstractAsyncContextManager[Effect]:
     """Split the servers into two halves that only the first of ``order`` can both reach."""
-    return cut(lab, shapes.bridge(order))
+    return cut(lab, shapes.bridge(order), down=order[1 : (len(order) + 1) // 2])
 
 
 def split(lab: Lab, side: Sequence[str]) -> AbstractAsyncContextManager[Effect]:
-    """Cut these servers off from the remaining ones."""
-    return cut(lab, shapes.halves(side, lab.server_names))
+    """Cut a minority of the servers off from the remaining ones."""
+    return cut(lab, shapes.halves(side, lab.server_names), down=side, is_minority=True)
 
 
 def deaf_agent(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
     """Drop the packets from all servers to an agent."""
-    return cut(lab, {(server, name) for server in lab.server_names}, is_outage=True)
+    return cut(lab, {(server, name) for server in lab.server_names}, down=[name])
 
 
 @asynccontextmanager
@@ -113,7 +123,7 @@ async def black_holed(lab: Lab, name: str) -> AsyncIterator[Effect]:
     )
     try:
         await cuts.nft(server.netns, "-f", "-", text=f"{table} {{\n{chains}}}\n")
-        yield Effect((name,))
+        yield Effect((name,), down=(name,))
     finally:
         await cuts.nft(server.netns, "-f", "-", text=f"add {table}\ndelete {table}\n")
 
@@ -147,7 +157,7 @@ async def degraded(
         await asyncio.to_thread(commands.set_quality, lab.directory, **asdict(quality))
         await until(is_degraded, f"an effect of {quality}")
         # Switching the relay in and out loses packets, whatever the quality is.
-        yield Effect((*lab.server_names, *lab.agent_names), data=True)
+        yield Effect(tuple(host.name for host in lab.plan.hosts), data=True)
     finally:
         await asyncio.to_thread(commands.set_quality, lab.directory, **asdict(Quality()))
 
@@ -161,8 +171,8 @@ async def _minority_with_leader(lab: Lab, rng: Random) -> list[str]:
 def _cut_agent_from_servers(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
     agent = rng.choice(lab.agent_names)
     servers = rng.sample(lab.server_names, rng.randint(1, len(lab.server_names)))
-    is_outage = len(servers) == len(lab.server_names)
-    return cut(lab, shapes.between([agent], servers), is_outage=is_outage)
+    down = servers if 2 * len(servers) < len(lab.server_names) else [agent]
+    return cut(lab, shapes.between([agent], servers), down=down)
 
 
 def _cut_first_flow(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:

@@ -10,7 +10,8 @@ from functools import partial
 from random import Random
 
 from wgmap_chaos.faults import processes, victims
-from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against
+from wgmap_chaos.faults.fault import WIREGUARD, FaultType, against
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.observation import SERVER_ROLES, wireguard_pids
 from wgmap_chaos.lab.waiting import until, until_true
@@ -23,7 +24,7 @@ async def killed(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
     """Kill all processes of these servers at once with SIGKILL, and start them again afterwards."""
     await processes.kill([pid for name in names for pid in lab.pids(name)])
     try:
-        yield Effect(tuple(names), SERVER_ROLES, is_outage=2 * len(names) >= len(lab.server_names))
+        yield Effect(tuple(names), SERVER_ROLES, down=tuple(names))
     finally:
         await asyncio.to_thread(lab.start_servers, *names)
 
@@ -52,7 +53,7 @@ async def paused(lab: Lab, name: str, roles: Sequence[str] = SERVER_ROLES) -> As
     await processes.stop(pids)
     try:
         # A running supervisor replaces a child that stops sending heartbeats.
-        yield Effect((name,), () if "supervisor" in roles else tuple(roles))
+        yield Effect((name,), () if "supervisor" in roles else tuple(roles), down=(name,))
     finally:
         await processes.resume(pids)
 
@@ -62,7 +63,7 @@ async def rebooted(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Switch a server's machine off, and boot it again afterwards."""
     await power_off(lab, name)
     try:
-        yield Effect((name,), (*SERVER_ROLES, WIREGUARD))
+        yield Effect((name,), (*SERVER_ROLES, WIREGUARD), down=(name,))
     finally:
         await asyncio.to_thread(lab.start_servers, name)
 
@@ -101,7 +102,7 @@ async def restarted_in_turn(lab: Lab, names: Sequence[str]) -> AsyncIterator[Eff
         await asyncio.to_thread(lab.start_servers, name)
     await terminate(lab, last)
     try:
-        yield Effect(tuple(names), SERVER_ROLES)
+        yield Effect(tuple(names), SERVER_ROLES, down=(last,))
     finally:
         await asyncio.to_thread(lab.start_servers, last)
 

@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from wgmap_chaos.faults.fault import Effect, FaultType
+from wgmap_chaos.faults.fault import FaultType
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.shared_gateway import SharedGateway
 from wgmap_chaos.lab.topology import SIGNED_TENANT
@@ -24,7 +25,7 @@ async def suspended(lab: Lab, tenant: str) -> AsyncIterator[Effect]:
 
     await lab.change("POST", f"/v1/tenants/{tenant}/suspend")
     await until(lambda: asyncio.to_thread(are_closed), f"tenant {tenant} has no tunnels")
-    yield Effect(tuple(names), suspends_tenant=True)
+    yield Effect(tuple(names), data=True, down=tuple(names))
     await lab.change("POST", f"/v1/tenants/{tenant}/resume")
     for name in names:
         await lab.wait_until_registered(name)
@@ -36,7 +37,7 @@ async def shared_failover(lab: Lab) -> AsyncIterator[Effect]:
     gateway = SharedGateway(lab)
     standby = await asyncio.to_thread(gateway.standby)
     await asyncio.to_thread(gateway.move_address, standby)
-    yield Effect((standby.host.name,), data=True)
+    yield Effect((standby.host.name,), data=True, is_failover=True)
 
 
 KINDS = (

@@ -7,8 +7,9 @@ from pathlib import Path
 
 from wgmap import __version__
 from wgmap_chaos.faults import releases, victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against
+from wgmap_chaos.faults.fault import FaultType, against
 from wgmap_chaos.faults.servers import terminate
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import environment
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.observation import SERVER_ROLES

@@ -16,11 +16,12 @@ _READER: TypeAdapter[Record] = TypeAdapter(Record)
 
 
 class Recorder:
-    """Writes records to a file, which survives an aborted run."""
+    """Writes records to a file, which survives an aborted run, and keeps them in ``history``."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._file: TextIO = path.open("w")
+        self.history = History()
+        self._file: TextIO = path.open("w", buffering=1)
         # Concurrent writes to a text file can corrupt memory during a flush (CPython issue 119506,
         # not fixed in 3.11).
         self._lock = Lock()
@@ -36,6 +37,7 @@ class Recorder:
         line = record.model_dump_json(exclude_defaults=False) + "\n"
         with self._lock:
             self._file.write(line)
+            self.history.add(record)
 
 
 def read(path: Path) -> History:

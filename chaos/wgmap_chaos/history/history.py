@@ -1,38 +1,42 @@
-"""A whole history in memory."""
+"""A history in memory: a whole one, or that of a run in progress."""
 
+from collections import defaultdict
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
+from wgmap_chaos.history.effect import Effect
+from wgmap_chaos.history.packets import PacketLog
 from wgmap_chaos.history.records import (
-    BystanderChange,
+    Abort,
+    Attempt,
     Call,
-    Contact,
     DeviceDump,
-    DeviceProbes,
     Digest,
     Fault,
     FeedRead,
     Final,
     Flow,
-    Holding,
     HostilePeer,
     Late,
     Leadership,
+    Load,
     Logged,
     NameQuery,
     Op,
     Outcome,
-    PortProbes,
+    Packets,
     Record,
+    RepeatedHandshake,
+    Resets,
+    Round,
     Run,
     Sample,
-    Settled,
+    Stage,
     Usage,
     Vanished,
     Volley,
 )
-
-RECOVERY_S = 5.0  # After a fault is healed, agents may still be retrying for this long.
 
 
 @dataclass
@@ -40,57 +44,72 @@ class History:
     """Records by kind, each in the order of the file."""
 
     runs: list[Run] = field(default_factory=list)
-    calls: list[Call] = field(default_factory=list)
-    lates: list[Late] = field(default_factory=list)
+    rounds: list[Round] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
-    flows: list[Flow] = field(default_factory=list)
-    contacts: list[Contact] = field(default_factory=list)
-    ports: list[PortProbes] = field(default_factory=list)
-    device_probes: list[DeviceProbes] = field(default_factory=list)
-    holdings: list[Holding] = field(default_factory=list)
+    stages: list[Stage] = field(default_factory=list)
+    aborts: list[Abort] = field(default_factory=list)
+    calls: list[Call] = field(default_factory=list)
+    attempts: list[Attempt] = field(default_factory=list)
+    lates: list[Late] = field(default_factory=list)
+    flows: dict[str, PacketLog] = field(default_factory=dict)  # by name
     name_queries: list[NameQuery] = field(default_factory=list)
     feed_reads: list[FeedRead] = field(default_factory=list)
     usages: list[Usage] = field(default_factory=list)
     hostile: list[HostilePeer] = field(default_factory=list)
     volleys: list[Volley] = field(default_factory=list)
-    bystander_changes: list[BystanderChange] = field(default_factory=list)
     leaderships: list[Leadership] = field(default_factory=list)
     dumps: list[DeviceDump] = field(default_factory=list)
+    repeated_handshakes: list[RepeatedHandshake] = field(default_factory=list)
+    resets: list[Resets] = field(default_factory=list)
+    loads: list[Load] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     vanished: list[Vanished] = field(default_factory=list)
     logged: list[Logged] = field(default_factory=list)
     finals: list[Final] = field(default_factory=list)
     digests: list[Digest] = field(default_factory=list)
-    settled: list[Settled] = field(default_factory=list)
 
-    def add(self, record: Record) -> None:
-        """Append a record to the list of its kind."""
-        lists: dict[type, list[Any]] = {
+    def __post_init__(self) -> None:
+        self._calls_by_op = defaultdict[Op, list[Call]](list)
+        self._lists: dict[type, list[Any]] = {
             Run: self.runs,
-            Call: self.calls,
-            Late: self.lates,
+            Round: self.rounds,
             Fault: self.faults,
-            Flow: self.flows,
-            Contact: self.contacts,
-            PortProbes: self.ports,
-            DeviceProbes: self.device_probes,
-            Holding: self.holdings,
+            Stage: self.stages,
+            Abort: self.aborts,
+            Attempt: self.attempts,
+            Late: self.lates,
             NameQuery: self.name_queries,
             FeedRead: self.feed_reads,
             Usage: self.usages,
             HostilePeer: self.hostile,
             Volley: self.volleys,
-            BystanderChange: self.bystander_changes,
             Leadership: self.leaderships,
             DeviceDump: self.dumps,
+            RepeatedHandshake: self.repeated_handshakes,
+            Resets: self.resets,
+            Load: self.loads,
             Sample: self.samples,
             Vanished: self.vanished,
             Logged: self.logged,
             Final: self.finals,
             Digest: self.digests,
-            Settled: self.settled,
         }
-        lists[type(record)].append(record)
+
+    def add(self, record: Record) -> None:
+        """Append a record. A ``Flow`` must come before its ``Packets``."""
+        match record:
+            case Call():
+                self.calls.append(record)
+                self._calls_by_op[record.op].append(record)
+            case Flow():
+                self.flows[record.name] = PacketLog(record)
+            case Packets():
+                for name, sent in record.sent.items():
+                    self.flows[name].sent += sent
+                for name, arrived in record.arrived.items():
+                    self.flows[name].arrived.update(arrived)
+            case _:
+                self._lists[type(record)].append(record)
 
     @property
     def run(self) -> Run:
@@ -100,18 +119,29 @@ class History:
             raise ValueError(msg)
         return self.runs[0]
 
-    def is_alone(self, fault: Fault) -> bool:
-        """Return whether no other fault was active during a fault, nor shortly before it."""
-        return not any(
-            other.begun < fault.healing and fault.begun < other.healed + RECOVERY_S
-            for other in self.faults
-            if other is not fault
-        )
-
     def of(self, op: Op, *outcomes: Outcome) -> list[Call]:
         """Return the calls of one operation, optionally only those with these outcomes."""
-        return [
-            call
-            for call in self.calls
-            if call.op is op and (not outcomes or call.outcome in outcomes)
-        ]
+        return [call for call in self._calls_by_op[op] if not outcomes or call.outcome in outcomes]
+
+    def faults_of(self, number: int) -> list[Fault]:
+        """Return the faults of a round."""
+        return [fault for fault in self.faults if fault.round == number]
+
+    def effects_of(self, number: int) -> list[Effect]:
+        """Return what the faults of a round have declared."""
+        return [fault.effect for fault in self.faults_of(number)]
+
+    def effects_during(self, since: float, until: float) -> list[Effect]:
+        """Return what the faults of the rounds that overlap a period have declared."""
+        rounds = (each for each in self.rounds if each.begun <= until and since <= each.ended)
+        return [effect for each in rounds for effect in self.effects_of(each.number)]
+
+    def healing_of(self, fault: Fault) -> float:
+        """Return when a fault's heal began, or infinity if its hold has not ended."""
+        holds = (stage for stage in self.stages if stage.is_hold and stage.round == fault.round)
+        return next((hold.ended for hold in holds), inf)
+
+    @property
+    def declared_until(self) -> float:
+        """The end of the last whole round. A fault that broke off has not declared its damage."""
+        return self.rounds[-1].ended if self.rounds else self.run.begun

@@ -1,9 +1,15 @@
 """The record types of a history. All times are seconds of ``wgmap.clock.now`` on one machine."""
 
+from collections.abc import Collection
 from enum import StrEnum
 from typing import Annotated, Literal, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field
+
+from wgmap_chaos.history.effect import Effect
+
+CONVERGENCE = "recovery"  # the operation of each ``Attempt`` to find the lab recovered
+CONTACT = "first contact"  # likewise, of two agents
 
 
 class Outcome(StrEnum):
@@ -25,10 +31,17 @@ class Op(StrEnum):
     ENROL = "enrol"  # key: the peer's name
     REVOKE = "revoke"
     BACKUP = "backup"
-    ROTATE = "rotate"  # an agent's data key; key: the agent's name
     RENEW = "renew"  # all certificates of a tenant; key: its name
     OPEN = "open"  # a policy that allows a port; key: the port
     CLOSE = "close"  # a policy that does not
+
+
+class FlowRole(StrEnum):
+    """The purpose of a flow."""
+
+    DATA = "data"  # Every policy allows it.
+    TOGGLED = "toggled"  # ``Op.OPEN`` allows it, and so does the first policy.
+    FORBIDDEN = "forbidden"  # No policy allows it.
 
 
 def eid_key(eid: object, tenant: int) -> str:
@@ -44,34 +57,69 @@ class Run(_Record):
     """The header: the parameters of the run."""
 
     kind: Literal["run"] = "run"
-    command: str  # repeats the run
+    command: str  # repeats the run; ``ROUNDS=`` after it chooses other rounds
     commit: str
     seed: int
     engine: str = "embedded"
     servers: int
     agents: int
-    devices: tuple[str, ...] = ()  # their names
-    gateways: tuple[str, ...] = ()  # the agents that are members of the group
-    tenants: int = 0  # besides the default tenant
-    attacks: tuple[str, ...] = ()  # of the hostile tenant, if there is one
-    shared_gateway: bool = False
-    names: bool = False  # whether names were queried
-    events: bool = False  # whether the feed of events was read
     clients: int
+    operations: tuple[Op, ...] = ()  # that the load tries all the time
     probes: bool = False  # whether probe clients ran; their names start with p
-    minutes: float
     load: float = 0.0  # the load average at the start
     begun: float
     staleness_s: float
-    converge_s: float  # the bounds of scenario.BoundsSection
-    push_s: float
-    data_grace_s: float
-    rotation_gap_s: float = 0.5
-    failover_s: float = 3.0
-    wait_s: float = 5.0
-    grown_mb: float
-    grown_fds: int
-    checkers: tuple[str, ...] = ()  # empty: all that apply to this lab
+    minimums: dict[str, int] = {}  # checker -> the least that it must have checked
+    left_out: tuple[str, ...] = ()  # faults that this machine or lab cannot inject, with reasons
+
+    @property
+    def server_names(self) -> list[str]:
+        """The names of the lab's servers."""
+        return [f"ms{number}" for number in range(1, self.servers + 1)]
+
+
+class Round(_Record):
+    """A round, from its first injection to the end of its recovery.
+
+    The first and the last round of a run have no faults, and the number 0.
+    """
+
+    kind: Literal["round"] = "round"
+    number: int
+    begun: float
+    ended: float
+
+
+class Fault(_Record):
+    """A fault that was injected."""
+
+    kind: Literal["fault"] = "fault"
+    round: int
+    name: str
+    effect: Effect
+    begun: float
+    effective: float  # when its effect was verified
+
+
+class Stage(_Record):
+    """A wait for progress: while a round's faults are held, or after their heal."""
+
+    kind: Literal["stage"] = "stage"
+    round: int
+    is_hold: bool
+    begun: float
+    due: float  # The stage waits for the changes up to this time, and for the traffic after it.
+    ended: float
+
+
+class Abort(_Record):
+    """The error that has ended a run early."""
+
+    kind: Literal["abort"] = "abort"
+    at: float
+    round: int
+    error: str
+    is_stuck: bool  # whether a wait has passed the limit; otherwise the harness has failed
 
 
 class Call(_Record):
@@ -101,84 +149,73 @@ class Late(_Record):
     by_s: float
 
 
-class Fault(_Record):
-    """A fault, from the start of its injection to the verified end of its healing."""
+class Attempt(_Record):
+    """One try of an operation that owes progress. Each subject of it owes its own success."""
 
-    kind: Literal["fault"] = "fault"
-    name: str
-    targets: tuple[str, ...]  # hosts
-    roles: tuple[str, ...] = ()  # the processes of those hosts that it may end
-    data: bool = False  # whether it disturbs tunnels between agents
-    is_outage: bool = False  # whether it keeps an agent from every quorum of servers
-    is_failover: bool = False  # whether the group's address has moved to a working member
-    revokes_device: bool = False  # whether its target is a device that is revoked meanwhile
-    suspends_tenant: bool = False  # whether its targets, and no others, lose their tunnels
+    kind: Literal["attempt"] = "attempt"
+    operation: str
+    subject: str = ""
+    hosts: tuple[str, ...] = ()  # that it needs besides a quorum
+    gateways: tuple[str, ...] = ()  # of which it needs the one with the floating address
     begun: float
-    effective: float  # when its effect was verified
-    healing: float
-    healed: float
+    ended: float
+    error: str = ""  # empty after a success
 
 
 class Flow(_Record):
-    """A data flow over an established tunnel, packet by packet."""
+    """A steady stream of packets through the overlay."""
 
     kind: Literal["flow"] = "flow"
     name: str
     source: str
     target: str
-    begun: float
-    ended: float
+    role: FlowRole = FlowRole.DATA
+    gateways: tuple[str, ...] = ()  # one of which carries it
+    witness: str = ""  # if it can be forbidden: an allowed flow through the same filter
     interval_s: float
-    sent: int
     is_relayed: bool = False  # whether the networks of its ends allow no direct path
     exit_bytes: int = 0  # that each packet, and each echo, adds to the usage of the shared exit
-    lost: tuple[float, ...] = ()  # the send times of packets without an echo
-    gaps: tuple[tuple[float, float], ...] = ()  # long periods without an echo
+
+    def touches(self, hosts: Collection[str]) -> bool:
+        """Return whether one of these hosts is an end or a gateway of the flow."""
+        return not {self.source, self.target, *self.gateways}.isdisjoint(hosts)
 
 
-class Contact(_Record):
-    """A first contact of two agents."""
+class Packets(_Record):
+    """The packets of all flows since the last such record, by the name of the flow."""
 
-    kind: Literal["contact"] = "contact"
-    source: str
-    target: str
-    begun: float
-    duration_s: float | None  # until the first reply; None: none came
+    kind: Literal["packets"] = "packets"
+    sent: dict[str, tuple[float, ...]]
+    arrived: dict[str, tuple[tuple[float, float], ...]]  # the times of sending and of arrival
 
 
-class PortProbes(_Record):
-    """The packets that one agent has sent to a UDP port of another, under access rules."""
+class RepeatedHandshake(_Record):
+    """An initiation of a data tunnel that WireGuard has sent again after its timeout."""
 
-    kind: Literal["ports"] = "ports"
-    name: str  # of the path, as for a flow
-    port: int
-    is_toggled: bool  # If not, no policy allows the port. If so, the first one does.
-    sent: tuple[float, ...]
-    arrived: tuple[tuple[float, float], ...] = ()  # the times of sending and of arrival
+    kind: Literal["repeated handshake"] = "repeated handshake"
+    host: str
+    at: float
 
 
-class DeviceProbes(_Record):
-    """The packets in one direction between a host and a device, which every policy allows."""
+class Resets(_Record):
+    """How often an agent has reset its present tunnels to other agents without their consent."""
 
-    kind: Literal["device probes"] = "device probes"
-    name: str  # of the path, as for a flow
-    device: str
-    sent: tuple[float, ...]
-    arrived: tuple[float, ...] = ()  # their times of sending
+    kind: Literal["resets"] = "resets"
+    agent: str
+    counts: dict[str, int]  # by the other agent. Hostile peers never consent, and are left out.
 
 
-class Holding(_Record):
-    """The members that have the group's address, and its holder as the servers know it."""
+class Load(_Record):
+    """The use of the machine, and the harness's response."""
 
-    kind: Literal["holding"] = "holding"
-    begun: float
-    ended: float
-    owners: tuple[str, ...]
-    holders: dict[str, str]  # authoritative server -> member, or "" for none
+    kind: Literal["load"] = "load"
+    at: float
+    cpu_percent: float
+    share: float  # of the scenario's rates, at which the load runs from now on
 
 
 class NameQuery(_Record):
-    """An application's query, on an agent's host, for the IPv4 address of a peer."""
+    """The answer to a query, on an agent's host, for the IPv4 address of a peer."""
 
     kind: Literal["name"] = "name"
     source: str
@@ -186,7 +223,7 @@ class NameQuery(_Record):
     begun: float
     ended: float
     expected: str
-    addresses: tuple[str, ...] | None  # empty for a denial; None for a failure or a timeout
+    addresses: tuple[str, ...]  # empty for a denial
 
 
 class FeedRead(_Record):
@@ -215,6 +252,8 @@ class HostilePeer(_Record):
     name: str
     sent: int  # datagrams
     accepted: int  # registrations whose acknowledgement it saw
+    revoked_at: float  # when the revocation was acknowledged, and its number known
+    revocation: int  # its number
 
 
 class Volley(_Record):
@@ -225,16 +264,6 @@ class Volley(_Record):
     at: float
     statuses: dict[int, int] = {}  # of requests: HTTP status, or 0 for no answer -> count
     error: str = ""  # empty if a server has done the work that the attack aims at
-
-
-class BystanderChange(_Record):
-    """A change by an honest tenant's token or router."""
-
-    kind: Literal["bystander"] = "bystander"
-    what: str
-    begun: float
-    ended: float
-    error: str = ""
 
 
 class Leadership(_Record):
@@ -253,6 +282,8 @@ class DeviceDump(_Record):
     kind: Literal["dump"] = "dump"
     agent: str
     at: float  # just before the device was read
+    ended: float
+    last_revocation: int  # the number that the agent had saved before that
     prefixes: dict[str, int]  # name of a hostile peer -> number of its allowed IPs
     sessions: tuple[str, ...] = ()  # those of them that have completed a handshake
 
@@ -305,42 +336,36 @@ class Digest(_Record):
 
     kind: Literal["digest"] = "digest"
     server: str
+    at: float
     index: int
     digest: str
 
 
-class Settled(_Record):
-    """The time from the last heal until one condition of convergence held."""
-
-    kind: Literal["settled"] = "settled"
-    what: str  # the name of the condition
-    duration_s: float | None  # None after a timeout
-    detail: str = ""
-
-
 Record: TypeAlias = Annotated[
     Run
+    | Round
+    | Stage
+    | Abort
     | Call
     | Late
     | Fault
     | Flow
-    | Contact
-    | PortProbes
-    | DeviceProbes
-    | Holding
+    | Packets
+    | Attempt
+    | RepeatedHandshake
+    | Resets
+    | Load
     | NameQuery
     | FeedRead
     | Usage
     | HostilePeer
     | Volley
-    | BystanderChange
     | Leadership
     | DeviceDump
     | Sample
     | Vanished
     | Logged
     | Final
-    | Digest
-    | Settled,
+    | Digest,
     Field(discriminator="kind"),
 ]

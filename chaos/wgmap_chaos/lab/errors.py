@@ -1,7 +1,11 @@
-"""The error type of the lab."""
+"""The error types of the lab."""
 
 from wgmap.errors import WgmapError
 
 
 class LabError(WgmapError):
     """A step of a lab failed; the text says which, and shows what the program printed."""
+
+
+class StuckError(LabError):
+    """An awaited event has not come within its limit."""

@@ -4,17 +4,14 @@ Give all processes that a benchmark compares the same priority.
 """
 
 import os
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.observation import wireguard_pids
 
 NICE = -15
-# Linux gives each session the same part of a busy machine, so a few busy agents would starve the
-# servers and their clients. Outside of a lab, those have their own cores.
-OWN_MACHINE_NICE = -10
 
 
 def of_lab(lab: Inventory) -> list[int]:
@@ -54,16 +51,6 @@ def favour(pids: Iterable[int], nice: int = 0) -> None:
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), NICE + nice)
         set_session_nice(pid, NICE)
-
-
-@contextmanager
-def favoured_session() -> Iterator[None]:
-    """Give this process's session the weight of a server during the block."""
-    set_session_nice(os.getpid(), OWN_MACHINE_NICE)
-    try:
-        yield
-    finally:
-        set_session_nice(os.getpid(), 0)
 
 
 def set_session_nice(pid: int, nice: int) -> None:

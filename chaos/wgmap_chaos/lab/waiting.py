@@ -7,14 +7,16 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from wgmap import clock
-from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.errors import LabError, StuckError
 
 T = TypeVar("T")
 SCALE_VARIABLE = "WGMAP_TIME_SCALE"  # multiplies every deadline; 10 suits an emulator
 POLL_S = 0.05
 ASYNC_POLL_S = 0.02
+MAX_POLL_S = 0.5
+# The one limit of a chaos run. It means "stuck", never "slow".
 # On a busy machine a server was seen to take 14 s to start, and 61 s including its catch-up.
-ASYNC_TIMEOUT_S = 180.0
+STUCK_S = 120.0
 
 
 def time_scale() -> float:
@@ -61,30 +63,30 @@ class Deadline:
     ) -> T:
         """Call ``condition`` every ``poll_s`` and return its first true result.
 
-        At the deadline, raises LabError with ``describe()``, which names the awaited event.
+        At the deadline, raises StuckError with ``describe()``, which names the awaited event.
         """
         while not (result := condition()):
             if not self.remaining:
-                raise LabError(f"not within {self._limit:.0f} s: {describe()}")
+                raise StuckError(f"not within {self._limit:.0f} s: {describe()}")
             time.sleep(poll_s)
         return result
 
 
 async def until(
-    condition: Callable[[], Awaitable[T | None]], event: str, timeout_s: float = ASYNC_TIMEOUT_S
+    condition: Callable[[], Awaitable[T | None]], event: str, timeout_s: float = STUCK_S
 ) -> T:
-    """Return the first true result of ``condition``; on timeout raise LabError naming ``event``."""
+    """Return the first true result of ``condition``; raises StuckError, which names ``event``."""
     deadline = Deadline(timeout_s)
+    begun = clock.now()
     while not (result := await condition()):
         if not deadline.remaining:
-            raise LabError(f"not within {timeout_s:.0f} s: {event}")
-        await asyncio.sleep(ASYNC_POLL_S)
+            raise StuckError(f"not within {timeout_s:.0f} s: {event}")
+        # A long wait polls less often, and leaves the CPU to the daemons that it waits for.
+        await asyncio.sleep(min(ASYNC_POLL_S + (clock.now() - begun) / 10, MAX_POLL_S))
     return result
 
 
-async def until_true(
-    condition: Callable[[], bool], event: str, timeout_s: float = ASYNC_TIMEOUT_S
-) -> None:
+async def until_true(condition: Callable[[], bool], event: str, timeout_s: float = STUCK_S) -> None:
     """Like ``until``, for a plain function that is cheap enough to call on the event loop."""
 
     async def evaluate() -> bool:

@@ -6,29 +6,51 @@ import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple, TypeAlias
 
-from wgmap_chaos.checkers.dataflow import bursts
+from wgmap_chaos.checkers import progress
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import Call, Fault, Flow, Op, Outcome, Sample
+from wgmap_chaos.history.packets import PacketLog
+from wgmap_chaos.history.records import (
+    CONTACT,
+    CONVERGENCE,
+    Call,
+    FlowRole,
+    Op,
+    Outcome,
+    Round,
+    Sample,
+)
 
-AFTER_S = 5.0  # an outage counts for a fault until this long after its heal
-QUANTILES = (0.5, 0.9, 0.99, 1.0)
 CLIENT_OPS = (Op.LOOKUP, Op.REGISTER, Op.REFRESH)
+_UNTIMED_OPS = (Op.NOTIFIED, Op.TRESPASS)
+Span: TypeAlias = tuple[float, float | None]  # start and end; None: It has not succeeded.
 
 
 @dataclass(frozen=True, slots=True)
-class Latency:
-    """How long calls of one kind took, in ms."""
+class Timing:
+    """How long the operations of one kind took, in seconds."""
 
-    op: Op
-    calls: int
-    unanswered: int
-    quantiles_ms: tuple[float, ...]  # as QUANTILES
+    operation: str
+    count: int
+    failed: int  # They got an error or no answer, as is right in an outage.
+    median_s: float
+    worst_s: float
+    cpu_wait: float | None  # the share of its time that the most starved daemon waited meanwhile
+
+
+class CpuWait(NamedTuple):
+    """The share of a sampling interval in which a process waited for a core."""
+
+    role: str
+    since: float
+    until: float
+    share: float
 
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """The outages during one fault, in seconds; None if that workload was not running."""
+    """The outages during one round, in seconds; None if that workload was not running."""
 
     fault: str
     late: float  # the probes' own worst lateness, which is part of the gaps
@@ -37,6 +59,7 @@ class Gap:
     refreshes: float | None
     contacts: float | None  # the slowest first contact; infinite if one failed
     flows: float | None  # the longest run of lost packets
+    repeated_handshakes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,36 +68,108 @@ class Summary:
 
     fault: str
     times: int
+    repeated_handshakes: int
     gaps: dict[str, tuple[float, float] | None]
 
 
-def latencies(history: History) -> list[Latency]:
-    """Return how long clients waited for answers."""
+def timings(history: History) -> list[Timing]:
+    """Return the durations of all operations. None of them is part of a verdict."""
+    spans = defaultdict[str, list[Span]](list)
+    for operation, span in itertools.chain(_operations(history), _effects(history)):
+        spans[operation].append(span)
+    waits = cpu_waits(history)
     rows = []
-    for op in CLIENT_OPS:
-        calls = history.of(op)
-        durations = sorted(
-            (call.ended - call.begun) * 1e3 for call in calls if call.ended is not None
+    for operation, all_spans in sorted(spans.items()):
+        done = [(ended - begun, begun) for begun, ended in all_spans if ended is not None]
+        if not done:
+            continue
+        worst_s, worst_at = max(done)
+        median_s = statistics.median(duration_s for duration_s, _ in done)
+        meanwhile = (
+            each for each in waits if each.since <= worst_at + worst_s and worst_at <= each.until
         )
-        if durations:
-            quantiles = tuple(
-                durations[math.ceil(quantile * len(durations)) - 1] for quantile in QUANTILES
-            )
-            rows.append(Latency(op, len(calls), len(calls) - len(durations), quantiles))
+        wait = max((each.share for each in meanwhile), default=None)
+        failed = len(all_spans) - len(done)
+        rows.append(Timing(operation, len(all_spans), failed, median_s, worst_s, wait))
     return rows
 
 
-def run_delays(history: History) -> dict[str, list[float]]:
-    """Return, by role, the part of each sampling interval in which a process waited for a core."""
-    parts = defaultdict[str, list[float]](list)
+def _operations(history: History) -> Iterator[tuple[str, Span]]:
+    for call in history.calls:
+        if call.op not in _UNTIMED_OPS:
+            operation = "policy apply" if call.op in (Op.OPEN, Op.CLOSE) else call.op.value
+            yield operation, (call.begun, call.ended if call.outcome is Outcome.OK else None)
+    for attempt in history.attempts:
+        if attempt.operation != CONVERGENCE:
+            yield attempt.operation, (attempt.begun, None if attempt.error else attempt.ended)
+
+
+def _effects(history: History) -> Iterator[tuple[str, Span]]:
+    """Yield the times from changes to their effects, and those of failovers and recoveries."""
+    met_at = {}
+    for stage in history.stages:
+        for expectation in progress.expectations(history, stage, "rights", "pushes"):
+            met_at[expectation[:3]] = expectation.met_at
+        if stage.round and not stage.is_hold:
+            yield CONVERGENCE, (stage.begun, stage.ended)
+    for (operation, _, since), at in met_at.items():
+        yield operation, (since, at)
+    for fault, log in itertools.product(history.faults, data_flows(history)):
+        if fault.effect.is_failover and {*fault.effect.targets} & {*log.flow.gateways}:
+            yield "failover of a gateway", (fault.effective, log.working_since(fault.effective))
+
+
+def data_flows(history: History) -> list[PacketLog]:
+    """Return the flows whose packets are meant to arrive."""
+    return [log for log in history.flows.values() if log.flow.role is FlowRole.DATA]
+
+
+def cpu_waits(history: History) -> list[CpuWait]:
+    """Return each process's wait for a core, from each of its samples to the next."""
+    waits = []
     previous: dict[tuple[str, str], Sample] = {}
     for sample in history.samples:
         before = previous.get((sample.host, sample.role))
         previous[sample.host, sample.role] = sample
         if before and before.pid == sample.pid and sample.run_delay_s:
-            delay_s = sample.run_delay_s - before.run_delay_s
-            parts[sample.role].append(delay_s / (sample.at - before.at))
-    return dict(parts)
+            share = (sample.run_delay_s - before.run_delay_s) / (sample.at - before.at)
+            waits.append(CpuWait(sample.role, before.at, sample.at, share))
+    return waits
+
+
+def counts(history: History) -> dict[str, int]:
+    """Count the events that cost seconds on any machine, and that no checker forbids."""
+    counted = {
+        "handshakes that WireGuard had to repeat": len(history.repeated_handshakes),
+        "resets without consent": _resets_alone(history),
+    }
+    if history.leaderships:
+        counted["new leaders without a fault of a server"] = _unprovoked_elections(history)
+    return counted
+
+
+def _resets_alone(history: History) -> int:
+    total = 0
+    previous = defaultdict[tuple[str, str], int](int)
+    for reading in history.resets:
+        for peer, count in reading.counts.items():
+            before = previous[reading.agent, peer]
+            total += count - before if count >= before else count  # A new tunnel starts at 0.
+            previous[reading.agent, peer] = count
+    return total
+
+
+def _unprovoked_elections(history: History) -> int:
+    servers = history.run.server_names
+    views = (view for view in history.leaderships if view.server == servers[0] and view.leader)
+    count = 0
+    for before, after in itertools.pairwise(views):
+        if (before.leader, before.term) != (after.leader, after.term):
+            effects = history.effects_during(before.at, after.at)
+            count += not any(
+                effect.is_outage or {*servers} & {*effect.targets} for effect in effects
+            )
+    return count
 
 
 def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[float, float]]:
@@ -88,10 +183,9 @@ def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[floa
 
 
 def gaps(history: History) -> list[Gap]:
-    """Return the outages of each fault that ran alone; simultaneous ones cannot be told apart."""
+    """Return the outages of each round."""
     answers = {op: sorted(_answer_times(history, op)) for op in CLIENT_OPS}
-    alone = [fault for fault in history.faults if _is_alone(fault, history.faults)]
-    return [_gap(history, fault, answers) for fault in alone]
+    return [_gap(history, played, answers) for played in history.rounds if played.number]
 
 
 def _answer_times(history: History, op: Op) -> Iterator[float]:
@@ -101,56 +195,45 @@ def _answer_times(history: History, op: Op) -> Iterator[float]:
             yield call.ended
 
 
-def _is_alone(fault: Fault, faults: Iterable[Fault]) -> bool:
-    return not any(
-        other.begun < fault.healed and fault.begun < other.healed
-        for other in faults
-        if other is not fault
-    )
-
-
-def _gap(history: History, fault: Fault, answers: dict[Op, list[float]]) -> Gap:
-    later = (event.begun for event in history.faults if event.begun > fault.healed)
-    since = fault.begun
-    until = min(fault.healed + AFTER_S, *later, math.inf)
-    begun = [event for event in history.contacts if since <= event.begun <= fault.healed]
-    slowest = [math.inf if event.duration_s is None else event.duration_s for event in begun]
-    silences = [_longest_loss_s(flow, since, until) for flow in history.flows]
+def _gap(history: History, played: Round, answers: dict[Op, list[float]]) -> Gap:
+    since = played.begun
+    until = played.ended
+    slowest = [
+        math.inf if attempt.error else attempt.ended - attempt.begun
+        for attempt in history.attempts
+        if attempt.operation == CONTACT and since <= attempt.begun <= until
+    ]
+    silences = [_longest_loss_s(log, since, until) for log in data_flows(history)]
     late = [event.by_s for event in history.lates if since <= event.at <= until]
     return Gap(
-        fault.name,
+        " + ".join(fault.name for fault in history.faults_of(played.number)),
         max(late, default=0.0),
         _longest_outage_s(answers[Op.LOOKUP], since, until),
         _longest_outage_s(answers[Op.REGISTER], since, until),
         _longest_outage_s(answers[Op.REFRESH], since, until),
         max(slowest, default=None),
         max(silences, default=None),
+        sum(since <= each.at <= until for each in history.repeated_handshakes),
     )
 
 
 def _longest_outage_s(times: Sequence[float], since: float, until: float) -> float | None:
-    """Return the longest time without an answer that overlaps a span."""
+    """Return the longest time without an answer that ends in a span."""
     spans = [
         following - earlier
         for earlier, following in itertools.pairwise(times)
-        if following > since and earlier < until
+        if since < following <= until
     ]
     return max(spans, default=None)
 
 
-def _longest_loss_s(flow: Flow, since: float, until: float) -> float:
-    """Return the duration in seconds of the longest burst of losses that overlaps a span.
+def _longest_loss_s(log: PacketLog, since: float, until: float) -> float:
+    """Return the duration in seconds of the longest burst of losses in a span.
 
     The time between echoes would mislead, because the sender itself may be starved of CPU.
     """
-    return max(
-        (
-            burst[-1] - burst[0] + flow.interval_s
-            for burst in bursts(flow.lost, flow.interval_s)
-            if burst[-1] >= since and burst[0] <= until
-        ),
-        default=0.0,
-    )
+    bursts = log.bursts(since, until)
+    return max((burst[-1] - burst[0] + log.flow.interval_s for burst in bursts), default=0.0)
 
 
 def summaries(all_gaps: Iterable[Gap]) -> list[Summary]:
@@ -166,4 +249,5 @@ def _summary(name: str, occurrences: Sequence[Gap]) -> Summary:
     for column in ("late", "lookups", "registers", "refreshes", "contacts", "flows"):
         values = [value for gap in occurrences if (value := getattr(gap, column)) is not None]
         columns[column] = (statistics.median(values), max(values)) if values else None
-    return Summary(name, len(occurrences), columns)
+    repeated = sum(gap.repeated_handshakes for gap in occurrences)
+    return Summary(name, len(occurrences), repeated, columns)

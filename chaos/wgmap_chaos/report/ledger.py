@@ -31,30 +31,27 @@ class Entry(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
 
     run: Run
+    minutes: float
     faults: int
     calls: int
     results: tuple[Checked, ...]
     broke_off: str = ""  # the error that aborted the run
     gaps: tuple[Gap, ...]
 
-    @property
-    def held(self) -> bool:
-        """Whether all checkers passed."""
-        return bool(self.results) and all(result.word == "held" for result in self.results)
 
-
-def entry(history: History, results: Sequence[Result], broke_off: str = "") -> Entry:
-    """Summarize a run; ``broke_off`` is the error that aborted it, if any."""
+def entry(history: History, results: Sequence[Result]) -> Entry:
+    """Summarize a run."""
     checked = tuple(
         Checked(checker=result.checker, word=result.word, checked=result.checked)
         for result in results
     )
     return Entry(
         run=history.run,
+        minutes=(history.declared_until - history.run.begun) / 60,
         faults=len(history.faults),
         calls=len(history.calls),
         results=checked,
-        broke_off=broke_off,
+        broke_off="".join(abort.error.partition("\n")[0] for abort in history.aborts),
         gaps=tuple(figures.gaps(history)),
     )
 

@@ -6,12 +6,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import Op, Outcome
+from wgmap_chaos.history.records import Call, Op, Outcome
 from wgmap_chaos.report import figures
 
 STEP_S = 1.0
 OPS = {Op.LOOKUP: "tab:blue", Op.REGISTER: "tab:green", Op.REFRESH: "tab:purple"}
-_MAX_LABELS = 40  # with more faults their names would cover each other
+_MAX_LABELS = 40  # with more rounds their names would cover each other
 
 
 def over_time(history: History, path: Path) -> None:
@@ -19,39 +19,49 @@ def over_time(history: History, path: Path) -> None:
     figure = Figure(figsize=(14, 9), layout="constrained")
     rates, times, flows = figure.subplots(3, 1, sharex=True)
     for axes in (rates, times, flows):
-        _faults(history, axes, named=axes is rates)
+        _faults(history, axes, named=axes is flows)
     _rates(history, rates)
     _times(history, times)
     _flows(history, flows)
     flows.set_xlabel("seconds since the start")
+    if history.rounds:
+        flows.set_xlim(left=history.rounds[0].begun - history.run.begun)
     figure.savefig(path, dpi=110)
 
 
 def _faults(history: History, axes: Axes, *, named: bool) -> None:
     begun = history.run.begun
-    for number, fault in enumerate(history.faults):
-        since = fault.begun - begun
-        until = fault.healed - begun
-        axes.axvspan(since, until, color="tab:red" if fault.data else "tab:orange", alpha=0.18)
-        if named and len(history.faults) <= _MAX_LABELS:
-            height = 0.98 - 0.12 * (number % 2)
+    for recovery in (stage for stage in history.stages if stage.round and not stage.is_hold):
+        faults = history.faults_of(recovery.round)
+        since = faults[0].begun - begun
+        color = "tab:red" if any(fault.effect.data for fault in faults) else "tab:orange"
+        axes.axvspan(since, recovery.begun - begun, color=color, alpha=0.18)
+        if named:
+            label = f"{recovery.round}"
+            if len(history.rounds) <= _MAX_LABELS:
+                label += ": " + " + ".join(fault.name for fault in faults)
             transform = axes.get_xaxis_transform()
-            axes.text(
-                since, height, fault.name, transform=transform, rotation=90, va="top", fontsize=7
-            )
+            axes.text(since, 0.98, label, transform=transform, rotation=90, va="top", fontsize=8)
+
+
+def _answered(history: History, op: Op) -> list[Call]:
+    """Return the load's calls, without the burst that reads the servers' final state."""
+    end = history.declared_until
+    return [call for call in history.of(op, Outcome.OK) if history.aborts or call.begun < end]
 
 
 def _rates(history: History, axes: Axes) -> None:
     for op, color in OPS.items():
-        points = figures.rates(history.of(op, Outcome.OK), history.run.begun, STEP_S)
+        points = figures.rates(_answered(history, op), history.run.begun, STEP_S)
         axes.plot(*zip(*points, strict=True) if points else ([], []), color=color, label=op.value)
+    axes.set_ylim(bottom=0)
     axes.set_ylabel("answers per second")
-    axes.legend(loc="upper right")
+    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=len(OPS), frameon=False)
 
 
 def _times(history: History, axes: Axes) -> None:
     for op, color in OPS.items():
-        calls = [call for call in history.of(op, Outcome.OK) if call.ended is not None]
+        calls = _answered(history, op)
         times = [call.begun - history.run.begun for call in calls]
         latencies_ms = [(call.ended - call.begun) * 1e3 for call in calls if call.ended is not None]
         axes.plot(times, latencies_ms, ".", markersize=2, color=color, label=op.value)
@@ -60,9 +70,11 @@ def _times(history: History, axes: Axes) -> None:
 
 
 def _flows(history: History, axes: Axes) -> None:
-    for number, flow in enumerate(history.flows):
-        times = [at - history.run.begun for at in flow.lost]
+    flows = figures.data_flows(history)
+    for number, log in enumerate(flows):
+        bursts = log.bursts(until=log.last_passed() if history.finals else history.declared_until)
+        times = [at - history.run.begun for burst in bursts for at in burst]
         axes.plot(times, [number] * len(times), "|", markersize=12, color="tab:red")
-    axes.set_yticks(range(len(history.flows)), [flow.name for flow in history.flows])
-    axes.set_ylim(-0.5, max(1, len(history.flows)) - 0.5)
+    axes.set_yticks(range(len(flows)), [log.flow.name for log in flows])
+    axes.set_ylim(-0.5, max(1, len(flows)) - 0.5)
     axes.set_ylabel("packets lost")

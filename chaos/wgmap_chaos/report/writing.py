@@ -4,10 +4,12 @@ import base64
 import html
 import math
 import statistics
+import textwrap
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.checkers.result import Result, verdict_of
 from wgmap_chaos.history.history import History
 from wgmap_chaos.report import figures, ledger
 from wgmap_chaos.report.ledger import Entry
@@ -16,7 +18,7 @@ PAGE = "report.html"
 SUMMARY = "summary.md"
 PLOT = "over-time.png"
 Table = Sequence[Sequence[str]]  # the first row is the header
-MAX_SHOWN = 20  # violations of one checker
+MAX_SHOWN = 10  # violations of one round
 _STYLE = (
     "body{font:15px sans-serif;max-width:1200px;margin:2em auto;padding:0 1em}"
     "table{border-collapse:collapse;margin:1em 0}td,th{border:1px solid #bbb;padding:.3em .6em;"
@@ -25,14 +27,61 @@ _STYLE = (
 )
 
 
-def write(history: History, results: Sequence[Result], out: Path) -> None:
-    """Write page, summary and plot into a directory; raises OSError."""
-    from wgmap_chaos.report import plots  # noqa: PLC0415  # slow, and only needed here
+class Report:
+    """The tables of one run, as text for a terminal, and as files."""
 
-    plots.over_time(history, out / PLOT)
-    ledger.write(out / ledger.NAME, ledger.entry(history, results))
-    (out / SUMMARY).write_text(_markdown(history, results))
-    (out / PAGE).write_text(_page(history, results, (out / PLOT).read_bytes()))
+    def __init__(self, history: History, results: Sequence[Result]) -> None:
+        self._history = history
+        self._results = results
+        self._title = _title(history, results)
+        self._findings = "".join(f"{line}\n" for line in findings(history, results))
+        self._times = _timings(history), _counts(history)
+
+    def text(self) -> str:
+        """Return the times, each checker's verdict and the failed rounds."""
+        tables = map(_as_text, (*self._times, _results(self._results)))
+        return "\n".join((*tables, f"{self._findings}verdict: {verdict_of(self._results)}"))
+
+    def write(self, out: Path) -> None:
+        """Write page, summary and plot into a directory; raises OSError."""
+        from wgmap_chaos.report import plots  # noqa: PLC0415  # slow, and only needed here
+
+        plots.over_time(self._history, out / PLOT)
+        entry = ledger.entry(self._history, self._results)
+        ledger.write(out / ledger.NAME, entry)
+        times = *self._times, _machine(self._history)
+        (out / SUMMARY).write_text(self._markdown(times, _gaps(entry.gaps)))
+        (out / PAGE).write_text(self._page(times, _gaps(entry.gaps), (out / PLOT).read_bytes()))
+
+    def _markdown(self, times: Sequence[Table], gaps: Table) -> str:
+        parts = [
+            f"# {self._title}\n",
+            f"    {self._history.run.command}\n",
+            _as_markdown(_results(self._results)),
+            textwrap.indent(self._findings, "    "),
+            f"![over time]({PLOT})\n",
+            f"## Times\n\n{TIMES_LEGEND}\n",
+            *map(_as_markdown, times),
+            f"## Outages\n\n{GAPS_LEGEND}\n",
+            _as_markdown(gaps),
+        ]
+        return "\n".join(parts)
+
+    def _page(self, times: Sequence[Table], gaps: Table, picture: bytes) -> str:
+        title = html.escape(self._title)
+        image = base64.b64encode(picture).decode()
+        parts = [
+            f"<!doctype html><meta charset=utf-8><title>{title}</title><style>{_STYLE}</style>",
+            f"<h1>{title}</h1><pre>{html.escape(self._history.run.command)}</pre>",
+            _as_html(_results(self._results)),
+            f"<pre>{html.escape(self._findings)}</pre>" if self._findings else "",
+            f'<img alt="over time" src="data:image/png;base64,{image}">',
+            f"<h2>Times</h2><p>{TIMES_LEGEND}</p>",
+            *map(_as_html, times),
+            f"<h2>Outages</h2><p>{GAPS_LEGEND}</p>",
+            _as_html(gaps),
+        ]
+        return "\n".join(parts) + "\n"
 
 
 def gap_table(entries: Iterable[Entry]) -> str:
@@ -63,7 +112,7 @@ def _run_row(entry: Entry) -> Sequence[str]:
         f"{result.checker}: {result.word}" for result in entry.results if result.word != "held"
     ]
     failed += [f"broke off: {entry.broke_off}"] if entry.broke_off else []
-    sizes = (f"{run.seed}", f"{run.servers}", f"{run.agents}", f"{run.minutes:g}")
+    sizes = (f"{run.seed}", f"{run.servers}", f"{run.agents}", f"{entry.minutes:.0f}")
     counts = (f"{run.load:.0f}", f"{entry.faults}", f"{entry.calls}")
     return (run.commit, run.engine, *sizes, *counts, ", ".join(failed) or "held")
 
@@ -72,30 +121,44 @@ def _run_row(entry: Entry) -> Sequence[str]:
 
 
 def _results(results: Sequence[Result]) -> Table:
-    rows = [(result.checker, result.word, f"{result.checked} {result.what}") for result in results]
-    return [("checker", "verdict", "looked at"), *rows]
+    rows = [
+        (result.checker, result.word, f"{result.minimum}", f"{result.checked} {result.what}")
+        for result in results
+    ]
+    return [("checker", "verdict", "minimum", "checked"), *rows]
 
 
-def _latencies(history: History) -> Table:
-    header = ("call", "calls", "unanswered", "median", "90 %", "99 %", "worst")
+def _timings(history: History) -> Table:
     rows = [
         (
-            latency.op.value,
-            f"{latency.calls}",
-            f"{latency.unanswered}",
-            *map(_ms, latency.quantiles_ms),
+            timing.operation,
+            f"{timing.count}",
+            f"{timing.failed}",
+            _ms(1e3 * timing.median_s),
+            _ms(1e3 * timing.worst_s),
+            "" if timing.cpu_wait is None else _percent(timing.cpu_wait),
         )
-        for latency in figures.latencies(history)
+        for timing in figures.timings(history)
     ]
-    return [header, *rows]
+    return [("operation", "count", "failed", "median", "worst", "wait for a core then"), *rows]
 
 
-def _run_delays(history: History) -> Table:
+def _counts(history: History) -> Table:
+    return [("event", "count"), *((name, f"{n}") for name, n in figures.counts(history).items())]
+
+
+def _machine(history: History) -> Table:
+    shares = defaultdict[str, list[float]](list)
+    for load in history.loads:
+        shares["CPU in use"].append(load.cpu_percent / 100)
+        shares["load shed"].append(1 - load.share)
+    for wait in sorted(figures.cpu_waits(history)):
+        shares[f"wait for a core: {wait.role}"].append(wait.share)
     rows = [
-        (role, f"{100 * statistics.median(parts):.0f} %", f"{100 * max(parts):.0f} %")
-        for role, parts in sorted(figures.run_delays(history).items())
+        (name, _percent(statistics.median(each)), _percent(max(each)))
+        for name, each in shares.items()
     ]
-    return [("waiting for a core", "median", "worst"), *rows]
+    return [("machine", "median", "worst"), *rows]
 
 
 def _gaps(gaps: Iterable[figures.Gap]) -> Table:
@@ -108,23 +171,54 @@ def _gaps(gaps: Iterable[figures.Gap]) -> Table:
         "refreshes",
         "first contacts",
         "data flows",
+        "repeated handshakes",
     )
     rows = [
-        (summary.fault, f"{summary.times}", *(_pair(value) for value in summary.gaps.values()))
+        (
+            summary.fault,
+            f"{summary.times}",
+            *(_pair(value) for value in summary.gaps.values()),
+            f"{summary.repeated_handshakes}",
+        )
         for summary in figures.summaries(gaps)
     ]
     return [header, *rows]
 
 
-def _violations(results: Sequence[Result]) -> list[str]:
-    return [f"{result.checker}: {text}" for result in results for text in result.broken[:MAX_SHOWN]]
+def findings(history: History, results: Sequence[Result]) -> list[str]:
+    """Return the lines that explain a verdict, with the command that repeats each failed round."""
+    lines = [f"left out: {fault}" for fault in history.run.left_out]
+    lines += [f"the run broke off: {abort.error}" for abort in history.aborts if not abort.is_stuck]
+    by_round = defaultdict[int, list[str]](list)
+    for result in results:
+        for text, at in result.violations:
+            by_round[_round_at(history, at)].append(f"{result.checker}: {text}")
+    for number, texts in sorted(by_round.items()):
+        names = " + ".join(fault.name for fault in history.faults_of(number))
+        lines.append(f"round {number} failed: {names}" if number else "in no particular round:")
+        lines += [f"    {text}" for text in texts[:MAX_SHOWN]]
+        if len(texts) > MAX_SHOWN:
+            lines.append(f"    and {len(texts) - MAX_SHOWN} more")
+        lines.append(f"    repeat it: {history.run.command}{f' ROUNDS={number}' if number else ''}")
+    return lines
 
 
-def _title(history: History) -> str:
+def _round_at(history: History, at: float | None) -> int:
+    if at is None:
+        return 0
+    broken_off = history.aborts[0].round if history.aborts else 0
+    return next((played.number for played in history.rounds if at <= played.ended), broken_off)
+
+
+def _title(history: History, results: Sequence[Result]) -> str:
     run = history.run
     sizes = f"{run.servers} servers ({run.engine}), {run.agents} agents"
     sizes += f", {run.clients} simulated clients"
-    return f"Chaos: seed {run.seed}, {run.minutes:g} minutes, {sizes}, commit {run.commit}"
+    return f"Chaos: {verdict_of(results)}; seed {run.seed}, {sizes}, commit {run.commit}"
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.0f} %"
 
 
 def _ms(value: float) -> str:
@@ -139,9 +233,14 @@ def _pair(value: tuple[float, float] | None) -> str:
     return "" if value is None else f"{_seconds(value[0])} / {_seconds(value[1])}"
 
 
+TIMES_LEGEND = (
+    "No time is part of the verdict. The times include outages, in which operations also fail. The"
+    " last column is the share of its time that the most starved daemon waited for a core during"
+    " the worst operation."
+)
 GAPS_LEGEND = (
-    "Faults that came alone, in seconds: median / worst. Lookups, registers, refreshes: the longest"
-    " time without an answer to anybody that overlaps the fault; the probes call at fixed"
+    "Each kind of round, in seconds: median / worst. Lookups, registers, refreshes: the longest"
+    " time without an answer to anybody that ends in the round; the probes call at fixed"
     " intervals, and how late they were themselves comes first. First contacts: the slowest that"
     " was begun in it. Data flows: the longest run of lost packets."
 )
@@ -159,42 +258,10 @@ def _row(cells: Sequence[str]) -> str:
     return f"| {' | '.join(cells)} |"
 
 
-def _markdown(history: History, results: Sequence[Result]) -> str:
-    broken = "".join(f"- {text}\n" for text in _violations(results))
-    return "\n".join(
-        [
-            f"# {_title(history)}\n",
-            f"    {history.run.command}\n",
-            _as_markdown(_results(results)),
-            broken,
-            f"![over time]({PLOT})\n",
-            "## Latencies\n",
-            _as_markdown(_latencies(history)),
-            _as_markdown(_run_delays(history)),
-            "## Failover\n",
-            f"{GAPS_LEGEND}\n",
-            _as_markdown(_gaps(figures.gaps(history))),
-        ]
-    )
-
-
-def _page(history: History, results: Sequence[Result], picture: bytes) -> str:
-    title = html.escape(_title(history))
-    broken = "".join(f"<li>{html.escape(text)}</li>" for text in _violations(results))
-    image = base64.b64encode(picture).decode()
-    parts = [
-        f"<!doctype html><meta charset=utf-8><title>{title}</title><style>{_STYLE}</style>",
-        f"<h1>{title}</h1><pre>{html.escape(history.run.command)}</pre>",
-        _as_html(_results(results)),
-        f"<ul>{broken}</ul>" if broken else "",
-        f'<img alt="over time" src="data:image/png;base64,{image}">',
-        "<h2>Latencies</h2>",
-        _as_html(_latencies(history)),
-        _as_html(_run_delays(history)),
-        f"<h2>Failover</h2><p>{GAPS_LEGEND}</p>",
-        _as_html(_gaps(figures.gaps(history))),
-    ]
-    return "\n".join(parts) + "\n"
+def _as_text(table: Table) -> str:
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in table)
+    return "\n".join(lines) + "\n"
 
 
 def _as_html(table: Table) -> str:

@@ -8,23 +8,26 @@ Each imports its modules only when it runs. They take about a second to load, wh
 
 import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
 import click
 
 from wgmap.cli.program import PATH, print_result
-from wgmap.errors import ConfigError, WgmapError
-from wgmap_chaos.checkers.result import Result
+from wgmap.errors import ConfigError, ExitCode, WgmapError
+from wgmap_chaos.checkers.result import Result, Verdict, verdict_of
 from wgmap_chaos.lab.cli import ENGINES
-from wgmap_chaos.lab.errors import LabError
-
-MAX_SHOWN = 10  # violations of one checker
 
 
 class ViolationError(WgmapError):
-    """A checker found violations, or had nothing to check."""
+    """A checker found violations."""
+
+
+class NotJudgedError(WgmapError):
+    """No checker found a violation, but the run has done too little to tell."""
+
+    exit_code = ExitCode.USAGE
 
 
 @click.command()
@@ -33,25 +36,34 @@ class ViolationError(WgmapError):
     "name",
     default="default",
     metavar="NAME",
-    help="default, light, gateways, release, raft or etcd (servers only), or a TOML file.",
+    help="default, gateways, release, raft or etcd (servers only), or a TOML file.",
 )
 @click.option("--seed", type=int, help="Override the scenario's seed.")
 @click.option("--engine", type=ENGINES, help="Override the servers' engine.")
 @click.option("--servers", type=int, help="Override the number of servers.")
 @click.option("--agents", type=int, help="Override the number of agents.")
-@click.option("--minutes", type=float, help="Override the duration.")
-@click.option(
-    "--out", type=PATH, help="Output directory (default: .chaos/ENGINE-SEED-SERVERSxAGENTS)."
-)
-def run(name: str, out: Path | None, **overrides: float | str | None) -> None:
-    """Run a scenario, check its history, and write a report."""
+@click.option("--minutes", type=float, help="Play further rounds for this long.")
+@click.option("--rounds", metavar="NUMBERS", help="Play only these rounds, such as 7 or 1-20,33.")
+@click.option("--list", "only_lists", is_flag=True, help="List the rounds, and play none.")
+@click.option("--out", type=PATH, help="Output directory (default: .chaos/SCENARIO-ENGINE-SEED).")
+def run(
+    name: str,
+    out: Path | None,
+    rounds: str | None,
+    *,
+    only_lists: bool,
+    **overrides: float | str | None,
+) -> None:
+    """Run a scenario, check its history, and write a report.
+
+    The exit code is 0 if all promises held, 1 if one broke, and 2 if the run was not judged.
+    """
     from pydantic import ValidationError
 
     from wgmap_chaos.checkers import all as checkers
-    from wgmap_chaos.history import file
-    from wgmap_chaos.lab import priority
-    from wgmap_chaos.report import ledger, writing
-    from wgmap_chaos.run import runner, scenario
+    from wgmap_chaos.report import writing
+    from wgmap_chaos.run import scenario, schedule
+    from wgmap_chaos.run.runner import Runner
 
     settings = scenario.load(name).model_dump()
     settings["run"] |= {key: value for key, value in overrides.items() if value is not None}
@@ -60,24 +72,28 @@ def run(name: str, out: Path | None, **overrides: float | str | None) -> None:
     except ValidationError as error:
         problem = error.errors()[0]
         raise ConfigError(f"--{problem['loc'][-1]}: {problem['msg']}") from error
+    given = {
+        key: value for key, value in overrides.items() if value is not None and key != "minutes"
+    }
+    command = _command(name, given | {"seed": chosen.run.seed})
+    runner = Runner(chosen, command, () if rounds is None else schedule.parse_numbers(rounds))
+    if only_lists:
+        print("\n".join(f"round {each.number:2}: {each.name}" for each in runner.planned))
+        return
     if os.geteuid():
-        raise LabError("chaos needs root: network namespaces and WireGuard interfaces")
-    size = f"{chosen.run.servers}x{chosen.run.agents}"
-    out = out or Path(f".chaos/{chosen.run.engine}-{chosen.run.seed}-{size}")
-    argv = ["wgmap-chaos", "run", "--scenario", name]
-    for key in sorted(overrides):
-        value = settings["run"][key]
-        argv += [f"--{key}", f"{value:.15g}" if isinstance(value, float) else str(value)]
-    try:
-        with priority.favoured_session():  # It times the servers' answers.
-            history = file.read(runner.run(chosen, out, shlex.join(argv)))
-    except WgmapError as error:
-        if (out / file.NAME).exists() and (partial := file.read(out / file.NAME)).runs:
-            ledger.write(out / ledger.NAME, ledger.entry(partial, (), str(error).splitlines()[0]))
-        raise
+        raise NotJudgedError("chaos needs root for its network namespaces; use `make chaos`")
+    part = f"-rounds-{rounds[:40]}" if rounds else ""
+    out = out or Path(f".chaos/{Path(name).stem}-{chosen.run.engine}-{chosen.run.seed}{part}")
+    history = runner.run(out)
     results = checkers.check(history)
-    writing.write(history, results, out)
-    print(f"{text(results)}\nsee {out / writing.PAGE}")
+    report = writing.Report(history, results)
+    report.write(out)
+    print(f"\n{report.text()}")
+    for abort in history.aborts:
+        if rest := [each.number for each in runner.planned if each.number > abort.round > 0]:
+            print(f"the rest: {command} ROUNDS={rest[0]}-{rest[-1]}")
+    print(f"report:  {(out / writing.PAGE).resolve().as_uri()}")
+    print(f"picture: {(out / writing.PLOT).resolve().as_uri()}", flush=True)
     _require_held(results)
 
 
@@ -91,12 +107,15 @@ def check(path: Path, out: Path | None) -> None:
     from wgmap_chaos.report import writing
 
     history = file.read(path)
+    if not history.runs:
+        raise ConfigError(f"{path} is no history: it lacks the first line of a run")
     results = checkers.check(history)
+    report = writing.Report(history, results)
     if out:
         out.mkdir(parents=True, exist_ok=True)
-        writing.write(history, results, out)
-    rows = [{**asdict(result), "held": result.held} for result in results]
-    print_result(rows, text(results), indent=2)
+        report.write(out)
+    rows = [{**asdict(result), "broken": result.broken, "held": result.held} for result in results]
+    print_result(rows, report.text(), indent=2)
     _require_held(results)
 
 
@@ -121,18 +140,19 @@ def gaps(entries: tuple[Path, ...]) -> None:
 COMMANDS = (run, check, runs, gaps)
 
 
-def text(results: Sequence[Result]) -> str:
-    """Format each checker's verdict and its first violations."""
-    lines = []
-    for result in results:
-        lines.append(f"{result.checker:16} {result.word:10} {result.checked} {result.what}")
-        lines += [f"    {violation}" for violation in result.broken[:MAX_SHOWN]]
-        if len(result.broken) > MAX_SHOWN:
-            lines.append(f"    and {len(result.broken) - MAX_SHOWN} more")
-    return "\n".join(lines)
+def _command(name: str, settings: Mapping[str, object]) -> str:
+    """Return the command that repeats a run."""
+    variables = {"scenario": name, **settings}
+    return shlex.join(
+        ["make", "chaos", *(f"{key.upper()}={value}" for key, value in variables.items())]
+    )
 
 
 def _require_held(results: Sequence[Result]) -> None:
-    failed = [result.checker for result in results if not result.held]
-    if failed:
-        raise ViolationError(f"not held: {', '.join(failed)}")
+    verdict = verdict_of(results)
+    names = ", ".join(result.checker for result in results if result.word is verdict)
+    if verdict is Verdict.BROKEN:
+        raise ViolationError(f"broken: {names}")
+    if verdict is Verdict.NOT_JUDGED:
+        fix = "remove the cause if it broke off, or else add rounds with MINUTES"
+        raise NotJudgedError(f"not judged: the run did too little for {names}; {fix}")

@@ -1,50 +1,52 @@
-"""The end of a run: measure the time to recovery, and record the servers' final state."""
+"""The conditions of a recovered lab, and the servers' state at the end of a run."""
 
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
+from ipaddress import ip_network
+from typing import Any, TypeAlias
 
 from wgmap.clock import now
-from wgmap_chaos.history.records import Call, Final, Op, Record, Settled
-from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.history.file import Recorder
+from wgmap_chaos.history.records import CONVERGENCE, Attempt, Call, Final, Op, Record, Resets
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.topology import DEFAULT_TENANT, SIGNED_TENANT
+from wgmap_chaos.lab.waiting import Deadline, until
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.renewals import proof_problem
 
-WAIT_FACTOR = 2  # wait this many times the bound, to report by how much it was missed
-POLL_S = 0.5
-PING_TIMEOUT_S = 1.0
+POLL_S = 1.0
+PING_TIMEOUT_S = 3.0
 MAX_CONCURRENT = 20
-MAX_ATTEMPTS = 10
-AUTHORITATIVE_TIMEOUT_S = 30.0  # for all EIDs together; a broken server would take minutes
+FindProblem: TypeAlias = Callable[[], Awaitable[str]]  # It returns "" if there is none.
 
 
-async def settle(
-    lab: Lab, healed: float, converge_s: float, record: Callable[[Record], None]
-) -> None:
-    """Wait for each condition, and record how long after ``healed`` it became true."""
+async def converge(lab: Lab, recorder: Recorder, deadline: Deadline) -> None:
+    """Wait until each condition of a recovery holds, or the deadline has passed, and record it."""
+    begun = now()
 
-    async def wait(condition: str, find_problem: Callable[[], Awaitable[str]]) -> None:
-        problem = "not looked at"
-        while now() - healed < WAIT_FACTOR * converge_s:
-            problem = await find_problem()
-            if not problem:
-                record(Settled(what=condition, duration_s=now() - healed))
-                return
+    async def wait(condition: str, find_problem: FindProblem) -> None:
+        while (problem := await find_problem()) and deadline.remaining:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-        record(Settled(what=condition, duration_s=None, detail=problem[:500]))
+        attempt = Attempt(
+            operation=CONVERGENCE, subject=condition, begun=begun, ended=now(), error=problem[:500]
+        )
+        recorder.add(attempt)
 
+    await wait("all servers are authoritative", partial(_server_problem, lab))
+    await asyncio.gather(*itertools.starmap(wait, _conditions_of_hosts(lab)))
+    # This comes last: while mappings still change, a tunnel that looks up may yet be reset.
     await asyncio.gather(
-        *(wait(condition, find_problem) for condition, find_problem in _conditions(lab))
+        *(
+            wait(f"{name} has its direct tunnels", partial(_tunnel_problem, lab, name, recorder))
+            for name in lab.agent_names
+        )
     )
 
 
-def _conditions(lab: Lab) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
-    """Yield each condition's name, and a function that describes its problem, if any."""
-    yield "the servers are authoritative and hold the same", lambda: _compare_servers(lab)
+def _conditions_of_hosts(lab: Lab) -> Iterator[tuple[str, FindProblem]]:
     for name in lab.agent_names:
         yield f"{name} is known where it is", partial(lab.mapping_problem, name)
     if lab.agents_of(SIGNED_TENANT):
@@ -52,29 +54,49 @@ def _conditions(lab: Lab) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
     for tenant in (DEFAULT_TENANT, SIGNED_TENANT):
         for source, target in itertools.permutations(lab.agents_of(tenant), 2):
             yield f"{source} reaches {target}", partial(_ping_problem, lab, source, target)
-    for device in lab.devices:
-        host = lab.agent_names[0]
-        yield f"{device.name} reaches {host}", partial(_ping_problem, lab, device.name, host)
-        yield f"{host} reaches {device.name}", partial(_ping_problem, lab, host, device.name)
 
 
-async def _compare_servers(lab: Lab) -> str:
-    views = await asyncio.gather(*(lab.get(name, "/v1/digest") for name in lab.server_names))
-    status = await asyncio.gather(*(lab.get(name, "/v1/status") for name in lab.server_names))
-    if None in views or None in status:
-        return "a server does not answer"
-    if not all(server["authoritative"] for server in status[0]["servers"]):
-        return f"not all are authoritative: {status[0]['servers']}"
-    states = {(view["applied_index"], view["digest"]) for view in views}
-    return "" if len(states) == 1 else f"states {states}"
+async def _server_problem(lab: Lab) -> str:
+    for name in lab.server_names:
+        status = await lab.get(name, "/v1/status")
+        if status is None:
+            return f"{name} does not answer"
+        if others := [each["name"] for each in status["servers"] if not each["authoritative"]]:
+            return f"{name} says that these are not: {', '.join(others)}"
+    return ""
 
 
 async def _ping_problem(lab: Lab, source: str, target: str) -> str:
-    netns = lab.netns(source)
-    for eid in lab.overlay_addresses(target):
-        if await asyncio.to_thread(first_reply_ms, netns, str(eid), PING_TIMEOUT_S) is None:
-            return f"no reply from {eid}"
+    eid = lab.overlay_addresses(target)[source < target]  # IPv4 one way, and IPv6 the other
+    reply_ms = await asyncio.to_thread(first_reply_ms, lab.netns(source), str(eid), PING_TIMEOUT_S)
+    return f"no reply from {eid}" if reply_ms is None else ""
+
+
+async def _tunnel_problem(lab: Lab, name: str, recorder: Recorder) -> str:
+    """Name a direct flow of an agent that still depends on the agent, or on a relay."""
+    agent = lab.agent(name)
+    status = await asyncio.to_thread(lab.agent_status, agent)
+    if status is None or not status["registered"]:
+        return "it is not registered"
+    recorder.add(Resets(agent=name, counts=_resets_alone(lab, status["peers"])))
+    direct = [
+        ip_network(eid)
+        for peer in status["peers"]
+        if (peer["state"], peer["path"]) == ("up", "direct")
+        for eid in peer["eids"]
+    ]
+    flows = (log.flow for log in recorder.history.flows.values() if not log.flow.is_relayed)
+    ends = [{flow.source, flow.target} for flow in flows if name in (flow.source, flow.target)]
+    for other in sorted(set().union(*ends) - {name}):
+        address = lab.overlay_addresses(other)[0]
+        if not any(address in prefix for prefix in direct):
+            return f"none to {other} is up: {status['peers']}"
     return ""
+
+
+def _resets_alone(lab: Lab, peers: Sequence[Any]) -> dict[str, int]:
+    by_prefix = {eid: peer["resets_alone"] for peer in peers for eid in peer["eids"]}
+    return {agent.name: by_prefix.get(str(agent.eids[0]), 0) for agent in lab.plan.agents}
 
 
 async def record_final_state(
@@ -85,46 +107,30 @@ async def record_final_state(
 ) -> None:
     """Record each server's state, and its responder's answer for each target's EID.
 
-    ``askers`` has a client of each tenant. Raises LabError if a server does not answer.
+    ``askers`` has a client of each tenant. Raises StuckError if a server does not answer.
     """
     answers = {}
-    peers = {}
+    peers: dict[str, Any] = {}
     for name in lab.server_names:
         answers[name] = await _registration_numbers(name, askers, targets, record)
-        peers[name] = await lab.get(name, "/v1/peers")
-        if peers[name] is None:
-            raise LabError(f"{name} does not say who its peers are")
+        peers[name] = await until(partial(lab.get, name, "/v1/peers"), f"{name} lists its peers")
     # Take the digests together and last, because a lookup can itself add a log entry.
-    view = await _final_digests(lab)
-    for name in lab.server_names:
+    views = await until(partial(_digests_at_one_index, lab), "all servers reach the same index")
+    for name, view in zip(lab.server_names, views, strict=True):
         record(
             Final(
                 server=name,
-                index=view[name][0],
-                digest=view[name][1],
+                index=view["applied_index"],
+                digest=view["digest"],
                 peers={peer["name"]: peer["revoked"] for peer in peers[name]},
                 numbers=answers[name],
             )
         )
 
 
-async def _final_digests(lab: Lab) -> dict[str, tuple[int, str]]:
-    """Return each server's (index, digest), if possible at one index despite housekeeping."""
-    digests: dict[str, tuple[int, str]] = {}
-    for _ in range(MAX_ATTEMPTS):
-        views = await asyncio.gather(*(lab.get(name, "/v1/digest") for name in lab.server_names))
-        if None in views:
-            continue
-        digests = {
-            name: (view["applied_index"], view["digest"])
-            for name, view in zip(lab.server_names, views, strict=True)
-        }
-        if len({applied for applied, _ in digests.values()}) == 1:
-            return digests
-        await asyncio.sleep(POLL_S)
-    if not digests:
-        raise LabError("servers do not tell their digests")
-    return digests
+async def _digests_at_one_index(lab: Lab) -> list[Any] | None:
+    views = await asyncio.gather(*(lab.get(name, "/v1/digest") for name in lab.server_names))
+    return views if all(views) and len({view["applied_index"] for view in views}) == 1 else None
 
 
 async def _registration_numbers(
@@ -133,20 +139,15 @@ async def _registration_numbers(
     targets: Sequence[Identity],
     record: Callable[[Record], None],
 ) -> dict[str, int]:
-    """Look every EID up at one server, retrying until the answer is authoritative."""
+    """Look every EID up at one server, until the answer is authoritative."""
     semaphore = asyncio.Semaphore(MAX_CONCURRENT)
-    end = now() + AUTHORITATIVE_TIMEOUT_S
 
     async def ask(target: Identity) -> Call | None:
-        for _ in range(MAX_ATTEMPTS):
-            async with semaphore:
-                if now() > end:
-                    return None
-                call = await askers[target.tenant].ask(target, Op.LOOKUP, only=server)
-            record(call)
-            if call.authoritative:
-                return call
-        return None
+        async with semaphore:
+            call = await askers[target.tenant].ask(target, Op.LOOKUP, only=server)
+        record(call)
+        return call if call.authoritative else None
 
-    calls = await asyncio.gather(*map(ask, targets))
-    return {call.key: call.result or 0 for call in calls if call is not None}
+    event = f"{server} answers authoritatively"
+    calls = await asyncio.gather(*(until(partial(ask, target), event) for target in targets))
+    return {call.key: call.result or 0 for call in calls}

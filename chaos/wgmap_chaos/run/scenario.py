@@ -1,4 +1,4 @@
-"""A scenario: the lab, workloads, faults and checkers of a run, as a TOML file.
+"""A scenario: the lab, workloads, faults and least work of a run, as a TOML file.
 
 The built-in scenarios are in ``scenarios/``. An unknown key is an error that names it.
 """
@@ -10,7 +10,7 @@ from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from wgmap import config
 from wgmap.config import Section
-from wgmap_chaos.checkers.all import ALL_CHECKERS
+from wgmap_chaos.checkers.all import NAMES
 from wgmap_chaos.lab.topology import Engine, GroupOptions, NatGroup
 from wgmap_chaos.workloads.attacks import MAX_PREFIXES
 
@@ -29,20 +29,18 @@ GroupField = Annotated[
 
 
 class RunSection(Section):
-    """The lab, the duration and the checkers."""
+    """The lab."""
 
     seed: int = 1
     engine: Annotated[Engine, Field(strict=False)] = Engine.EMBEDDED
-    minutes: Annotated[float, Field(gt=0, le=24 * 60)] = 5.0
+    minutes: Annotated[float, Field(ge=0, le=24 * 60)] = 0.0  # of further rounds
     servers: Annotated[int, Field(ge=1, le=9)] = 3
     agents: Annotated[int, Field(ge=0, le=40)] = 3
     signed_agents: Literal[0, 2] = 0  # further agents, in a signed tenant of their own
     nat: tuple[NatField, ...] = ()  # as in ``lab up --nat``: "a2,a3=keep"
     group: GroupField | None = None  # as in ``lab up --group``: "access=a2,a3"; it gets devices
     shared_gateway: bool = False  # with a tenant that uses its exit, and has a host without UDP
-    warm_s: Seconds = 15.0  # load without faults at the start
     upgrade_from: str = ""  # the commit of the other release; default: a copy of this one
-    checkers: tuple[str, ...] = ()  # default: all
 
     @field_validator("agents")
     @classmethod
@@ -50,16 +48,6 @@ class RunSection(Section):
         if agents == 1:
             raise ValueError("flows need at least 2 agents; use 0 for servers only")
         return agents
-
-    @field_validator("checkers")
-    @classmethod
-    def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
-        for name in names:
-            if name not in ALL_CHECKERS:
-                raise ValueError(
-                    f"no checker named {name!r}; choose from {', '.join(ALL_CHECKERS)}"
-                )
-        return names
 
     @field_validator("group")
     @classmethod
@@ -70,28 +58,30 @@ class RunSection(Section):
 
 
 class LoadSection(Section):
-    """The workloads. Rates are per second, summed over all clients; 0 turns a workload off."""
+    """The workloads. Rates are per second, summed over all clients; 0 turns a workload off.
 
-    clients: Annotated[int, Field(ge=2, le=2000)] = 200
+    The calls of clients and all attacks slow down while the CPU is saturated (``Pace``).
+    """
+
+    clients: Annotated[int, Field(ge=2, le=2000)] = 60
     askers: Annotated[int, Field(ge=1, le=2000)] = 3  # clients that look up, and so subscribe
     tenants: Annotated[int, Field(ge=0, le=100)] = 0  # besides the default; each has clients
     registers: Rate = 6.0
     lookups: Rate = 30.0
     refreshes: Rate = 8.0
     operators: Rate = 0.5
-    writes: Rate = 0.5  # enrolments that are never retried
+    writes: Rate = 1.0  # enrolments that are never retried
     digests: Rate = 0.5  # comparisons of the servers' states
-    flow: Rate = 20.0  # packets of each flow
+    flow: Annotated[float, Field(ge=1, le=1000)] = 10.0  # packets of each flow
     contacts: Rate = 0.5
     names: Rate = 0.0  # queries on the agents' hosts
     events: Rate = 0.0  # reads of the cluster's feed
-    rotations: Rate = 0.05  # of agents' data keys
     renewals: Rate = 0.03  # of the signed agents' certificates
-    hostile: Rate = 20.0  # datagrams of a hostile peer; a flood counts as one
+    hostile: Rate = 5.0  # datagrams of a hostile peer; a flood counts as one
     churn_prefixes: Annotated[int, Field(ge=2, le=MAX_PREFIXES)] = MAX_PREFIXES  # of that peer
     hostile_tenant: Rate = 0.0  # volleys of its token; its hosts send twice as many
-    access: Rate = 5.0  # probes of each port while policies change; 0 means no policy at all
-    probes: Annotated[float, Field(ge=0, le=100)] = 20.0  # calls of each kind that measure gaps
+    access: Rate = 5.0  # probes of the port that policies open and close; 0 means no policy at all
+    probes: Annotated[float, Field(ge=0, le=100)] = 5.0  # calls of each kind that measure gaps
 
     @model_validator(mode="after")
     def _check_tenants(self) -> Self:
@@ -101,44 +91,38 @@ class LoadSection(Section):
 
 
 class FaultsSection(Section):
-    """The faults. Durations are drawn between a minimum and a maximum."""
+    """The rounds."""
 
-    kinds: tuple[str, ...] = ()  # default: all
-    hold_s: tuple[Seconds, Seconds] = (1.0, 8.0)
-    calm_s: tuple[Seconds, Seconds] = (1.0, 5.0)
-    rest_s: Seconds = 0.0  # further calm every two minutes, in which no fault excuses anything
-    together: Share = 0.25  # the probability of a second, simultaneous fault
-    at_least: Annotated[int, Field(ge=0)] = 0  # faults; the run goes on until it has had them
+    # One round each; default: all. "kill the leader + both ends move" injects two, in this order.
+    kinds: tuple[str, ...] = ()
+    # One of these may come before a round's single fault, whose injection it must not prevent.
+    partners: tuple[str, ...] = ()
+    together: Share = 0.25  # the probability of that
+    hold_s: tuple[Seconds, Seconds] = (1.0, 8.0)  # the range of a hold's least duration
 
     @model_validator(mode="after")
-    def _check_ranges(self) -> Self:
-        for name in ("hold_s", "calm_s"):
-            minimum, maximum = getattr(self, name)
-            if minimum > maximum:
-                raise ValueError(f"{name}: {minimum} is more than {maximum}")
+    def _check_range(self) -> Self:
+        minimum, maximum = self.hold_s
+        if minimum > maximum:
+            raise ValueError(f"hold_s: {minimum} is more than {maximum}")
         return self
 
 
-class BoundsSection(Section):
-    """The product's guarantees, which the checkers enforce."""
-
-    converge_s: Seconds = 60.0  # from the last heal until everything works
-    push_s: Seconds = 5.0  # from a change until all subscribers are notified
-    data_grace_s: Seconds = 15.0  # packet loss after a fault of the data plane
-    rotation_gap_s: Seconds = 0.5  # packet loss while the key of one end rotates
-    failover_s: Seconds = 3.0  # packet loss of devices after the group's address has moved
-    wait_s: Seconds = 5.0  # for a change or a first contact, while another tenant attacks
-    grown_mb: Annotated[float, Field(gt=0)] = 64.0
-    grown_fds: Annotated[int, Field(gt=0)] = 64
-
-
 class Scenario(Section):
-    """The whole file."""
+    """The whole file. All checkers always run; ``minimums`` says how much each must check."""
 
     run: RunSection = RunSection()
     load: LoadSection = LoadSection()
     faults: FaultsSection = FaultsSection()
-    bounds: BoundsSection = BoundsSection()
+    minimums: dict[str, Annotated[int, Field(ge=1)]] = Field(default={})
+
+    @field_validator("minimums")
+    @classmethod
+    def _check_names(cls, minimums: dict[str, int]) -> dict[str, int]:
+        for name in minimums:
+            if name not in NAMES:
+                raise ValueError(f"no checker named {name!r}; choose from {', '.join(NAMES)}")
+        return minimums
 
 
 def load(name: str) -> Scenario:

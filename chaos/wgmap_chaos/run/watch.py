@@ -1,7 +1,7 @@
 """Monitor the processes of a lab for exits, resource usage and tracebacks."""
 
 import asyncio
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import psutil
@@ -13,7 +13,6 @@ from wgmap_chaos.faults.fault import WIREGUARD
 from wgmap_chaos.history.records import Logged, Record, Sample, Vanished
 from wgmap_chaos.lab import observation, priority, removal
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.run.scenario import Scenario
 
 POLL_INTERVAL_S = 1.0
 POLLS_PER_SAMPLE = 5
@@ -21,30 +20,14 @@ _ERROR_MARKERS = ("Traceback (most recent call last)", "was never retrieved", "R
 _MAX_LOGGED = 20  # tracebacks from one log
 
 
-def favoured_hosts(scenario: Scenario, servers: Iterable[str]) -> set[str]:
-    """Return the hosts that get more processor time than the others.
-
-    Only beside a hostile tenant is each answer of a server timed. Failovers are timed too, so the
-    gateways must then not come after the servers.
-    """
-    if not scenario.load.hostile_tenant:
-        return set()
-    group = scenario.run.group
-    return {*servers, *(group.members if group else ())}
-
-
 class Watch:
     """Polls all processes, and records exits and samples of their resource usage.
 
-    It sees each start, and so it also gives processes what they would have on their own machines:
-    processor time, and the socket buffers that docs/requirements.md asks for.
+    It sees each start, and so it also gives wireguard-go the socket buffers that
+    docs/requirements.md asks for.
     """
 
-    def __init__(
-        self, lab: Lab, record: Callable[[Record], None], favoured: Container[str]
-    ) -> None:
-        """Give the hosts in ``favoured`` more processor time than the others."""
-        self._favoured = favoured
+    def __init__(self, lab: Lab, record: Callable[[Record], None]) -> None:
         self._lab = lab
         self._record = record
         self._seen: dict[tuple[str, str], tuple[int, float]] = {}  # process -> pid, last seen
@@ -91,9 +74,7 @@ class Watch:
         self._seen.update({process: (pid, time) for process, pid in pids.items()})
 
     def _equip(self, pids: dict[tuple[str, str], int]) -> None:
-        for (host, role), pid in pids.items():
-            if host in self._favoured:
-                priority.set_session_nice(pid, priority.OWN_MACHINE_NICE)
+        for (_, role), pid in pids.items():
             if role == f"{WIREGUARD} ctl":
                 # This stands for net.core.rmem_default, which a namespace cannot have for itself.
                 with suppress(OSError):

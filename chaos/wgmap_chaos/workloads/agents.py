@@ -1,107 +1,48 @@
-"""Workloads for real agents: key rotations and first contacts."""
+"""The workload of first contacts between real agents."""
 
 import asyncio
 import itertools
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
+from functools import partial
 from random import Random
 
 from wgmap.clock import now
-from wgmap.errors import ConflictError, WgmapError
-from wgmap_agent.host.control_client import request
-from wgmap_agent.host.store import NEXT_KEY
-from wgmap_chaos.history import records
+from wgmap.errors import WgmapError
+from wgmap_chaos.history.records import CONTACT, Attempt
 from wgmap_chaos.lab.lab import Lab, forget
 from wgmap_chaos.lab.topology import DEFAULT_TENANT
 from wgmap_chaos.workloads import first_packet
-from wgmap_chaos.workloads.flow_process import pairs
-
-ROTATION_TIMEOUT_S = 60.0  # a new key must be registered first, which needs a quorum
-POLL_S = 0.1
+from wgmap_chaos.workloads.traffic import pairs
 
 
-class Rotations:
-    """Rotates the data key of a random agent, one rotation at a time."""
+async def make_contacts(
+    lab: Lab, rate: float, rng: Random, record: Callable[[Attempt], None]
+) -> None:
+    """Let agents without a flow forget and meet each other, ``rate`` times a second in all."""
+    names = lab.agents_of(DEFAULT_TENANT) if rate else []
+    busy = [{pair.source, pair.target} for pair in pairs(names)]
+    for group in lab.file.groups:  # The flows of devices pass through any member.
+        busy += [{lab.agent_names[0], member} for member in group.members]
+    idle = [pair for pair in itertools.combinations(names, 2) if set(pair) not in busy]
 
-    def __init__(self, lab: Lab, rng: Random, record: Callable[[records.Record], None]) -> None:
-        self._lab = lab
-        self._rng = rng
-        self._record = record
-        self._stopped = asyncio.Event()
+    async def repeat(pair: tuple[str, str]) -> None:
+        while True:
+            await asyncio.sleep(rng.uniform(0, 2 * len(idle) / rate))
+            record(await asyncio.to_thread(_make_contact, lab, *rng.sample(pair, 2)))
 
-    async def run(self, rate: float) -> None:
-        """Run until stopped."""
-        while not self._stopped.is_set() and rate > 0 and self._lab.agent_names:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._rng.expovariate(rate)):
-                    await self._stopped.wait()
-                    return
-            self._record(await self._rotate(self._rng.choice(self._lab.agent_names)))
-
-    def stop(self) -> None:
-        """Start no further rotation."""
-        self._stopped.set()
-
-    async def _rotate(self, name: str) -> records.Call:
-        agent = self._lab.agent(name)
-        begun = now()
-        fields = {"who": "operator", "op": records.Op.ROTATE, "key": name, "begun": begun}
-        try:
-            await asyncio.to_thread(request, agent.socket, {"op": "rotate"})
-        except ConflictError as error:  # the previous rotation is still in progress
-            return records.Call.model_validate(
-                {**fields, "outcome": records.Outcome.FAIL, "ended": now(), "error": str(error)}
-            )
-        except WgmapError as error:
-            outcome = records.Outcome.UNKNOWN
-            return records.Call.model_validate({**fields, "outcome": outcome, "error": str(error)})
-        ended = await self._wait_for_completion(agent.state_dir / NEXT_KEY)
-        outcome = records.Outcome.UNKNOWN if ended is None else records.Outcome.OK
-        return records.Call.model_validate({**fields, "outcome": outcome, "ended": ended})
-
-    async def _wait_for_completion(self, key: Path) -> float | None:
-        """Return the time when the new key came into use, or None if no server accepted it."""
-        end = now() + ROTATION_TIMEOUT_S
-        while now() < end:
-            if not await asyncio.to_thread(key.exists):
-                return now()
-            await asyncio.sleep(POLL_S)
-        return None
+    # Each pair has its own task, so that an agent that is down holds no other pair up.
+    await asyncio.gather(*map(repeat, idle))
 
 
-class Contacts:
-    """Makes two agents without a flow forget each other, and measures their first contact."""
-
-    def __init__(self, lab: Lab, rng: Random, record: Callable[[records.Record], None]) -> None:
-        self._lab = lab
-        self._rng = rng
-        self._record = record
-        names = lab.agents_of(DEFAULT_TENANT)
-        busy = {frozenset((pair.source, pair.target)) for pair in pairs(names)}
-        for group in lab.file.groups:  # The flows of devices pass through any member.
-            busy |= {frozenset((names[0], member)) for member in group.members}
-        all_pairs = itertools.permutations(names, 2)
-        self._pairs = [pair for pair in all_pairs if frozenset(pair) not in busy]
-        self._stopped = asyncio.Event()
-
-    async def run(self, rate: float) -> None:
-        """Run until stopped."""
-        while not self._stopped.is_set() and rate > 0 and self._pairs:
-            await asyncio.sleep(self._rng.expovariate(rate))
-            await asyncio.to_thread(self._make_contact, *self._rng.choice(self._pairs))
-
-    def stop(self) -> None:
-        """Start no further contact."""
-        self._stopped.set()
-
-    def _make_contact(self, source: str, target: str) -> None:
-        ends = self._lab.agent(source), self._lab.agent(target)
-        with suppress(WgmapError):  # one agent is down, so they may still know each other
-            forget(*ends)
-            begun = now()
-            reply = first_packet.probe(*ends)
-            duration_s = None if reply is None else reply.after_ms / 1e3
-            self._record(
-                records.Contact(source=source, target=target, begun=begun, duration_s=duration_s)
-            )
+def _make_contact(lab: Lab, source: str, target: str) -> Attempt:
+    ends = lab.agent(source), lab.agent(target)
+    attempt = partial(Attempt, operation=CONTACT, hosts=(source, target))
+    try:
+        forget(*ends)
+    except WgmapError as error:
+        return attempt(begun=now(), ended=now(), error=str(error))
+    begun = now()
+    reply = first_packet.probe(*ends)
+    if reply is None:
+        return attempt(begun=begun, ended=now(), error=f"{source} gets no reply from {target}")
+    return attempt(begun=begun, ended=begun + reply.after_ms / 1e3)

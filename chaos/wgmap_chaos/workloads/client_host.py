@@ -5,13 +5,18 @@ removes it too. The network emulator (``lab.netem``) delays packets to it, but n
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 
 from wgmap.addresses import host_prefix
 from wgmap.cli.api_client import Client
+from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab import shell, topology
 from wgmap_chaos.lab.inventory import Inventory, ServerEntry
+from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import UNDERLAY4, Topology
+from wgmap_chaos.lab.waiting import STUCK_S, Deadline
 from wgmap_chaos.workloads.client import Identity
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
@@ -50,16 +55,25 @@ def server_endpoint(server: ServerEntry) -> ServerEndpoint:
 def enrol(server: ServerEntry, peers: Sequence[Mapping[str, object]]) -> None:
     """Enrol simulated clients in batches; raises WgmapError."""
     client = Client(server.admin_socket)
+
+    def is_imported(batch: Sequence[Mapping[str, object]]) -> bool:
+        with suppress(UnavailableError):  # A busy machine may be in an election.
+            client.change("POST", "/v1/imports", {"peers": batch})
+            return True
+        return False
+
     for start in range(0, len(peers), BATCH):
-        client.change("POST", "/v1/imports", {"peers": peers[start : start + BATCH]})
+        attempt = partial(is_imported, peers[start : start + BATCH])
+        Deadline(STUCK_S).wait(attempt, lambda: f"{server.name} enrols the simulated clients")
 
 
-def add_tenants(server: ServerEntry, count: int) -> list[int]:
-    """Add tenants with the cluster's overlay; return their instance IDs. Raises WgmapError."""
-    client = Client(server.admin_socket)
+async def add_tenants(lab: Lab, count: int) -> list[int]:
+    """Add tenants with the cluster's overlay; return their instance IDs. Raises LabError."""
     numbers = list(range(FIRST_INSTANCE_ID, FIRST_INSTANCE_ID + count))
     for number in numbers:
-        client.change("POST", "/v1/tenants", {"name": _tenant_name(number), "instance_id": number})
+        await lab.change(
+            "POST", "/v1/tenants", {"name": _tenant_name(number), "instance_id": number}
+        )
     return numbers
 
 

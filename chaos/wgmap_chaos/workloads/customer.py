@@ -7,13 +7,15 @@ has no UDP. These meet the faults of the servers and of the underlay, but not th
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from typing import Any
 
 from wgmap.cli.api_client import Client
 from wgmap.clock import now
+from wgmap.errors import UnavailableError
 from wgmap_agent.tenants.machine_rules import COUNTERS
-from wgmap_chaos.history.records import Record, Usage
+from wgmap_chaos.history.records import Flow, Record, Usage
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.etcd.certificates import AUTHORITY, Authority
 from wgmap_chaos.lab.lab import Lab
@@ -21,9 +23,10 @@ from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.shared_gateway import BARE_HOSTS, HOST_ADDRESS, NAME, SharedGateway
 from wgmap_chaos.lab.topology import PUBLIC
 from wgmap_chaos.lab.waiting import until
+from wgmap_chaos.workloads.background import running
 from wgmap_chaos.workloads.flow import FLOW_PORT, IPV4_PACKET_BYTES
-from wgmap_chaos.workloads.flow_process import Course, Pair
 from wgmap_chaos.workloads.readers import polling
+from wgmap_chaos.workloads.traffic import Course, Pair
 
 TENANT = "customer"
 HOSTS = BARE_HOSTS + 2  # the bare hosts that the lab needs
@@ -32,7 +35,9 @@ READINGS_PER_S = 0.2
 
 
 @asynccontextmanager
-async def served(lab: Lab, record: Callable[[Record], None]) -> AsyncIterator[list[Course]]:
+async def served(
+    lab: Lab, rate: float, record: Callable[[Record], None]
+) -> AsyncIterator[list[Course]]:
     """Set up gateway and tenant if the lab has bare hosts, and yield the courses of its flows.
 
     The servers' API must be open. Raises WgmapError.
@@ -41,13 +46,18 @@ async def served(lab: Lab, record: Callable[[Record], None]) -> AsyncIterator[li
         yield []
         return
     gateway = SharedGateway(lab, authority=Authority(lab.directory).certificate(AUTHORITY))
-    courses = await asyncio.to_thread(_set_up, gateway)
+    courses = await asyncio.to_thread(_set_up, gateway, rate)
     for course in courses:
-        ping = partial(asyncio.to_thread, first_reply_ms, course.netns[0], course.destination)
-        await until(ping, f"a reply for {course.pair.name}")
+        ping = partial(asyncio.to_thread, first_reply_ms, course.netns[0], str(course.destination))
+        await until(ping, f"a reply for {course.flow.name}")
     servers = itertools.cycle(lab.server_names)
+
+    def read() -> None:
+        with suppress(UnavailableError):
+            record(_usage(lab, next(servers)))
+
     try:
-        async with polling(lambda: _usage(lab, next(servers)), READINGS_PER_S, record):
+        async with running(polling(read, READINGS_PER_S)):
             yield courses
     finally:
         _copy_logs(gateway)
@@ -56,7 +66,7 @@ async def served(lab: Lab, record: Callable[[Record], None]) -> AsyncIterator[li
     record(await asyncio.to_thread(_usage, lab, next(servers)))
 
 
-def _set_up(gateway: SharedGateway) -> list[Course]:
+def _set_up(gateway: SharedGateway, rate: float) -> list[Course]:
     gateway.set_up()
     phone = gateway.add_tenant(TENANT, "--gateway-exit")
     shop = gateway.add_host(TENANT)
@@ -65,16 +75,25 @@ def _set_up(gateway: SharedGateway) -> list[Course]:
     lab = gateway.lab
     socket = lab.paths.socket(lab.plan.bare[BARE_HOSTS].name)
     shop.run(shell.program("wgmap-agent"), "exit-node", "use", NAME, f"--socket={socket}")
-    internet = gateway.internet.netns
-    to_shop = partial(Course, destination=str(HOST_ADDRESS))
-    to_internet = partial(Course, destination=str(PUBLIC[0]), exit_bytes=IPV4_PACKET_BYTES)
+    netns = {
+        "phone": phone.netns,
+        "shop": shop.name,
+        "kiosk": kiosk.name,
+        "www": gateway.internet.netns,
+    }
+    destinations = {"shop": HOST_ADDRESS, "www": PUBLIC[0]}
+    machines = tuple(machine.host.name for machine in gateway.machines)
+
+    def course(source: str, target: str, port: int, **fields: Any) -> Course:
+        name = Pair(source, target, 0).name
+        flow = Flow(name=name, source=source, target=target, interval_s=1 / rate, **fields)
+        return Course(flow, (netns[source], netns[target]), destinations[target], port)
+
     return [
-        to_shop(Pair("phone", "shop", 0), (phone.netns, shop.name), port=FLOW_PORT),
-        to_shop(
-            Pair("kiosk", "shop", 0), (kiosk.name, shop.name), port=FLOW_PORT + 1, is_relayed=True
-        ),
-        to_internet(Pair("phone", "www", 0), (phone.netns, internet), port=FLOW_PORT),
-        to_internet(Pair("shop", "www", 0), (shop.name, internet), port=FLOW_PORT + 1),
+        course("phone", "shop", FLOW_PORT, gateways=machines),
+        course("kiosk", "shop", FLOW_PORT + 1, is_relayed=True),
+        course("phone", "www", FLOW_PORT, gateways=machines, exit_bytes=IPV4_PACKET_BYTES),
+        course("shop", "www", FLOW_PORT + 1, gateways=machines, exit_bytes=IPV4_PACKET_BYTES),
     ]
 
 

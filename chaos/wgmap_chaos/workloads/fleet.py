@@ -9,6 +9,7 @@ from typing import Any
 
 from wgmap.clock import now
 from wgmap_chaos.history.records import Call, Op
+from wgmap_chaos.workloads.background import Pace
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 
 FIRST_EID = IPv4Address("10.66.208.0")  # above those of the lab's agents, devices and LAN
@@ -41,8 +42,11 @@ def identity(number: int, tenants: Sequence[int]) -> Identity:
 class Fleet:
     """Drives the clients, and passes each completed call to ``record``."""
 
-    def __init__(self, rates: Rates, rng: Random, record: Callable[[Call], None]) -> None:
+    def __init__(
+        self, rates: Rates, pace: Pace, rng: Random, record: Callable[[Call], None]
+    ) -> None:
         self._rates = rates
+        self._pace = pace
         self._rng = rng
         self._record = record
         self.clients: list[SimulatedClient] = []
@@ -79,7 +83,7 @@ class Fleet:
     async def _repeat(self, rate: float, call: Callable[[], Coroutine[Any, Any, Call]]) -> None:
         due = now()
         while not self._stopped.is_set() and rate > 0:
-            due = max(due + self._rng.expovariate(rate), now() - 1.0)
+            due = max(due + self._rng.expovariate(rate * self._pace.share), now() - 1.0)
             await asyncio.sleep(max(0.0, due - now()))
             if len(self._tasks) < MAX_PENDING:
                 self._start(call())

@@ -6,6 +6,7 @@ Meanwhile the data devices of the agents are dumped, to record their entries for
 
 import asyncio
 import itertools
+import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
@@ -20,6 +21,7 @@ from wgmap.clock import now
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REGISTER, decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.host.store import STATE
 from wgmap_chaos.history.records import DeviceDump, HostilePeer, Op, Record
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
@@ -28,6 +30,7 @@ from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import DEFAULT_TENANT
 from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.attacks import MAX_PREFIXES, Attacker, Datagram, Knowledge
+from wgmap_chaos.workloads.background import Pace
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.lisp import NONCE, Probe, message_type
 from wgmap_chaos.workloads.operators import insist, operate
@@ -36,11 +39,11 @@ from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 # Between the addresses of the agents and those of the simulated clients. They are used in turn.
 SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_prefix=24))
 SUBNETS6: Sequence[IPNetwork] = list(ip_network("fd66::bad:0:0/106").subnets(new_prefix=112))
-FIRST_LIFE_S = 4.0  # one revocation falls into the warm-up, where no fault excuses a delay
-LIFE_S = (5.0, 30.0)
+LIFE_S = (3.0, 20.0)
 CONNECT_ROUNDS = 30  # for the first peer; agents behind NATs may never have a session with it
 CONNECT_TRIES = 4
 CONNECT_INTERVAL_S = 0.55  # a tunnel initiates at most twice a second
+POLL_S = 0.2
 DUMP_INTERVAL_S = 1.0
 DUMP_TIMEOUT_S = 3.0
 NONE = "(none)"  # an empty field of ``wg show dump``
@@ -102,21 +105,22 @@ class HostilePeers:
         self,
         lab: Lab,
         netns: str,
-        servers: Sequence[ServerEndpoint],
+        pace: Pace,
         seed: int,
         record: Callable[[Record], None],
-        *,
         churn_prefixes: int = MAX_PREFIXES,
     ) -> None:
         """``netns`` is the namespace of the simulated clients. See ``Attacker`` for the churn."""
         self._churn_prefixes = churn_prefixes
         self._lab = lab
         self._netns = netns
-        self._servers = servers
+        self._pace = pace
+        self._servers: Sequence[ServerEndpoint] = ()
+        self._last_revocation = 0
         self._seed = seed
         self._record = record
         self._client: HostileClient | None = None
-        self._foreign_keys: list[bytes] = [server.key for server in servers]
+        self._foreign_keys: list[bytes] = []
         self._devices: dict[str, ServerEndpoint] = {}  # of the agents, by name
         self._key_owners: dict[bytes, str] = {}
         self._subnet_owners: dict[IPNetwork, str] = {}
@@ -127,6 +131,7 @@ class HostilePeers:
     def set_servers(self, servers: Sequence[ServerEndpoint]) -> None:
         """Set the map servers."""
         self._servers = servers
+        self._foreign_keys += [each.key for each in servers if each.key not in self._foreign_keys]
         if self._client is not None:
             self._client.set_servers(servers)
 
@@ -135,7 +140,7 @@ class HostilePeers:
         await self._is_under_way.wait()
 
     def stop(self) -> None:
-        """Revoke the current peer, and enrol no other; call it once all faults are healed."""
+        """Revoke the current peer, and enrol no other."""
         self._stopped.set()
 
     async def run(self, rate: float) -> None:
@@ -143,30 +148,12 @@ class HostilePeers:
         if not rate:
             self._is_under_way.set()
             return
-        async with asyncio.TaskGroup() as tasks:
-            peers_task = tasks.create_task(self._run_peers(rate))
-            while not peers_task.done():
-                await self._dump_all()
-                await asyncio.wait([peers_task], timeout=DUMP_INTERVAL_S)
-
-    async def settle(self, converge_s: float) -> None:
-        """Dump the devices until none holds a hostile peer, or for ``converge_s``."""
-        deadline = now() + converge_s
-        while True:
-            is_late = now() > deadline  # the checker needs a dump from after the deadline
-            if await self._dump_all() or is_late:
-                return
-            await asyncio.sleep(DUMP_INTERVAL_S)
-
-    # Peers
-
-    async def _run_peers(self, rate: float) -> None:
         for number in itertools.count():
             if self._stopped.is_set():
                 return
             # Each peer has its own generator: how much its predecessor sent depends on timing.
             rng = Random(f"hostile {number} {self._seed}")  # noqa: S311  # must be reproducible
-            life_s = rng.uniform(*LIFE_S) if number else FIRST_LIFE_S
+            life_s = rng.uniform(*LIFE_S)
             client = self._client = self._new_client(number, rng)
             try:
                 await self._run_peer(client, life_s, rate, rng)
@@ -210,15 +197,37 @@ class HostilePeers:
         end = now() + life_s
         while now() < end and not self._stopped.is_set():
             attack = attacker.attack() if client.accepted else attacker.introduce()
-            # One attack can outlast the time in which the run must see everything recover.
+            # One attack can outlast the time that the end of a run may take.
             until_stopped = itertools.takewhile(lambda _: not self._stopped.is_set(), attack)
-            await client.send(until_stopped, rate)
+            await client.send(until_stopped, rate * self._pace.share)
         await client.send(attacker.introduce(), rate)
         await self._connect(client, rng)
         await client.send(attacker.hide(), rate)
         await self._change(rng, Op.REVOKE, name, f"/v1/peers/{name}/revoke", {})
-        await client.send(attacker.introduce(), rate)  # a revoked peer does not stop by itself
-        self._record(HostilePeer(name=name, sent=client.sent, accepted=len(client.accepted)))
+        await asyncio.gather(
+            self._record_revocation(client),
+            client.send(attacker.introduce(), rate),  # A revoked peer does not stop by itself.
+        )
+
+    async def _record_revocation(self, client: HostileClient) -> None:
+        """Find the number of a peer's revocation at any server, and record the peer."""
+        name = client.identity.name
+        numbers: dict[str, int] = {}
+        for server in itertools.cycle(self._lab.server_names):
+            view = await self._lab.get(server, "/v1/revocations", since=str(self._last_revocation))
+            numbers = {row["peer"]: row["number"] for row in view["revocations"]} if view else {}
+            self._last_revocation = max(numbers.values(), default=self._last_revocation)
+            if name in numbers:
+                break
+            await asyncio.sleep(POLL_S)
+        peer = HostilePeer(
+            name=name,
+            sent=client.sent,
+            accepted=len(client.accepted),
+            revoked_at=now(),
+            revocation=numbers[name],
+        )
+        self._record(peer)
 
     async def _get_first_session(self, client: HostileClient, rate: float, rng: Random) -> None:
         """Behave well until an agent has a session with the peer.
@@ -246,22 +255,29 @@ class HostilePeers:
     async def _change(
         self, rng: Random, op: Op, name: str, path: str, body: dict[str, object]
     ) -> None:
-        """Repeat a request until it succeeds; raises LabError if it fails without a fault."""
+        """Repeat a request until it succeeds."""
 
         def request(client: Client) -> None:
             client.change("POST", path, body or ())
 
         attempt = partial(operate, self._lab, rng, op, name, request)
-        await insist(attempt, self._stopped, self._record)
+        await insist(attempt, self._record)
 
     # Devices
 
-    async def _dump_all(self) -> bool:
-        """Record the device of every agent; return whether all were read and hold no such peer."""
-        return all(await asyncio.gather(*map(self._dump, self._lab.file.agents)))
+    async def dump_devices(self) -> None:
+        """Record the devices of the agents that the peers can meet, until cancelled."""
+        while True:
+            await self._dump_all()
+            await asyncio.sleep(DUMP_INTERVAL_S)
 
-    async def _dump(self, agent: AgentEntry) -> bool:
+    async def _dump_all(self) -> None:
+        agents = (agent for agent in self._lab.file.agents if agent.tenant == DEFAULT_TENANT)
+        await asyncio.gather(*map(self._dump, agents))
+
+    async def _dump(self, agent: AgentEntry) -> None:
         argv = shell.inside(agent.netns, ["wg", "show", agent.data_interface, "dump"])
+        last_revocation = _saved_revocation(agent)
         at = now()
         with suppress(LabError):  # a fault has removed the device
             text = await asyncio.to_thread(shell.run, argv, timeout_s=DUMP_TIMEOUT_S)
@@ -271,11 +287,15 @@ class HostilePeers:
             keys = [PublicKey.parse(peer[0]) for peer in peers if peer[LAST_HANDSHAKE] != "0"]
             sessions = tuple(self._key_owners[key] for key in keys if key in self._key_owners)
             self._connected.update(sessions)
-            self._record(
-                DeviceDump(agent=agent.name, at=at, prefixes=prefix_counts, sessions=sessions)
+            dump = DeviceDump(
+                agent=agent.name,
+                at=at,
+                ended=now(),
+                last_revocation=last_revocation,
+                prefixes=prefix_counts,
+                sessions=sessions,
             )
-            return not prefix_counts
-        return False
+            self._record(dump)
 
     def _learn(self, agent: AgentEntry, device: Sequence[str]) -> None:
         """Note an agent's key and endpoint, which a lookup would tell any peer."""
@@ -303,3 +323,10 @@ class HostilePeers:
                     name for net, name in self._subnet_owners.items() if address in net
                 )
         return dict(prefix_counts)
+
+
+def _saved_revocation(agent: AgentEntry) -> int:
+    """Return the number up to which an agent's disk knows all revocations."""
+    with suppress(OSError, ValueError):  # A fault has removed or emptied the file.
+        return json.loads((agent.state_dir / STATE).read_bytes())["revocation"] or 0
+    return 0

@@ -10,7 +10,6 @@ from wgmap.cli.api_client import Client
 from wgmap.clock import now
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_chaos.history.records import Call, Op, Outcome
-from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.client import SimulatedClient
@@ -89,18 +88,13 @@ class Operators:
         return call.outcome
 
 
-async def insist(
-    attempt: Callable[[], Awaitable[Call]], healed: asyncio.Event, record: Callable[[Call], None]
-) -> None:
-    """Repeat an operation until it succeeds; raises LabError if it fails after the last heal."""
+async def insist(attempt: Callable[[], Awaitable[Call]], record: Callable[[Call], None]) -> Call:
+    """Repeat an operation until it succeeds, and return that call."""
     while True:
-        is_healed = healed.is_set()
         call = await attempt()
         record(call)
         if call.outcome is Outcome.OK:
-            return
-        if is_healed:
-            raise LabError(f"cannot {call.op} {call.key}: {call.error}")
+            return call
         await asyncio.sleep(RETRY_S)
 
 

@@ -4,8 +4,9 @@ import asyncio
 import itertools
 import json
 import socket
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from random import Random
 
 import dns.message
@@ -16,55 +17,47 @@ from wgmap.clock import now
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap.protocol.dns import DNS_PORT, MAX_BYTES
 from wgmap_agent.host.names.dns import LISTEN
-from wgmap_chaos.history.records import FeedRead, NameQuery, Record
+from wgmap_chaos.history.records import Attempt, FeedRead, NameQuery, Record
 from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.topology import DEFAULT_TENANT, SIGNED_TENANT
-from wgmap_chaos.workloads.flow_process import pairs
+from wgmap_chaos.workloads.traffic import pairs
 
 QUERY_TIMEOUT_S = 5.0  # as in the C library
 
 
-@asynccontextmanager
-async def polling(
-    read: Callable[[], Record], rate: float, record: Callable[[Record], None]
-) -> AsyncIterator[None]:
-    """Record up to ``rate`` readings per second during the block; skip unavailable servers."""
-
-    async def poll() -> None:
-        while rate:
-            with suppress(UnavailableError):
-                record(await asyncio.to_thread(read))
-            await asyncio.sleep(1 / rate)
-
-    async with asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(poll())
-        yield
-        task.cancel()
+async def polling(read: Callable[[], None], rate: float) -> None:
+    """Call a blocking function up to ``rate`` times a second, until cancelled."""
+    while rate:
+        await asyncio.to_thread(read)
+        await asyncio.sleep(1 / rate)
 
 
-def names(
-    lab: Lab, rate: float, rng: Random, record: Callable[[Record], None]
-) -> AbstractAsyncContextManager[None]:
+async def query_names(lab: Lab, rate: float, rng: Random, record: Callable[[Record], None]) -> None:
     """Let the ends of flows resolve each other. Other queries would forestall first contacts."""
     flows = pairs(lab.agents_of(DEFAULT_TENANT)) + pairs(lab.agents_of(SIGNED_TENANT))
+    in_turn = itertools.cycle(flows)
 
-    def query() -> NameQuery:
-        pair = rng.choice(flows)
+    def query() -> None:
+        pair = next(in_turn)
         source, target = rng.sample((pair.source, pair.target), 2)
         begun = now()
         addresses = _resolve(lab.netns(source), f"{target}.{DOMAIN}")
-        return NameQuery(
-            source=source,
-            target=target,
-            begun=begun,
-            ended=now(),
-            expected=str(lab.overlay_addresses(target)[0]),
-            addresses=addresses,
-        )
+        attempt = partial(Attempt, operation="name query", hosts=(source, target), begun=begun)
+        record(attempt(ended=now(), error="" if addresses else f"{source} finds no {target}"))
+        if addresses is not None:
+            answer = NameQuery(
+                source=source,
+                target=target,
+                begun=begun,
+                ended=now(),
+                expected=str(lab.overlay_addresses(target)[0]),
+                addresses=addresses,
+            )
+            record(answer)
 
-    return polling(query, rate if flows else 0.0, record)
+    await polling(query, rate if flows else 0.0)
 
 
 def _resolve(netns: str, name: str) -> tuple[str, ...] | None:
@@ -77,27 +70,31 @@ def _resolve(netns: str, name: str) -> tuple[str, ...] | None:
     return None
 
 
-def events(
-    lab: Lab, rate: float, record: Callable[[Record], None]
-) -> AbstractAsyncContextManager[None]:
+async def follow_events(lab: Lab, rate: float, record: Callable[[Record], None]) -> None:
     """Follow the cluster's feed, and continue at the next server with each request."""
     servers = itertools.cycle(lab.server_names)
     headers: dict[str, str] = {}
 
-    def read() -> FeedRead:
+    def read() -> None:
         server = next(servers)
+        client = Client(lab.paths.socket(server))
         begun = now()
+        attempt = partial(Attempt, operation="reading of events", begun=begun)
         try:
-            body = b"".join(Client(lab.paths.socket(server)).receive("/v1/events", headers=headers))
-        except UnavailableError:
-            raise
+            body = b"".join(
+                client.receive("/v1/events", headers=headers, timeout_s=QUERY_TIMEOUT_S)
+            )
         except WgmapError as error:
-            return FeedRead(server=server, begun=begun, error=str(error))
+            record(attempt(ended=now(), error=str(error)))
+            if not isinstance(error, UnavailableError):
+                record(FeedRead(server=server, begun=begun, error=str(error)))
+            return
         found = []
         for event in map(json.loads, body.splitlines()):
             if position := event["id"]:  # A server's own observations have none.
                 headers["Last-Event-ID"] = position
                 found.append((int(position.partition("-")[0]), event["event"], event["subject"]))
-        return FeedRead(server=server, begun=begun, events=tuple(found))
+        record(FeedRead(server=server, begun=begun, events=tuple(found)))
+        record(attempt(ended=now()))
 
-    return polling(read, rate, record)
+    await polling(read, rate)

@@ -1,9 +1,8 @@
-"""Renewals of the signed tenant's certificates. They excuse no lost packet."""
+"""Renewals of the signed tenant's certificates. They may cost no packet."""
 
 import asyncio
 from base64 import b64decode
 from collections.abc import Callable
-from contextlib import suppress
 from random import Random
 
 from wgmap.clock import now
@@ -13,11 +12,9 @@ from wgmap_chaos.lab import admin
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import SIGNED_TENANT
-from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads.operators import insist
 
 POLL_S = 1.0
-PROOF_TIMEOUT_S = 600.0  # Several faults in a row may keep an agent from the servers.
 
 
 async def proof_problem(lab: Lab) -> str:
@@ -42,26 +39,17 @@ class Renewals:
         self._lab = lab
         self._rng = rng
         self._record = record
-        self._stopped = asyncio.Event()
 
     async def run(self, rate: float) -> None:
-        """Run until stopped. Raises LabError if a renewal fails without a fault."""
-        while not self._stopped.is_set() and rate > 0 and self._lab.agents_of(SIGNED_TENANT):
-            await insist(self._renew, self._stopped, self._record)
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._stopped.wait(), self._rng.expovariate(rate))
-
-    def stop(self) -> None:
-        """Start no further renewal; call it once all faults are healed."""
-        self._stopped.set()
-
-    async def _have_followed(self) -> bool:
-        await asyncio.sleep(POLL_S)
-        return not await proof_problem(self._lab)
+        """Renew about ``rate`` times a second, until cancelled."""
+        while rate and self._lab.agents_of(SIGNED_TENANT):
+            await insist(self._renew, self._record)
+            await asyncio.sleep(self._rng.expovariate(rate))
 
     async def _renew(self) -> Call:
         # Two renewals end a certificate, so they rightly cut off a host that has missed both.
-        await until(self._have_followed, "the agents prove their certificates", PROOF_TIMEOUT_S)
+        while await proof_problem(self._lab):  # noqa: ASYNC110  # Each recovery demands its end.
+            await asyncio.sleep(POLL_S)
         server = self._rng.choice(self._lab.server_names)
         call = Call(
             who="operator",

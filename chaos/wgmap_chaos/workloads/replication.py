@@ -13,7 +13,7 @@ from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads.operators import operate
 
 FIRST_EID = IPv6Address("fd66::c0de:0:0")  # in the overlay, and used by no other workload
-MAX_PENDING = 8  # a write to a paused server blocks a thread
+MAX_PENDING = 32  # a write to a paused server blocks a thread
 
 
 class Writes:
@@ -59,27 +59,15 @@ class Writes:
         self._pending.release()
 
 
-class Digests:
-    """Samples the digest and applied index of every server, including those without a quorum."""
+async def sample_digests(lab: Lab, rate: float, record: Callable[[Record], None]) -> None:
+    """Sample each server's digest ``rate`` times a second until cancelled, quorum or not."""
 
-    def __init__(self, lab: Lab, record: Callable[[Record], None]) -> None:
-        self._lab = lab
-        self._record = record
-        self._stopped = asyncio.Event()
-
-    async def run(self, rate: float) -> None:
-        """Sample each server ``rate`` times per second until stopped."""
-        if rate:
-            await asyncio.gather(*(self._sample(name, 1 / rate) for name in self._lab.server_names))
-
-    def stop(self) -> None:
-        """Take no further sample."""
-        self._stopped.set()
-
-    async def _sample(self, server: str, interval_s: float) -> None:
-        while not self._stopped.is_set():
+    async def sample(server: str) -> None:
+        while rate:
             # All servers are asked on the same tick, so that they are often at the same index.
-            await asyncio.sleep(interval_s - now() % interval_s)
-            if view := await self._lab.get(server, "/v1/digest"):
+            await asyncio.sleep(1 / rate - now() % (1 / rate))
+            if view := await lab.get(server, "/v1/digest"):
                 index = view["applied_index"]
-                self._record(Digest(server=server, index=index, digest=view["digest"]))
+                record(Digest(server=server, at=now(), index=index, digest=view["digest"]))
+
+    await asyncio.gather(*map(sample, lab.server_names))

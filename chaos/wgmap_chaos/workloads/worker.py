@@ -1,4 +1,4 @@
-"""Workloads that keep a schedule run as separate processes with raised priority.
+"""Workloads that keep a schedule run as separate processes.
 
 The protocol is JSON lines. A worker reads its plan, prints one line when it is ready, may read
 further updates, and exits when its input is closed.
@@ -6,16 +6,12 @@ further updates, and exits when its input is closed.
 
 import asyncio
 import json
-import os
 import sys
 from contextlib import suppress
 from typing import Any
 
-from wgmap_chaos.lab import priority
 from wgmap_chaos.lab.errors import LabError
-
-START_S = 30.0
-END_S = 30.0
+from wgmap_chaos.lab.waiting import STUCK_S
 
 
 class Worker:
@@ -36,13 +32,13 @@ class Worker:
             module,
             stdin=pipe,
             stdout=pipe,
-            start_new_session=True,  # with autogroups, priority applies to a whole session
+            start_new_session=True,  # Ctrl-C must reach only the parent, which then ends it.
         )
         worker = cls(module, process)
         worker.send(plan)
         assert process.stdout is not None, "a pipe"
         with suppress(TimeoutError, ValueError):
-            async with asyncio.timeout(START_S):
+            async with asyncio.timeout(STUCK_S):
                 return worker, json.loads(await process.stdout.readline())
         with suppress(LabError):
             await worker.end()
@@ -58,7 +54,7 @@ class Worker:
         assert self._process.stdin is not None, "a pipe"
         self._process.stdin.close()
         try:
-            code = await asyncio.wait_for(self._process.wait(), END_S)
+            code = await asyncio.wait_for(self._process.wait(), STUCK_S)
         except TimeoutError:
             self._process.kill()
             code = await self._process.wait()
@@ -70,8 +66,7 @@ class Worker:
 
 
 def begin() -> Any:
-    """Raise this process's priority and read its plan; no more input comes before ``answer``."""
-    priority.favour([os.getpid()])
+    """Read this process's plan; no more input comes before ``answer``."""
     return json.loads(sys.stdin.readline())
 
 

@@ -11,12 +11,13 @@ import pytest
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapRegister
 from wgmap_chaos.workloads.attacks import Attacker, Knowledge
+from wgmap_chaos.workloads.background import Pace
 from wgmap_chaos.workloads.hostile import HostilePeers
 
 
 async def test_a_stop_ends_an_attack_at_its_next_datagram(monkeypatch: pytest.MonkeyPatch) -> None:
-    peers = HostilePeers(MagicMock(), "", (), 1, lambda _: None)
-    for step in ("_change", "_get_first_session", "_connect"):
+    peers = HostilePeers(MagicMock(), "", Pace(), 1, lambda _: None)
+    for step in ("_change", "_get_first_session", "_connect", "_record_revocation"):
         monkeypatch.setattr(peers, step, AsyncMock())
     sent = []
 

@@ -24,7 +24,6 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.run import scenario
 from wgmap_chaos.workloads.hostile_tenant import estate, messages, requests
 from wgmap_chaos.workloads.hostile_tenant.messages import Ends, Way
-from wgmap_chaos.workloads.hostile_tenant.workload import ATTACK_NAMES
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 from wgmap_cluster.admin.api.route import Route, parse
 from wgmap_cluster.state.rows import Role
@@ -98,14 +97,14 @@ def test_one_volley_of_parts_completes_nothing_and_exceeds_its_senders_share() -
 
 
 def test_no_attack_can_pass_for_another() -> None:
-    assert len(set(ATTACK_NAMES)) == len(ATTACK_NAMES)
+    names = [attack.name for attack in requests.ATTACKS]
+    names += [attack.name for attack in messages.ATTACKS]
+    assert len(set(names)) == len(names)
 
 
-@pytest.mark.parametrize("name", ["default", "release"])
-def test_the_scenario_has_the_tenant_and_calm_periods_to_judge_it_in(name: str) -> None:
-    loaded = scenario.load(name)
-    assert loaded.load.hostile_tenant
-    assert loaded.faults.rest_s > loaded.bounds.data_grace_s + loaded.bounds.wait_s
+def test_a_release_demands_that_every_attack_is_served() -> None:
+    demanded = scenario.load("release").minimums["hostile tenant"]
+    assert demanded == len(requests.ATTACKS) + len(messages.ATTACKS)
 
 
 def test_each_parameter_of_a_path_is_replaced() -> None:

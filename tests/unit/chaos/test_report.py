@@ -1,4 +1,4 @@
-"""The statistics of a history, and the report formats."""
+"""The verdict of a run, its statistics, and the report formats."""
 
 import math
 from pathlib import Path
@@ -6,132 +6,156 @@ from typing import Any
 
 import pytest
 
-from support.builders import chaos_run
+from support.builders.chaos_run import (
+    GATEWAYS,
+    RUN,
+    SERVER_DOWN,
+    call,
+    during,
+    flow,
+    history,
+    rounds,
+)
 from wgmap.errors import ConfigError
 from wgmap_chaos.checkers import all as checkers
+from wgmap_chaos.history import file
+from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import Call, Contact, Fault, Flow, Late, Op, Outcome, Sample
+from wgmap_chaos.history.records import (
+    CONTACT,
+    Abort,
+    Attempt,
+    Final,
+    Late,
+    Leadership,
+    Op,
+    Outcome,
+    Record,
+    RepeatedHandshake,
+    Resets,
+    Sample,
+)
+from wgmap_chaos.main import main
 from wgmap_chaos.report import figures, ledger, writing
 
-RUN = chaos_run.RUN.model_copy(
-    update={
-        "command": "wgmap-chaos run --seed 7",
-        "commit": "abc",
-        "seed": 7,
-        "clients": 9,
-        "begun": 100.0,
-    }
+FINALS = [
+    Final(server=name, index=1, digest="d", peers={}, numbers={}) for name in RUN.server_names
+]
+LOSS = flow("a2>a3", during(220, 221))
+
+
+def abort(*, is_stuck: bool) -> Abort:
+    return Abort(at=350, round=3, error="a1 is registered", is_stuck=is_stuck)
+
+
+@pytest.mark.parametrize(
+    ("minimums", "records", "code", "text"),
+    [
+        ({"traffic": 5}, FINALS, 0, "verdict: held"),
+        ({"traffic": 6}, FINALS, 2, "too little for traffic"),
+        ({"usage": 1}, FINALS, 2, "too little for usage"),
+        ({}, [], 2, "verdict: not judged"),
+        ({}, [abort(is_stuck=False)], 2, "the run broke off: a1 is registered"),
+        ({}, [abort(is_stuck=True)], 1, "repeat it: make chaos ROUNDS=3\n"),
+        ({"usage": 1}, LOSS, 1, "repeat it: make chaos ROUNDS=2\n"),
+    ],
 )
-
-
-def call(op: Op, begun: float, took: float | None) -> Call:
-    outcome = Outcome.UNKNOWN if took is None else Outcome.OK
-    ended = None if took is None else begun + took
-    return Call(who="l1", op=op, key="10.66.200.1", outcome=outcome, begun=begun, ended=ended)
-
-
-def fault(name: str, begun: float, healed: float) -> Fault:
-    times: dict[str, Any] = {"begun": begun, "effective": begun, "healing": healed}
-    return Fault(name=name, targets=("ms1",), healed=healed, **times)
+def test_the_exit_code_tells_held_broken_and_not_judged_apart(
+    minimums: dict[str, int],
+    records: list[Record],
+    code: int,
+    text: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    run = RUN.model_copy(update={"minimums": minimums})
+    with file.Recorder(tmp_path / file.NAME) as recorder:
+        for record in (run, *rounds(SERVER_DOWN, SERVER_DOWN), *flow("a1>a2"), *records):
+            recorder.add(record)
+    assert file.read(recorder.path) == recorder.history
+    assert main(["check", str(recorder.path)]) == code
+    assert text in "".join(capsys.readouterr())
 
 
 @pytest.fixture
-def history() -> History:
-    made = History()
-    for at in (101.0, 102.0, 103.0, 107.5, *range(108, 120, 2), 120.0, 121.0):
-        made.add(call(Op.LOOKUP, at - 0.01, 0.01))
-    made.add(call(Op.LOOKUP, 104.0, None))
-    made.add(call(Op.REGISTER, 102.0, 0.5))
-    made.add(Contact(source="a1", target="a2", begun=104.0, duration_s=None))
-    ends: dict[str, Any] = {"source": "a1", "target": "a2", "begun": 100.0, "ended": 130.0}
-    lost = (90.0, *(104.0 + number / 10 for number in range(10)), 110.0)
-    made.add(Flow(name="f", interval_s=0.1, sent=300, gaps=((104.0, 105.1),), lost=lost, **ends))
-    made.add(fault("kill", 103.5, 106.0))
-    made.add(fault("kill", 120.2, 120.4))
-    made.add(RUN)
-    return made
+def played() -> History:
+    """Return two rounds. The first has an outage of lookups, and a failover of 5.6 s."""
+    failover = Effect(("a2",), data=True, is_failover=True)
+    return history(
+        rounds(failover, SERVER_DOWN),
+        flow("a1>d1", during(100, 106), gateways=GATEWAYS),
+        [call(Op.LOOKUP, at) for at in range(300) if not 103 < at < 108],
+        call(Op.LOOKUP, 104, Outcome.UNKNOWN),
+        Attempt(operation=CONTACT, begun=104, ended=116, error="no reply"),
+        RepeatedHandshake(host="a3", at=106),
+    )
 
 
-def test_the_wait_for_a_core_is_not_counted_across_a_restart(history: History) -> None:
-    process: dict[str, Any] = {"host": "a1", "role": "agent", "rss_mb": 50.0, "fds": 9}
-    for at, pid, delay_s in ((100, 1, 7.0), (105, 1, 11.5), (110, 2, 1.0), (115, 2, 1.5)):
-        history.add(Sample(at=at, pid=pid, run_delay_s=delay_s, **process))
-    assert figures.run_delays(history) == {"agent": [0.9, 0.1]}
+def test_the_worst_time_stands_beside_the_wait_for_a_core_at_that_time(played: History) -> None:
+    process: dict[str, Any] = {"host": "a3", "role": "agent", "rss_mb": 50.0, "fds": 9}
+    for at, pid, delay_s in ((100, 1, 7.0), (105, 1, 8.0), (110, 2, 20.0), (115, 2, 24.5)):
+        played.add(Sample(at=at, pid=pid, run_delay_s=delay_s, **process))
+    timings = {timing.operation: timing for timing in figures.timings(played)}
+    failover = timings["failover of a gateway"]
+    assert (failover.worst_s, failover.cpu_wait) == pytest.approx((5.6, 0.2))
+    lookups = timings["lookup"]
+    assert (lookups.count, lookups.failed, lookups.median_s) == pytest.approx((297, 1, 0.1))
 
 
-def test_gaps_of_faults(history: History) -> None:
-    first, second = figures.gaps(history)
-    assert first.lookups == pytest.approx(4.5)
-    assert first.contacts == math.inf
-    assert first.flows == pytest.approx(1.0)
+def test_resets_are_counted_across_restarts_and_elections_only_without_a_cause(
+    played: History,
+) -> None:
+    for count in (1, 3, 3, 1):
+        played.add(Resets(agent="a1", counts={"a2": count}))
+    for at, term in ((110, 1), (120, 2), (210, 2), (220, 3)):
+        played.add(Leadership(server="ms1", at=at, leader="ms2", term=term))
+    assert list(figures.counts(played).values()) == [1, 4, 1]
+
+
+def test_each_round_has_its_own_outages(played: History) -> None:
+    first, second = figures.gaps(played)
+    assert (first.lookups, first.contacts, first.flows) == pytest.approx((5, math.inf, 6))
     assert (first.registers, second.contacts, second.flows) == (None, None, 0.0)
-    assert second.lookups == pytest.approx(1.0)
     (both,) = figures.summaries([first, second])
-    assert both.times == 2
-    assert both.gaps["lookups"] == pytest.approx((2.75, 4.5))
+    assert (both.times, both.repeated_handshakes) == (2, 1)
+    assert both.gaps["lookups"] == pytest.approx((3, 5))
 
 
-def test_faults_that_come_together_have_no_gaps_of_their_own(history: History) -> None:
-    history.add(fault("move", 120.3, 122.0))
-    (alone,) = figures.gaps(history)
-    assert alone.lookups == pytest.approx(4.5)
-
-
-def test_what_the_next_fault_does_is_no_gap_of_the_one_before(history: History) -> None:
-    history.add(fault("move", 106.5, 107.5))
-    first, _, move = figures.gaps(history)
-    assert first.lookups == pytest.approx(4.5)  # it began in the first
-    assert move.lookups == pytest.approx(4.5)
-
-
-def test_where_there_are_probes_their_calls_alone_tell_gaps(history: History) -> None:
-    history.runs[0] = RUN.model_copy(update={"probes": True})
+def test_where_there_are_probes_their_calls_alone_tell_gaps(played: History) -> None:
+    played.runs[0] = RUN.model_copy(update={"probes": True})
     for at in (103.0, 103.6, 104.0, 106.5):
-        history.add(call(Op.LOOKUP, at - 0.01, 0.01).model_copy(update={"who": "p1"}))
-    history.add(Late(who="probe of lookup", at=104.0, by_s=0.3))
-    history.add(Late(who="probe of lookup", at=90.0, by_s=9.0))  # before the fault
-    first, second = figures.gaps(history)
-    assert first.lookups == pytest.approx(2.5)
-    assert first.late == 0.3
+        played.add(call(Op.LOOKUP, at, who="p1"))
+    played.add(Late(who="probe of lookup", at=104.0, by_s=0.3))
+    played.add(Late(who="probe of lookup", at=90.0, by_s=9.0))  # before the round
+    first, second = figures.gaps(played)
+    assert (first.lookups, first.late) == pytest.approx((2.5, 0.3))
     assert (second.lookups, second.late) == (None, 0.0)
 
 
-def test_latencies_and_rates(history: History) -> None:
-    lookups, registers = figures.latencies(history)
-    assert (lookups.calls, lookups.unanswered) == (13, 1)
-    assert registers.quantiles_ms == pytest.approx((500.0,) * 4)
-    assert figures.rates(history.of(Op.REGISTER), 100.0, 1.0) == [(0.0, 0), (1.0, 0), (2.0, 1)]
+def test_a_second_without_answers_has_the_rate_zero() -> None:
+    assert figures.rates([call(Op.REGISTER, 102)], 100.0, 1.0) == [(0.0, 0), (1.0, 0), (2.0, 1)]
 
 
 @pytest.mark.slow
-def test_page_and_summary_say_the_same(history: History, tmp_path: Path) -> None:
-    writing.write(history, checkers.check(history), tmp_path)
+def test_page_and_summary_say_the_same(played: History, tmp_path: Path) -> None:
+    writing.Report(played, checkers.check(played)).write(tmp_path)
     summary = (tmp_path / writing.SUMMARY).read_text()
     page = (tmp_path / writing.PAGE).read_text()
-    for text in ("wgmap-chaos run --seed 7", "linearizability", "seed 7", "kill"):
+    for text in ("make chaos ROUNDS=1", "Chaos: BROKEN; seed 1", "5.6 s", "3.00 / 5.00"):
         assert text in summary
         assert text in page
-    assert "| kill | 2 | 0.00 / 0.00 | 2.75 / 4.50 |" in summary
-    assert "never / never" in summary
     assert "data:image/png;base64," in page
     assert (tmp_path / writing.PLOT).read_bytes().startswith(b"\x89PNG")
 
 
-def test_tables_of_many_runs_are_made_of_what_is_kept_of_each(
-    history: History, tmp_path: Path
-) -> None:
-    writing.write(history, checkers.check(history), tmp_path)
+def test_tables_of_many_runs_are_made_of_their_entries(played: History, tmp_path: Path) -> None:
+    played.add(abort(is_stuck=False))
+    ledger.write(tmp_path / ledger.NAME, ledger.entry(played, checkers.check(played)))
     kept = ledger.read([tmp_path / ledger.NAME] * 2)
     table = writing.run_table(kept)
-    assert table.count("| abc | embedded | 7 | 3 | 2 | 1 | 0 | 2 | 14 |") == 2
-    assert "staleness: not tested" in table
-    assert "| kill | 4 | 0.00 / 0.00 | 2.75 / 4.50 |  |  | never / never |" in writing.gap_table(
-        kept
-    )
-    assert not kept[0].held
-    broken = ledger.entry(history, (), "no effect within 60 s")
-    assert "broke off: no effect within 60 s |" in writing.run_table([broken])
-    assert not broken.held
+    assert table.count("| embedded | 1 | 3 | 2 | 5 | 0 | 2 | 297 |") == 2
+    assert "completion: not judged, broke off: a1 is registered |" in table
+    assert "| a fault | 4 | 0.00 / 0.00 | 3.00 / 5.00 |  |  | never /" in writing.gap_table(kept)
     (tmp_path / "wrong").write_text("{}\n")
     with pytest.raises(ConfigError, match="wrong, line 1"):
         ledger.read([tmp_path / "wrong"])

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 
 from wgmap.clock import now
-from wgmap_chaos.history.records import BystanderChange, Leadership, Outcome, Record
+from wgmap_chaos.history.records import Attempt, Leadership, Outcome, Record
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.hostile_tenant import estate
@@ -18,6 +18,7 @@ from wgmap_chaos.workloads.hostile_tenant.portal import Portal
 
 NAME = "bystander"  # of the tenant, and of its router
 PREFIXES = 24  # Their registration does not fit into one packet.
+INTERVAL_S = 4.0
 
 
 class Bystander:
@@ -41,36 +42,36 @@ class Bystander:
         )
         await self._portal.allow_endpoints(NAME)
 
-    async def run(self, interval_s: float) -> None:
-        """Try each server and the router at this interval, until cancelled."""
+    async def run(self) -> None:
+        """Try each server and the router again and again, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._register(interval_s))
+            tasks.create_task(self._register())
             for server in self._lab.server_names:
-                tasks.create_task(self._retag(server, interval_s))
-                tasks.create_task(self._watch_leader(server, interval_s))
+                tasks.create_task(self._retag(server))
+                tasks.create_task(self._watch_leader(server))
 
-    async def _register(self, interval_s: float) -> None:
+    async def _register(self) -> None:
         while True:
             call = await self._router.register(self._prefixes)
             error = "" if call.outcome is Outcome.OK else "no answer"
-            what = "long registration"
-            self._record(BystanderChange(what=what, begun=call.begun, ended=now(), error=error))
-            await asyncio.sleep(interval_s)
+            operation = "long registration of a tenant"
+            self._record(Attempt(operation=operation, begun=call.begun, ended=now(), error=error))
+            await asyncio.sleep(INTERVAL_S)
 
-    async def _retag(self, server: str, interval_s: float) -> None:
+    async def _retag(self, server: str) -> None:
         for serial in itertools.count():
             begun = now()
             body = json.dumps({"tags": [f"{server}={serial}"]})
             answer = await self._portal.ask(server, "PATCH", f"/v1/peers/{NAME}", body)
             error = "" if answer.status == HTTPStatus.OK else str(answer)
-            what = f"request to {server}"
-            self._record(BystanderChange(what=what, begun=begun, ended=now(), error=error))
-            await asyncio.sleep(interval_s)
+            operation = "request of a tenant"
+            self._record(Attempt(operation=operation, begun=begun, ended=now(), error=error))
+            await asyncio.sleep(INTERVAL_S)
 
-    async def _watch_leader(self, server: str, interval_s: float) -> None:
+    async def _watch_leader(self, server: str) -> None:
         while True:
             if status := await self._lab.get(server, "/v1/status"):
                 leader = status["leader"]
                 term = status["term"]
                 self._record(Leadership(server=server, at=now(), leader=leader, term=term))
-            await asyncio.sleep(interval_s)
+            await asyncio.sleep(INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Sends the hostile tenant's attacks in rounds, and records whether each has reached its work.
+"""Sends the hostile tenant's attacks in turn, and records whether each has reached its work.
 
 An attack is a volley and a pause, not a flood, and goes to one server at a time. The servers of a
 lab share a few cores, so the tenant's rightful share of all of them would be most of the machine.
@@ -9,7 +9,7 @@ import itertools
 import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from random import Random
 
@@ -20,6 +20,7 @@ from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_chaos.history.records import Record, Volley
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.workloads.background import Pace, running
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.hostile_tenant import bystander, estate, messages, portal, requests
 from wgmap_chaos.workloads.hostile_tenant.bystander import Bystander
@@ -28,13 +29,7 @@ from wgmap_chaos.workloads.hostile_tenant.portal import TRY_AGAIN, UNAVAILABLE, 
 from wgmap_chaos.workloads.hostile_tenant.requests import LAST_INVITATION, RequestAttack
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 
-ATTACK_NAMES = (
-    *(attack.name for attack in requests.ATTACKS),
-    *(attack.name for attack in messages.ATTACKS),
-)
-FIRST_ROUND_S = 300.0  # Then the faults begin, and the checker names the attacks that are missing.
 MESSAGE_VOLLEYS = 2  # for each volley of requests
-BYSTANDER_VOLLEYS = 3  # of requests, between two tries of the bystander
 RETRY_S = 1.0
 
 
@@ -91,19 +86,24 @@ class HostileTenant:
     """The hostile tenant of a run, with its bystander."""
 
     def __init__(
-        self, lab: Lab, netns: str, rate: float, rng: Random, record: Callable[[Record], None]
+        self,
+        lab: Lab,
+        netns: str,
+        rate: float,
+        pace: Pace,
+        rng: Random,
+        record: Callable[[Record], None],
     ) -> None:
         """``rate``: volleys of requests per second, 0 for no such tenant."""
         self._lab = lab
         self._netns = netns
         self._rate = rate
+        self._pace = pace
         self._rng = rng
         self._record = record
         self._clients: list[SimulatedClient] = []
         self._victim = rng.choice(lab.server_names)
         self._last_invitation = LAST_INVITATION
-        self._never_served = set(ATTACK_NAMES)
-        self._all_served = asyncio.Event()
 
     def set_servers(self, servers: Sequence[ServerEndpoint]) -> None:
         """Set the map servers."""
@@ -112,7 +112,7 @@ class HostileTenant:
 
     @asynccontextmanager
     async def attacking(self, servers: Sequence[ServerEndpoint]) -> AsyncIterator[None]:
-        """Attack during the block, which begins once each attack has been served."""
+        """Attack during the block."""
         if not self._rate:
             yield
             return
@@ -122,16 +122,10 @@ class HostileTenant:
                 portal.new_tenant(self._lab, self._netns, estate.NAME)
             )
             invited, *routers = await self._add_hosts(stack, servers, api)
-            tasks = await stack.enter_async_context(asyncio.TaskGroup())
-            for work in (
-                honest.run(BYSTANDER_VOLLEYS / self._rate),
-                self._send_requests(api),
-                self._send_messages(invited, routers),
+            async with running(
+                honest.run(), self._send_requests(api), self._send_messages(invited, routers)
             ):
-                stack.callback(tasks.create_task(work).cancel)
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._all_served.wait(), FIRST_ROUND_S)
-            yield
+                yield
 
     async def _add_bystander(
         self, stack: AsyncExitStack, servers: Sequence[ServerEndpoint]
@@ -166,18 +160,11 @@ class HostileTenant:
         self._clients += [stack.enter_context(closing(host)) for host in hosts]
         return hosts
 
-    def _note(self, volley: Volley) -> None:
-        self._record(volley)
-        if not volley.error:
-            self._never_served.discard(volley.attack)
-        if not self._never_served:
-            self._all_served.set()
-
     async def _send_requests(self, api: Portal) -> None:
         while True:
             for attack in requests.ATTACKS:
                 pause_s = attack.copies / requests.COPIES / self._rate
-                await asyncio.gather(self._insist(api, attack), asyncio.sleep(pause_s))
+                await asyncio.gather(self._insist(api, attack), self._pace.sleep(pause_s))
             self._victim = self._rng.choice(self._lab.server_names)
 
     async def _insist(self, api: Portal, attack: RequestAttack) -> None:
@@ -192,7 +179,7 @@ class HostileTenant:
             served = [answer for answer in answers if answer.status in attack.expected]
             statuses = Counter(answer.status for answer in answers)
             error = "" if served else str(answers[0])
-            self._note(Volley(attack=attack.name, at=begun, statuses=statuses, error=error))
+            self._record(Volley(attack=attack.name, at=begun, statuses=statuses, error=error))
             if served and attack.route == "POST /v1/invitations":
                 self._last_invitation = json.loads(served[0].body)["id"]
             if served or not statuses.keys() & TRY_AGAIN:
@@ -207,7 +194,7 @@ class HostileTenant:
             hosts = [invited] if attack.way is Way.INVITATION else routers
             for host in hosts:
                 host.send(attack, self._victim)
-            await asyncio.sleep(1 / MESSAGE_VOLLEYS / self._rate)
+            await self._pace.sleep(1 / MESSAGE_VOLLEYS / self._rate)
             heard = {kind for host in hosts for kind in host.take_heard()}
             error = "" if (attack.answer or TYPE_MAP_REPLY) in heard else "no answer"
-            self._note(Volley(attack=attack.name, at=begun, error=error))
+            self._record(Volley(attack=attack.name, at=begun, error=error))

@@ -1,0 +1,244 @@
+"""Progress: every effect that is owed in a stage of a round has come by that stage's end.
+
+A run ends a stage when ``expectations`` has nothing pending, or after the one limit that means
+"stuck". So the run and its verdict ask the same function, and no other bound on time exists.
+
+During a hold, an effect is owed if the faults leave a quorum and the hosts that it needs. After the
+heal, every effect is owed.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from math import inf
+from typing import NamedTuple
+
+from wgmap_chaos.checkers.access import closings
+from wgmap_chaos.checkers.result import Result, Violation
+from wgmap_chaos.history.history import History
+from wgmap_chaos.history.records import (
+    CONVERGENCE,
+    Attempt,
+    DeviceDump,
+    Flow,
+    FlowRole,
+    Op,
+    Outcome,
+    Stage,
+)
+
+CLOSING = "a port closes"
+OPENING = "a port opens"
+DEVICE_REVOCATION = "a revoked device is cut off"
+PEER_REVOCATION = "a revoked peer is dropped"
+NOTIFICATION = "a subscriber is notified"
+
+
+class Expectation(NamedTuple):
+    """An effect that is owed. The first three fields identify it across stages."""
+
+    operation: str
+    subject: str
+    since: float
+    met_at: float | None  # None: It has not come by the end of the stage.
+    detail: str = ""  # the last error
+
+
+class _Scope:
+    """The part of the lab that the active faults of a stage leave working."""
+
+    def __init__(self, history: History, stage: Stage) -> None:
+        run = history.run
+        effects = history.effects_of(stage.round) if stage.is_hold else []
+        self._down = {host for effect in effects for host in effect.down}
+        self._is_failover = any(effect.is_failover for effect in effects)
+        working = len(set(run.server_names) - self._down)
+        needed = 1 if run.engine == "etcd" else run.servers // 2 + 1
+        self.has_server = working > 0
+        self.has_quorum = working >= needed and not any(effect.is_outage for effect in effects)
+
+    def leaves(self, hosts: Collection[str] = (), gateways: Collection[str] = ()) -> bool:
+        """Return whether a quorum works, and these hosts, and the holder among these gateways."""
+        has_holder = self._is_failover or self._down.isdisjoint(gateways)
+        return self.has_quorum and has_holder and self._down.isdisjoint(hosts)
+
+    def carries(self, flow: Flow) -> bool:
+        """Return whether a flow's path works, or can be repaired."""
+        return self.leaves((flow.source, flow.target), flow.gateways)
+
+
+def _first_end(stage: Stage, successes: Iterable[tuple[float, float | None]]) -> float | None:
+    """Return the earliest end of the operations (start, end) that lie within a stage."""
+    ends = (ended for begun, ended in successes if begun >= stage.begun and ended is not None)
+    return min((ended for ended in ends if ended <= stage.ended), default=None)
+
+
+def _service(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
+    """Expect a success of each kind of operation that the load tries."""
+    for op in (Op.LOOKUP, Op.REFRESH, Op.REGISTER, Op.ENROL):
+        is_owed = scope.has_server if op is Op.LOOKUP else scope.has_quorum
+        if is_owed and op in history.run.operations:
+            calls = ((call.begun, call.ended) for call in history.of(op, Outcome.OK))
+            yield Expectation(op.value, "", stage.begun, _first_end(stage, calls))
+    attempts = (each for each in history.attempts if each.operation != CONVERGENCE)
+    yield from _successes(stage, scope, attempts)
+
+
+def _convergence(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
+    """Expect each condition of a recovered lab."""
+    if not stage.is_hold:
+        attempts = (each for each in history.attempts if each.operation == CONVERGENCE)
+        yield from _successes(stage, scope, attempts)
+
+
+def _successes(stage: Stage, scope: _Scope, attempts: Iterable[Attempt]) -> Iterator[Expectation]:
+    groups = defaultdict[tuple[str, str], list[Attempt]](list)
+    for attempt in attempts:
+        if attempt.ended <= stage.ended:
+            groups[attempt.operation, attempt.subject].append(attempt)
+    for (operation, subject), group in groups.items():
+        if any(scope.leaves(each.hosts, each.gateways) for each in group):
+            successes = ((each.begun, each.ended) for each in group if not each.error)
+            met_at = _first_end(stage, successes)
+            yield Expectation(operation, subject, stage.begun, met_at, group[-1].error)
+
+
+def _traffic(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
+    """Expect each flow to work. This completes moves, double jumps and failovers."""
+    for name, log in history.flows.items():
+        if log.flow.role is FlowRole.DATA and scope.carries(log.flow):
+            met_at = log.working_since(stage.due, stage.ended)
+            yield Expectation("traffic flows", name, stage.due, met_at)
+
+
+def _rights(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
+    """Expect each acknowledged change of a right to be in force at the hosts."""
+    since = _last_recovery(history, stage)
+    openings = [
+        call for call in history.of(Op.OPEN, Outcome.OK) if since < (call.ended or inf) <= stage.due
+    ]
+    for name, log in history.flows.items():
+        witness = history.flows.get(log.flow.witness)
+        if witness is None or not scope.carries(witness.flow):
+            continue
+        is_port = log.flow.role is FlowRole.TOGGLED
+        for closed, reopened in closings(history, log.flow):
+            # A device is enrolled again by the heal, so only the hold can show its revocation.
+            if since < closed <= stage.due and (is_port or stage.is_hold):
+                met_at = log.closed_since(witness, closed, min(reopened, stage.ended))
+                yield Expectation(CLOSING if is_port else DEVICE_REVOCATION, name, closed, met_at)
+        for opening in openings if is_port else ():
+            met_at = min(log.passed(opening.begun, stage.ended), default=None)
+            yield Expectation(OPENING, name, opening.begun, met_at)
+    yield from _revoked_peers(history, stage, scope, since)
+
+
+def _revoked_peers(
+    history: History, stage: Stage, scope: _Scope, since: float
+) -> Iterator[Expectation]:
+    """Expect each agent's device to be without the hostile peers that are revoked."""
+    by_agent = defaultdict[str, list[DeviceDump]](list)
+    for dump in history.dumps:
+        if since < dump.at and dump.ended <= stage.ended:
+            by_agent[dump.agent].append(dump)
+    for agent in sorted({dump.agent for dump in history.dumps}):
+        if not scope.leaves([agent]):
+            continue
+        dumps = by_agent[agent]
+        held_until = {name: dump.at for dump in dumps for name in dump.prefixes}
+        for peer in history.hostile:
+            is_new = since < peer.revoked_at
+            if peer.revoked_at <= stage.due and (is_new or peer.name in held_until):
+                last_held = max(peer.revoked_at, held_until.get(peer.name, -inf))
+                met_at = min((dump.at for dump in dumps if dump.at > last_held), default=None)
+                subject = f"{peer.name} at {agent}"
+                yield Expectation(PEER_REVOCATION, subject, peer.revoked_at, met_at)
+
+
+def _last_recovery(history: History, stage: Stage) -> float:
+    """Return the time up to which the recovery before a stage has demanded all changes."""
+    earlier = (each for each in history.stages if not each.is_hold and each.due < stage.due)
+    return max((each.due for each in earlier), default=-inf)
+
+
+def _pushes(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
+    """Expect each change of a mapping to reach the clients that have looked it up."""
+    if not scope.has_quorum:
+        return
+    since = _last_recovery(history, stage)
+    subscribers = _subscribers(history, stage, since)
+    notified = defaultdict[tuple[str, str], list[tuple[float, int]]](list)
+    for call in history.of(Op.NOTIFIED):
+        if since < call.begun <= stage.ended:
+            notified[call.who, call.key].append((call.begun, call.result or 0))
+    revoked = {call.key for call in history.of(Op.REVOKE)}
+    for register in history.of(Op.REGISTER, Outcome.OK):
+        is_due = since < register.begun and (register.ended or inf) <= stage.due
+        if not is_due or register.result != register.value or register.who in revoked:
+            continue
+        for client, subscribed_at in subscribers[register.key].items():
+            if subscribed_at < register.begun and client != register.who:
+                heard = notified[client, register.key]
+                times = (at for at, number in heard if number >= (register.value or 0))
+                subject = f"{client} of {register.key}"
+                yield Expectation(NOTIFICATION, subject, register.begun, min(times, default=None))
+
+
+def _subscribers(history: History, stage: Stage, since: float) -> dict[str, dict[str, float]]:
+    """Return for each EID the clients that have subscribed in this round, and since when.
+
+    A subscription ends with its responder, and simulated clients, unlike agents, do not renew it.
+    So those at a server that the round's faults touch do not count.
+    """
+    touched = {host for effect in history.effects_of(stage.round) for host in effect.targets}
+    subscribers = defaultdict[str, dict[str, float]](dict)
+    for call in history.of(Op.LOOKUP, Outcome.OK):
+        if call.begun > since and call.authoritative and call.result and call.server not in touched:
+            subscribers[call.key].setdefault(call.who, call.ended or inf)
+    return subscribers
+
+
+class _Checker(NamedTuple):
+    expect: Callable[[History, Stage, _Scope], Iterator[Expectation]]
+    what: str
+
+
+CHECKERS = {
+    "service": _Checker(_service, "times that an operation worked under a fault or after it"),
+    "traffic": _Checker(_traffic, "times that a flow worked under a fault or after it"),
+    "rights": _Checker(_rights, "changes of a right that reached a host"),
+    "pushes": _Checker(_pushes, "changes of a mapping that reached a subscriber"),
+    "convergence": _Checker(_convergence, "conditions of a recovery"),
+}
+
+
+def expectations(history: History, stage: Stage, *checkers: str) -> list[Expectation]:
+    """Return the effects that are owed in a stage, by default those of all checkers."""
+    scope = _Scope(history, stage)
+    return [
+        expectation
+        for name in checkers or CHECKERS
+        for expectation in CHECKERS[name].expect(history, stage, scope)
+    ]
+
+
+def describe(expectation: Expectation) -> str:
+    """Name an effect that has not come."""
+    subject = f" ({expectation.subject})" if expectation.subject else ""
+    detail = f": {expectation.detail}" if expectation.detail else ""
+    return f"{expectation.operation}{subject}{detail}"
+
+
+def check(history: History) -> Iterator[Result]:
+    """Yield the result of each of ``CHECKERS``, over all stages."""
+    for name, checker in CHECKERS.items():
+        met = set()
+        violations = []
+        for stage in history.stages:
+            when = "while the faults were held" if stage.is_hold else "after the heal"
+            for expectation in expectations(history, stage, name):
+                if expectation.met_at is None:
+                    text = f"stuck {when}: {describe(expectation)}"
+                    violations.append(Violation(text, stage.due))
+                else:
+                    met.add(expectation[:3])
+        yield Result(name, len(met), checker.what, tuple(violations))

@@ -1,0 +1,182 @@
+"""Connects all workloads of a scenario to a running lab."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from random import Random
+
+from wgmap_chaos.history import file
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.waiting import until_true
+from wgmap_chaos.run import convergence
+from wgmap_chaos.run.scenario import Scenario
+from wgmap_chaos.workloads import (
+    agents,
+    client_host,
+    customer,
+    gateways,
+    handshakes,
+    probes,
+    readers,
+    traffic,
+)
+from wgmap_chaos.workloads.background import Pace, running
+from wgmap_chaos.workloads.client import SimulatedClient
+from wgmap_chaos.workloads.fleet import Fleet, Rates, identity
+from wgmap_chaos.workloads.hostile import HostilePeers
+from wgmap_chaos.workloads.hostile_tenant.workload import HostileTenant
+from wgmap_chaos.workloads.operators import Operators
+from wgmap_chaos.workloads.policies import Policies
+from wgmap_chaos.workloads.renewals import Renewals
+from wgmap_chaos.workloads.replication import Writes, sample_digests
+
+
+class Load:
+    """The workloads of one run."""
+
+    def __init__(self, scenario: Scenario, lab: Lab, recorder: file.Recorder) -> None:
+        """Create the host of the simulated clients; raises LabError."""
+        load = scenario.load
+        self._rates = load
+        self._seed = scenario.run.seed
+        self._lab = lab
+        self._recorder = recorder
+        self._record = recorder.add
+        self._netns = client_host.create(lab.plan)
+        self._servers = client_host.servers(lab.file)
+        self._pace = Pace()
+        rates = Rates(load.registers, load.lookups, load.refreshes, load.askers)
+        self._fleet = Fleet(rates, self._pace, self._rng("fleet"), self._record)
+        self._hostile = HostilePeers(
+            lab, self._netns, self._pace, self._seed, self._record, load.churn_prefixes
+        )
+        self._hostile.set_servers(self._servers)
+        self._tenant = HostileTenant(
+            lab, self._netns, load.hostile_tenant, self._pace, self._rng("tenant"), self._record
+        )
+        self._policies = Policies(lab, load.access, self._rng("policies"), recorder)
+        self._probes: probes.Probes | None = None
+        self._tenants = [0]
+        self._changes_of_rights: list[asyncio.Task[None]] = []
+
+    @asynccontextmanager
+    async def applied(self) -> AsyncIterator[None]:
+        """Run the workloads during the block, and record the servers' final state after it."""
+        async with AsyncExitStack() as clients:
+            clients.callback(self._close_clients)
+            await self._enrol()
+            async with self._traffic(), self._probing(), self._calls(), self._observations():
+                await self._hostile.wait_until_under_way()
+                yield
+            targets = [client.identity for client in self._clients]
+            if self._probes is not None:
+                targets += probes.identities()
+            askers = {each.identity.tenant: each for each in self._clients[: len(self._tenants)]}
+            await convergence.record_final_state(self._lab, askers, targets, self._record)
+
+    async def end_changes_of_rights(self) -> None:
+        """Finish the last closing or revocation, so that a last recovery can judge all of them."""
+        self._hostile.stop()
+        self._policies.stop()
+        tasks = self._changes_of_rights
+        await until_true(lambda: all(task.done() for task in tasks), "the last change of a right")
+
+    def update_server_keys(self) -> None:
+        """Tell the simulated clients the keys of servers that were replaced."""
+        self._servers = client_host.servers(self._lab.file)
+        for client in self._clients:
+            client.set_servers(self._servers)
+        self._tenant.set_servers(self._servers)
+        self._hostile.set_servers(self._servers)
+        if self._probes is not None:
+            self._probes.set_servers(self._servers)
+
+    def _rng(self, purpose: str) -> Random:
+        return Random(f"{purpose} {self._seed}")  # noqa: S311  # must be reproducible
+
+    @property
+    def _clients(self) -> list[SimulatedClient]:
+        return [*self._fleet.clients, *self._fleet.retired]
+
+    def _new_client(self, number: int) -> SimulatedClient:
+        rng = self._rng(f"client {number}")
+        own = identity(number, self._tenants)
+        return SimulatedClient(own, self._netns, self._servers, rng, self._record)
+
+    def _close_clients(self) -> None:
+        for client in self._clients:
+            client.close()
+
+    async def _enrol(self) -> None:
+        self._tenants += await client_host.add_tenants(self._lab, self._rates.tenants)
+        for number in range(self._rates.clients):
+            self._fleet.add(self._new_client(number))
+        await self._import([client_host.enrolment(each.identity) for each in self._clients])
+
+    async def _import(self, peers: list[dict[str, object]]) -> None:
+        await asyncio.to_thread(client_host.enrol, self._lab.file.servers[0], peers)
+
+    @asynccontextmanager
+    async def _traffic(self) -> AsyncIterator[None]:
+        await self._policies.apply_first()
+        async with customer.served(self._lab, self._rates.flow, self._record) as of_customer:
+            courses = traffic.data_courses(self._lab, self._rates.flow)
+            courses += *of_customer, *self._policies.courses
+            async with traffic.flowing(courses, self._record):
+                with handshakes.counted(self._lab, self._record):
+                    yield
+
+    @asynccontextmanager
+    async def _probing(self) -> AsyncIterator[None]:
+        """Run the probes during the block, and add their records to the history afterwards."""
+        if not self._rates.probes:
+            yield
+            return
+        path = self._recorder.path.with_name("probes.jsonl")
+        plan = probes.Plan(self._netns, str(path), self._rates.probes, self._seed)
+        self._probes, peers = await probes.Probes.start(plan)
+        try:
+            await self._import(peers)
+            self._probes.set_servers(self._servers)
+            yield
+        finally:
+            await self._probes.end()
+            for record in file.records(path):
+                self._record(record)
+            path.unlink()
+
+    @asynccontextmanager
+    async def _calls(self) -> AsyncIterator[None]:
+        """Run the workloads that write, and wait for their pending calls afterwards."""
+        rates = self._rates
+        rng = self._rng("operators")
+        operators = Operators(self._lab, self._fleet, self._new_client, rng, self._record)
+        writes = Writes(self._lab, self._rng("writes"), self._record)
+        async with self._tenant.attacking(self._servers), asyncio.TaskGroup() as tasks:
+            tasks.create_task(writes.run(rates.writes))
+            tasks.create_task(self._fleet.run())
+            tasks.create_task(operators.run(rates.operators))
+            self._changes_of_rights = [
+                tasks.create_task(self._hostile.run(rates.hostile)),
+                tasks.create_task(self._policies.run()),
+            ]
+            yield
+            for workload in (self._fleet, writes, operators):
+                workload.stop()
+
+    @asynccontextmanager
+    async def _observations(self) -> AsyncIterator[None]:
+        """Run the workloads whose pending calls no checker needs."""
+        lab = self._lab
+        rates = self._rates
+        async with running(
+            self._pace.run(self._record),
+            self._hostile.dump_devices(),
+            sample_digests(lab, rates.digests, self._record),
+            agents.make_contacts(lab, rates.contacts, self._rng("contacts"), self._record),
+            gateways.observe_holder(lab, self._record),
+            readers.query_names(lab, rates.names, self._rng("names"), self._record),
+            readers.follow_events(lab, rates.events, self._record),
+            Renewals(lab, self._rng("renewals"), self._record).run(rates.renewals),
+        ):
+            yield

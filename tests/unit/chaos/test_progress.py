@@ -1,0 +1,145 @@
+"""Which effects are owed while faults are held, and that all are owed after the heal."""
+
+from typing import Any
+
+import pytest
+
+from support.builders.chaos_run import (
+    GATEWAYS,
+    NO_QUORUM,
+    RUN,
+    SERVER_DOWN,
+    broken,
+    call,
+    dumps,
+    during,
+    flow,
+    revoked_peer,
+    rounds,
+)
+from wgmap_chaos.history.effect import Effect
+from wgmap_chaos.history.records import CONVERGENCE, Attempt, FlowRole, Op, Outcome
+
+MOVE = Effect(("a1",), data=True)
+
+
+def down(*hosts: str) -> Effect:
+    return Effect(hosts, down=hosts)
+
+
+@pytest.mark.parametrize(
+    ("op", "engine", "faults", "is_owed"),
+    [
+        (Op.REGISTER, "embedded", [SERVER_DOWN], True),
+        (Op.REGISTER, "embedded", [SERVER_DOWN, down("ms3")], True),
+        (Op.REGISTER, "embedded", [SERVER_DOWN, down("ms1")], False),
+        (Op.REGISTER, "etcd", [NO_QUORUM], True),
+        (Op.REGISTER, "etcd", [Effect(("e1", "e2"), is_outage=True)], False),
+        (Op.LOOKUP, "embedded", [NO_QUORUM], True),
+        (Op.LOOKUP, "embedded", [NO_QUORUM, down("ms1")], False),
+    ],
+)
+def test_a_write_is_owed_with_a_quorum_and_a_lookup_with_any_server(
+    op: Op, engine: str, faults: list[Effect], is_owed: bool
+) -> None:
+    run = RUN.model_copy(update={"engine": engine, "operations": (op,)})
+    before = rounds(faults), call(op, 70), call(op, 100, ended=105), call(op, 120, Outcome.UNKNOWN)
+    assert broken(*before, call(op, 149), call(op, 170), run=run) == set()
+    assert bool(broken(*before, call(op, 170), run=run)) is is_owed
+    assert broken(*before, call(op, 149), run=run) == {"service"}
+
+
+@pytest.mark.parametrize(
+    ("other", "is_owed"),
+    [
+        (SERVER_DOWN, True),
+        (down("a5"), True),
+        (NO_QUORUM, False),
+        (down("a1"), False),
+        (down("a2"), False),
+    ],
+)
+def test_a_flow_resumes_before_the_heal_if_quorum_ends_and_gateway_work(
+    other: Effect, is_owed: bool
+) -> None:
+    played = rounds([other, MOVE])
+    assert bool(broken(played, flow("a1>d1", during(100, 190), gateways=GATEWAYS))) is is_owed
+    assert broken(played, flow("a1>d1", during(150, 400), gateways=GATEWAYS)) == {"traffic"}
+
+
+def test_a_relayed_flow_may_lose_packets_but_must_resume() -> None:
+    assert broken(rounds(SERVER_DOWN), flow("a4>a5", during(100, 130), is_relayed=True)) == set()
+    assert broken(rounds(SERVER_DOWN), flow("a4>a5", during(100, 151), is_relayed=True)) == {
+        "traffic"
+    }
+
+
+@pytest.mark.parametrize(("transit_s", "found"), [(0.1, {"data flows"}), (4.0, set())])
+def test_a_fault_takes_only_the_earlier_packets_that_are_in_transit(
+    transit_s: float, found: set[str]
+) -> None:
+    assert broken(rounds((), MOVE), flow("a1>a2", during(197, 198), transit_s=transit_s)) == found
+
+
+def test_a_killed_agent_may_take_no_packet_with_it() -> None:
+    assert broken(rounds(down("a1")), flow("a1>a2", during(120, 121))) == {"data flows"}
+
+
+@pytest.mark.parametrize(("fault", "is_owed"), [(down("a5"), True), (down("a1"), False)])
+def test_a_revocation_waits_for_the_heal_only_at_an_agent_that_is_down(
+    fault: Effect, is_owed: bool
+) -> None:
+    assert bool(broken(rounds(fault), revoked_peer(105), dumps(during(0, 170)))) is is_owed
+    assert broken(rounds(fault), revoked_peer(105), dumps(during(0, 210))) == {"rights"}
+
+
+def test_a_peer_that_was_only_away_for_one_recovery_is_demanded_again() -> None:
+    device = dumps(lambda at: not 90 < at < 110, informed_at=999)
+    assert broken(rounds(()), revoked_peer(20), device) == {"rights"}
+
+
+def test_a_port_that_never_opens_is_stuck() -> None:
+    port = flow("a1>a2 port", lambda _: True, role=FlowRole.TOGGLED, witness="a1>a2")
+    assert broken(rounds(), call(Op.OPEN, 5), flow("a1>a2"), port) == {"rights"}
+
+
+def attempt(at: float, operation: str = "contact", **fields: Any) -> Attempt:
+    return Attempt(operation=operation, begun=at, ended=at + 1, **fields)
+
+
+@pytest.mark.parametrize(("host", "found"), [("a1", set()), ("a2", {"service"})])
+def test_an_operation_is_owed_unless_its_hosts_are_down(host: str, found: set[str]) -> None:
+    errors = {70: "", 120: "no reply", 170: ""}
+    attempts = (attempt(at, hosts=("a1", "a3"), error=error) for at, error in errors.items())
+    assert broken(rounds(down(host)), *attempts) == found
+
+
+@pytest.mark.parametrize(("error", "found"), [("", set()), ("at its old address", {"convergence"})])
+def test_each_condition_of_a_recovery_is_owed_after_the_heal(error: str, found: set[str]) -> None:
+    before = attempt(55, CONVERGENCE, subject="a1"), attempt(55, CONVERGENCE, subject="a2")
+    after = (
+        attempt(155, CONVERGENCE, subject="a1"),
+        attempt(155, CONVERGENCE, subject="a2", error=error),
+    )
+    assert broken(rounds(MOVE), *before, *after) == found
+
+
+@pytest.mark.parametrize(
+    ("server", "number", "at", "is_stuck"),
+    [
+        ("ms1", 2, 140, False),
+        ("ms1", 3, 140, False),
+        ("ms1", 1, 140, True),
+        ("ms1", 2, 170, True),
+        ("ms3", 1, 140, False),
+    ],
+    ids=["slowly", "of a later one", "of an older one", "after the heal", "its server died"],
+)
+def test_a_subscriber_is_notified(server: str, number: int, at: float, is_stuck: bool) -> None:
+    found = broken(
+        rounds(SERVER_DOWN),
+        call(Op.LOOKUP, 90, who="l2", server=server, result=1, authoritative=True),
+        call(Op.REGISTER, 105, who="l1", value=2, result=2),
+        call(Op.NOTIFIED, at, who="l2", result=number),
+    )
+    assert found == ({"pushes"} if is_stuck else set())
