@@ -11,7 +11,6 @@ superseded or repeated. To the protocols that is packet loss.
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2s
 from ipaddress import IPv6Address
@@ -29,11 +28,12 @@ MAX_SUBJECT_BYTES = 128 << 10  # of one server's messages about one peer
 MAX_WAIT_S = 2.0
 MESSAGE_OVERHEAD_BYTES = 512  # the memory of such a message besides its data
 SOURCE_BUCKETS = 128  # Sources can be forged, so they share a fixed number of queues.
-# Datagrams that are read from a socket for each message that is taken. The socket itself is one
-# queue, so the servers' one is emptied: a revocation must not wait there behind the many parts of
-# the notifications about its peer. Anybody can flood the data port, which would never be empty.
-SERVER_READ_AHEAD = 8192
-READ_AHEAD = 64
+READ_AHEAD = 64  # datagrams that are read from the data port for each message that is taken
+# A socket is a single queue, in which a revocation would wait behind the many parts of the
+# notifications about its peer. So the servers' socket is emptied before a message is taken, in
+# reads between which other work runs. The data port, which anybody can flood, might never be empty.
+SERVER_READ_AHEAD = 512
+SERVER_READS = 16  # Together they are more than the socket holds.
 _SOURCE_BYTES = 8  # One sender has a whole IPv6 /64.
 _SYNC = bytes((MessageType.SYNC,))
 
@@ -59,7 +59,8 @@ class FairQueues(Generic[M]):
     """Queues that take turns, with one message each. ``len()`` counts the queues."""
 
     _max_queue_bytes = MAX_TOTAL_BYTES
-    _max_read_ahead = READ_AHEAD
+    _read_ahead = READ_AHEAD
+    _reads = 1
     _max_wait_s = NEVER
     _overhead_bytes = 0  # of each message
     _is_last_message_final = False  # Then a repeat is queued last. Otherwise it is dropped.
@@ -69,6 +70,7 @@ class FairQueues(Generic[M]):
         # These are in the order of their turns, and none is empty.
         self._queues: OrderedDict[Hashable, _Queue[M]] = OrderedDict()
         self._size = 0  # bytes
+        self._full_reads = 0  # since the socket was last empty
         self._last_taken = -NEVER  # the time of arrival of the message that was taken last
 
     def __len__(self) -> int:
@@ -85,11 +87,19 @@ class FairQueues(Generic[M]):
         BlockingIOError if there is no datagram.
         """
         arrived = []
-        with suppress(BlockingIOError):
-            for _ in range(self._max_read_ahead):
+        self._full_reads += 1
+        try:
+            for _ in range(self._read_ahead):
                 if message := receive():
-                    arrived.append(message)  # noqa: PERF401  # The loop ends by an exception.
+                    arrived.append(message)  # noqa: PERF401  # An exception may end the loop.
+        except BlockingIOError:
+            self._full_reads = 0
         return arrived
+
+    @property
+    def is_read_due(self) -> bool:
+        """Whether ``read_ahead`` must be called again before a message can be taken."""
+        return self._full_reads % self._reads != 0
 
     def add(self, now: float, message: M) -> None:
         """Queue a message. A queue never holds two copies of it."""
@@ -115,7 +125,7 @@ class FairQueues(Generic[M]):
 
     def take(self, now: float) -> M | None:
         """Remove and return the next message that has not waited too long, if there is one."""
-        while self._queues:
+        while self._queues and not self.is_read_due:
             key, queue = next(iter(self._queues.items()))
             if now - next(iter(queue.messages.values())) > self._max_wait_s:
                 self._drop_oldest(key)
@@ -144,7 +154,8 @@ class ServerQueues(FairQueues[Message]):
     """The messages of the map servers, in one queue for each server and subject."""
 
     _max_queue_bytes = MAX_SUBJECT_BYTES
-    _max_read_ahead = SERVER_READ_AHEAD
+    _read_ahead = SERVER_READ_AHEAD
+    _reads = SERVER_READS
     _is_last_message_final = True  # A message about a peer supersedes the earlier ones.
 
     def _classify(self, message: Message) -> Hashable:

@@ -167,3 +167,12 @@ def test_forged_sources_and_tiny_messages_fill_only_so_much_memory() -> None:
         queues.add(0.0, early(number, source=PEER + number))
     assert len(queues) <= SOURCE_BUCKETS
     assert limit / 2 < len(take_all(queues)) <= limit
+
+
+def test_a_socket_that_never_empties_is_read_in_slices_and_still_yields_messages() -> None:
+    queues = filled(REVOCATION)
+    taken = []
+    for _ in range(fair_queues.SERVER_READS):
+        assert queues.read_ahead(lambda: None) == []
+        taken += [take_all(queues)]
+    assert taken == [[]] * (fair_queues.SERVER_READS - 1) + [[REVOCATION]]
