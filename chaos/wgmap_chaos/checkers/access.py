@@ -23,10 +23,7 @@ def check(history: History) -> Result:
             continue
         for since, until in _closed_periods(history, log, witness):
             checked += len(log.between(since, until)) if witness.arrived else 0
-            passed = log.passed(since, until)
-            if log.flow.role is FlowRole.TOGGLED:
-                passed = [sent for sent in passed if not _is_rewound(history, log, sent)]
-            if passed:
+            if passed := log.passed(since, until):
                 state = "never allowed" if since == -inf else f"seen closed at {since:.3f}"
                 text = f"{name} ({state}): {len(passed)} arrived, the first sent at {passed[0]:.3f}"
                 violations.append(Violation(text, passed[0]))
@@ -52,13 +49,20 @@ def _closed_periods(
         yield -inf, inf
     for closed, reopened in closings(history, log.flow):
         # An opening is recorded at its end, so a history that breaks off may lack the last one.
-        until = min(reopened, history.declared_until)
-        if (seen_at := log.closed_since(witness, closed, until)) is not None:
-            yield seen_at, until
+        period = closed, min(reopened, history.declared_until)
+        for since, until in _split_at_rewinds(history, log.flow, *period):
+            if (seen_at := log.closed_since(witness, since, until)) is not None:
+                yield seen_at, until
 
 
-def _is_rewound(history: History, log: PacketLog, sent: float) -> bool:
-    """Return whether the filter may run from a copy of a disk that never learned of the closing."""
-    filters = {log.flow.target, *log.flow.gateways}
-    effects = history.effects_during(sent, log.arrived[sent])
-    return any(effect.rewinds_disk and filters & {*effect.targets} for effect in effects)
+def _split_at_rewinds(
+    history: History, flow: Flow, since: float, until: float
+) -> Iterator[tuple[float, float]]:
+    """Split a period where the filter boots from an older disk, and must learn the closing anew."""
+    filters = {flow.target, *flow.gateways}
+    for fault in history.faults:
+        is_rewound = fault.effect.rewinds_disk and filters & {*fault.effect.targets}
+        if is_rewound and since < fault.effective and fault.begun < until:
+            yield since, fault.begun
+            since = fault.effective
+    yield since, until

@@ -54,7 +54,7 @@ class Cut:
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """A period in which a server's replica has ended and started again."""
+    """A period in which a server's replica has ended, started again and got a lease."""
 
     server: str
     since: float
@@ -121,21 +121,19 @@ class History:
             returned = _HighWaterMark(answers)
             for answer in answers:
                 is_older = answer.number < returned.before(answer.sent)
-                if is_older and (answer.authoritative or not self._has_crashed(answers, answer)):
+                if is_older and (answer.authoritative or not self._is_restarting(answer)):
                     text = f"{server} went back to {answer.number} at {answer.sent:.3f}"
                     yield Violation(text, answer.sent)
 
-    def _has_crashed(self, answers: list[Answered], older: Answered) -> bool:
-        """Return whether a server's last newer answer may be from before a crash.
+    def _is_restarting(self, answer: Answered) -> bool:
+        """Return whether an answer may come from a server that has had no lease since a crash.
 
         A server saves its commit index lazily, so only a leader can tell it the last commits.
         """
-        newer = [
-            each for each in answers if each.number > older.number and each.received < older.sent
-        ]
-        known_at = max(each.sent for each in newer)
         return any(
-            crash.server == older.server and known_at < crash.until and crash.since < older.received
+            crash.server == answer.server
+            and crash.since < answer.received
+            and answer.sent < crash.until
             for crash in self.crashes
         )
 

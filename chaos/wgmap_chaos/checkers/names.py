@@ -1,4 +1,4 @@
-"""A peer's name never yields another address, and no fault of other hosts causes a denial.
+"""A peer's name never yields another address, and is denied only if an end is down or restarts.
 
 Servers that do not know must not deny, because applications remember that.
 """
@@ -23,5 +23,5 @@ def _problem(history: History, query: NameQuery) -> str:
     if query.addresses:
         return "" if query.addresses == (query.expected,) else ", ".join(query.addresses)
     effects = history.effects_during(query.begun, query.ended)
-    touches_an_end = any({query.source, query.target} & {*effect.targets} for effect in effects)
-    return "" if touches_an_end else "a denial"
+    absent = {host for each in effects for host in (each.targets if each.roles else each.down)}
+    return "" if {query.source, query.target} & absent else "a denial"

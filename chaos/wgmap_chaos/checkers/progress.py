@@ -74,27 +74,33 @@ def _first_end(stage: Stage, successes: Iterable[tuple[float, float | None]]) ->
 
 def _service(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
     """Expect a success of each kind of operation that the load tries."""
-    for op in (Op.LOOKUP, Op.REFRESH, Op.REGISTER, Op.ENROL):
-        is_owed = scope.has_server if op is Op.LOOKUP else scope.has_quorum
-        if is_owed and op in history.run.operations:
+    # The port closes again only once its last change has reached every host.
+    toggled = [log.flow for log in history.flows.values() if log.flow.role is FlowRole.TOGGLED]
+    owes_closing = stage.is_hold and bool(toggled) and all(map(scope.carries, toggled))
+    is_owed = {Op.LOOKUP: scope.has_server, Op.CLOSE: owes_closing}
+    for op in history.run.operations:
+        if is_owed.get(op, scope.has_quorum):
             calls = ((call.begun, call.ended) for call in history.of(op, Outcome.OK))
             yield Expectation(op.value, "", stage.begun, _first_end(stage, calls))
     attempts = (each for each in history.attempts if each.operation != CONVERGENCE)
-    yield from _successes(stage, scope, attempts)
+    # To wait for every pair and server would take long, so only rounds without faults do that.
+    yield from _successes(stage, scope, attempts, of_each_subject=not stage.round)
 
 
 def _convergence(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
     """Expect each condition of a recovered lab."""
     if not stage.is_hold:
         attempts = (each for each in history.attempts if each.operation == CONVERGENCE)
-        yield from _successes(stage, scope, attempts)
+        yield from _successes(stage, scope, attempts, of_each_subject=True)
 
 
-def _successes(stage: Stage, scope: _Scope, attempts: Iterable[Attempt]) -> Iterator[Expectation]:
+def _successes(
+    stage: Stage, scope: _Scope, attempts: Iterable[Attempt], *, of_each_subject: bool
+) -> Iterator[Expectation]:
     groups = defaultdict[tuple[str, str], list[Attempt]](list)
     for attempt in attempts:
         if attempt.ended <= stage.ended:
-            groups[attempt.operation, attempt.subject].append(attempt)
+            groups[attempt.operation, attempt.subject if of_each_subject else ""].append(attempt)
     for (operation, subject), group in groups.items():
         if any(scope.leaves(each.hosts, each.gateways) for each in group):
             successes = ((each.begun, each.ended) for each in group if not each.error)
@@ -127,7 +133,7 @@ def _rights(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectati
                 met_at = log.closed_since(witness, closed, min(reopened, stage.ended))
                 yield Expectation(CLOSING if is_port else DEVICE_REVOCATION, name, closed, met_at)
         for opening in openings if is_port else ():
-            met_at = min(log.passed(opening.begun, stage.ended), default=None)
+            met_at = log.working_since(opening.begun, stage.ended)
             yield Expectation(OPENING, name, opening.begun, met_at)
     yield from _revoked_peers(history, stage, scope, since)
 
@@ -150,6 +156,10 @@ def _revoked_peers(
             if peer.revoked_at <= stage.due and (is_new or peer.name in held_until):
                 last_held = max(peer.revoked_at, held_until.get(peer.name, -inf))
                 met_at = min((dump.at for dump in dumps if dump.at > last_held), default=None)
+                # Only a revocation that is on the disk keeps the peer away for good.
+                must_be_saved = not stage.is_hold and peer.name in held_until
+                if must_be_saved and dumps[-1].last_revocation < peer.revocation:
+                    met_at = None
                 subject = f"{peer.name} at {agent}"
                 yield Expectation(PEER_REVOCATION, subject, peer.revoked_at, met_at)
 
@@ -187,9 +197,10 @@ def _subscribers(history: History, stage: Stage, since: float) -> dict[str, dict
     """Return for each EID the clients that have subscribed in this round, and since when.
 
     A subscription ends with its responder, and simulated clients, unlike agents, do not renew it.
-    So those at a server that the round's faults touch do not count.
+    So those at a server that the round may restart, or keep from the log, do not count.
     """
-    touched = {host for effect in history.effects_of(stage.round) for host in effect.targets}
+    effects = (each for each in history.effects_of(stage.round) if each.roles or each.down)
+    touched = {host for effect in effects for host in effect.minority or effect.targets}
     subscribers = defaultdict[str, dict[str, float]](dict)
     for call in history.of(Op.LOOKUP, Outcome.OK):
         if call.begun > since and call.authoritative and call.result and call.server not in touched:

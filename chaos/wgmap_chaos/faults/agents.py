@@ -191,8 +191,11 @@ async def route_own_network(lab: Lab, names: Sequence[str]) -> AsyncIterator[Eff
 
     await until(has_learned, f"{host.name} knows that {router.name} routes its network")
     yield Effect((host.name, router.name), (*AGENT_ROLES, WIREGUARD), data=True)
-    route = await asyncio.to_thread(shell.run, [*ip, "route", "get", str(LAN[2])])
-    assert "dev lan0" in route, f"{host.name} keeps its own network: {route}"
+
+    async def keeps_own_network() -> bool:
+        return "dev lan0" in await asyncio.to_thread(shell.run, [*ip, "route", "get", str(LAN[2])])
+
+    await until(keeps_own_network, f"{host.name} keeps its own network")
     await _reboot_with(lab, router, config)
     await lab.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": original})
     await asyncio.to_thread(shell.run, [*ip, "link", "delete", "lan0"])

@@ -19,7 +19,7 @@ from wgmap_chaos.lab.topology import RESOLVERS
 from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads import initiations
 
-DEVICES = 3  # two for flows, and the last one to be revoked
+DEVICES = 3  # two that stay, and the last one to be revoked
 FLOOD_PER_S = 5000
 Failure = Callable[[Lab, str], AbstractAsyncContextManager[Effect]]
 
@@ -31,7 +31,7 @@ async def owner_and_standby(lab: Lab, rng: Random) -> tuple[str, str]:
 
 
 async def last_device(lab: Lab, _rng: Random) -> StockDevice:
-    """Choose the device that has no flow."""
+    """Choose the device whose flows have a witness."""
     return lab.devices[-1]
 
 

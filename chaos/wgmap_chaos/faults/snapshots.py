@@ -38,11 +38,10 @@ async def left_behind(lab: Lab, name: str) -> AsyncIterator[Effect]:
         retained = SNAPSHOT_ENTRIES // 10
         target: int = view["applied_index"] + servers.UNAPPLIED_MARGIN + retained
         yield effect
-
-        async def are_compacted() -> bool:
-            return await oldest_snapshot() >= target
-
-        await until(are_compacted, f"the other servers have a snapshot beyond entry {target}")
+        # The load decides how long this takes, so the limit applies to each few entries.
+        for _ in range(2 * SNAPSHOT_ENTRIES // servers.UNAPPLIED_MARGIN):
+            if await oldest_snapshot() < target:
+                await servers.wait_for_new_entries(lab, others[0])
     await until(lambda: _counter(lab, name, "snapshots_installed"), f"{name} installs a snapshot")
 
 

@@ -54,7 +54,7 @@ class PacketLog:
         while ``witness``, an allowed flow on the same path, loses nothing from before to after it.
         """
         for streak in _streaks(self.between(since, until)):
-            is_missing = self.arrived.keys().isdisjoint(streak)
+            is_missing = all(self.arrived.get(sent, inf) >= until for sent in streak)
             if is_missing and witness.works_around(streak[0], streak[-1], until):
                 return streak[0]
         return None

@@ -150,7 +150,7 @@ class Late(_Record):
 
 
 class Attempt(_Record):
-    """One try of an operation that owes progress. Each subject of it owes its own success."""
+    """One try of an operation that owes progress. Its subject is a pair, a host or a condition."""
 
     kind: Literal["attempt"] = "attempt"
     operation: str

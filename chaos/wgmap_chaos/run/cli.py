@@ -91,7 +91,7 @@ def run(
     print(f"\n{report.text()}")
     for abort in history.aborts:
         if rest := [each.number for each in runner.planned if each.number > abort.round > 0]:
-            print(f"the rest: {command} ROUNDS={rest[0]}-{rest[-1]}")
+            print(f"the rest: {command} ROUNDS={','.join(map(str, rest))}")
     print(f"report:  {(out / writing.PAGE).resolve().as_uri()}")
     print(f"picture: {(out / writing.PLOT).resolve().as_uri()}", flush=True)
     _require_held(results)

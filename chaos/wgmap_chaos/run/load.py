@@ -55,6 +55,7 @@ class Load:
             lab, self._netns, load.hostile_tenant, self._pace, self._rng("tenant"), self._record
         )
         self._policies = Policies(lab, load.access, self._rng("policies"), recorder)
+        self._renewals = Renewals(lab, self._rng("renewals"), self._record)
         self._probes: probes.Probes | None = None
         self._tenants = [0]
         self._changes_of_rights: list[asyncio.Task[None]] = []
@@ -66,7 +67,7 @@ class Load:
             clients.callback(self._close_clients)
             await self._enrol()
             async with self._traffic(), self._probing(), self._calls(), self._observations():
-                await self._hostile.wait_until_under_way()
+                await until_true(self._hostile.is_under_way, "the first hostile peer attacks")
                 yield
             targets = [client.identity for client in self._clients]
             if self._probes is not None:
@@ -75,9 +76,10 @@ class Load:
             await convergence.record_final_state(self._lab, askers, targets, self._record)
 
     async def end_changes_of_rights(self) -> None:
-        """Finish the last closing or revocation, so that a last recovery can judge all of them."""
+        """Finish the last closing, revocation and renewal, so that a last recovery judges them."""
         self._hostile.stop()
         self._policies.stop()
+        self._renewals.stop()
         tasks = self._changes_of_rights
         await until_true(lambda: all(task.done() for task in tasks), "the last change of a right")
 
@@ -159,6 +161,7 @@ class Load:
             self._changes_of_rights = [
                 tasks.create_task(self._hostile.run(rates.hostile)),
                 tasks.create_task(self._policies.run()),
+                tasks.create_task(self._renewals.run(rates.renewals)),
             ]
             yield
             for workload in (self._fleet, writes, operators):
@@ -175,8 +178,7 @@ class Load:
             sample_digests(lab, rates.digests, self._record),
             agents.make_contacts(lab, rates.contacts, self._rng("contacts"), self._record),
             gateways.observe_holder(lab, self._record),
-            readers.query_names(lab, rates.names, self._rng("names"), self._record),
+            readers.query_names(lab, rates.names, self._record),
             readers.follow_events(lab, rates.events, self._record),
-            Renewals(lab, self._rng("renewals"), self._record).run(rates.renewals),
         ):
             yield

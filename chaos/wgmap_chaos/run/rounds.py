@@ -21,9 +21,7 @@ from wgmap_chaos.run.schedule import PlannedRound
 
 POLL_S = 0.5
 MAX_NAMED_HOSTS = 5
-LAST_LOOK_S = (
-    10.0  # at a lab that is stuck, so that the report names only the flows that are broken
-)
+LAST_LOOK_S = 10.0  # at a lab that is stuck, so that the report names only the broken flows
 WITHOUT_FAULTS = PlannedRound(0, ())
 
 
@@ -56,8 +54,6 @@ class Rounds:
         healed = now()
         deadline = Deadline(STUCK_S)
         await self._converge(deadline)
-        if not deadline.remaining:
-            deadline = Deadline(LAST_LOOK_S)
         missing = await self._wait_for_effects(healed, deadline, is_hold=False)
         self._record(Round(number=planned.number, begun=begun, ended=now()))
         if missing:
@@ -98,15 +94,26 @@ class Rounds:
         self, begun: float, deadline: Deadline, *, is_hold: bool
     ) -> list[Expectation]:
         """Wait until a stage is over, record it, and return the effects that have not come."""
-        due = now()
+        stage = Stage(round=self.current, is_hold=is_hold, begun=begun, due=begun, ended=begun)
+        # The operations come first, because one of them is a closing whose effect is then due.
+        stage, _ = await self._poll(stage, deadline, "service")
+        last_look = Deadline(LAST_LOOK_S)
+        deadline = max(deadline, last_look, key=lambda each: each.remaining)
+        stage, missing = await self._poll(stage.model_copy(update={"due": stage.ended}), deadline)
+        self._record(stage)
+        return missing
+
+    async def _poll(
+        self, stage: Stage, deadline: Deadline, *checkers: str
+    ) -> tuple[Stage, list[Expectation]]:
+        """Extend a stage until these checkers miss nothing in it, or until the deadline."""
         while True:
-            await asyncio.sleep(POLL_S)
-            stage = Stage(round=self.current, is_hold=is_hold, begun=begun, due=due, ended=now())
-            expected = progress.expectations(self._history, stage)
+            stage = stage.model_copy(update={"ended": now()})
+            expected = progress.expectations(self._history, stage, *checkers)
             missing = [expectation for expectation in expected if expectation.met_at is None]
             if not (missing and deadline.remaining):
-                self._record(stage)
-                return missing
+                return stage, missing
+            await asyncio.sleep(POLL_S)
 
 
 def _label(fault: Fault) -> str:

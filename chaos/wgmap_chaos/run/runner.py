@@ -118,6 +118,8 @@ class Runner:
             Op.REFRESH: load.refreshes,
             Op.REGISTER: load.registers,
             Op.ENROL: load.writes,
+            Op.REVOKE: load.writes,
+            Op.CLOSE: load.access,
         }
         # A part of a scenario owes its share of the work.
         owed = {name: int(count * self._share) for name, count in self._scenario.minimums.items()}

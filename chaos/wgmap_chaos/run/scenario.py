@@ -70,7 +70,7 @@ class LoadSection(Section):
     lookups: Rate = 30.0
     refreshes: Rate = 8.0
     operators: Rate = 0.5
-    writes: Rate = 1.0  # enrolments that are never retried
+    writes: Rate = 1.0  # enrolments and revocations that are never retried
     digests: Rate = 0.5  # comparisons of the servers' states
     flow: Annotated[float, Field(ge=1, le=1000)] = 10.0  # packets of each flow
     contacts: Rate = 0.5

@@ -36,7 +36,8 @@ async def make_contacts(
 
 def _make_contact(lab: Lab, source: str, target: str) -> Attempt:
     ends = lab.agent(source), lab.agent(target)
-    attempt = partial(Attempt, operation=CONTACT, hosts=(source, target))
+    pair = " and ".join(sorted((source, target)))
+    attempt = partial(Attempt, operation=CONTACT, subject=pair, hosts=(source, target))
     try:
         forget(*ends)
     except WgmapError as error:

@@ -40,7 +40,7 @@ from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_prefix=24))
 SUBNETS6: Sequence[IPNetwork] = list(ip_network("fd66::bad:0:0/106").subnets(new_prefix=112))
 LIFE_S = (3.0, 20.0)
-CONNECT_ROUNDS = 30  # for the first peer; agents behind NATs may never have a session with it
+CONNECT_ROUNDS = 15  # for the first peer; agents behind NATs may never have a session with it
 CONNECT_TRIES = 4
 CONNECT_INTERVAL_S = 0.55  # a tunnel initiates at most twice a second
 POLL_S = 0.2
@@ -125,7 +125,7 @@ class HostilePeers:
         self._key_owners: dict[bytes, str] = {}
         self._subnet_owners: dict[IPNetwork, str] = {}
         self._connected: set[str] = set()  # the peers that an agent has had a session with
-        self._is_under_way = asyncio.Event()
+        self._is_under_way = False
         self._stopped = asyncio.Event()
 
     def set_servers(self, servers: Sequence[ServerEndpoint]) -> None:
@@ -135,9 +135,9 @@ class HostilePeers:
         if self._client is not None:
             self._client.set_servers(servers)
 
-    async def wait_until_under_way(self) -> None:
-        """Wait until the first peer has had a session, which faults could prevent for all peers."""
-        await self._is_under_way.wait()
+    def is_under_way(self) -> bool:
+        """Return whether the first peer has had a session, which faults could prevent for all."""
+        return self._is_under_way
 
     def stop(self) -> None:
         """Revoke the current peer, and enrol no other."""
@@ -146,7 +146,7 @@ class HostilePeers:
     async def run(self, rate: float) -> None:
         """Run until stopped; ``rate``: datagrams per second, 0 for no hostile peers."""
         if not rate:
-            self._is_under_way.set()
+            self._is_under_way = True
             return
         for number in itertools.count():
             if self._stopped.is_set():
@@ -191,9 +191,9 @@ class HostilePeers:
             "control_key": str(client.identity.key.public),
         }
         await self._change(rng, Op.ENROL, name, "/v1/peers", enrolment)
-        if not self._is_under_way.is_set():
+        if not self._is_under_way:
             await self._get_first_session(client, rate, rng)
-            self._is_under_way.set()
+            self._is_under_way = True
         end = now() + life_s
         while now() < end and not self._stopped.is_set():
             attack = attacker.attack() if client.accepted else attacker.introduce()

@@ -16,7 +16,8 @@ from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet
 
 MAX_ATTEMPTS = 8
-RETRY_S = 1.0
+ATTEMPT_TIMEOUT_S = 20.0  # A frozen server must not hold a workload up until the heal.
+RETRY_S = 0.5
 BACKUP_TIMEOUT_S = 60.0
 MIN_SILENT = 4  # clients that never ask; with fewer, none is revoked
 # The admin API answers 503 for both uncertain and failed proposals. Only the text tells them apart.
@@ -107,7 +108,7 @@ async def operate(
     *,
     attempts: int = MAX_ATTEMPTS,
 ) -> Call:
-    """Send a request to random servers until one performs or refuses it; return its record.
+    """Send a request to servers in turn until one performs or refuses it; return its record.
 
     The outcome is FAIL only if no attempt can have taken effect.
     """
@@ -115,14 +116,16 @@ async def operate(
     outcome = Outcome.FAIL
     error = ""
     server = ""
+    in_turn = cycle(rng.sample(lab.server_names, len(lab.server_names)))
     for attempt in range(attempts):
         if attempt:
             await asyncio.sleep(RETRY_S)
-        server = rng.choice(lab.server_names)
+        server = next(in_turn)
         try:
-            await asyncio.to_thread(request, Client(lab.paths.socket(server)))
-        except UnavailableError as failure:
-            error = str(failure)
+            async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
+                await asyncio.to_thread(request, Client(lab.paths.socket(server)))
+        except (UnavailableError, TimeoutError) as failure:
+            error = str(failure) or "no answer"
             if NOT_APPLIED not in error:
                 outcome = Outcome.UNKNOWN
             continue

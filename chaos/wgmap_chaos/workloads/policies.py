@@ -17,6 +17,7 @@ from wgmap.cli.api_client import Client
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Call, FlowRole, Op
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.observation import REQUEST_TIMEOUT_S
 from wgmap_chaos.lab.topology import DEFAULT_TENANT
 from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads.operators import insist, operate
@@ -29,7 +30,7 @@ FORBIDDEN_PORT = 7101
 EVERYBODY = ("*", "* 0.0.0.0/0", "* ::/0")  # all peers, and the networks that they route
 FORBIDDEN_PER_S = 1.0
 # For so long the port stays as it is, after the change was seen on every path.
-DWELL_S = {Op.OPEN: (0.5, 3.0), Op.CLOSE: (3.0, 12.0)}
+DWELL_S = {Op.OPEN: (0.0, 1.0), Op.CLOSE: (1.0, 6.0)}
 POLL_S = 0.5
 
 
@@ -104,7 +105,7 @@ class Policies:
         flows = self._recorder.history.flows
         toggled = (log for log in flows.values() if log.flow.role is FlowRole.TOGGLED)
         if change.op is Op.OPEN:
-            return all(log.passed(change.ended) for log in toggled)
+            return all(log.working_since(change.begun) for log in toggled)
         return all(log.closed_since(flows[log.flow.witness], change.ended) for log in toggled)
 
     async def _pause(self, seconds: float) -> bool:
@@ -128,7 +129,8 @@ class Policies:
 
         def request(client: Client) -> None:
             # Without If-Match, a paused server could perform an old opening after a closing.
-            client.change("PUT", PATH, body, revision=client.get(PATH)["etag"])
+            etag = client.get(PATH, timeout_s=REQUEST_TIMEOUT_S)["etag"]
+            client.change("PUT", PATH, body, revision=etag)
 
         attempt = partial(operate, self._lab, self._rng, op, str(TOGGLED_PORT), request)
         return await insist(attempt, self._recorder.add)

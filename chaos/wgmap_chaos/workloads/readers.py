@@ -7,7 +7,6 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from random import Random
 
 import dns.message
 import dns.rcode
@@ -34,17 +33,19 @@ async def polling(read: Callable[[], None], rate: float) -> None:
         await asyncio.sleep(1 / rate)
 
 
-async def query_names(lab: Lab, rate: float, rng: Random, record: Callable[[Record], None]) -> None:
+async def query_names(lab: Lab, rate: float, record: Callable[[Record], None]) -> None:
     """Let the ends of flows resolve each other. Other queries would forestall first contacts."""
     flows = pairs(lab.agents_of(DEFAULT_TENANT)) + pairs(lab.agents_of(SIGNED_TENANT))
-    in_turn = itertools.cycle(flows)
+    forth = [(pair.source, pair.target) for pair in flows]
+    in_turn = itertools.cycle(forth + [(target, source) for source, target in forth])
 
     def query() -> None:
-        pair = next(in_turn)
-        source, target = rng.sample((pair.source, pair.target), 2)
+        source, target = next(in_turn)
         begun = now()
         addresses = _resolve(lab.netns(source), f"{target}.{DOMAIN}")
-        attempt = partial(Attempt, operation="name query", hosts=(source, target), begun=begun)
+        attempt = partial(
+            Attempt, operation="name query", subject=source, hosts=(source, target), begun=begun
+        )
         record(attempt(ended=now(), error="" if addresses else f"{source} finds no {target}"))
         if addresses is not None:
             answer = NameQuery(
@@ -79,7 +80,7 @@ async def follow_events(lab: Lab, rate: float, record: Callable[[Record], None])
         server = next(servers)
         client = Client(lab.paths.socket(server))
         begun = now()
-        attempt = partial(Attempt, operation="reading of events", begun=begun)
+        attempt = partial(Attempt, operation="reading of events", subject=server, begun=begun)
         try:
             body = b"".join(
                 client.receive("/v1/events", headers=headers, timeout_s=QUERY_TIMEOUT_S)

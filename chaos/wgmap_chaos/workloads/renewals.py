@@ -3,6 +3,7 @@
 import asyncio
 from base64 import b64decode
 from collections.abc import Callable
+from contextlib import suppress
 from random import Random
 
 from wgmap.clock import now
@@ -39,12 +40,18 @@ class Renewals:
         self._lab = lab
         self._rng = rng
         self._record = record
+        self._stopped = asyncio.Event()
 
     async def run(self, rate: float) -> None:
-        """Renew about ``rate`` times a second, until cancelled."""
-        while rate and self._lab.agents_of(SIGNED_TENANT):
+        """Renew about ``rate`` times a second, until stopped."""
+        while not self._stopped.is_set() and rate > 0 and self._lab.agents_of(SIGNED_TENANT):
             await insist(self._renew, self._record)
-            await asyncio.sleep(self._rng.expovariate(rate))
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._stopped.wait(), self._rng.expovariate(rate))
+
+    def stop(self) -> None:
+        """Start no further renewal."""
+        self._stopped.set()
 
     async def _renew(self) -> Call:
         # Two renewals end a certificate, so they rightly cut off a host that has missed both.

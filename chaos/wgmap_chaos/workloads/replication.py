@@ -6,18 +6,22 @@ from collections.abc import Callable
 from ipaddress import IPv6Address
 from random import Random
 
+from wgmap.cli.api_client import Client, Values
 from wgmap.clock import now
 from wgmap.wg.keys import PrivateKey
-from wgmap_chaos.history.records import Digest, Op, Record
+from wgmap_chaos.history.records import Digest, Op, Outcome, Record
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads.operators import operate
 
 FIRST_EID = IPv6Address("fd66::c0de:0:0")  # in the overlay, and used by no other workload
+# The peers have their own tenant. Otherwise each of their revocations would go to all agents, and
+# carry along any earlier one that the product had failed to deliver.
+TENANT = {"name": "writes", "max_peers": 500_000}
 MAX_PENDING = 32  # a write to a paused server blocks a thread
 
 
 class Writes:
-    """Enrols a new peer with each write and never retries, so every reported outcome is checked."""
+    """Enrols and revokes new peers, and never retries, so every reported outcome is checked."""
 
     def __init__(self, lab: Lab, rng: Random, record: Callable[[Record], None]) -> None:
         self._lab = lab
@@ -27,12 +31,13 @@ class Writes:
         self._stopped = asyncio.Event()
 
     async def run(self, rate: float) -> None:
-        """Write ``rate`` times per second until stopped."""
+        """Enrol ``rate`` peers per second until stopped."""
+        await self._lab.change("POST", "/v1/tenants", TENANT)
         async with asyncio.TaskGroup() as tasks:
             for number in itertools.count():
                 if self._stopped.is_set() or not rate:
                     return
-                await asyncio.sleep(self._rng.expovariate(rate))
+                await asyncio.sleep(self._rng.uniform(0, 2 / rate))
                 await self._pending.acquire()
                 tasks.create_task(self._write(number))
 
@@ -44,19 +49,21 @@ class Writes:
         name = f"w{number}"
         peer = {
             "name": name,
+            "tenant": TENANT["name"],
             "prefixes": [f"{FIRST_EID + number}/128"],
             "control_key": str(PrivateKey.generate().public),
         }
-        call = await operate(
-            self._lab,
-            self._rng,
-            Op.ENROL,
-            name,
-            lambda client: client.change("POST", "/v1/peers", peer),
-            attempts=1,
-        )
-        self._record(call)
+        if await self._try(Op.ENROL, name, "/v1/peers", peer):
+            await self._try(Op.REVOKE, name, f"/v1/peers/{name}/revoke", ())
         self._pending.release()
+
+    async def _try(self, op: Op, name: str, path: str, body: Values | tuple[()]) -> bool:
+        def request(client: Client) -> None:
+            client.change("POST", path, body)
+
+        call = await operate(self._lab, self._rng, op, name, request, attempts=1)
+        self._record(call)
+        return call.outcome is Outcome.OK
 
 
 async def sample_digests(lab: Lab, rate: float, record: Callable[[Record], None]) -> None:

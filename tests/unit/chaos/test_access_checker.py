@@ -56,9 +56,10 @@ def test_no_fault_excuses_a_port_that_was_never_allowed() -> None:
     ids=["an outage", "a reboot", "the sender's old disk", "its own old disk"],
 )
 def test_a_port_that_was_seen_closed_stays_closed(fault: Effect, is_broken: bool) -> None:
-    leaking = port(lambda at: at > 12 and at != 120.5)
+    leaking = port(lambda at: at > 12 and at != 102.5)
     result = check(call(Op.OPEN, 5), CLOSED, WITNESS, leaking, fault=fault)
     assert bool(result.broken) is is_broken
+    assert check(CLOSED, WITNESS, port(lambda at: at > 12 and at != 120.5), fault=fault).broken
 
 
 def test_a_broken_path_does_not_pass_for_a_closed_port() -> None:

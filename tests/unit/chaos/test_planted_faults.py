@@ -77,7 +77,7 @@ def test_a_revoked_device_that_passes_while_a_server_is_down_is_found() -> None:
         ("ms1", False, (90, 160), {"staleness"}),
         ("ms3", False, (90, 160), set()),
         ("ms3", True, (90, 160), {"staleness"}),
-        ("ms3", False, (210, 220), {"staleness"}),
+        ("ms3", False, (190, 220), {"staleness"}),
     ],
     ids=["without a lease", "after its own crash", "with a lease again", "long after its crash"],
 )

@@ -20,6 +20,7 @@ from support.builders.chaos_run import (
 from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.history.records import CONVERGENCE, Attempt, FlowRole, Op, Outcome
 
+CUT_OFF = Effect(("ms1", "ms2", "ms3"), down=("ms3",), minority=("ms3",))
 MOVE = Effect(("a1",), data=True)
 
 
@@ -94,8 +95,25 @@ def test_a_revocation_waits_for_the_heal_only_at_an_agent_that_is_down(
 
 
 def test_a_peer_that_was_only_away_for_one_recovery_is_demanded_again() -> None:
-    device = dumps(lambda at: not 90 < at < 110, informed_at=999)
-    assert broken(rounds(()), revoked_peer(20), device) == {"rights"}
+    device = dumps(lambda at: not 90 < at < 110)
+    assert "rights" in broken(rounds(()), revoked_peer(20), device)
+
+
+def test_an_agent_that_never_saves_a_revocation_is_stuck() -> None:
+    assert broken(rounds(), revoked_peer(20), dumps(during(0, 25), informed_at=999)) == {"rights"}
+
+
+@pytest.mark.parametrize(("fault", "found"), [(SERVER_DOWN, {"service"}), (down("a2"), set())])
+def test_a_hold_needs_a_closing_of_its_own_if_all_hosts_run(fault: Effect, found: set[str]) -> None:
+    run = RUN.model_copy(update={"operations": (Op.CLOSE,)})
+    port = flow("a1>a2 port", during(106, 400), role=FlowRole.TOGGLED, witness="a1>a2")
+    assert broken(rounds(fault), flow("a1>a2"), port, call(Op.CLOSE, 105), run=run) == set()
+    assert broken(rounds(fault), flow("a1>a2"), port, call(Op.CLOSE, 155), run=run) == found
+
+
+def test_a_working_pair_does_not_hide_one_that_always_fails() -> None:
+    attempts = attempt(60, subject="a1 and a3"), attempt(60, subject="a1 and a5", error="no reply")
+    assert broken(rounds(), *attempts) == {"service"}
 
 
 def test_a_port_that_never_opens_is_stuck() -> None:
@@ -135,9 +153,12 @@ def test_each_condition_of_a_recovery_is_owed_after_the_heal(error: str, found: 
     ],
     ids=["slowly", "of a later one", "of an older one", "after the heal", "its server died"],
 )
-def test_a_subscriber_is_notified(server: str, number: int, at: float, is_stuck: bool) -> None:
+@pytest.mark.parametrize("fault", [SERVER_DOWN, CUT_OFF], ids=["killed", "cut off"])
+def test_a_subscriber_is_notified(
+    fault: Effect, server: str, number: int, at: float, is_stuck: bool
+) -> None:
     found = broken(
-        rounds(SERVER_DOWN),
+        rounds(fault),
         call(Op.LOOKUP, 90, who="l2", server=server, result=1, authoritative=True),
         call(Op.REGISTER, 105, who="l1", value=2, result=2),
         call(Op.NOTIFIED, at, who="l2", result=number),

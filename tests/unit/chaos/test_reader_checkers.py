@@ -43,7 +43,10 @@ def test_no_answer_is_false_and_only_a_fault_of_an_end_may_cause_a_denial(
         source="a1", target="a2", begun=at, ended=at + 1, expected=ADDRESS, addresses=addresses
     )
     expected = (f"a1 got {problem} for a2",) if problem else ()
-    assert names.check(history(rounds(Effect((victim,)), ()), query)).broken == expected
+    assert (
+        names.check(history(rounds(Effect(("a1", victim), down=(victim,)), ()), query)).broken
+        == expected
+    )
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,9 @@ class Bystander:
             answer = await self._portal.ask(server, "PATCH", f"/v1/peers/{NAME}", body)
             error = "" if answer.status == HTTPStatus.OK else str(answer)
             operation = "request of a tenant"
-            self._record(Attempt(operation=operation, begun=begun, ended=now(), error=error))
+            self._record(
+                Attempt(operation=operation, subject=server, begun=begun, ended=now(), error=error)
+            )
             await asyncio.sleep(INTERVAL_S)
 
     async def _watch_leader(self, server: str) -> None:
