@@ -36,11 +36,15 @@ TEST_TIMEOUT_S = 300 * TIME_SCALE
 CHAOS_RESULTS = ROOT / ".chaos/mutants.jsonl"
 CHAOS_SEEDS = (1, 2)  # A single seed may not trigger the bug.
 CHAOS_TIMEOUT_S = 900 * TIME_SCALE
-# A short scenario with little load is enough to expose a mutant.
+# Only the load that these mutants need. With many clients, a lost write is not soon overwritten.
 SCENARIO = """
 [load]
+clients = 150
 askers = 8
-registers = 24.0
+registers = 16.0
+hostile = 0.0
+access = 0.0
+probes = 0.0
 [faults]
 kinds = {kinds}
 hold_s = [3.0, 6.0]
