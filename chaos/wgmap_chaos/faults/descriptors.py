@@ -38,7 +38,8 @@ async def few_descriptors(lab: Lab, name: str) -> AsyncIterator[Effect]:
                 return not await asyncio.to_thread(_is_served, path, connections)
 
             await until(refuses, f"{name} has no descriptors left")
-            yield Effect((name,), down=(name,))
+            # A replica that cannot open a snapshot exits, and its supervisor starts another.
+            yield Effect((name,), ("replica",), down=(name,))
         connections.close()
         await until(lambda: _answers(lab, name), f"{name} has descriptors again")
 

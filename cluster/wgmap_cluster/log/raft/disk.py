@@ -15,7 +15,8 @@ from typing import Any, BinaryIO
 from wgmap.files import sync_directory
 from wgmap_cluster.log.interface import LogError, TemporaryError
 
-_DISK_FULL = {errno.ENOSPC, errno.EDQUOT}
+# A lack of space, descriptors or memory passes, and says nothing against the data on the disk.
+_SHORTAGES = {errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 
 
 class CorruptError(LogError):
@@ -40,7 +41,7 @@ def _as_log_error(path: Path, action: str) -> Iterator[None]:
         msg = f"{path}: cannot {action}: {error.strerror or error}"
         # A restart does not repair a failed sync: until a reboot, the page cache may still return
         # data that never reached the disk.
-        is_temporary = error.errno in _DISK_FULL and action != "sync"
+        is_temporary = error.errno in _SHORTAGES and action != "sync"
         raise (TemporaryError if is_temporary else LogError)(msg) from error
 
 

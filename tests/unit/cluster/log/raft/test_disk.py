@@ -4,6 +4,7 @@ import errno
 import os
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -94,3 +95,11 @@ def test_a_full_disk_can_pass_and_a_failed_sync_cannot(
     with pytest.raises(LogError, match="cannot sync: No space left") as caught:
         Disk().create(tmp_path / "file").sync()
     assert not isinstance(caught.value, TemporaryError)
+
+
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO])
+def test_a_shortage_of_descriptors_or_memory_is_no_broken_disk(code: int, tmp_path: Path) -> None:
+    error = OSError(code, os.strerror(code))
+    with patch("os.open", side_effect=error), pytest.raises(LogError) as caught:
+        Disk().create(tmp_path / "raft.snapshot.new")
+    assert isinstance(caught.value, TemporaryError) is (code != errno.EIO)
