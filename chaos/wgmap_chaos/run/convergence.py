@@ -23,7 +23,9 @@ MAX_CONCURRENT = 20
 FindProblem: TypeAlias = Callable[[], Awaitable[str]]  # It returns "" if there is none.
 
 
-async def converge(lab: Lab, recorder: Recorder, deadline: Deadline) -> None:
+async def converge(
+    lab: Lab, recorder: Recorder, askers: Sequence[SimulatedClient], deadline: Deadline
+) -> None:
     """Wait until each condition of a recovery holds, or the deadline has passed, and record it."""
     begun = now()
 
@@ -36,7 +38,7 @@ async def converge(lab: Lab, recorder: Recorder, deadline: Deadline) -> None:
         recorder.add(attempt)
 
     await wait("all servers are authoritative", partial(_server_problem, lab))
-    await asyncio.gather(*itertools.starmap(wait, _conditions_of_hosts(lab)))
+    await asyncio.gather(*itertools.starmap(wait, _conditions_of_hosts(lab, askers)))
     # This comes last: while mappings still change, a tunnel that looks up may yet be reset.
     await asyncio.gather(
         *(
@@ -46,7 +48,11 @@ async def converge(lab: Lab, recorder: Recorder, deadline: Deadline) -> None:
     )
 
 
-def _conditions_of_hosts(lab: Lab) -> Iterator[tuple[str, FindProblem]]:
+def _conditions_of_hosts(
+    lab: Lab, askers: Sequence[SimulatedClient]
+) -> Iterator[tuple[str, FindProblem]]:
+    for name in lab.server_names:
+        yield f"{name} answers lookups", partial(_responder_problem, name, askers)
     for name in lab.agent_names:
         yield f"{name} is known where it is", partial(lab.mapping_problem, name)
     if lab.agents_of(SIGNED_TENANT):
@@ -64,6 +70,13 @@ async def _server_problem(lab: Lab) -> str:
         if others := [each["name"] for each in status["servers"] if not each["authoritative"]]:
             return f"{name} says that these are not: {', '.join(others)}"
     return ""
+
+
+async def _responder_problem(server: str, askers: Sequence[SimulatedClient]) -> str:
+    """Ask one responder alone. The load's lookups fail over, and so would hide a deaf one."""
+    calls = await asyncio.gather(*(each.ask(each.identity, Op.LOOKUP, server) for each in askers))
+    unanswered = ", ".join(call.who for call in calls if not call.authoritative)
+    return f"no authoritative answer for {unanswered}" if unanswered else ""
 
 
 async def _ping_problem(lab: Lab, source: str, target: str) -> str:

@@ -7,7 +7,7 @@ from random import Random
 
 from wgmap_chaos.history import file
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.lab.waiting import until_true
+from wgmap_chaos.lab.waiting import Deadline, until_true
 from wgmap_chaos.run import convergence
 from wgmap_chaos.run.scenario import Scenario
 from wgmap_chaos.workloads import (
@@ -74,6 +74,11 @@ class Load:
                 targets += probes.identities()
             askers = {each.identity.tenant: each for each in self._clients[: len(self._tenants)]}
             await convergence.record_final_state(self._lab, askers, targets, self._record)
+
+    async def converge(self, deadline: Deadline) -> None:
+        """Wait for the conditions of a recovery, and record them."""
+        askers = self._fleet.clients[: self._rates.askers]
+        await convergence.converge(self._lab, self._recorder, askers, deadline)
 
     async def end_changes_of_rights(self) -> None:
         """Finish the last closing, revocation and renewal, so that a last recovery judges them."""

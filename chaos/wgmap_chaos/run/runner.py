@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from wgmap.clock import now
@@ -23,7 +22,6 @@ from wgmap_chaos.lab import interruption
 from wgmap_chaos.lab.errors import StuckError
 from wgmap_chaos.lab.interruption import interruptible
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.run import convergence
 from wgmap_chaos.run.load import Load
 from wgmap_chaos.run.rounds import WITHOUT_FAULTS, Rounds
 from wgmap_chaos.run.scenario import Scenario
@@ -80,8 +78,7 @@ class Runner:
         if scenario.load.hostile_tenant or scenario.run.shared_gateway:
             await portal.open_api(lab)
         load = Load(scenario, lab, recorder)
-        converge = partial(convergence.converge, lab, recorder)
-        rounds = Rounds(lab, recorder, converge, load.update_server_keys)
+        rounds = Rounds(lab, recorder, load.converge, load.update_server_keys)
         async with running(Watch(lab, recorder.add).run()), load.applied():
             self._rounds = rounds
             await rounds.play(WITHOUT_FAULTS)
