@@ -33,10 +33,10 @@ from wgmap_cluster.log.raft import directory as log_directory
 from wgmap_cluster.membership_file import CLUSTER_ID_BYTES, SavedMembership
 from wgmap_cluster.replica.members import member_of
 from wgmap_cluster.state import commands, servers
-from wgmap_cluster.state.commands import Bootstrap, Origin, Reason, RefusedError
-from wgmap_cluster.state.machine import decide
+from wgmap_cluster.state.commands import Bootstrap, Origin, Reason
+from wgmap_cluster.state.evaluation import evaluate
+from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
-from wgmap_cluster.state.state import State
 
 # Documentation addresses (RFC 5737, RFC 3849), which only a default route covers.
 _ELSEWHERE = {socket.AF_INET: "203.0.113.1", socket.AF_INET6: "2001:db8:ffff::1"}
@@ -72,6 +72,7 @@ def init(
                 f" {config.server.name} --replace`, and otherwise empty {directory} first"
             )
         command = _bootstrap(config)
+    entry = _first_entry(command)
     if config.etcd:
         etcd_founding.require_unused(config.etcd)
     _write_settings(path, settings)
@@ -79,9 +80,9 @@ def init(
         _save(directory, SavedMembership(command.cluster_id, command.servers))
     # The log comes last, because init can be repeated for as long as there is none.
     if config.etcd:
-        etcd_founding.found(config.etcd, command.cluster_id, commands.encode(command))
+        etcd_founding.found(config.etcd, command.cluster_id, entry)
     else:
-        _found_embedded_log(config, command)
+        _found_embedded_log(config, command.servers[0], entry)
     return config
 
 
@@ -132,18 +133,17 @@ def clear(plan: Refounding, saved_keys: Mapping[str, bytes]) -> Path | None:
     return aside
 
 
-def _found_embedded_log(config: ServerConfig, command: Bootstrap) -> None:
-    [server] = command.servers
+def _found_embedded_log(config: ServerConfig, server: Server, entry: bytes) -> None:
     founder = member_of(server, config.mesh.raft_port)
     with _unused(config.server.state_dir):
         try:
-            log_directory.found(config.server.state_dir, founder, commands.encode(command))
+            log_directory.found(config.server.state_dir, founder, entry)
         except LogError as error:
             raise WgmapError(str(error)) from error
 
 
 def _bootstrap(config: ServerConfig) -> Bootstrap:
-    """Make the keys, and return the first command of the log. Raises ConfigError."""
+    """Make the keys, and return the command that creates the cluster. Raises ConfigError."""
     control_prefix = prefix_to_bytes(config.control.prefix)
     keys = state_dir.make_keys(config.server.state_dir)
     mesh_address, control_address = servers.addresses(control_prefix, config.server.name)
@@ -156,18 +156,21 @@ def _bootstrap(config: ServerConfig) -> Bootstrap:
         mesh_address=mesh_address,
         control_address=control_address,
     )
-    command = Bootstrap(
+    return Bootstrap(
         cluster_id=os.urandom(CLUSTER_ID_BYTES),
         control_prefix=control_prefix,
         overlay=tuple(map(prefix_to_bytes, config.overlay.prefixes)),
         servers=(server,),
         origin=Origin(server.name, "init", datetime.now(UTC).isoformat(timespec="seconds")),
     )
-    try:  # A log whose first command is refused would be of no use.
-        decide(State(), commands.decode(commands.encode(command)))
-    except (RefusedError, commands.CommandError) as error:
-        raise ConfigError(f"no cluster can be founded with these settings: {error}") from error
-    return command
+
+
+def _first_entry(command: Bootstrap) -> bytes:
+    """Return the entry with the cluster's first rows. Raises ConfigError."""
+    entry, [result] = evaluate(Machine(), [commands.encode(command)])
+    if entry is None:
+        raise ConfigError(f"no cluster can be founded with these settings: {result}")
+    return entry
 
 
 def join(path: Path, invitation: Invitation, endpoints: Sequence[HostPort]) -> ServerConfig:

@@ -2,6 +2,8 @@
 
 A server needs both before it has applied its log: to refuse the servers of another cluster, and to
 open its tunnels. ``wgmap-server init`` and ``join`` create the file, and the replica updates it.
+
+Every start reads this file first, on both engines. So it also names the format of all data.
 """
 
 from pathlib import Path
@@ -17,11 +19,16 @@ from wgmap_cluster.state.rows import Server
 from wgmap_cluster.state.state import State
 
 NAME = "membership.json"
+FORMAT = 2  # Until release 0.2 the log held commands, and this file named no format.
 CLUSTER_ID_BYTES = 16
 FIRST_STEP = (
     "to add it to a cluster or to replace a lost server, pipe `wgmap server invite` on a member"
     " into `wgmap-server join` here; to found a new cluster, run `wgmap-server init`"
 )
+
+
+class _Header(Struct, frozen=True):
+    format: int = 1
 
 
 class SavedMembership(Struct, frozen=True):
@@ -30,6 +37,7 @@ class SavedMembership(Struct, frozen=True):
     cluster_id: Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUSTER_ID_BYTES)]
     servers: tuple[Server, ...]
     index: int = 0  # in the log, at which these were the servers
+    format: int = FORMAT
 
     @classmethod
     def of(cls, state: State, index: int) -> Self:
@@ -38,8 +46,16 @@ class SavedMembership(Struct, frozen=True):
         return cls(state.cluster.id, servers, index)
 
     @classmethod
-    def decode(cls, text: str | bytes) -> Self:
-        """Decode the result of ``encode``. Raises ValueError."""
+    def decode(cls, text: str | bytes, source: str = "the cluster") -> Self:
+        """Decode the result of ``encode``. Raises ValueError, or ConfigError for another format."""
+        found = msgspec.json.decode(text, type=_Header).format
+        if found != FORMAT:
+            age = "an earlier" if found < FORMAT else "a later"
+            raise ConfigError(
+                f"{source} has the data of {age} release (format {found}; this release reads"
+                f" {FORMAT}), which was left as it is; run that release again, or found a new"
+                " cluster in an empty state directory"
+            )
         return msgspec.json.decode(text, type=cls)
 
     def encode(self) -> str:
@@ -55,7 +71,7 @@ def find(directory: Path) -> SavedMembership | None:
     """Read the file, or return None if there is none. Raises ConfigError if it is unusable."""
     path = directory / NAME
     try:
-        return SavedMembership.decode(path.read_bytes())
+        return SavedMembership.decode(path.read_bytes(), str(directory))
     except FileNotFoundError:
         return None
     except OSError as error:

@@ -1,7 +1,7 @@
 """Record the files of this release in ``tests/formats/MAJOR.MINOR``. README.md has the command.
 
 The programs write them in a lab. A small cluster takes no snapshot by itself, so this script asks
-the engines for one; the etcd engine gets the commands of the lab's log.
+the engines for one; the etcd engine gets the rows of the lab's log.
 """
 
 import asyncio
@@ -12,6 +12,7 @@ import signal
 import socket
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from formats import stored
@@ -31,7 +32,9 @@ from wgmap_chaos.lab.waiting import Deadline
 from wgmap_cluster.config import EtcdSection
 from wgmap_cluster.log.etcd import oneshot
 from wgmap_cluster.log.raft.directory import replay
+from wgmap_cluster.state import entries
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import pack
 
 HOST_NAME = "example"
 TIMEOUT_S = 120.0
@@ -157,9 +160,17 @@ def record_lab(lab: Lab, out: Path) -> None:
     (out / "rows.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
 
 
+def renumbered_entries(state_dir: Path) -> Iterator[bytes]:
+    """Yield a server's accepted entries with the bases of a log that has no others between them."""
+    machine = Machine()
+    accepted = [data for index, data in stored.entries_in(state_dir) if machine.apply(index, data)]
+    for base, data in enumerate(accepted):
+        yield entries.encode(data[0], base, pack(entries.decode(data).rows, len(data)))
+
+
 async def fill_etcd(etcd: EtcdCluster, out: Path) -> None:
-    """Write the server's commands through the etcd engine, with an early snapshot."""
-    first, *others = stored.commands_in(out / "server")
+    """Write the server's rows through the etcd engine, with an early snapshot."""
+    first, *others = renumbered_entries(out / "server")
     cluster_id = stored.cluster_id(out)
     settings = EtcdSection.model_validate(etcd.settings())
     await oneshot.write_first_entry(settings, cluster_id, first)
@@ -167,8 +178,8 @@ async def fill_etcd(etcd: EtcdCluster, out: Path) -> None:
     log = etcd_cluster.PatientLog(roster, settings, out / "etcd", Machine(), on_fatal=print)
     await log.start()
     assert await log.take_snapshot()
-    for command in others:
-        await log.propose(command)
+    for entry in others:
+        assert (await log.propose(entry)).result
     await log.stop()
 
 

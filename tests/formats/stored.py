@@ -13,11 +13,11 @@ from wgmap_cluster.log.raft.wal import LogImage
 from wgmap_cluster.state.state import State
 
 
-def commands_in(state_dir: Path) -> list[bytes]:
-    """Return the commands in a server's log, including those that its snapshot covers."""
+def entries_in(state_dir: Path) -> list[tuple[int, bytes]]:
+    """Return the index and data of each entry with rows, also if the snapshot covers it."""
     path = state_dir / WAL_NAME
     entries = LogImage(path, path.read_bytes()).entries
-    return [data[1:] for data, _, _ in entries if data[:1] == COMMAND_ENTRY]
+    return [(index, data[1:]) for data, index, _ in entries if data[:1] == COMMAND_ENTRY]
 
 
 def cluster_id(release: Path) -> bytes:

@@ -20,6 +20,7 @@ from formats import stored
 from support.builders.proofs import admit
 from support.builders.state_machine import ORIGIN, Driver
 from wgmap import __version__
+from wgmap.errors import ConfigError
 from wgmap.protocol import joining, trust
 from wgmap_agent import config
 from wgmap_agent.core.problems import Problems
@@ -28,17 +29,18 @@ from wgmap_agent.host import store
 from wgmap_chaos.lab.etcd.cluster import PREFIX
 from wgmap_cluster import membership_file, state_dir
 from wgmap_cluster.admin import backup, tokens
-from wgmap_cluster.cli import backup_file
+from wgmap_cluster.cli import backup_file, stopped_server
 from wgmap_cluster.log.etcd import position
 from wgmap_cluster.log.etcd.follower import Follower
 from wgmap_cluster.log.etcd.keys import Keys
 from wgmap_cluster.log.raft.directory import check_state, replay
 from wgmap_cluster.policy.rules import Document
 from wgmap_cluster.signing import directory
-from wgmap_cluster.state import commands, policies, rows
+from wgmap_cluster.state import commands, policies, rows, rules
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.state import State
+from wgmap_cluster.supervisor import supervisor
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.name for path in HERE.glob("[0-9]*"))
@@ -129,6 +131,31 @@ def test_a_snapshot_and_the_log_after_it_give_the_same_state(release: Path, stat
     assert_customers(release, state)
 
 
+def test_the_state_is_read_without_any_rule(release: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rules, "RULES", {})
+    machine = Machine()
+    replay(release / "server", machine)
+    assert_recorded_rows(release, machine.state)
+
+
+def test_the_files_of_an_earlier_format_are_refused_untouched(release: Path) -> None:
+    """Release 0.2 named no format in its membership, and its log had format 1."""
+    server = release / "server"
+    membership = json.loads((server / membership_file.NAME).read_text())
+    del membership["format"]
+    (server / membership_file.NAME).write_text(json.dumps(membership))
+    wal = server / "raft.wal"
+    wal.write_bytes(b"wgmapwal\x01" + wal.read_bytes()[9:])
+    settings = release / "server.toml"
+    settings.write_text(f'[server]\nname = "ms1"\nstate_dir = "{server}"\n')
+    before = {path: path.read_bytes() for path in server.iterdir()}
+    with pytest.raises(ConfigError, match="the data of an earlier release"):
+        supervisor.run(settings)
+    with pytest.raises(ConfigError, match="use the release that wrote it"):
+        stopped_server.read(server)
+    assert {path: path.read_bytes() for path in server.iterdir()} == before
+
+
 def test_a_server_keeps_its_cluster_and_its_keys(release: Path, state: State) -> None:
     own = state.servers["ms1"]
     membership = membership_file.find(release / "server")
@@ -158,7 +185,7 @@ class RecordedEtcd:
 
 
 def test_the_entries_in_etcd_give_the_same_state(release: Path) -> None:
-    """The snapshot has only the first command, so today's rules apply all the others."""
+    """The snapshot has only the first entry."""
     client: Any = RecordedEtcd(release / "etcd/keys.jsonl")
     machine = Machine()
     listener = Mock(is_removed=lambda: True)  # The follower then ends before it watches.

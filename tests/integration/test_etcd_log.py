@@ -15,12 +15,12 @@ from support.builders.etcd_cluster import CLUSTER_ID, Cluster
 from support.waiting import eventually
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
-from wgmap_cluster.log.etcd import diagnosis, keys
+from wgmap_cluster.log.etcd import diagnosis, keys, position
 from wgmap_cluster.log.etcd.client import Client, Connection, EtcdError, Status
 from wgmap_cluster.log.etcd.follower import Follower
 from wgmap_cluster.log.etcd.keys import Keys
 from wgmap_cluster.log.etcd.position import Position
-from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, Outcome
+from wgmap_cluster.log.interface import Outcome
 
 LOST = "etcd was restored, emptied or edited"
 
@@ -286,6 +286,71 @@ async def test_a_removed_server_applies_and_writes_nothing_more(two: Cluster) ->
     assert (await removed.propose(b"x")).outcome is Outcome.NOT_APPLIED
 
 
+async def list_with_stale_answers(cluster: Cluster, name: str, stale: list[keys.Summary]) -> None:
+    """Make a server list the log while etcd repeats former answers, and wait for its new watch."""
+    follower = cluster.logs[name]._follower
+    read_summary = follower._read_summary
+
+    async def read() -> keys.Summary:
+        return stale.pop() if stale else await read_summary()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(follower, "_read_summary", read)
+        follower.list_again()
+        await eventually(lambda: not stale and (follower.is_current or follower.loss))
+
+
+async def test_stale_answers_stop_no_server(two: Cluster) -> None:
+    stale = await two.logs["ms2"]._follower._read_summary()
+    await two.commit("ms2", b"one")
+    await list_with_stale_answers(two, "ms2", 3 * [stale])
+    for name in two.logs:
+        await two.commit(name, b"on it goes")
+
+
+async def test_a_request_that_a_watch_delivers_again_is_handled_once(two: Cluster) -> None:
+    handled = list[bytes]()
+
+    async def answer(request: bytes) -> bytes:
+        handled.append(request)
+        return b"done"
+
+    two.logs["ms2"].on_asked(answer)
+    stale = await two.logs["ms2"]._follower._read_summary()
+    await two.logs["ms1"].ask("ms2", b"first")
+    await list_with_stale_answers(two, "ms2", [stale])
+    await two.logs["ms1"].ask("ms2", b"second")
+    assert handled == [b"first", b"second"]
+
+
+async def test_a_wrong_digit_in_the_saved_position_stops_no_server(two: Cluster) -> None:
+    await two.commit("ms2", b"one")
+    await two.stop("ms2")
+    path = two.base / "ms2" / position.NAME
+    assert '"entries":2' in path.read_text()
+    path.write_text(path.read_text().replace('"entries":2', '"entries":7'))
+    await two.start("ms2")
+    await two.commit("ms2", b"two")
+
+
+async def test_an_unreadable_entry_stops_its_readers_and_marks_no_loss(two: Cluster) -> None:
+    log = two.logs["ms1"]
+    request = log._keys.append(keys.new_entry_key(0), [], log._follower.position)
+    request.success[-1].request_put.value = b"of another format"
+    await log._client.transact(request)
+    await eventually(lambda: len(two.failures) == 2)
+    assert all("entry 1 of the log" in str(two.failures.pop(name)) for name in two.logs)
+    assert not await two.ctl("get", f"{two.prefix}lost")
+
+
+@pytest.mark.slow
+async def test_a_server_that_writes_but_hears_nothing_does_not_lead(two: Cluster) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(two.logs["ms1"], "on_message", lambda *_: None)
+        await eventually(lambda: two.logs["ms2"].status().leader == "ms2")
+    await eventually(lambda: two.logs["ms2"].status().leader == "ms1")
+
+
 async def require_frozen(cluster: Cluster, name: str, commands: list[bytes]) -> None:
     await eventually(lambda: LOST in cluster.problems(name))
     log = cluster.logs[name]
@@ -373,7 +438,7 @@ async def test_a_full_quota_stops_writes_but_not_reads(tmp_path: Path) -> None:
 
 async def _has_room(etcd: EtcdCluster) -> bool:
     try:
-        await asyncio.to_thread(etcd.ctl, "put", "filler", text="x" * 8 * MAX_COMMAND_BYTES)
+        await asyncio.to_thread(etcd.ctl, "put", "filler", text="x" * 256 * 1024)
     except LabError as error:
         assert "space exceeded" in str(error)  # noqa: PT017  # It ends a loop.
         return False

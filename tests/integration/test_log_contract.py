@@ -8,10 +8,16 @@ from typing import Any, TypeAlias
 import pytest
 
 from support.builders import etcd_cluster, raft_cluster
+from support.builders.deciders import RunningDeciders
 from support.builders.log_cluster import LogCluster
+from support.builders.state_machine import ORIGIN, bootstrap, enrol
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
-from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, CannotApplyError, Outcome
+from wgmap_cluster.log.interface import MAX_ENTRY_BYTES, CannotApplyError, Outcome
+from wgmap_cluster.replica.forwarding import AfterLostRace
+from wgmap_cluster.state import rules
+from wgmap_cluster.state.commands import Command, Done, Revoke, encode
+from wgmap_cluster.state.machine import Machine
 
 Servers: TypeAlias = LogCluster[Any]
 
@@ -23,7 +29,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 
 @pytest.fixture(params=["embedded", "etcd"])
-async def three(
+async def unstarted(
     request: pytest.FixtureRequest, tmp_path: Path, patient_etcd_client: None
 ) -> AsyncIterator[Servers]:
     cluster: Servers
@@ -32,10 +38,15 @@ async def three(
         await cluster.found()
     else:
         cluster = raft_cluster.Cluster(tmp_path, 3)
-    await cluster.start()
-    await cluster.leader()
     yield cluster
     await cluster.stop()
+
+
+@pytest.fixture
+async def three(unstarted: Servers) -> Servers:
+    await unstarted.start()
+    await unstarted.leader()
+    return unstarted
 
 
 @pytest.mark.parametrize("from_snapshot", [False, True], ids=["entries", "snapshot"])
@@ -141,13 +152,6 @@ async def test_another_server_takes_over_and_nothing_is_lost(three: Servers) -> 
     assert [machine.commands for machine in three.machines.values()] == [wanted] * 3
 
 
-async def test_an_exception_in_apply_ends_one_proposal_only(three: Servers) -> None:
-    proposal = await three.follower().propose(b"raise")
-    assert proposal.outcome is Outcome.NOT_APPLIED
-    assert "a bug: ValueError" in proposal.reason
-    assert (await three.follower().propose(b"fine")).result == 1
-
-
 async def test_a_note_reaches_the_other_servers(three: Servers) -> None:
     three.logs["ms1"].publish(b"applied 7")
     others = (three.logs["ms2"], three.logs["ms3"])
@@ -157,9 +161,9 @@ async def test_a_note_reaches_the_other_servers(three: Servers) -> None:
 
 async def test_a_command_has_a_size_limit(three: Servers) -> None:
     leader = await three.leader()
-    with pytest.raises(ValueError, match="32769 bytes"):
-        await leader.propose(b"x" * (MAX_COMMAND_BYTES + 1))
-    sizes = (MAX_COMMAND_BYTES, MAX_COMMAND_BYTES - 1, 1, 0)
+    with pytest.raises(ValueError, match=f"{MAX_ENTRY_BYTES + 1} bytes"):
+        await leader.propose(b"x" * (MAX_ENTRY_BYTES + 1))
+    sizes = (MAX_ENTRY_BYTES, MAX_ENTRY_BYTES - 1, 1, 0)
     done = [await three.follower().propose(b"x" * size) for size in sizes]
     assert {proposal.outcome for proposal in done} == {Outcome.APPLIED}
 
@@ -195,16 +199,51 @@ async def test_callers_are_not_left_waiting_by_a_stop(three: Servers) -> None:
         await three.regain_quorum()
 
 
-async def test_a_server_stops_at_a_command_that_is_too_new(
+async def test_a_server_stops_at_an_entry_that_it_cannot_apply(
     three: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(_index: int, _command: bytes) -> None:
-        raise CannotApplyError("too new")
+        raise KeyError("a bug")
 
     leader = await three.leader()
     old = three.name_of(three.follower())
     monkeypatch.setattr(three.machines[old], "apply", refuse)
-    assert (await leader.propose(b"new")).outcome is Outcome.APPLIED
+    proposal = await leader.propose(b"new")
     await eventually(lambda: old in three.failures)
     assert isinstance(three.failures[old], CannotApplyError)
+    assert f"entry {proposal.index} of the log" in str(three.failures[old])
+    assert (await leader.propose(b"the others go on")).outcome is Outcome.APPLIED
     assert (await three.logs[old].propose(b"x")).outcome is Outcome.NOT_APPLIED
+
+
+async def test_decisions_survive_races_and_a_release_without_the_rules(
+    unstarted: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    servers = unstarted
+    servers.new_machine = Machine
+    await servers.start()
+    deciders = RunningDeciders()
+    for name, machine in servers.machines.items():
+        deciders.start(name, machine, servers.logs[name], AfterLostRace(machine))
+
+    async def is_done(name: str, command: Command) -> bool:
+        proposal = await deciders[name].submit(encode(command), TIMEOUT_S)
+        assert proposal.outcome is Outcome.APPLIED, proposal
+        return isinstance(proposal.result, Done)
+
+    try:
+        await servers.leader()
+        assert await is_done("ms1", bootstrap())
+        for host in range(1, 6):
+            rivals = [enrol("laptop", 10 * host + rival, "10.66.0.1/32") for rival in range(3)]
+            assert sum(await asyncio.gather(*map(is_done, servers.names, rivals))) == 1
+            assert await is_done("ms2", Revoke("laptop", ORIGIN))
+    finally:
+        await deciders.stop()
+    acknowledged = servers.machines["ms2"].state.tables
+    assert servers.machines["ms2"].lost_races
+    monkeypatch.setattr(rules, "RULES", {})
+    await servers.stop()
+    await servers.start()
+    await servers.settled()
+    assert [machine.state.tables for machine in servers.machines.values()] == 3 * [acknowledged]

@@ -26,7 +26,7 @@ class OldMachine(ListMachine):
 
     def apply(self, index: int, command: bytes) -> object:
         if command == b"new":
-            raise CannotApplyError("upgrade it")
+            raise CannotApplyError(index, "upgrade it")
         return super().apply(index, command)
 
 
@@ -134,4 +134,5 @@ def _connections(log: RaftLog) -> dict[str, Any]:
 
 
 def _machine(cluster: Cluster, log: RaftLog) -> ListMachine:
-    return next(cluster.machines[name] for name, each in cluster.logs.items() if each is log)
+    machine: ListMachine = cluster.machines[cluster.name_of(log)]
+    return machine

@@ -159,11 +159,11 @@ async def test_leadership_goes_to_the_server_that_is_named(three: Cluster) -> No
 @pytest.mark.parametrize(
     ("versions", "further", "talks", "too_old"),
     [
-        ([1, 1], [], True, None),
-        ([1, 2], [], True, None),  # a later version that still speaks to ours
+        ([2, 2], [], True, None),
+        ([2, 3], [], True, None),  # a later version that still speaks to ours
         ([1, 7], ["what it adds"], True, None),
-        ([2, 3], [], False, "ms1"),
-        ([0, 0], [], False, "ms2"),
+        ([3, 4], [], False, "ms1"),
+        ([1, 1], [], False, "ms2"),
         (1, [], False, None),
         (["1", "1"], [], False, None),
     ],
@@ -195,9 +195,9 @@ async def test_a_server_that_knows_nothing_of_the_others_is_not_let_in(three: Cl
     address, port = three.members[0].address.rsplit(":", 1)
     for greeting in (
         b"\x80\x04\x95garbage",
-        msgpack.packb(["wgmap-raft", [1, 1], "ms9", "ms1", bytes(8)]),
-        msgpack.packb(["wgmap-raft", [1, 1], "ms2", "ms3", bytes(8)]),
-        msgpack.packb(["wgmap-raft", [1, 1], ["ms2"], "ms1", bytes(8)]),
+        msgpack.packb(["wgmap-raft", [2, 2], "ms9", "ms1", bytes(8)]),
+        msgpack.packb(["wgmap-raft", [2, 2], "ms2", "ms3", bytes(8)]),
+        msgpack.packb(["wgmap-raft", [2, 2], ["ms2"], "ms1", bytes(8)]),
         msgpack.packb("readonly"),
         bytes(5000),
     ):
@@ -297,3 +297,19 @@ async def test_a_server_dials_again_when_its_device_was_gone(
     await eventually(lambda: all(o.connected for o in three.logs["ms3"].status().others.values()))
     assert (await leader.propose(b"x")).outcome is Outcome.APPLIED
     await three.settled()
+
+
+async def test_a_request_ends_when_its_server_disconnects(three: Cluster) -> None:
+    is_asked = asyncio.Event()
+
+    async def never_answer(_request: bytes) -> bytes:
+        is_asked.set()
+        return await asyncio.Future()
+
+    three.logs["ms2"].on_asked(never_answer)
+    await eventually(lambda: three.logs["ms1"].status().others["ms2"].connected)
+    asking = asyncio.create_task(three.logs["ms1"].ask("ms2", b"", 3600.0))
+    await eventually(is_asked.is_set)
+    await three.stop("ms2")
+    await eventually(asking.done)
+    assert asking.result() is None

@@ -10,6 +10,7 @@ import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import config
+from support.builders.deciders import RunningDeciders
 from support.builders.raft_cluster import found_together, loopback_members
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import prefix_from_bytes
@@ -21,6 +22,7 @@ from wgmap_cluster.admin.api.route import Pieces
 from wgmap_cluster.admin.backup import Head, read
 from wgmap_cluster.log.interface import Outcome
 from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.replica.decider import Decider
 from wgmap_cluster.state.commands import Origin, encode
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.notes import ServerNote
@@ -35,6 +37,7 @@ class Trio:
     machines: dict[str, Machine] = field(default_factory=dict)
     logs: dict[str, RaftLog] = field(default_factory=dict)
     apis: dict[str, AdminApi] = field(default_factory=dict)
+    deciders: RunningDeciders = field(default_factory=RunningDeciders)
 
     async def start(self, base: Path) -> None:
         members = loopback_members(3)
@@ -44,9 +47,10 @@ class Trio:
             machine = self.machines[member.name] = Machine()
             found_together(directory, members)
             log = self.logs[member.name] = RaftLog(member.name, members, directory, machine)
-            self.apis[member.name] = _api(member.name, machine, log)
+            decider = self.deciders.start(member.name, machine, log)
+            self.apis[member.name] = _api(member.name, machine, decider, log)
             await log.start()
-        proposal = await self.logs[await self.leader()].propose(
+        proposal = await self.deciders[await self.leader()].submit(
             encode(state_machine.bootstrap()), TIMEOUT_S
         )
         assert proposal.outcome is Outcome.APPLIED
@@ -67,6 +71,7 @@ class Trio:
 
     async def stop(self, *names: str) -> None:
         for name in names or list(self.logs):
+            await self.deciders.stop(name)
             await self.logs.pop(name).stop()
 
     async def agree(self) -> None:
@@ -82,9 +87,9 @@ def make(directory: Path) -> None:
     directory.mkdir(parents=True)
 
 
-def _api(name: str, machine: Machine, log: RaftLog) -> AdminApi:
+def _api(name: str, machine: Machine, decider: Decider, log: RaftLog) -> AdminApi:
     return AdminApi(
-        config(name, 1.0), machine, log, log, lambda: ServerNote(machine.index, True, None)
+        config(name, 1.0), machine, decider, log, lambda: ServerNote(machine.index, True, None)
     )
 
 

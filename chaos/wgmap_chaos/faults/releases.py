@@ -13,12 +13,18 @@ from wgmap.errors import ConfigError
 PACKAGES = ("common", "cluster", "agent", "chaos")
 OTHER = f"{__version__}+other"  # the version that the other release reports
 DIRECTORY = "other"  # of the other release, inside the lab's directory
+# A file, a text in it, and its replacement. Neither change affects a format or a promise, but every
+# enrolment and every registration then writes other rows.
+OTHER_RULES = (
+    ("peers.py", "% 10**9 * 1000 + 1", "% 10**9 * 1000 + 501"),  # a new peer's revision
+    ("events.py", "MAX_LISTED_PREFIXES = 8", "MAX_LISTED_PREFIXES = 0"),
+)
 _ROOT = Path(__file__).parents[3]
 _VERSION = re.compile(r'^__version__ = ".*"$', re.MULTILINE)
 
 
 def make_other(directory: Path, reference: str = "") -> Path:
-    """Write the other release into a directory: a git commit, or by default a copy of this one.
+    """Write the other release: a git commit, or by default a copy with other rules.
 
     Its version becomes ``OTHER``. Raises ConfigError if there is no such commit.
     """
@@ -28,9 +34,18 @@ def make_other(directory: Path, reference: str = "") -> Path:
     else:
         for package in PACKAGES:
             shutil.copytree(_ROOT / package, directory / package)
+        _change_rules(directory)
     version_file = directory / "common/wgmap/__init__.py"
     version_file.write_text(_VERSION.sub(f'__version__ = "{OTHER}"', version_file.read_text()))
     return directory
+
+
+def _change_rules(directory: Path) -> None:
+    for name, old, new in OTHER_RULES:
+        path = directory / "cluster/wgmap_cluster/state" / name
+        source = path.read_text()
+        assert source.count(old) == 1, f"{name} has the rule that the other release changes"
+        path.write_text(source.replace(old, new))
 
 
 def _unpack(reference: str, directory: Path) -> None:

@@ -1,4 +1,8 @@
-"""Rolling upgrades to the other release; every second one is a downgrade."""
+"""A rolling upgrade to a release that decides differently, with a crash, and its rollback.
+
+Each release has to read what the other has decided. If it came to another state, the checker
+``agreement`` would see two digests for one index.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -8,7 +12,7 @@ from pathlib import Path
 from wgmap import __version__
 from wgmap_chaos.faults import releases, victims
 from wgmap_chaos.faults.fault import FaultType, against
-from wgmap_chaos.faults.servers import terminate
+from wgmap_chaos.faults.servers import killed, terminate, wait_for_new_entries
 from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import environment
 from wgmap_chaos.lab.lab import Lab
@@ -18,22 +22,23 @@ from wgmap_chaos.lab.waiting import until
 
 @asynccontextmanager
 async def rolling_upgrade(lab: Lab, leader: str) -> AsyncIterator[Effect]:
-    """Switch the followers to the other release, and the leader when the block ends.
+    """Upgrade the followers and kill the leader; afterwards upgrade that too, and roll all back.
 
     The cluster runs two releases during the block.
     """
     followers = [name for name in lab.server_names if name != leader]
     other = lab.directory / releases.DIRECTORY
-    is_upgraded = (
-        releases.environment(other).items() <= environment.added(lab.paths, leader).items()
-    )
-    release = None if is_upgraded else other
-    try:
-        for name in followers:
-            await _restart_with(lab, name, release)
-        yield Effect(tuple(lab.server_names), SERVER_ROLES)
-    finally:
-        await _restart_with(lab, leader, release)
+    for name in followers:
+        await _restart_with(lab, name, other)
+    # The old release returns to a log in which the new one has made decisions.
+    async with killed(lab, [leader]):
+        if len(followers) > 1:
+            await wait_for_new_entries(lab, followers[0])
+    yield Effect(tuple(lab.server_names), SERVER_ROLES)
+    await _restart_with(lab, leader, other)
+    await wait_for_new_entries(lab, leader)
+    for name in lab.server_names:
+        await _restart_with(lab, name, None)
 
 
 async def _restart_with(lab: Lab, name: str, release: Path | None) -> None:

@@ -128,11 +128,11 @@ class History:
         return [fault for fault in self.faults if fault.round == number]
 
     def effects_of(self, number: int) -> list[Effect]:
-        """Return what the faults of a round have declared."""
+        """Return the declared effects of a round's faults."""
         return [fault.effect for fault in self.faults_of(number)]
 
     def effects_during(self, since: float, until: float) -> list[Effect]:
-        """Return what the faults of the rounds that overlap a period have declared."""
+        """Return the declared effects of the rounds that overlap a period."""
         rounds = (each for each in self.rounds if each.begun <= until and since <= each.ended)
         return [effect for each in rounds for effect in self.effects_of(each.number)]
 

@@ -112,7 +112,7 @@ def _parse(entry: str) -> tuple[FaultType, ...]:
 
 
 def _lack_of_lab(kind: FaultType, run: RunSection) -> str:
-    """Name what a scenario's lab lacks for a fault, or return ""."""
+    """Name the part that a fault needs and a scenario's lab lacks, or return ""."""
     nats = sum(group.kind is not Nat.FIREWALL for group in run.nat)
     for needed, present, things in (
         (kind.servers, run.servers, "servers"),

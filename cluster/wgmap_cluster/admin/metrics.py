@@ -36,6 +36,7 @@ REPLICA = (
     MetricSpec(
         "housekeeping.not_committed", "Internal commands (expiry) that no quorum committed."
     ),
+    MetricSpec("lost_races", "Entries skipped, because two servers decided at the same time."),
     MetricSpec(
         "registration.needs_upgrade", "Registrations not committed: a server needs an upgrade."
     ),

@@ -142,9 +142,9 @@ class Replica:
 
     # Remote calls.
 
-    async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
+    async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
         """See OperatorsLog."""
-        proposal: Proposal = await self._call("propose", command, deadline_s=deadline_s)
+        proposal: Proposal = await self._call("submit", command, deadline_s=deadline_s)
         return replace(proposal, result=msgspec.convert(proposal.result, Done | Refused | None))
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:

@@ -1,8 +1,8 @@
 """Asks the servers' responders for soft state that is not in the log, such as subscriptions.
 
 On etcd each query and each reply is a write, which takes quota like an entry of the log. So a
-tenant pays for both with a ``LogShare``. It has one query under way at a time, which also leaves
-room for the servers' own queries.
+tenant pays for both with a ``LogShare``. It has one query under way at a time, and all callers
+together leave half of the log's MAX_ASKS to the servers' own requests.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ import msgspec
 
 from wgmap.clock import now
 from wgmap.errors import TooFastError
-from wgmap_cluster.log.interface import MAX_ASK_BYTES, OperatorsLog
+from wgmap_cluster.log.interface import MAX_ASK_BYTES, MAX_ASKS, OperatorsLog
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.log_share import ENTRY_PRICE, LogShare
 from wgmap_cluster.stream.messages import Query, Reply
@@ -33,6 +33,7 @@ class Responders:
         self._machine = machine
         self._log = log
         self._share = LogShare()
+        self._slots = asyncio.Semaphore(MAX_ASKS // 2)
         self._locks = defaultdict[int, asyncio.Lock](asyncio.Lock)  # by tenant
         # A price is known only with the replies, so it is due before the tenant's next query.
         self._unpaid = Counter[int]()
@@ -59,7 +60,9 @@ class Responders:
         return replies
 
     async def _exchange(self, servers: Sequence[str], request: bytes) -> list[bytes | None]:
-        return await asyncio.gather(*(self._log.ask(name, request, TIMEOUT_S) for name in servers))
+        async with self._slots:
+            asks = [self._log.ask(name, request, TIMEOUT_S) for name in servers]
+            return await asyncio.gather(*asks)
 
     def _pay(self, tenant: int) -> None:
         price = self._unpaid[tenant]

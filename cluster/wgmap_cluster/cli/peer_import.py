@@ -18,8 +18,14 @@ from wgmap.errors import ConfigError, WgmapError
 from wgmap_cluster.admin.api.fields import MAX_TENANT
 from wgmap_cluster.admin.api.peers import Enrolment
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, parse
-from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
-from wgmap_cluster.state.commands import MAX_ENROLLED, MAX_ENROLLED_WEIGHT, Enrol, Origin, encode
+from wgmap_cluster.state.commands import (
+    MAX_COMMAND_BYTES,
+    MAX_ENROLLED,
+    MAX_ENROLLED_WEIGHT,
+    Enrol,
+    Origin,
+    encode,
+)
 from wgmap_cluster.state.pools import MAX_HOSTS
 
 STANDARD_INPUT = Path("-")

@@ -1,28 +1,16 @@
 """Applies a committed command, in the same way on every engine."""
 
-import traceback
-
-from wgmap.daemon.log import Log
 from wgmap_cluster.log.interface import CannotApplyError, Outcome, Proposal, StateMachine
-
-_LOG = Log("log")
 
 
 def apply_command(machine: StateMachine, index: int, command: bytes) -> Proposal:
-    """Apply one command. A bug in the state machine fails its proposal, not the server.
+    """Apply one command. Raises CannotApplyError, or MemoryError, which a restart may cure.
 
-    Raises CannotApplyError and MemoryError: other servers may apply the command, so skipping it
-    would make them diverge.
+    Other servers may have applied the command, so no failure allows this one to go on.
     """
     try:
         return Proposal(Outcome.APPLIED, index, machine.apply(index, command))
     except (MemoryError, CannotApplyError):
         raise
-    except Exception as error:  # noqa: BLE001  # The traceback is logged.
-        _LOG.error(
-            "applying an entry failed; this is a bug",
-            index=index,
-            reason=repr(error),
-            detail=traceback.format_exc(limit=-1),
-        )
-        return Proposal(Outcome.NOT_APPLIED, reason=f"a bug: {type(error).__name__}")
+    except Exception as error:
+        raise CannotApplyError(index, repr(error)) from error

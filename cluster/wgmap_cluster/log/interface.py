@@ -1,6 +1,7 @@
 """The interface of the replicated log: all that the rest of a map server may depend on.
 
-A server proposes commands. The log commits them, and every server applies them to its
+A server proposes opaque bytes, which Raft calls a *command* and wgmap fills with rows
+(``state.entries``). The log commits them, and every server applies them to its
 ``StateMachine`` in the same order. There are two engines, ``raft.log.RaftLog`` and
 ``etcd.log.EtcdLog``, and docs/replication.md lists their guarantees. A *quorum* is a majority of
 the servers on the first, and of etcd's members on the second.
@@ -18,11 +19,12 @@ from msgspec import Struct
 
 from wgmap.daemon.metrics.histogram import Buckets
 
-MAX_COMMAND_BYTES = 32 * 1024
+MAX_ENTRY_BYTES = 1024 * 1024
 MAX_NOTE_BYTES = 1024
 MAX_ASK_BYTES = 64 * 1024  # for a request, and for a reply
-MAX_OUTGOING_ASKS = 64  # this server's requests that wait for a reply
-MAX_INCOMING_ASKS = 16  # other servers' requests that are being handled
+# Requests from one server to another that wait for a reply. Each user of ``ask`` keeps to its own
+# part of these, so that tenants' queries cannot crowd out forwarded commands.
+MAX_ASKS = 32
 NOT_RUNNING = "the log does not run"
 
 
@@ -43,7 +45,13 @@ class TemporaryError(LogError):
 
 
 class CannotApplyError(LogError):
-    """A committed command is too new for this server, and must not be skipped. Upgrade it."""
+    """This release cannot apply a committed entry. Other servers may, so it is never skipped."""
+
+    def __init__(self, index: int, reason: str) -> None:
+        super().__init__(
+            f"cannot apply entry {index} of the log ({reason}); the data is kept:"
+            " run the other servers' release here, or replace this server"
+        )
 
 
 class Proposal(Struct, frozen=True):
@@ -110,8 +118,7 @@ class StateMachine(Protocol):
     def apply(self, index: int, command: bytes) -> object:
         """Apply a committed command and return its result.
 
-        An invalid command must yield an error value, not an exception. The exception is
-        CannotApplyError, after which this server applies nothing more and exits.
+        After any exception this server applies nothing more, writes no snapshot, and exits.
         """
         ...
 
@@ -132,16 +139,8 @@ class StateMachine(Protocol):
         ...
 
 
-class OperatorsLog(Protocol):
-    """The part of the log that operators' requests need. The admin process has a proxy for it."""
-
-    async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """Commit a command and wait until it is applied here. Any server can propose.
-
-        Returns within ``deadline_s``. An APPLIED command is on the disks of a quorum and applied
-        on this server. Raises ValueError if the command exceeds MAX_COMMAND_BYTES.
-        """
-        ...
+class LogReader(Protocol):
+    """The methods of the log that change nothing."""
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
         """Wait until this server has applied every entry that was committed before the call.
@@ -159,12 +158,25 @@ class OperatorsLog(Protocol):
         """Send a request directly to the server ``name``; return its reply, or None on timeout.
 
         The request is not replicated. Request and reply are limited to 64 KiB each. The result is
-        also None beyond that, or beyond MAX_OUTGOING_ASKS.
+        also None beyond that or beyond MAX_ASKS, and as soon as the engine knows that no reply can
+        come. A request is handled at most once.
         """
         ...
 
 
-class ReplicatedLog(OperatorsLog, Protocol):
+class OperatorsLog(LogReader, Protocol):
+    """The log as proposers of commands see it: ``replica.decider``, or the admin's proxy for it."""
+
+    async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
+        """Have a command of ``state.commands`` decided, and wait until its rows are applied here.
+
+        The result of an APPLIED proposal is ``Done`` or ``Refused``. No attempt begins after
+        ``deadline_s``, but the one that is under way may take as long again.
+        """
+        ...
+
+
+class ReplicatedLog(LogReader, Protocol):
     """The whole interface, for the replica. Use it only on the event loop that started it."""
 
     async def start(self) -> None:
@@ -173,6 +185,14 @@ class ReplicatedLog(OperatorsLog, Protocol):
 
     async def stop(self) -> None:
         """Disconnect, and end all calls that wait. Idempotent."""
+        ...
+
+    async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
+        """Commit a command and wait until it is applied here. Any server can propose.
+
+        Returns within ``deadline_s``. An APPLIED command is on the disks of a quorum and applied
+        on this server. Raises ValueError if the command exceeds MAX_ENTRY_BYTES.
+        """
         ...
 
     def histograms(self) -> dict[str, Buckets]:
@@ -195,7 +215,7 @@ class ReplicatedLog(OperatorsLog, Protocol):
         ...
 
     def on_asked(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Set the handler for ``ask``. Requests beyond a few concurrent ones get no reply."""
+        """Set the handler for ``ask``. It must end by itself, within seconds."""
         ...
 
 
@@ -206,8 +226,8 @@ async def empty_reply(_request: bytes) -> bytes:
 
 def check_command(command: bytes) -> None:
     """Raise ValueError if a command is too large."""
-    if len(command) > MAX_COMMAND_BYTES:
-        raise ValueError(f"a command of {len(command)} bytes; at most {MAX_COMMAND_BYTES}")
+    if len(command) > MAX_ENTRY_BYTES:
+        raise ValueError(f"a command of {len(command)} bytes; at most {MAX_ENTRY_BYTES}")
 
 
 def check_note(note: bytes) -> None:

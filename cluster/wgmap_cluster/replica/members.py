@@ -105,6 +105,8 @@ class Roster:
 
     def is_removed(self) -> bool:
         """Return whether this server's row is gone, or belongs to a successor."""
+        if self._machine.index < self._saved.index:
+            return False  # A stale answer of etcd may be from before this server joined.
         row = self._machine.state.servers.get(self.name)
         return row is None or row.mesh_key != self._own.mesh_key
 

@@ -25,9 +25,9 @@ from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.shares import TenantTime, Turns
 from wgmap_cluster.state import commands, searches
 from wgmap_cluster.state.commands import Command, Join, JoinServer, Origin, Reason, Refused
-from wgmap_cluster.state.machine import decide
 from wgmap_cluster.state.pools import Search
 from wgmap_cluster.state.rows import Author, ServerEndpoint
+from wgmap_cluster.state.rules import decide
 from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
 MAX_IN_FLIGHT = 256  # joins that are being committed; further requests are dropped and counted

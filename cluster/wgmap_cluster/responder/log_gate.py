@@ -10,14 +10,14 @@ from collections.abc import Hashable
 from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.state.commands import Command
-from wgmap_cluster.state.machine import decide
+from wgmap_cluster.state.rules import decide
 from wgmap_cluster.stream.log_share import LogShare, price_of
 
 # Bytes per second and burst. A tenant spends its share no faster than this, which limits its
 # proposals in flight, behind which others wait. The burst is about 150 typical registrations.
-TENANT_PACE = (64_000.0, 64_000)
+TENANT_PACE = (96_000.0, 96_000)
 # Within this rate a sender may use its tenant's reserve, so one host cannot shut out the others.
-MODEST_SENDER = (20.0, 32_000)
+MODEST_SENDER = (30.0, 48_000)
 
 
 class LogGate:

@@ -1,7 +1,9 @@
 """The replicated state machine.
 
-``rows`` and ``commands`` define the data, ``state`` holds the tables, and ``machine`` applies each
-command by a rule. Rules are pure functions, in one file for each resource: ``peers``,
+``rows`` and ``commands`` define the data, and ``state`` holds the tables. On one server,
+``evaluation`` turns commands into the rows of an entry; on all, ``machine`` writes these rows.
+
+``rules`` lists the rules. They are pure functions, in one file for each resource: ``peers``,
 ``life_cycle`` (of peers), ``groups`` (with devices), ``holding`` (of groups), ``invitations``,
 ``pools``, ``registration`` (mappings), ``tenants``, ``policies``, ``tokens``, ``servers``,
 ``signing_keys``, ``gateways``, ``presence``, ``usage``, ``cluster``, ``restore`` and ``audit``.

@@ -3,8 +3,6 @@
 Each tenant has one *account* of rows for each ``Author``, and no account can remove a row of
 another before that is KEPT_S old. A full account loses its own oldest rows, except a tenant's:
 the tenant could so erase what it did, and is refused instead.
-
-The constants affect the state, so all servers need the same values.
 """
 
 from collections import Counter

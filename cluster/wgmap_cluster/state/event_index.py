@@ -1,6 +1,16 @@
 """The index of the events by their places in the feeds. Rows may arrive in any order."""
 
+from typing import NamedTuple
+
 from wgmap_cluster.state.rows import Event
+
+
+class FeedHeads(NamedTuple):
+    """The ends of the cluster's feed and of one tenant's. Removing a row never moves them back."""
+
+    last_number: int
+    tenant: int | None
+    newest: Event | None
 
 
 class EventIndex:
@@ -9,7 +19,7 @@ class EventIndex:
     def __init__(self) -> None:
         self.last_number = 0  # The newest event of the cluster is never removed.
         self.by_serial: dict[tuple[int, int], Event] = {}  # by feed and serial number
-        self._newest: dict[int, Event] = {}  # by tenant
+        self._newest: dict[int | None, Event] = {}  # by tenant
 
     def replace(self, old: Event | None, new: Event | None) -> None:
         """Record that a row was added or removed."""
@@ -24,6 +34,18 @@ class EventIndex:
             self.by_serial[new.feed, new.serial] = new
             if new.number >= self._newest.get(new.tenant, new).number:
                 self._newest[new.tenant] = new
+
+    def heads(self, tenant: int | None) -> FeedHeads:
+        """Return the values that ``restore`` needs after a write of an event was undone."""
+        return FeedHeads(self.last_number, tenant, self._newest.get(tenant))
+
+    def restore(self, heads: FeedHeads) -> None:
+        """Move the ends of the feeds back."""
+        self.last_number = heads.last_number
+        if heads.newest is None:
+            self._newest.pop(heads.tenant, None)
+        else:
+            self._newest[heads.tenant] = heads.newest
 
     def newest(self, tenant: int) -> Event | None:
         """Return the last event in a tenant's feed, or None if the feed is empty."""

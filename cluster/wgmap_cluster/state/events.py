@@ -3,8 +3,6 @@
 As rows they are the same on every server, also after a snapshot or a restart. An event belongs to
 two *feeds*: the cluster's and its tenant's. Its row stays while either has it, so a busy tenant
 displaces no events of another. A tenant's feed depends on that tenant's events and peers alone.
-
-The constants affect the state, so all servers need the same values.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,6 +23,7 @@ from wgmap_cluster.state.rows import (
     tombstone,
 )
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.transaction import Transaction
 
 MAX_EVENTS = 10_000  # in the cluster's feed, and at most in a tenant's
 TENANT_EVENTS = 100  # in a tenant's feed, besides one for each of its peers
@@ -76,18 +75,15 @@ class _Change(NamedTuple):
     seen_s: int | None = None
 
 
-def store(state: State, command: commands.Command, rows: Sequence[Row]) -> list[Row]:
-    """Put the events of a command into the state that has its rows. Return the further rows."""
-    stored: list[Row] = []
+def store(transaction: Transaction, command: commands.Command, rows: Sequence[Row]) -> None:
+    """Add the events of a command to the transaction that has its rows."""
+    state = transaction.state
     for change in _changes(state, command, rows):
         previous = None if change.tenant is None else state.event_index.newest(change.tenant)
         event = _next_event(state, change, previous)
-        state.put(event)
-        stored.append(event)
-        for removal in map(tombstone, _displaced(state, event, previous)):
-            state.put(removal)
-            stored.append(removal)
-    return stored
+        transaction.put(event)
+        for displaced in _displaced(state, event, previous):
+            transaction.put(tombstone(displaced))
 
 
 def _next_event(state: State, change: _Change, previous: Event | None) -> Event:

@@ -18,6 +18,7 @@ from wgmap_cluster.state.rows import (
     Allocation,
     Audit,
     Cluster,
+    Epoch,
     Event,
     Gateway,
     Invitation,
@@ -175,6 +176,7 @@ def _check(row: Row) -> None:
             | Presence()
             | Gateway()
             | Usage()
+            | Epoch()
             | Proof()
         ):
             pass

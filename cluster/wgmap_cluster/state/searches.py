@@ -7,6 +7,7 @@ so the rule checks each result.
 
 from contextlib import suppress
 
+import msgspec
 from msgspec.structs import replace
 
 from wgmap_cluster.state import groups, invitations, peers, pools
@@ -23,9 +24,12 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.pools import STEPS_PER_PIECE, Search
 from wgmap_cluster.state.state import State
 
+# Of the invitations that one Expire rewrites. An Expire that fit no entry would stop the clock.
+MAX_EXPIRED_BYTES = 256 * 1024
+
 
 def complete(state: State, command: Command) -> Search[Command]:
-    """Return the command with the results of its searches. Only ``machine.decide`` refuses it."""
+    """Return the command with the results of its searches. Only ``rules.decide`` refuses it."""
     with suppress(RefusedError):
         match command:
             case Enrol():
@@ -101,10 +105,12 @@ def _number_tenant(state: State, command: SetTenant) -> SetTenant:
 
 def _list_due_invitations(state: State, command: Expire) -> Search[Expire]:
     due: list[str] = []
+    size = 0
     for step, invitation in enumerate(list(state.invitations.values()), 1):
-        if invitations.after_expiry(state, invitation, command) is not None:
+        if row := invitations.after_expiry(state, invitation, command):
             due.append(invitation.id)
-        if len(due) == MAX_INVITATIONS:
+            size += len(msgspec.msgpack.encode(row))
+        if len(due) == MAX_INVITATIONS or size >= MAX_EXPIRED_BYTES:
             break
         if step % STEPS_PER_PIECE == 0:
             yield

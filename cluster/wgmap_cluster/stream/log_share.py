@@ -5,7 +5,7 @@ hosts, so neither can starve the other. Each server grants an equal part, and ne
 
 In an hour, both together admit 62 MB of a tenant with the default limits. The snapshots that this
 causes on etcd can triple that, and its queries (``admin.responders``) add 31 MB. The sum is about a
-tenth of etcd's default quota.
+tenth of etcd's default quota, and up to twice that if the servers race for each entry.
 """
 
 from collections.abc import Collection
@@ -16,21 +16,38 @@ import msgspec
 from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.state.commands import Command
 from wgmap_cluster.state.quota import scale
-from wgmap_cluster.state.rows import Peer, Row
+from wgmap_cluster.state.rows import Audit, Invitation, Peer, Registration, Row
 from wgmap_cluster.state.state import State
 
 # Bytes per second and burst, at all servers together. They grow with the tenant's limit of bytes.
 TENANT_RATE = (7000.0, 6_000_000)
-ENTRY_PRICE = 250  # the bytes that etcd stores for an entry, beside its command
+ENTRY_PRICE = 250  # the bytes that etcd stores for an entry, beside its rows
 ROW_PRICE = 16  # for the time that a changed row takes in each process of every server
+EVENT_PRICE = 100  # of a registration's event, beyond the prefixes that ROW_PRICE covers
+RENEWAL_PRICE = 100  # of one row in a Renew
 DELETION_PRICE = 2 * ENTRY_PRICE  # The servers themselves delete an ephemeral peer.
 
 
 def price_of(command: Command, rows: Collection[Row]) -> int:
-    """Return the price in bytes of a command that changes these rows."""
-    deletions = sum(isinstance(row, Peer) and row.spec.ephemeral for row in rows)
-    size = len(msgspec.msgpack.encode(command))
-    return ENTRY_PRICE + size + ROW_PRICE * len(rows) + DELETION_PRICE * deletions
+    """Return the price in bytes of a command whose rule returns these rows.
+
+    A command that is larger than its rows pays for its own size, because it may be forwarded.
+    """
+    return ENTRY_PRICE + max(len(msgspec.msgpack.encode(command)), sum(map(_price_of_row, rows)))
+
+
+def _price_of_row(row: Row) -> int:
+    """Return the price of a row, and of the further rows that the servers write because of it."""
+    price = ROW_PRICE + len(msgspec.msgpack.encode(row))
+    match row:
+        case Audit() | Invitation():
+            return 2 * price  # An event repeats the first, and the expiry the second.
+        case Registration():
+            return price + EVENT_PRICE
+        case Peer() if row.spec.ephemeral:
+            return 2 * price + DELETION_PRICE
+        case _:
+            return price
 
 
 class LogShare:

@@ -239,7 +239,7 @@ class ReplicaStatus(Message, frozen=True, tag=14):
 # types of their arguments and result.
 VOTER_CALLS = {"hand_over"}
 CALLS: dict[str, tuple[Any, Any]] = {
-    "propose": (tuple[bytes, float], Proposal),
+    "submit": (tuple[bytes, float], Proposal),
     "read_barrier": (tuple[float], int | None),
     "hand_over": (tuple[str | None, float], str),
     "ask": (tuple[str, bytes, float], bytes | None),

@@ -10,7 +10,7 @@ import msgspec
 from wgmap import __version__
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
-from wgmap_cluster.log.interface import LogStatus, OperatorsLog
+from wgmap_cluster.log.interface import LogReader, LogStatus
 from wgmap_cluster.state.commands import (
     VERSION,
 )
@@ -30,7 +30,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     reachable_agents: int | None  # control peers with a recent handshake; None if unknown
     candidate: bool = False  # whether it is trying to become the leader
     served: int | None = None  # the index that all its responders have reached; None without any
-    reads: int = VERSION  # the newest version of commands that it supports
+    reads: int = VERSION  # the newest version of commands and rows that it supports
     release: str = __version__  # of the running process
     free_bytes: int | None = None  # on the file system of its state directory
     wall_s: int | None = None  # its Unix time, for ``ClusterTime`` and to warn of clock skew
@@ -63,6 +63,14 @@ def connected_notes(status: LogStatus) -> dict[str, ServerNote]:
     return {name: note for name, note in notes.items() if note is not None}
 
 
+def outdated_servers(log: LogReader, version: int) -> list[str]:
+    """Return the other servers that cannot read a version, or whose note is missing."""
+    if version <= 1:
+        return []
+    notes = {name: ServerNote.decode(other.note) for name, other in log.status().others.items()}
+    return sorted(name for name, note in notes.items() if note is None or note.reads < version)
+
+
 class ClusterTime:
     """The cluster's time of day: the median of the connected servers, which outvotes a wrong clock.
 
@@ -70,7 +78,7 @@ class ClusterTime:
     counts, so that a tie can end a right early, but never extend it.
     """
 
-    def __init__(self, log: OperatorsLog) -> None:
+    def __init__(self, log: LogReader) -> None:
         self._log = log
         self._read_at: dict[tuple[str, int], float] = {}  # by a server and the time in its note
         self._offset_s = 0.0  # from ``now`` to Unix time

@@ -1,18 +1,12 @@
-"""The single entry point for commands into the log.
-
-A server must stop at a command that is too new for it (``state.commands``). So during a rolling
-upgrade a command is proposed only if every member supports its version. Each server announces its
-version in its note, and a server without a note counts as outdated.
-"""
+"""The single entry point for commands. It completes them, and submits them to the decider."""
 
 import asyncio
-from collections.abc import Mapping
 
 import msgspec
 
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
-from wgmap_cluster.log.interface import MemberStatus, OperatorsLog, Outcome, Proposal
+from wgmap_cluster.log.interface import OperatorsLog, Outcome, Proposal
 from wgmap_cluster.state import searches
 from wgmap_cluster.state.commands import (
     Command,
@@ -21,14 +15,15 @@ from wgmap_cluster.state.commands import (
     Join,
     JoinServer,
     Origin,
+    Reason,
+    Refused,
     Register,
     SetPresence,
     encode,
-    version_of,
 )
 from wgmap_cluster.state.rows import Author
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.notes import ClusterTime, ServerNote
+from wgmap_cluster.stream.notes import ClusterTime
 
 RETRY_DEADLINE_S = 1.5  # for all attempts at one command together
 MAX_ATTEMPTS = 3
@@ -60,16 +55,15 @@ class Proposer:
         return completed
 
     async def propose(self, command: Command, deadline_s: float = 1.5) -> Proposal:
-        """Commit a command and wait until it is applied here; see ``OperatorsLog.propose``.
+        """Commit a command and wait until it is applied here; see ``OperatorsLog.submit``.
 
-        Raises UpgradeRequiredError, or CommandError if the command is too large for the log. In
-        both cases nothing was proposed.
+        Raises UpgradeRequiredError, or CommandError if the command is too large. In both cases
+        nothing has changed.
         """
-        command = self._with_wall_time(command)
-        version = version_of(command)
-        if version > 1:
-            require_version_support(version, self._log.status().others)
-        return await self._log.propose(encode(command), deadline_s)
+        proposal = await self._log.submit(encode(self._with_wall_time(command)), deadline_s)
+        if isinstance(proposal.result, Refused) and proposal.result.reason is Reason.NEEDS_UPGRADE:
+            raise UpgradeRequiredError(str(proposal.result))
+        return proposal
 
     def _with_wall_time(self, command: Command) -> Command:
         if isinstance(command, Expire | Invite | Join | JoinServer | SetPresence):
@@ -93,12 +87,3 @@ class Proposer:
                 return proposal
             attempts += 1
             await asyncio.sleep(RETRY_S)
-
-
-def require_version_support(version: int, others: Mapping[str, MemberStatus]) -> None:
-    """Raise UpgradeRequiredError unless the other members support ``version``. This server does."""
-    notes = {name: ServerNote.decode(other.note) for name, other in others.items()}
-    if outdated := sorted(name for name, note in notes.items() if not note or note.reads < version):
-        raise UpgradeRequiredError(
-            f"not every server supports this command; upgrade {', '.join(outdated)}"
-        )

@@ -12,7 +12,7 @@ BATCH_ROWS = 256
 async def follow(
     machine: Machine, *kinds: type[Row], index: int = -1
 ) -> AsyncIterator[ChangeSet | None]:
-    """Yield the changes after ``index``: per command, or in batches if filtered by row ``kinds``.
+    """Yield the changes after ``index``: per entry, or in batches if filtered by row ``kinds``.
 
     None tells the watcher to read the whole state. It comes first unless ``index`` is given, and
     again whenever a snapshot replaces the state or the watcher falls behind the retained changes.

@@ -98,7 +98,7 @@ def test_timeouts_have_a_limit_and_come_back_down(seed: int) -> None:
 def test_one_slow_disk_does_not_delay_the_replacement_of_its_server(seed: int) -> None:
     world = start(seed)
     (leader,) = leaders(world)
-    leader.disk.sync_s = 0.3  # It stays the leader, and reports its disk to the others.
+    leader.disk.sync_s = 0.19  # It stays the leader, and reports its disk to the others.
     for _ in range(3):
         assert commit(world, leader) is Outcome.APPLIED
     assert {node.timeouts.election_min_s for node in world.nodes()} == {SETTINGS.election_min_s}
@@ -124,3 +124,17 @@ def test_changing_timeouts_lose_nothing_under_faults(seed: int) -> None:
     assert max(server.max_extension_s for server in world.servers.values()) > 0
     world.heal()
     world.require_recovery()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_leader_with_the_only_slow_disk_resigns(seed: int) -> None:
+    """It is never silent for an election timeout, yet reads would take longer than a lease."""
+    world = start(seed)
+    (slow_server,) = leaders(world)
+    slow_server.disk.sync_s = 0.3
+    for _ in range(3):
+        commit(world, slow_server)
+    wait(world, 2)
+    (successor,) = leaders(world)
+    assert successor is not slow_server
+    assert commit(world, successor) is Outcome.APPLIED

@@ -47,7 +47,7 @@ class Cluster:
         return ServerNote(self.log.index, self.fresh, self.agents, self.log.candidate, served)
 
     async def apply(self, command: Command) -> None:
-        await self.log.propose(encode(command))
+        await self.log.submit(encode(command))
 
     async def set_tenant(self, number: int, *overlay: str, name: str | None = None) -> None:
         """Make or change a tenant. Without an overlay it has the cluster's."""

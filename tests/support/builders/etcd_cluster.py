@@ -5,7 +5,7 @@ import secrets
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from support.builders.log_cluster import ListMachine, LogCluster
+from support.builders.log_cluster import LogCluster
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
@@ -58,7 +58,7 @@ class Cluster(LogCluster[EtcdLog]):
     async def _start(self, name: str) -> None:
         state_dir = self.base / name
         state_dir.mkdir(exist_ok=True)
-        machine = self.machines[name] = ListMachine()
+        machine = self.machines[name] = self.new_machine()
         self.logs[name] = PatientLog(
             ListRoster(name, self.names),
             self.settings,

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgpack
 
@@ -21,8 +21,6 @@ class ListMachine:
         self.indices: list[int] = []
 
     def apply(self, index: int, command: bytes) -> object:
-        if command == b"raise":
-            raise ValueError(command)
         self.commands.append(command)
         self.indices.append(index)
         return len(self.commands)
@@ -48,7 +46,8 @@ class LogCluster(ABC, Generic[Engine]):
         self.base = base
         self.names = [f"ms{number}" for number in range(1, count + 1)]
         self.logs: dict[str, Engine] = {}
-        self.machines: dict[str, ListMachine] = {}
+        self.new_machine: Callable[[], Any] = ListMachine
+        self.machines: dict[str, Any] = {}
         self.failures: dict[str, LogError] = {}
 
     async def start(self, *names: str) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
-from support.builders.log_cluster import ListMachine, LogCluster
+from support.builders.log_cluster import LogCluster
 from support.ports import free_ports
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import Proposal
@@ -64,7 +64,7 @@ class Cluster(LogCluster[RaftLog]):
         if name in self._founders:
             self._founders.remove(name)
             found_together(state_dir, self.members)
-        machine = self.machines[name] = ListMachine()
+        machine = self.machines[name] = self.new_machine()
         log = PatientLog(
             name,
             self.members,

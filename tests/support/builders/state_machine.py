@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from support.builders.state_image import unchanged_if_small
 from wgmap.addresses import control_address, prefix_to_bytes
-from wgmap_cluster.state import searches
+from wgmap_cluster.state import entries, searches
 from wgmap_cluster.state.commands import (
     Bootstrap,
     Command,
@@ -26,6 +27,7 @@ from wgmap_cluster.state.commands import (
     SetTenant,
     encode,
 )
+from wgmap_cluster.state.evaluation import evaluate
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.peers import first_revision
@@ -164,6 +166,20 @@ def completed(state: State, command: Command) -> Command:
     return result
 
 
+def entry_for(machine: Machine, data: bytes) -> tuple[bytes, Done | Refused]:
+    """Decide an encoded command. It gets an entry even if it changes nothing."""
+    entry, [result] = evaluate(machine, [data])
+    assert not isinstance(result, Refused) or result.reason is not Reason.BUG, result
+    return entry or entries.encode(1, machine.base, ()), result
+
+
+def commit(machine: Machine, index: int, data: bytes) -> Done | Refused:
+    """Decide an encoded command, and apply its entry at an index."""
+    entry, result = entry_for(machine, data)
+    assert machine.apply(index, entry)
+    return result
+
+
 class Registered(NamedTuple):
     """The classification of a registration, and its peer's state afterwards."""
 
@@ -174,11 +190,12 @@ class Registered(NamedTuple):
 
 
 class Driver:
-    """Applies commands to a machine, one index after another."""
+    """Applies commands to a machine, one index after another, and checks each rollback."""
 
     def __init__(self, *, founded: bool = True) -> None:
         self.machine = Machine()
-        self.log: list[bytes] = []
+        self.log: list[bytes] = []  # the commands
+        self.entries: list[bytes] = []
         if founded:
             self.done(bootstrap())
 
@@ -187,7 +204,11 @@ class Driver:
 
     def apply_bytes(self, data: bytes) -> Done | Refused:
         self.log.append(data)
-        return self.machine.apply(len(self.log), data)
+        with unchanged_if_small(self.machine.state):
+            entry, result = entry_for(self.machine, data)
+        self.entries.append(entry)
+        assert self.machine.apply(len(self.log), entry)
+        return result
 
     def changed(self) -> Sequence[Row]:
         """Return the rows that the last command changed."""

@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 from support.fakes.log import MemoryLog
-from wgmap_cluster.log.interface import LogStatus, MemberStatus, Outcome, Proposal, StateMachine
+from wgmap_cluster.log.interface import LogStatus, MemberStatus, Outcome, Proposal
+from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.notes import ServerNote
 
 
@@ -13,7 +14,7 @@ class ClusterLog(MemoryLog):
     With ``loses_answers``, commands are applied but their outcome is UNKNOWN.
     """
 
-    def __init__(self, machine: StateMachine) -> None:
+    def __init__(self, machine: Machine) -> None:
         super().__init__(machine)
         self.loses_answers = False
         self.candidate = False
@@ -24,11 +25,11 @@ class ClusterLog(MemoryLog):
     @property
     def index(self) -> int:
         """The index of the last command."""
-        return len(self.commands)
+        return len(self.entries)
 
-    async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
+    async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
         """Apply here and on the followers."""
-        proposal = await super().propose(command, deadline_s)
+        proposal = await super().submit(command, deadline_s)
         for name in self.followers:
             self.hear(name, self.index)
         if self.loses_answers:

@@ -2,17 +2,20 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 
+from support.builders.state_machine import entry_for
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap_cluster.log.interface import (
-    MAX_COMMAND_BYTES,
     LogStatus,
     MemberStatus,
     Outcome,
     Proposal,
-    StateMachine,
+    check_command,
 )
 from wgmap_cluster.log.voters import Member, RefusedError
+from wgmap_cluster.state.commands import Done, Refused
+from wgmap_cluster.state.machine import Machine
 
 
 class MemoryLog:
@@ -21,9 +24,10 @@ class MemoryLog:
     While ``gate`` is clear, proposals wait without being applied or refused.
     """
 
-    def __init__(self, machine: StateMachine) -> None:
+    def __init__(self, machine: Machine) -> None:
         self.machine = machine
-        self.commands: list[bytes] = []
+        self.commands: list[bytes] = []  # as submitted
+        self.entries: list[bytes] = []
         self.quorum = True
         self.is_replaying = False
         self.barriers = 0  # the number of read barriers requested
@@ -39,15 +43,32 @@ class MemoryLog:
         self.neighbours: dict[str, Callable[[bytes], Awaitable[bytes | None]]] = {}
 
     async def start(self) -> None:
-        for index, command in enumerate(self.commands, 1):
-            self.machine.apply(index, command)
+        for index, entry in enumerate(self.entries, 1):
+            self.machine.apply(index, entry)
 
     async def stop(self) -> None:
         self.quorum = False
 
+    async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
+        """Stand in for the decider. Every command gets an entry, also one that changes nothing."""
+        return await self._commit(partial(self.decide_now, command), deadline_s)
+
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        if len(command) > MAX_COMMAND_BYTES:
-            raise ValueError("too large")
+        check_command(command)
+        return await self._commit(partial(self._append, command), deadline_s)
+
+    def decide_now(self, command: bytes) -> Done | Refused:
+        """Commit a command at once, whatever the state of the log."""
+        entry, result = entry_for(self.machine, command)
+        self.commands.append(command)
+        self._append(entry)
+        return result
+
+    def _append(self, entry: bytes) -> bool:
+        self.entries.append(entry)
+        return self.machine.apply(len(self.entries), entry)
+
+    async def _commit(self, apply: Callable[[], object], deadline_s: float) -> Proposal:
         self.asked.set()
         await asyncio.sleep(0)
         try:
@@ -60,21 +81,19 @@ class MemoryLog:
         committed = self.deaths.pop(0) if self.deaths else None
         if committed is False:
             return Proposal(Outcome.UNKNOWN, reason="lost the leader")
-        self.commands.append(command)
-        index = len(self.commands)
-        result = self.machine.apply(index, command)
+        result = apply()
         if committed:
             return Proposal(Outcome.UNKNOWN, reason="lost the leader")
-        return Proposal(Outcome.APPLIED, index, result)
+        return Proposal(Outcome.APPLIED, len(self.entries), result)
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
         assert deadline_s > 0
         self.barriers += 1
         await asyncio.sleep(0)
-        return len(self.commands) if self.quorum else None
+        return len(self.entries) if self.quorum else None
 
     def status(self) -> LogStatus:
-        index = len(self.commands)
+        index = len(self.entries)
         others = {
             name: MemberStatus(name, connected=False, note=b"")
             for name in self.servers
@@ -90,7 +109,7 @@ class MemoryLog:
         return {}
 
     def stats(self) -> dict[str, int]:
-        return {"commit_index": len(self.commands), "term": 1}
+        return {"commit_index": len(self.entries), "term": 1}
 
     def publish(self, note: bytes) -> None:
         assert len(note) <= 1024
@@ -127,7 +146,7 @@ class MemoryLog:
         if not self.quorum:
             return Proposal(Outcome.NOT_APPLIED, reason="no leader")
         self.servers = servers
-        return Proposal(Outcome.APPLIED, len(self.commands))
+        return Proposal(Outcome.APPLIED, len(self.entries))
 
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
         assert deadline_s > 0

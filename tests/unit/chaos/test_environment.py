@@ -11,6 +11,7 @@ from wgmap import __version__
 from wgmap.errors import ConfigError
 from wgmap_chaos.faults import releases
 from wgmap_chaos.lab import environment, topology
+from wgmap_cluster.state.peers import first_revision
 
 
 def test_what_is_added_stays_until_it_is_changed(tmp_path: Path) -> None:
@@ -45,6 +46,13 @@ def test_the_other_release_says_that_it_is_another(tmp_path: Path) -> None:
     version, server = runs(None)
     assert version == __version__
     assert not server.startswith(str(other))
+
+
+def test_the_other_release_decides_differently(tmp_path: Path) -> None:
+    other = releases.environment(releases.make_other(tmp_path / "other"))
+    program = "from wgmap_cluster.state.peers import first_revision; print(first_revision(b'c', 1))"
+    printed = subprocess.check_output([sys.executable, "-c", program], env={**os.environ, **other})
+    assert int(printed) != first_revision(b"c", 1)
 
 
 def test_a_commit_as_the_other_release(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from support.builders import tables
+from support.builders import state_machine, tables
 from support.builders.admin_cluster import found
 from support.builders.state_machine import ORIGIN, enrol, set_tenant
 from support.builders.tls_api import issue, opening
@@ -27,9 +27,9 @@ from wgmap_cluster.log.interface import Proposal
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.registrations import CLONE_NOTE_PRICE
 from wgmap_cluster.state import commands, quota
-from wgmap_cluster.state.machine import decide
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import Peer, Role, Tenant
+from wgmap_cluster.state.rules import decide
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream import log_share
 from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult
@@ -102,7 +102,7 @@ def test_a_fleet_that_restarts_registers_in_pieces_between_which_others_pass() -
 def test_a_restless_host_is_slowed_and_its_neighbour_is_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (100.0, 80_000))
+    monkeypatch.setattr(log_share, "TENANT_RATE", (150.0, 120_000))
     network = fleet(2)
     for nonce in range(1, 300):
         network.now += 0.01
@@ -112,7 +112,7 @@ def test_a_restless_host_is_slowed_and_its_neighbour_is_not(
 
 
 def test_reports_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 2000))
+    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 2700))
     network = fleet(1)
     state = network.service.follower.tables
     digest = assignment(state.peers[2], state).digest()
@@ -176,7 +176,7 @@ async def test_a_token_beyond_the_share_waits_but_can_revoke(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits_s: list[float] = []
-    monkeypatch.setattr(log_share, "TENANT_RATE", (100.0, 10_000))
+    monkeypatch.setattr(log_share, "TENANT_RATE", (150.0, 13_000))
     monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
     monkeypatch.setattr(api_client, "time", Mock(sleep=waits_s.append))
     async with opening(tmp_path) as opened:
@@ -223,13 +223,13 @@ async def test_an_operator_waits_behind_one_command_of_a_tenant(
     await cluster.apply(set_tenant(ACME))
     await issue(cluster, "acme", Role.OPERATE, ACME)
     state = cluster.machine.state
-    propose = cluster.log.propose
+    propose = cluster.log.submit
 
     async def propose_later(*arguments: Any) -> Proposal:
         await asyncio.sleep(0)
         return await propose(*arguments)
 
-    monkeypatch.setattr(cluster.log, "propose", propose_later)
+    monkeypatch.setattr(cluster.log, "submit", propose_later)
     origin = replace(ORIGIN, token=state.tokens["acme"].id)
     flood = [
         replace(enrol(f"a{host}", host, f"10.66.0.{host}/32", tenant=ACME), origin=origin)
@@ -238,3 +238,35 @@ async def test_an_operator_waits_behind_one_command_of_a_tenant(
     execute = executor.Executor("ms1", cluster.machine, cluster.log).execute
     await asyncio.gather(*map(execute, [*flood, enrol("own", 9, "10.66.0.9/32")]))
     assert [peer.name for peer in state.peers.values()] == ["a1", "own", "a2", "a3", "a4"]
+
+
+def test_renewals_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 4 * log_share.RENEWAL_PRICE))
+    network = fleet(10)
+    for host in range(2, 12):
+        network.now += 1000
+        assert register(network, host)
+    network.now += 1000
+    network.service.follower.lease_until = network.now + 10
+    network.change(replace(tables.CLUSTER, clock=tables.CLUSTER.clock + 5))
+    for host in range(2, 12):
+        register(network, host)
+    [proposal] = proposals(network.tick(1))
+    assert proposal.command == commands.Renew((2, 3, 4, 5))
+
+
+def test_the_price_covers_the_bytes_of_the_entry_with_its_events() -> None:
+    driver = state_machine.Driver()
+    driver.done(set_tenant(ACME, name=63 * "t"))
+    hosts = [
+        state_machine.new(f"{host:063}", host, f"fd66::{host}/128", tenant=ACME)
+        for host in range(1, 99)
+    ]
+    for command in (
+        commands.Enrol(tuple(hosts), ORIGIN),
+        state_machine.register(1, 1, "fd66::1/128", tenant=ACME),
+        commands.Revoke(hosts[0].name, ORIGIN, tenant=ACME),
+    ):
+        price = log_share.price_of(command, decide(driver.machine.state, command).rows)
+        driver.done(command)
+        assert len(driver.entries[-1]) < price < 2 * len(driver.entries[-1])

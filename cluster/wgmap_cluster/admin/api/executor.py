@@ -41,7 +41,8 @@ from wgmap_cluster.state.commands import (
     decode,
     encode,
 )
-from wgmap_cluster.state.machine import Machine, decide
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rules import decide
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.suspension import acting_tenant
 from wgmap_cluster.stream.log_share import LogShare, price_of
@@ -64,6 +65,7 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
     Reason.TENANT_SUSPENDED: ForbiddenError,
     Reason.CHANGED: ChangedError,
     Reason.TOKEN_REVOKED: ForbiddenError,
+    Reason.BUG: UnavailableError,
     Reason.RACED: UnavailableError,
     Reason.RESTORING: UnavailableError,
     Reason.UNKNOWN_PEER: NotFoundError,

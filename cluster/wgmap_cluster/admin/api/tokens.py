@@ -15,7 +15,7 @@ from wgmap_cluster.admin.api.fields import GatewayName, TenantRef, format_time, 
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
-    MAX_INVITATIONS,
+    MAX_REWRITTEN_INVITATIONS,
     CreateToken,
     KeepInvitations,
     Origin,
@@ -139,8 +139,9 @@ class Tokens:
         await catch_up(self._machine, self._log)
         invitations = self._machine.state.invitations.values()
         made = tuple(row.id for row in invitations if row.token and row.token.name == name)
-        for start in range(0, len(made), MAX_INVITATIONS):
-            await self._execute(KeepInvitations(made[start : start + MAX_INVITATIONS], origin))
+        for start in range(0, len(made), MAX_REWRITTEN_INVITATIONS):
+            batch = made[start : start + MAX_REWRITTEN_INVITATIONS]
+            await self._execute(KeepInvitations(batch, origin))
 
     def _rights_view(self, name: str, role: Role, tenant: int | None) -> RightsView:
         return {

@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
@@ -13,8 +14,7 @@ from wgmap_cluster.log.etcd.follower import Follower, StoppedError
 from wgmap_cluster.log.etcd.keys import Keys
 from wgmap_cluster.log.interface import (
     MAX_ASK_BYTES,
-    MAX_INCOMING_ASKS,
-    MAX_OUTGOING_ASKS,
+    MAX_ASKS,
     MemberStatus,
     empty_reply,
 )
@@ -22,12 +22,14 @@ from wgmap_cluster.log.interface import (
 NOTE_INTERVAL_S = 0.5
 ALIVE_S = 3.0  # A server lives if its note came within this time.
 _ID_BYTES = 8  # A request and its reply begin with the same random ID.
+_REMEMBERED_IDS = 1024
 Answer: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 
 
 class _Heard(NamedTuple):
     at: float
     note: bytes
+    is_deaf: bool  # It is sent as a byte in front of the note.
 
 
 class Exchange:
@@ -41,18 +43,34 @@ class Exchange:
         self._keys = layout
         self._follower = follower
         self._heard: dict[str, _Heard] = {}
-        self._outgoing: dict[bytes, asyncio.Future[bytes]] = {}
-        self._incoming: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue(MAX_INCOMING_ASKS)
+        self._outgoing: dict[str, dict[bytes, asyncio.Future[bytes]]] = {}
+        self._incoming: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue()
+        self._handled = deque[bytes](maxlen=_REMEMBERED_IDS)
+        self._unheard_notes = 0
 
     async def run(self) -> None:
         """Publish the note and answer requests, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            for _ in range(MAX_INCOMING_ASKS):
-                tasks.create_task(self._answer_requests())
+            tasks.create_task(self._publish_notes())
             while True:
-                with suppress(EtcdError):
-                    await self._send(f"{keys.NOTE}/{self._name}", self.note)
-                    await asyncio.sleep(NOTE_INTERVAL_S)
+                sender, value = await self._incoming.get()
+                tasks.create_task(self._answer_request(sender, value))
+
+    async def _publish_notes(self) -> None:
+        while True:
+            is_deaf = self._is_deaf()
+            with suppress(EtcdError):
+                await self._send(f"{keys.NOTE}/{self._name}", bytes((is_deaf,)) + self.note)
+                self._unheard_notes += 1
+                await asyncio.sleep(NOTE_INTERVAL_S)
+
+    def _is_deaf(self) -> bool:
+        """Return whether this server writes notes that its watch does not deliver."""
+        return self._unheard_notes > ALIVE_S / NOTE_INTERVAL_S
+
+    def can_lead(self, name: str) -> bool:
+        """Return whether a server lives, and hears the others."""
+        return self.status_of(name).connected and not self._heard[name].is_deaf
 
     def status_of(self, name: str) -> MemberStatus:
         """Return the liveness and the last note of a server, which may be this one."""
@@ -65,12 +83,12 @@ class Exchange:
         """Send a request to a server. Return None on timeout, or beyond a limit."""
         if name == self._name:
             return await self.answer(request)
-        is_over_limit = len(self._outgoing) >= MAX_OUTGOING_ASKS or len(request) > MAX_ASK_BYTES
-        if is_over_limit:
+        waiting = self._outgoing.setdefault(name, {})
+        if len(waiting) >= MAX_ASKS or len(request) > MAX_ASK_BYTES:
             return None
         request_id = secrets.token_bytes(_ID_BYTES)
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._outgoing[request_id] = reply
+        waiting[request_id] = reply
         try:
             async with asyncio.timeout(deadline_s):
                 await self._send(f"{keys.ASK}/{name}/{self._name}", request_id + request)
@@ -78,30 +96,35 @@ class Exchange:
         except (TimeoutError, EtcdError, StoppedError):
             return None
         finally:
-            del self._outgoing[request_id]
+            del waiting[request_id]
 
     def on_message(self, key: str, value: bytes) -> None:
         """Handle a write that the watch has delivered."""
         match key.split("/"):
             case [keys.NOTE, sender]:
-                self._heard[sender] = _Heard(now(), value)
-            case [keys.ASK, self._name, sender] if not self._incoming.full():
-                self._incoming.put_nowait((sender, value))
-            case [keys.REPLY, self._name, _]:
-                reply = self._outgoing.get(value[:_ID_BYTES])
+                self._heard[sender] = _Heard(now(), value[1:], is_deaf=any(value[:1]))
+                if sender == self._name:
+                    self._unheard_notes = 0
+            case [keys.ASK, self._name, sender]:
+                self._on_request(sender, value)
+            case [keys.REPLY, self._name, sender]:
+                reply = self._outgoing.get(sender, {}).get(value[:_ID_BYTES])
                 if reply is not None and not reply.done():
                     reply.set_result(value[_ID_BYTES:])
             case _:
                 pass
 
-    async def _answer_requests(self) -> None:
-        while True:
-            sender, value = await self._incoming.get()
-            reply = await self.answer(value[_ID_BYTES:])
-            if len(reply) <= MAX_ASK_BYTES:
-                with suppress(EtcdError):
-                    key = f"{keys.REPLY}/{sender}/{self._name}"
-                    await self._send(key, value[:_ID_BYTES] + reply)
+    def _on_request(self, sender: str, value: bytes) -> None:
+        # After a stale listing, the watch delivers writes again that it has delivered before.
+        if value[:_ID_BYTES] not in self._handled:
+            self._handled.append(value[:_ID_BYTES])
+            self._incoming.put_nowait((sender, value))
+
+    async def _answer_request(self, sender: str, value: bytes) -> None:
+        reply = await self.answer(value[_ID_BYTES:])
+        if len(reply) <= MAX_ASK_BYTES:
+            with suppress(EtcdError):
+                await self._send(f"{keys.REPLY}/{sender}/{self._name}", value[:_ID_BYTES] + reply)
 
     async def _send(self, key: str, value: bytes) -> None:
         # A removed server is never current, so it does not speak for a successor of the same name.

@@ -5,7 +5,8 @@
 ``log/GENERATION/ID``  an entry, which is a batch of commands. etcd's revisions give the order
 ``snapshot``           describes the newest snapshot. Its version is the current generation
 ``snapshots/NAME/N``   a piece of a snapshot
-``lost``               exists once a server has noticed that etcd has lost entries
+``lost``               exists once a server has proof that etcd has lost entries
+``probe``              is written for that proof, because a read alone may be stale
 ``note/FROM``          a server's note, and its sign of life
 ``ask/TO/FROM``        a request between two servers, and ``reply/TO/FROM`` the reply
 ====================== ===========================================================================
@@ -31,6 +32,7 @@ LOG = "log"
 SNAPSHOT = "snapshot"
 PIECES = "snapshots"
 LOST = "lost"
+PROBE = "probe"
 NOTE = "note"
 ASK = "ask"
 REPLY = "reply"
@@ -124,7 +126,7 @@ class Keys:
         )
 
     def put(self, key: str, value: bytes) -> rpc.TxnRequest:
-        """Write a note, a request, a reply, or the key ``lost``."""
+        """Write a note, a request, a reply, or one of the keys ``probe`` and ``lost``."""
         return self._write([self._put(key, value)])
 
     def put_pieces(self, pieces: Iterable[tuple[str, bytes]], generation: int) -> rpc.TxnRequest:
@@ -229,8 +231,5 @@ def parse_snapshot(pair: rpc.KeyValue) -> Snapshot:
 
 
 def parse_entry(pair: rpc.KeyValue) -> list[bytes]:
-    """Return the commands of an entry. Raises HistoryError."""
-    try:
-        return msgspec.msgpack.decode(pair.value, type=list[bytes])
-    except msgspec.DecodeError as error:
-        raise HistoryError(f"wgmap has not written the value of {pair.key!r}") from error
+    """Return the commands of an entry. Raises ValueError."""
+    return msgspec.msgpack.decode(pair.value, type=list[bytes])

@@ -55,8 +55,8 @@ class Roster(Protocol):
 class EtcdLog:
     """One server of the replicated log. ``ReplicatedLog`` documents the public methods.
 
-    The leader is the living server with the first name. It only keeps the clock and writes
-    snapshots, and two leaders at once do no harm.
+    Of the servers that can both write and watch, the one with the first name is the leader. Two
+    leaders at once do no harm.
 
     ``on_fatal`` is called once if the log cannot continue, and the process must then exit. No
     failure of etcd is fatal, because this server's memory may have the only copy of the state.
@@ -195,8 +195,7 @@ class EtcdLog:
         others.pop(self._roster.name, None)
         leader = None
         if self._is_writable():
-            living = (name for name, other in others.items() if other.connected)
-            leader = min((self._roster.name, *living))
+            leader = min((self._roster.name, *filter(self._exchange.can_lead, others)))
         if leader != self._leader:
             self._leader = leader
             self._term += 1

@@ -12,8 +12,8 @@ from wgmap_cluster.log.etcd.keys import Keys
 from wgmap_cluster.log.interface import Outcome, Proposal
 
 # An entry is applied without a pause, in a time that is proportional to its size.
-MAX_ENTRY_BYTES = 32 * 1024
-MAX_ENTRY_COMMANDS = 256
+BATCH_BYTES = 32 * 1024
+BATCH_COMMANDS = 256
 MAX_QUEUED = 10_000
 
 
@@ -82,7 +82,7 @@ class Proposals:
     def _take_batch(self) -> list[_Pending]:
         batch: list[_Pending] = []
         size = 0
-        while self._queue and size < MAX_ENTRY_BYTES and len(batch) < MAX_ENTRY_COMMANDS:
+        while self._queue and size < BATCH_BYTES and len(batch) < BATCH_COMMANDS:
             pending = self._queue.popleft()
             if not pending.result.done():
                 pending.is_sent = True

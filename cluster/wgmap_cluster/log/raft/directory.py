@@ -9,11 +9,18 @@ import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from wgmap_cluster.log.interface import CannotApplyError, LogError, StateMachine
+from wgmap_cluster.log.applying import apply_command
+from wgmap_cluster.log.interface import CannotApplyError, LogError, Outcome, Proposal, StateMachine
 from wgmap_cluster.log.raft.disk import CorruptError, Disk
-from wgmap_cluster.log.raft.membership import COMMAND_ENTRY, Membership, pack_members
+from wgmap_cluster.log.raft.membership import (
+    COMMAND_ENTRY,
+    MEMBERS_ENTRY,
+    NO_OP_ENTRY,
+    Membership,
+    pack_members,
+)
 from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
-from wgmap_cluster.log.raft.wal import OWN_DISK, LogImage, WriteAheadLog
+from wgmap_cluster.log.raft.wal import OWN_DISK, Entry, LogImage, WriteAheadLog
 from wgmap_cluster.log.voters import Member
 
 WAL_NAME = "raft.wal"
@@ -116,7 +123,7 @@ def check_state(state_dir: Path, disk: Disk | None = None) -> StateReport:
         problems.append(str(error))
     try:
         image = LogImage(wal_path, wal_data)
-    except CorruptError as error:
+    except LogError as error:
         image = LogImage(wal_path)
         problems.append(str(error))
     start = 1 if meta is None else meta.index
@@ -167,18 +174,20 @@ def replay(state_dir: Path, machine: StateMachine) -> int:
         # As in align_with_snapshot, a log without the snapshot's last entry is obsolete.
         is_aligned = any((index, term) == (meta.index, meta.term) for _, index, term in entries)
         entries = entries[meta.index - wal.first + 1 :] if is_aligned else []
-    uncommitted = 0
-    for command, index, _ in entries:
-        if command[:1] != COMMAND_ENTRY:
-            continue
-        try:
-            machine.apply(index, command[1:])
-        except (MemoryError, CannotApplyError):
-            raise
-        except Exception:  # noqa: BLE001, S112  # The servers skipped it too (apply_command).
-            continue
-        uncommitted += index > wal.commit
-    return uncommitted
+    for entry in entries:
+        apply_entry(machine, entry)
+    return sum(command[:1] == COMMAND_ENTRY and index > wal.commit for command, index, _ in entries)
+
+
+def apply_entry(machine: StateMachine, entry: Entry) -> Proposal:
+    """Apply an entry of any kind. Raises CannotApplyError, also for an unknown kind."""
+    command, index, _ = entry
+    kind = command[:1]
+    if kind == COMMAND_ENTRY:
+        return apply_command(machine, index, command[1:])
+    if kind not in (NO_OP_ENTRY, MEMBERS_ENTRY):
+        raise CannotApplyError(index, f"its kind 0x{kind.hex()} is unknown")
+    return Proposal(Outcome.APPLIED, index)
 
 
 def _file_size(disk: Disk, path: Path) -> int:

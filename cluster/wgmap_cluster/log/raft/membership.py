@@ -22,8 +22,9 @@ from wgmap_cluster.log.voters import Member, RefusedError
 
 _LOG = Log("raft")
 
-# The first byte of a log entry is its kind. Kind 1 is the library's no-op entry.
+# The first byte of a log entry is its kind.
 COMMAND_ENTRY = b"\x00"  # a command for the state machine
+NO_OP_ENTRY = b"\x01"  # The library begins each term with one.
 MEMBERS_ENTRY = b"\x02"  # a configuration
 # These kinds are proposed like entries, but the leader handles them instead of appending them.
 CHANGE_REQUEST = b"\x03"  # a MembershipChange

@@ -18,6 +18,7 @@ _SAMPLES = 3  # An idle server syncs twice in 5 s, so it forgets a slow fsync wi
 # that of the vote. The rest is a margin.
 _FSYNCS_PER_TIMEOUT = 4
 _ROUND_TRIPS_PER_TIMEOUT = 2
+_LEADER_FSYNCS_PER_TIMEOUT = 2  # So a leader may be twice as slow as the fastest quorum.
 # A forwarded proposal takes four hops, and each may wait for an fsync at both ends.
 _TIMEOUTS_PER_PROPOSAL = 2
 
@@ -57,6 +58,11 @@ class Timeouts:
     def connection_s(self) -> float:
         """The silence after which a connection is closed."""
         return self._settings.connection_timeout_s + self.extension_s
+
+    def should_lead(self, name: str) -> bool:
+        """Return whether the disk of ``name`` is fit for a leader, and this server's is not."""
+        limit_s = self.election_min_s / _LEADER_FSYNCS_PER_TIMEOUT
+        return self._reported_s.get(name, 0.0) < limit_s < self.typical_fsync_s
 
     def on_fsync(self, duration_s: float) -> None:
         """Record an fsync of this server."""

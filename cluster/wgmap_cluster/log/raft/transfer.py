@@ -1,4 +1,4 @@
-"""Leadership transfer (Raft thesis, 3.10), and its use to get around a partial partition."""
+"""Leadership transfer (Raft thesis, 3.10), also against a slow disk or a partial partition."""
 
 from collections.abc import Callable
 
@@ -50,6 +50,18 @@ class LeadershipTransfer:
         self._pause_proposals()
         self.tick()
         return chosen
+
+    def resign_if_slow(self) -> None:
+        """Transfer leadership if this server's disk is far slower than a quorum of the others.
+
+        Such a leader is never silent for long enough to be deposed. But each read waits for several
+        of its fsyncs, so no server could renew its lease.
+        """
+        if not self._core.is_leader or self._target is not None:
+            return
+        if successors := list(filter(self._core.timeouts.should_lead, self._eligible(None))):
+            _LOG.warning("the disk is too slow for a leader", server=successors[0])
+            self.begin(successors[0])
 
     def _eligible(self, target: str | None) -> dict[str, int]:
         """Return the ``match_index`` of each voter that is connected and not far behind."""

@@ -48,8 +48,8 @@ _TCP_INFO_RTT = struct.Struct("=68xI")  # tcpi_rtt, in microseconds (linux/tcp.h
 _HELLO = "wgmap-raft"
 REFUSAL_PREFIX = b"refused:"  # No other frame begins like this: all of them are msgpack arrays.
 _REFUSAL_SHOWN_S = 5.0  # A lasting refusal is repeated with every connection attempt.
-MIN_VERSION = 1
-MAX_VERSION = 1
+MIN_VERSION = 2
+MAX_VERSION = 2
 _MAX_UNIDENTIFIED = 16  # connections that have not sent their hello
 _MAX_HELLO_BYTES = 1024
 _MAX_BACKLOG_WINDOWS = 4

@@ -12,8 +12,8 @@ the header CRC, so that the bytes of a command cannot pass for a batch header.
 
 Each tick writes at most one batch and syncs it before the next is written. A broken batch at the
 end of the file is therefore a torn write that was never acknowledged, and is discarded. A broken
-batch followed by another was acknowledged, so the server refuses to start. Later corruption within
-the last batch cannot be told from a torn write.
+batch followed by another was acknowledged, so the server refuses to start. Later damage that
+reaches the end of the file cannot be told from a torn write, however many batches it covers.
 """
 
 import os
@@ -26,6 +26,7 @@ from typing import TypeAlias
 import msgpack
 
 from wgmap.daemon.log import Log
+from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.log.raft.disk import CorruptError, Disk, OutFile, sibling
 
 _LOG = Log("raft")
@@ -33,7 +34,7 @@ _LOG = Log("raft")
 Entry: TypeAlias = tuple[bytes, int, int]  # (command, index, term), as in the library
 
 _MAGIC = b"wgmapwal"
-_VERSION = 1
+_VERSION = 2
 _BATCH_MAGIC = b"WGB1"
 _FILE_HEADER = struct.Struct("<8sIQ")
 _BATCH_HEADER = struct.Struct("<4sIQII")
@@ -113,7 +114,7 @@ class LogImage:
     """The content of a write-ahead log in memory, obtained by replaying the file's records."""
 
     def __init__(self, path: Path, data: bytes | None = None) -> None:
-        """Parse ``data``, the whole file at ``path``. Raises CorruptError.
+        """Parse ``data``, the whole file at ``path``. Raises LogError.
 
         A torn write at the end is no error; it leaves ``valid_size`` below ``file_size``.
         """
@@ -154,8 +155,11 @@ class LogImage:
         if len(data) < _FILE_HEADER.size:
             raise CorruptError(self.path, 0, "the file header is cut short")
         magic, version, self.nonce = _FILE_HEADER.unpack_from(data)
-        if magic != _MAGIC or version != _VERSION:
-            raise CorruptError(self.path, 0, "not a write-ahead log of this version")
+        if magic != _MAGIC:
+            raise CorruptError(self.path, 0, "not a write-ahead log")
+        if version != _VERSION:
+            problem = f"{self.path} has format {version}, and this release reads {_VERSION}"
+            raise LogError(f"{problem}: use the release that wrote it")
         offset = _FILE_HEADER.size
         while offset < len(data):
             payload = _read_batch(data, offset, self.nonce)

@@ -82,7 +82,7 @@ async def test_an_etag_does_not_fit_the_next_owner_of_the_name(
 
 def interleave(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *commands: Command) -> None:
     """Apply commands after the next request has read its peer, and before its own command."""
-    propose = cluster.log.propose
+    propose = cluster.log.submit
     waiting = list(commands)
 
     async def propose_late(command: bytes, deadline_s: float = 1.5) -> Proposal:
@@ -90,7 +90,7 @@ def interleave(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *commands: Com
             await propose(encode(waiting.pop(0)))
         return await propose(command, deadline_s)
 
-    monkeypatch.setattr(cluster.log, "propose", propose_late)
+    monkeypatch.setattr(cluster.log, "submit", propose_late)
 
 
 @pytest.mark.parametrize(

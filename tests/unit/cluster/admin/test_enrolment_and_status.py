@@ -223,7 +223,7 @@ async def test_a_revocation_is_reported_while_the_replica_starts_again(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await add(cluster)
-    propose = cluster.log.propose
+    propose = cluster.log.submit
 
     async def dying(command: bytes, deadline_s: float = 1.5) -> Proposal:
         proposal = await propose(command, deadline_s)
@@ -233,7 +233,7 @@ async def test_a_revocation_is_reported_while_the_replica_starts_again(
     def starting() -> LogStatus:
         raise UnavailableError("this server's replica is being started")
 
-    monkeypatch.setattr(cluster.log, "propose", dying)
+    monkeypatch.setattr(cluster.log, "submit", dying)
     revoked = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
     assert (revoked["confirmed"], revoked["unconfirmed"]) == ([], ["ms1", "ms2", "ms3"])
 

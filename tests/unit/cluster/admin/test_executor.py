@@ -46,9 +46,7 @@ async def post(opened: Opened, path: str, **body: object) -> tuple[int, Any]:
 
 def commit_elsewhere(opened: Opened, command: Command) -> Done | Refused:
     """Apply the command of another server, ahead of those that wait here."""
-    log = opened.cluster.log
-    log.commands.append(encode(command))
-    return opened.cluster.machine.apply(log.index, log.commands[-1])
+    return opened.cluster.log.decide_now(encode(command))
 
 
 async def test_a_refused_request_does_not_enter_the_log(opened: Opened) -> None:
@@ -102,13 +100,13 @@ async def test_a_command_under_way_ends_with_its_token(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await post(opened, "/v1/invitations")  # The first one also makes the cluster's key.
-    propose = opened.cluster.log.propose
+    propose = opened.cluster.log.submit
 
     async def overtaken(command: bytes, deadline_s: float) -> Any:
         commit_elsewhere(opened, RevokeToken("tenant", ORIGIN))
         return await propose(command, deadline_s)
 
-    monkeypatch.setattr(opened.cluster.log, "propose", overtaken)
+    monkeypatch.setattr(opened.cluster.log, "submit", overtaken)
     assert (await post(opened, "/v1/invitations"))[0] == 403
     assert len(opened.cluster.machine.state.invitations) == 1
 

@@ -34,7 +34,7 @@ from wgmap.errors import WgmapError
 from wgmap_cluster.admin.http import auth, connections
 from wgmap_cluster.admin.oidc import discovery, id_tokens, provider
 from wgmap_cluster.state.commands import DeleteTenant, PersonId, RefusedError, SuspendTenant
-from wgmap_cluster.state.machine import decide
+from wgmap_cluster.state.rules import decide
 from wgmap_cluster.supervisor.supervisor import reload
 
 ACME = 7

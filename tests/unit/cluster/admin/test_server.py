@@ -76,7 +76,7 @@ async def test_a_log_that_stops_is_reported_and_not_logged_again(
     async def full(*_: object, **__: object) -> NoReturn:
         raise LogError("raft.wal: cannot write: No space left on device")
 
-    monkeypatch.setattr(cluster.log, "propose", full)
+    monkeypatch.setattr(cluster.log, "submit", full)
     async with http.post("/v1/peers", json=A1) as response:
         await check_problem(response, 503, "raft.wal: cannot write: No space left on device")
     assert "Traceback" not in caplog.text

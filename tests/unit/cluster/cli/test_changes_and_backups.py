@@ -400,7 +400,7 @@ async def test_a_restore_that_was_broken_off_continues(cluster: Cluster, tmp_pat
     await wgmap(cluster, "peer", "import", write(tmp_path / "peers.jsonl", lines(1000)))
     await wgmap(cluster, "backup", str(file))
     async with serving(tmp_path / "new.sock") as other:
-        propose = other.log.propose
+        propose = other.log.submit
         count = 0
 
         async def failing(command: bytes, deadline_s: float = 1.5) -> Any:
@@ -409,11 +409,11 @@ async def test_a_restore_that_was_broken_off_continues(cluster: Cluster, tmp_pat
             other.log.quorum = count < 5
             return await propose(command, deadline_s)
 
-        other.log.propose = failing  # type: ignore[method-assign]  # loses its quorum half-way
+        other.log.submit = failing  # type: ignore[method-assign]  # loses its quorum half-way
         check_refused(await wgmap(other, "restore", str(file)), 1, "no quorum")
         assert other.machine.state.cluster.restoring
         assert (await json_of(other, "status"))["restoring"]
-        other.log.propose = propose  # type: ignore[method-assign]
+        other.log.submit = propose  # type: ignore[method-assign]
         other.log.quorum = True
         assert (await json_of(other, "restore", str(file)))["peers"] == 1001
         assert other.machine.state.peers == cluster.machine.state.peers

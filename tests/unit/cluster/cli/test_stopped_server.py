@@ -33,7 +33,7 @@ def history() -> list[bytes]:
     driver.done(enrol("a1", 1, "10.66.1.0/24"))
     driver.done(enrol("a2", 2, "10.66.2.0/24"))
     driver.done(Revoke("a2", ORIGIN))
-    return driver.log
+    return driver.entries
 
 
 def write_log(directory: Path, commands: list[bytes], uncommitted: int = 0) -> WriteAheadLog:
@@ -130,7 +130,7 @@ async def test_directories_without_a_whole_state_are_refused(
 
     driver = Driver()
     driver.done(RestoreBegin(b"d" * 32, prefix("fd77:676d:6170::/64"), ORIGIN))
-    write_log(tmp_path / "partial", driver.log)
+    write_log(tmp_path / "partial", driver.entries)
     await check_refused(empty, tmp_path / "partial", 2, "interrupted restore")
 
     old = tmp_path / "old"

@@ -114,7 +114,7 @@ async def test_a_request_goes_to_the_first_server_that_serves_it(
     """The second server has the same state, but its answers from the log get lost."""
     cluster = opened.cluster
     log = ClusterLog(cluster.machine)
-    log.commands = cluster.log.commands
+    log.entries = cluster.log.entries
     log.loses_answers = True
     api = AdminApi(config("ms2", STALENESS_S), cluster.machine, log, log, cluster.note)
     port = free_port()

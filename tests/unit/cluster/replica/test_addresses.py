@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from support.builders.state_machine import ORIGIN, bootstrap, key, server
+from support.builders.state_machine import ORIGIN, bootstrap, commit, key, server
 from wgmap.config import check
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.config import ServerConfig
@@ -19,7 +19,7 @@ CONFIG = check({"server": FILE}, ServerConfig, "test")
 
 
 def apply(machine: Machine, command: commands.Command) -> object:
-    return machine.apply(machine.index + 1, commands.encode(command))
+    return commit(machine, machine.index + 1, commands.encode(command))
 
 
 def test_the_file_sets_the_endpoints_and_an_observed_address_only_comes_last() -> None:

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, register
-from wgmap_cluster.log.interface import MAX_ASK_BYTES, MAX_COMMAND_BYTES
+from wgmap_cluster.log.interface import MAX_ASK_BYTES
 from wgmap_cluster.replica.presence import (
     MAX_ADDRESSES,
     MAX_CHANGES,
@@ -15,7 +15,7 @@ from wgmap_cluster.replica.presence import (
     Hearing,
     PresenceJudge,
 )
-from wgmap_cluster.state.commands import Done, Revoke, SetPresence, encode
+from wgmap_cluster.state.commands import MAX_COMMAND_BYTES, Done, Revoke, SetPresence, encode
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer, Presence
 

@@ -13,6 +13,7 @@ import pytest
 from support.builders.state_machine import (
     ORIGIN,
     bootstrap,
+    commit,
     enrol,
     key,
     load_snapshot,
@@ -26,6 +27,8 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import LogStatus
 from wgmap_cluster.log.voters import Member
 from wgmap_cluster.replica import publisher
+from wgmap_cluster.replica.decider import Decider
+from wgmap_cluster.replica.forwarding import ToLeader
 from wgmap_cluster.replica.publisher import RESPONDER_TABLES, Publisher
 from wgmap_cluster.state import audit, commands
 from wgmap_cluster.state.commands import Command, Reason, Register, Revoke
@@ -58,13 +61,18 @@ class Bench:
         self.path = path
         self.machine = Machine()
         self.log = MemoryLog(self.machine)
-        proposer = Proposer("ms1", self.log)
+        self.decider = Decider(self.machine, self.log, ToLeader())
+        proposer = Proposer("ms1", self.decider)
         self.publisher = Publisher(
-            self.machine, self.log, self.log, proposer, lambda: pytest.fail("nobody asks for it")
+            self.machine,
+            self.decider,
+            self.log,
+            proposer,
+            lambda: pytest.fail("nobody asks for it"),
         )
 
     async def do(self, command: Command) -> None:
-        await self.log.propose(commands.encode(command))
+        await self.log.submit(commands.encode(command))
 
     def counted(self) -> dict[str, int]:
         return dict(self.publisher.counters)
@@ -73,7 +81,7 @@ class Bench:
 @asynccontextmanager
 async def bench_at(path: Path) -> AsyncIterator[Bench]:
     bench = Bench(path)
-    async with asyncio.TaskGroup() as group:
+    async with bench.decider.running(), asyncio.TaskGroup() as group:
         task = group.create_task(bench.publisher.serve(path))
         try:
             yield bench
@@ -133,12 +141,12 @@ async def test_a_join_that_only_the_replica_can_refuse_does_not_enter_the_log(
     monkeypatch.setattr(audit, "TENANT_ROWS", 1)
     await bench.do(set_tenant(1))
     await bench.do(commands.Invite("i", "{host}", 1, PeerSpec(), (key(9),), 60, 9, False, ORIGIN))
-    before = len(bench.log.commands)
+    before = len(bench.log.entries)
     joins = (commands.Join("i", key(host), "web", ORIGIN) for host in (2, 2, 3))
     results = [await client.propose(join) for join in joins]
     assert [result.applied for result in results] == [True, True, False]
     assert "audit trail" in results[-1].detail
-    assert len(bench.log.commands) == before + 1
+    assert len(bench.log.entries) == before + 1
 
 
 async def test_without_a_quorum_nothing_is_applied(bench: Bench, client: Client) -> None:
@@ -169,11 +177,11 @@ async def test_a_command_that_another_server_does_not_read_yet_is_not_proposed(
     """The command would stop that server. The agent gets no answer and retries."""
     monkeypatch.setattr(commands, "VERSION", 2)
     monkeypatch.setattr(Register, "SINCE", 2)
-    proposed = len(bench.log.commands)
+    proposed = len(bench.log.entries)
     bench.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # it never sent its note
     assert not (await client.propose(register(1, 1, PREFIX))).applied
     assert bench.counted()["registration.needs_upgrade"] == 1
-    assert len(bench.log.commands) == proposed
+    assert len(bench.log.entries) == proposed
     del bench.log.servers["ms2"]
     assert (await client.propose(register(1, 2, PREFIX))).applied
 
@@ -262,8 +270,8 @@ async def test_a_responder_that_claims_too_much_gets_a_copy(bench: Bench) -> Non
 
 async def test_a_restored_state_is_copied_to_everybody(bench: Bench, client: Client) -> None:
     other = Machine()
-    other.apply(1, commands.encode(bootstrap()))
-    other.apply(9, commands.encode(enrol("x", 8, "10.66.8.0/24")))
+    commit(other, 1, commands.encode(bootstrap()))
+    commit(other, 9, commands.encode(enrol("x", 8, "10.66.8.0/24")))
     load_snapshot(bench.machine, other.snapshot())
     bench.publisher.send_lease(5.0)
     await client.until(lambda: client.lease == 5.0)
@@ -278,10 +286,10 @@ async def test_a_revocation_arrives_after_a_snapshot_that_gave_a_name_to_another
     load_snapshot(other, bench.machine.snapshot())
     missed = set_peer(bench.machine, "a1", new_name="old"), enrol("a1", 2, "10.66.2.0/24")
     for command in missed:
-        other.apply(other.index + 1, commands.encode(command))
+        commit(other, other.index + 1, commands.encode(command))
     load_snapshot(bench.machine, other.snapshot())
     await client.until(lambda: client.copies == 2)
-    bench.machine.apply(other.index + 1, commands.encode(Revoke("old", ORIGIN)))
+    commit(bench.machine, other.index + 1, commands.encode(Revoke("old", ORIGIN)))
     await client.until(lambda: client.index == bench.machine.index)
     revoked = {peer.name: peer.revoked for peer in client.state.peers.values()}
     assert revoked == {"old": True, "a1": False}
@@ -356,7 +364,7 @@ async def test_many_commits_at_once_reach_a_responder_in_small_frames(bench: Ben
     link.send(Attach(bench.machine.index, bench.machine.state.cluster.id))
     for number in range(2, 102):
         command = commands.encode(enrol(f"p{number}", number, f"10.66.{number}.0/24"))
-        bench.machine.apply(bench.machine.index + 1, command)
+        commit(bench.machine, bench.machine.index + 1, command)
     frames: list[Frame] = []
     while not frames or frames[-1].index < bench.machine.index:
         frames += [item for item in await link.receive() if isinstance(item, Frame)]

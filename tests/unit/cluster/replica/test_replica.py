@@ -13,7 +13,9 @@ from support.builders.admin_cluster import config
 from support.builders.state_machine import (
     CLUSTER_ID,
     ORIGIN,
+    Driver,
     bootstrap,
+    commit,
     enrol,
     invite_server,
     join_server,
@@ -68,13 +70,16 @@ class Whole:
         self.config = parse(written.encode(), ServerConfig, "test")
         self.machine = Machine()
         self.log = MemoryLog(self.machine)
+        self._earlier = Driver(founded=False)
         self.device = MemoryInterface()
         tunnels = ControlPeers(self.device.open, self.machine, directory / "control-endpoints")
         self.replica = Replica(self.config, self.machine, self.log, self.log, tunnels)
 
     def before(self, *earlier: commands.Command) -> None:
         """Put these commands into the log before the replica starts."""
-        self.log.commands += [commands.encode(each) for each in earlier]
+        for command in earlier:
+            self._earlier.apply(command)
+        self.log.entries = self._earlier.entries
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -135,11 +140,11 @@ async def test_the_membership_file_follows_tables_that_list_this_server(tmp_path
     own = server(4)
     saved = SavedMembership(CLUSTER_ID, (own,))
     keeping = asyncio.create_task(keep_file(machine, tmp_path, saved, own))
-    machine.apply(1, commands.encode(bootstrap(3)))
+    commit(machine, 1, commands.encode(bootstrap(3)))
     await asyncio.sleep(0)
     assert membership_file.find(tmp_path) is None, "this table is from before it joined"
-    machine.apply(2, commands.encode(invite_server("ms4")))
-    machine.apply(3, commands.encode(join_server(own)))
+    commit(machine, 2, commands.encode(invite_server("ms4")))
+    commit(machine, 3, commands.encode(join_server(own)))
     found = await eventually(lambda: membership_file.find(tmp_path))
     assert [row.name for row in found.servers] == ["ms1", "ms2", "ms3", "ms4"]
     keeping.cancel()
@@ -150,7 +155,7 @@ async def test_a_server_that_kept_its_keys_saves_no_table_of_its_former_life(
 ) -> None:
     machine = Machine()
     saved = SavedMembership(CLUSTER_ID, (server(3), server(4)), index=100)
-    machine.apply(1, commands.encode(bootstrap(3)))
+    commit(machine, 1, commands.encode(bootstrap(3)))
     keeping = asyncio.create_task(keep_file(machine, tmp_path, saved, server(3)))
     await asyncio.sleep(0)
     assert membership_file.find(tmp_path) is None
@@ -171,7 +176,7 @@ async def test_tunnels_stay_as_they_are_until_it_has_caught_up(whole: Whole) -> 
 
 def admin_api(whole: Whole) -> AdminApi:
     replica = whole.replica
-    return AdminApi(config("ms1", 1.0), replica.machine, replica.log, None, replica.note)
+    return AdminApi(config("ms1", 1.0), replica.machine, replica.decider, None, replica.note)
 
 
 async def test_a_revocation_takes_the_control_tunnel(whole: Whole) -> None:
@@ -209,9 +214,9 @@ async def test_housekeeping_proposes_nothing_that_another_server_does_not_read_y
     whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # it never sent its note
     async with whole.running():
         await eventually(lambda: whole.replica.note().authoritative)
-        proposed = len(whole.log.commands)
+        proposed = len(whole.log.entries)
         await eventually(lambda: whole.replica.publisher.counters["housekeeping.needs_upgrade"] > 1)
-        assert len(whole.log.commands) == proposed
+        assert len(whole.log.entries) == proposed
         del whole.log.servers["ms2"]
         await eventually(lambda: whole.machine.state.cluster.clock > 0)
 
@@ -226,7 +231,7 @@ async def test_an_operator_has_the_numbers_of_replica_log_and_responders(whole: 
         whole.replica.publisher.counters["feed.errors"] += 3
         counters = whole.replica.status().counters
         assert counters["replica"]["feed.errors"] == 3
-        assert counters["log"]["commit_index"] == len(whole.log.commands) > 0
+        assert counters["log"]["commit_index"] == len(whole.log.entries) > 0
         await client.close()
 
 
@@ -288,10 +293,10 @@ async def test_the_admin_process_sees_what_its_calls_changed(whole: Whole) -> No
     async with whole.running(), followed(whole) as remote:
         for number in range(2, 30):
             command = commands.encode(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
-            proposal = await remote.propose(command)
+            proposal = await remote.submit(command)
             assert proposal.result == Done(1)
             assert remote.machine.state.peer(f"a{number}"), "it is there with the answer"
-        refused = await remote.propose(commands.encode(enrol("a1", 77, "10.66.77.0/24")))
+        refused = await remote.submit(commands.encode(enrol("a1", 77, "10.66.77.0/24")))
         assert isinstance(refused.result, Refused)
         assert refused.result.position == 0
         assert remote.machine.copies() == whole.machine.copies()
@@ -311,16 +316,16 @@ async def test_of_a_log_that_ends_the_admin_process_hears_why(
 
     whole.before(bootstrap(1))
     async with whole.running(), followed(whole) as remote:
-        monkeypatch.setattr(whole.log, "propose", full)
+        monkeypatch.setattr(whole.replica.decider, "submit", full)
         with pytest.raises(LogError, match="No space left"):
-            await remote.propose(b"x")
+            await remote.submit(b"x")
 
 
 async def test_who_waits_for_a_replica_that_ends_is_notified(whole: Whole) -> None:
     whole.before(bootstrap(1))
     async with followed_while_it_runs(whole) as (remote, end):
         whole.log.gate.clear()
-        asked = asyncio.create_task(remote.propose(b"x", 30.0))
+        asked = asyncio.create_task(remote.submit(commands.encode(commands.Expire(9.0)), 30.0))
         whole.log.asked.clear()
         await whole.log.asked.wait()
         end()

@@ -32,7 +32,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
-from wgmap_cluster.state import audit, commands, invitations, machine, peers, quota, signing_keys
+from wgmap_cluster.state import audit, commands, invitations, peers, quota, rules, signing_keys
 from wgmap_cluster.state.commands import Command, Invite, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
@@ -184,7 +184,7 @@ def measure(driver: Driver, command: Command) -> Work:
 
     tracemalloc.start()
     with suppress(RefusedError):
-        machine.decide(driver.machine.state, command)
+        rules.decide(driver.machine.state, command)
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     former = sys.gettrace()
@@ -215,7 +215,7 @@ def measured() -> list[tuple[type, Work, Work]]:
     return [(kind, small, large) for (kind, small), (_, large) in pairs]
 
 
-@pytest.mark.parametrize("kind", machine.RULES)
+@pytest.mark.parametrize("kind", rules.RULES)
 def test_the_work_of_a_command_does_not_depend_on_the_tables(
     measured: list[tuple[type, Work, Work]], kind: type
 ) -> None:

@@ -16,7 +16,9 @@ good. A line that has been released must never change or disappear. To add somet
 1. Raise VERSION in state/commands.py, unless it has been raised since the last release.
 2. A new field comes last, has a default that means "as before", and is named in the ADDED of its
    own struct: ADDED: ClassVar = {{"field": version}}. A new command or row sets SINCE instead.
-3. A command of an older version must still produce the same rows, with the new fields' defaults.
+   An older server stops at a new value of an enum, so put that into a new field too.
+3. A command whose rows use the new field is refused until all servers are upgraded. So leave
+   the field at its default in everyday commands, such as Register and Expire.
 4. Add the new lines, which are shown below, to {PINNED.name}."""
 
 
@@ -37,10 +39,12 @@ def structs_in(kind: inspect.Type) -> Iterator[inspect.StructType]:
 
 
 def describe(kind: inspect.Type) -> str:
-    """Write a type with its limits: a server refuses a command that exceeds its own."""
+    """Write a type with its limits: a server stops at a row that exceeds its own."""
     match kind:
         case inspect.StructType():
             return kind.cls.__name__
+        case inspect.EnumType():
+            return f"enum{{{','.join(f'{each.name}={each.value}' for each in kind.cls)}}}"
         case inspect.UnionType():
             return "|".join(map(describe, kind.types))
         case inspect.TupleType():
@@ -100,6 +104,6 @@ def test_the_digest_of_a_registration_is_pinned() -> None:
     offer = commands.Offer(bytes((32, 10, 66, 0, 1)), (locator,), 10)
     digest = commands.Register(bytes(16), 1, 0, bytes(32), (offer,)).digest()
     assert digest.hex() == "8e01d706629323cb0ec32005014f7605", (
-        "Servers of two versions would store different digests for one command."
+        "After an upgrade, a repeated registration would not match its stored digest."
         " Leave a new field out of Register.digest while it has its default."
     )

@@ -12,6 +12,7 @@ from support.builders.state_machine import (
     ORIGIN,
     Driver,
     address_of,
+    commit,
     enrol,
     key,
     load_snapshot,
@@ -358,13 +359,13 @@ class AnyOrder(RuleBasedStateMachine):
         super().__init__()
         self.driver = Driver()
         self.other = Machine()
-        self.other.apply(1, self.driver.log[0])
+        commit(self.other, 1, self.driver.log[0])
         self.driver.done(SetTenant(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
-        self.other.apply(2, self.driver.log[1])
+        commit(self.other, 2, self.driver.log[1])
 
     def both(self, command: Command) -> Done | Refused:
         result = self.driver.apply(command)
-        assert self.other.apply(len(self.driver.log), self.driver.log[-1]) == result
+        assert commit(self.other, len(self.driver.log), self.driver.log[-1]) == result
         return result
 
     @rule(number=LINES, uses=st.integers(1, 3), valid_s=st.sampled_from((5.0, 1e6)))

@@ -19,6 +19,7 @@ from support.builders.state_machine import (
     Driver,
     address_of,
     bootstrap,
+    commit,
     enrol,
     invite_server,
     join_server,
@@ -33,10 +34,9 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
-from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, CannotApplyError
 from wgmap_cluster.state import audit, commands, peers
 from wgmap_cluster.state.commands import (
-    VERSION,
+    MAX_COMMAND_BYTES,
     Command,
     CommandError,
     CreateToken,
@@ -208,8 +208,8 @@ def test_same_commands_same_rows_and_snapshot_and_a_restore_anywhere(
     whole = Machine()
     other = Machine()
     for index, command in enumerate(history, 1):
-        result = whole.apply(index, command)
-        assert other.apply(index, command) == result
+        result = commit(whole, index, command)
+        assert commit(other, index, command) == result
         if index == cut:
             restored = Machine()
             load_snapshot(restored, snapshot(other))
@@ -268,7 +268,7 @@ def test_the_order_of_rows_affects_neither_indexes_nor_decisions(
             for row in rng.sample(rows, len(rows)):
                 other.state.put(row)
             assert indexes(other.state) == indexes(state)
-            assert driver.apply(command) == other.apply(1, driver.log[-1])
+            assert driver.apply(command) == commit(other, 1, driver.log[-1])
             assert digest(other.copies()) == digest(driver.machine.copies())
             for peer in state.peers.values():
                 assert state.tenant(peer.tenant)
@@ -296,14 +296,7 @@ def test_damaged_commands_change_nothing_or_are_commands(data: bytes, draw: st.D
     driver = Driver()
     before = driver.machine.copies()
     damaged = data[:position] + bytes([value]) + data[position + 1 :]
-    try:
-        result = driver.apply_bytes(damaged)
-    except CannotApplyError:  # it may be one of a later version
-        assert damaged[0] > VERSION
-        refused = True
-    else:
-        refused = isinstance(result, Refused)
-    if refused:
+    if isinstance(driver.apply_bytes(damaged), Refused):
         assert driver.machine.copies() == before
 
 

@@ -17,9 +17,8 @@ from support.builders.state_machine import (
     set_tenant,
 )
 from wgmap.protocol import trust
-from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
 from wgmap_cluster.state import commands, rows
-from wgmap_cluster.state.commands import Invite, Join, Reason
+from wgmap_cluster.state.commands import MAX_COMMAND_BYTES, Invite, Join, Reason
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import MAX_CERTIFICATE_BYTES, MAX_PROOF_BYTES, PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES

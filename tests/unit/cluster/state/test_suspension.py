@@ -9,6 +9,7 @@ from support.builders import groups
 from support.builders.state_machine import (
     ORIGIN,
     Driver,
+    commit,
     enrol,
     key,
     prefix,
@@ -153,7 +154,7 @@ def test_a_tenant_is_deleted_in_bounded_steps_on_which_all_servers_agree() -> No
     while driver.machine.state.tenant(ACME):
         driver.done(step)
         assert len(driver.changed()) <= 5
-        twin.apply(driver.machine.index, encode(step))
+        commit(twin, driver.machine.index, encode(step))
         assert digest(twin.copies()) == digest(driver.machine.copies())
         assert driver.refused(RESUME) in {Reason.DELETING, Reason.UNKNOWN_TENANT}
     assert rows_of(driver.machine) == others

@@ -1,21 +1,21 @@
-"""Servers of two versions in one cluster: an old one stops at a new command, and says so."""
+"""Servers of two versions in one cluster: an old one stops at new rows, and says so."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import ClassVar
+from typing import ClassVar, cast
 
 import pytest
 
-from support.builders.state_machine import ORIGIN, bootstrap, load_snapshot
-from wgmap.errors import UnavailableError
+from support.builders.state_machine import ORIGIN, Driver, bootstrap, commit, load_snapshot
+from support.fakes.cluster_log import ClusterLog
 from wgmap_cluster.admin import backup
 from wgmap_cluster.log.interface import CannotApplyError, MemberStatus
-from wgmap_cluster.state import commands, rows
-from wgmap_cluster.state.commands import encode
+from wgmap_cluster.state import commands, entries, rows
+from wgmap_cluster.state.commands import Reason, Refused, encode
+from wgmap_cluster.state.evaluation import evaluate
 from wgmap_cluster.state.machine import Machine, SnapshotError
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.stream.notes import ServerNote
-from wgmap_cluster.stream.proposer import require_version_support
+from wgmap_cluster.stream.notes import ServerNote, outdated_servers
 
 _TOO_NEW = f"version {commands.VERSION + 1}; this server reads up to {commands.VERSION}: start the"
 NEW = bytes((commands.VERSION + 1,)) + b"what a later version means by it"
@@ -23,12 +23,33 @@ PREFIX = bytes((32, 10, 66, 0, 1))
 PRIVATE = bytes((192, 168, 0, 1))
 
 
-def test_a_command_of_a_later_version_is_not_passed_by() -> None:
-    machine = Machine()
-    machine.apply(1, encode(bootstrap(3)))
+def test_a_command_of_a_later_version_is_refused() -> None:
+    assert Driver().apply_bytes(NEW) == Refused(Reason.NEEDS_UPGRADE, "upgrade the leader")
+
+
+def entry_with_an_unknown_author() -> bytes:
+    row = rows.Audit(9, 0.0, "", "", "", "revoke", "a1", "", author=cast("rows.Author", 99))
+    return entries.encode(1, 1, rows.pack([mapping(b""), row], 1000))
+
+
+@pytest.mark.parametrize(
+    ("make_entry", "reason"),
+    [
+        (lambda: NEW, _TOO_NEW),
+        (lambda: b"", "truncated"),
+        (lambda: encode(commands.Revoke("a1", ORIGIN)), "Expected"),
+        (entry_with_an_unknown_author, "Invalid enum value 99"),
+        (lambda: entries.encode(1, 2, ()), "follows entry 2, which is missing"),
+    ],
+    ids=["a later version", "empty", "a command", "an unknown value", "a higher base"],
+)
+def test_a_server_stops_at_an_entry_that_it_cannot_follow(
+    make_entry: Callable[[], bytes], reason: str
+) -> None:
+    machine = Driver().machine
     before = machine.index, machine.copies()
-    with pytest.raises(CannotApplyError, match=_TOO_NEW):
-        machine.apply(2, NEW)
+    with pytest.raises(CannotApplyError, match=f"entry 7 of the log .*{reason}"):
+        machine.apply(7, make_entry())
     assert (machine.index, machine.copies()) == before
 
 
@@ -46,7 +67,7 @@ class Later(commands.Command, frozen=True, tag=4):
 def test_a_field_that_came_later_stops_old_servers_only_where_it_is_given() -> None:
     plain = encode(Later("a1", ORIGIN, 7))
     assert commands.decode(plain) == commands.Revoke("a1", ORIGIN, 7)
-    with pytest.raises(commands.NewerCommandError):
+    with pytest.raises(commands.NewerVersionError):
         commands.decode(encode(Later("a1", ORIGIN, 7, why="stolen")))
 
 
@@ -104,13 +125,13 @@ def test_a_later_field_of_a_nested_struct_stops_old_servers_only_where_it_is_giv
         readable = encode(unused)
         unreadable = encode(used)
     assert commands.decode(readable) == unused
-    with pytest.raises(commands.NewerCommandError):
+    with pytest.raises(commands.NewerVersionError):
         commands.decode(unreadable)
 
 
 def machine_with(row: rows.Row) -> Machine:
     machine = Machine()
-    machine.apply(1, encode(bootstrap(3)))
+    commit(machine, 1, encode(bootstrap(3)))
     machine.state.put(row)
     return machine
 
@@ -145,7 +166,21 @@ def _status(name: str, reads: int | None) -> MemberStatus:
 @pytest.mark.parametrize("reads", [1, None])
 def test_a_new_command_waits_for_the_last_server(reads: int | None) -> None:
     others = {"ms2": _status("ms2", 2), "ms3": _status("ms3", reads)}
-    with pytest.raises(UnavailableError, match="upgrade ms3"):
-        require_version_support(2, others)
-    require_version_support(2, {**others, "ms3": _status("ms3", 2)})
-    require_version_support(2, {"ms2": others["ms2"]})
+    log = ClusterLog(Machine())
+    log.others = others
+    assert outdated_servers(log, 1) == []
+    assert outdated_servers(log, 2) == ["ms3"]
+    others["ms3"] = _status("ms3", 2)
+    assert outdated_servers(log, 2) == []
+
+
+def test_an_old_command_whose_rows_use_a_later_field_waits_for_the_last_server() -> None:
+    machine = Driver().machine
+    command = encode(commands.Note("note", "", "", ORIGIN, tenant=0))
+    with later_release(rows.Audit, "tenant_name"):
+        waiting = evaluate(machine, [command], lambda version: ["ms3"] if version > 1 else [])
+        entry, _ = evaluate(machine, [command])
+    assert waiting == (None, [Refused(Reason.NEEDS_UPGRADE, "upgrade ms3")])
+    assert entry is not None
+    with pytest.raises(CannotApplyError, match=_TOO_NEW):
+        machine.apply(2, entry)

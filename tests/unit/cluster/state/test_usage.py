@@ -6,10 +6,9 @@ import pytest
 
 from support.builders.state_machine import ORIGIN, Driver, set_tenant
 from wgmap_cluster.admin import backup
-from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
 from wgmap_cluster.replica.relay_usage import RelayUsage
 from wgmap_cluster.state import commands, usage
-from wgmap_cluster.state.commands import DeleteTenant, Reading, RecordUsage
+from wgmap_cluster.state.commands import MAX_COMMAND_BYTES, DeleteTenant, Reading, RecordUsage
 from wgmap_cluster.state.rows import Traffic, pack
 
 ACME = 7
@@ -53,7 +52,7 @@ def test_the_reboots_of_one_machine_do_not_displace_an_idle_one(driver: Driver) 
         driver.done(report(1, epoch, 1))
     driver.done(report(2, 0, 1000))
     assert totals(driver) == Traffic(1200)
-    assert len(driver.machine.state.usage[ACME].epochs) == usage.EPOCHS_PER_SOURCE + 1
+    assert len(driver.machine.state.epochs_of(ACME)) == usage.EPOCHS_PER_SOURCE + 1
 
 
 def test_a_snapshot_has_the_totals_and_the_epochs_even_at_the_limit(driver: Driver) -> None:

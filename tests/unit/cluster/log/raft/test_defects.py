@@ -9,7 +9,7 @@ P6   Acknowledgements carry no term.
 P7   A journal without a snapshot loses everything.
 P8   A damaged snapshot is ignored.
 P9   Some callbacks never fire.
-P10  An exception in apply blocks the server permanently.
+P10  An exception in apply blocks the server permanently, and silently.
 P11  Entries near the batch size raise an exception.
 P12  The leader goes back only one entry per heartbeat.
 P13  Installing a snapshot a second time rolls the state back.
@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from support.sim.disk import PowerLossError
 from support.sim.raft_stepper import Rig
-from wgmap_cluster.log.interface import LogError, Outcome
+from wgmap_cluster.log.interface import CannotApplyError, LogError, Outcome
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME
 from wgmap_cluster.log.raft.disk import CorruptError
 from wgmap_cluster.log.raft.messages import AppendEntries, AppendReply, Proposed
@@ -216,16 +216,15 @@ def test_p9_a_proposal_ends_when_a_snapshot_covers_its_index() -> None:
     assert b"x" in rig.machines["b"].commands
 
 
-def test_p10_an_exception_in_apply_ends_one_proposal_and_the_log_continues() -> None:
+@pytest.mark.parametrize("entry", [b"\x00raise", b"\x09"], ids=["an exception", "an unknown kind"])
+def test_p10_an_entry_that_cannot_be_applied_stops_the_server_and_is_named(entry: bytes) -> None:
     rig = Rig()
-    rig.elect("a")
-    bad = rig.propose("b", b"raise")
-    good = rig.propose("b", b"good")
-    rig.run(0.2)
-    assert bad[0].outcome is Outcome.NOT_APPLIED  # it is not reported as done
-    assert "a bug: KeyError" in bad[0].reason
-    assert good[0].outcome is Outcome.APPLIED
-    assert {tuple(machine.commands) for machine in rig.machines.values()} == {(b"good",)}
+    leader = rig.elect("a")
+    index = leader.wal.last + 1
+    leader.wal.append((entry, index, leader.term))
+    with pytest.raises(CannotApplyError, match=f"entry {index} of the log"):
+        rig.run(0.2)
+    assert leader.last_applied == index - 1
 
 
 @pytest.mark.parametrize("size", [32 * 1024, 65_400, 65_500, 131_030])

@@ -5,7 +5,13 @@ from msgspec.structs import replace
 
 from support.sim.raft_stepper import Rig
 from wgmap_cluster.log.interface import Outcome, Proposal
-from wgmap_cluster.log.raft.messages import AppendReply, InstallSnapshot, Propose, ReadRequest
+from wgmap_cluster.log.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    InstallSnapshot,
+    Propose,
+    ReadRequest,
+)
 from wgmap_cluster.log.raft.settings import Settings
 
 
@@ -241,3 +247,16 @@ def test_a_snapshot_on_its_way_is_bounded(window: int) -> None:
     assert 0 < in_flight <= window + 100
     rig.run(3.0)
     assert rig.machines["b"].commands == rig.machines["a"].commands
+
+
+def test_the_rejection_of_a_heartbeat_from_a_former_term_confirms_no_read() -> None:
+    rig = Rig()
+    former_term = rig.elect("a").term
+    rig.crash("a")
+    leader = rig.elect("a")
+    rig.inject("a", "b", AppendEntries(former_term, 10**6, 0, 0, 0, ()))
+    rig.deliver("b", "a")
+    assert leader.is_leader
+    read = rig.read("a")
+    rig.tick("a")
+    assert read == []

@@ -244,6 +244,8 @@ def test_a_follower_answers_while_it_loads_one_for_longer_than_the_timeout() -> 
     rig.run(2 * SMALL.install_timeout_s, "ac")
     assert (leader.is_leader, leader.term) == (True, term)
     assert rig.machines["c"].commands == []
+    exchanged = [rig.deliver("a", "c") + rig.deliver("c", "a") for _ in range(3)]
+    assert not exchanged[-1], "while time stands still, no empty chunk is due"
     (job,) = background.jobs
     job.finish()
     rig.run(0.3, "ac")
@@ -352,3 +354,12 @@ def test_an_install_that_crawls_does_not_hold_the_log_for_ever() -> None:
     assert longest < 6 * settings.snapshot_bytes
     rig.run(3.0)
     assert rig.machines["c"].commands == rig.machines["a"].commands
+
+
+def test_a_few_large_entries_cause_a_snapshot() -> None:
+    rig = Rig(settings=Settings(snapshot_bytes=100_000))
+    leader = rig.elect("a")
+    for _ in range(12):
+        rig.propose("a", bytes(30_000))
+        rig.run(0.05)
+    assert leader.wal.size < 2 * rig.settings.snapshot_bytes

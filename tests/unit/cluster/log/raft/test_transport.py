@@ -22,7 +22,7 @@ from wgmap_cluster.log.raft.transport import MeshTransport
 async def test_what_comes_right_behind_a_hello_may_be_large(tmp_path: Path) -> None:
     """A leader sends missing entries at once, so one read may return the hello and the entries."""
     other, own = loopback_members(2)
-    hello = msgpack.packb(["wgmap-raft", [1, 1], other.name, own.name, bytes(8)])
+    hello = msgpack.packb(["wgmap-raft", [2, 2], other.name, own.name, bytes(8)])
     note = b"x" * 4000
     frames = [len(data).to_bytes(4, "little") + data for data in (hello, encode(Note(note)))]
     writers: list[asyncio.StreamWriter] = []

@@ -1,0 +1,113 @@
+"""Turns commands into an entry of the log, and leaves the state as it was (ADR 36).
+
+Each command is decided on top of the rows of those before it. A command that is refused, or that
+meets a bug, adds no row and affects no other.
+"""
+
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple, TypeAlias
+
+import msgspec
+
+from wgmap.daemon.log import Log
+from wgmap_cluster.log.interface import MAX_ENTRY_BYTES
+from wgmap_cluster.state import commands, entries, events
+from wgmap_cluster.state.commands import Done, Reason, Refused, RefusedError
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import unpack
+from wgmap_cluster.state.rules import decide
+from wgmap_cluster.state.transaction import DamagedStateError, Transaction
+
+BATCH_BYTES = 64 * 1024  # An entry of this size takes no further command.
+MAX_RESULT_BYTES = MAX_ENTRY_BYTES - 2 * BATCH_BYTES  # of one command's rows
+OutdatedServers: TypeAlias = Callable[[int], Sequence[str]]  # those that cannot read a version
+_LOG = Log("replica")
+
+
+class Evaluation(NamedTuple):
+    """An entry to propose, and the results that hold if the log accepts it."""
+
+    entry: bytes | None  # None if no command changes a row
+    results: list[Done | Refused]  # one for each command that was taken
+
+
+class _Decision(NamedTuple):
+    result: Done | Refused
+    packed_rows: bytes = b""
+    version: int = 1
+
+
+def evaluate(
+    machine: Machine, encoded: Iterable[bytes], outdated: OutdatedServers = lambda _: ()
+) -> Evaluation:
+    """Decide encoded commands in order, and take no more of them once the entry is full.
+
+    Raises DamagedStateError.
+    """
+    transaction = Transaction(machine.state)
+    decisions: list[_Decision] = []
+    size = 0
+    try:
+        for data in encoded:
+            savepoint = len(transaction.rows)
+            decision = _decide_or_refuse(transaction, data, outdated)
+            if isinstance(decision.result, Refused):
+                transaction.roll_back(savepoint)
+            decisions.append(decision)
+            size += len(decision.packed_rows)
+            if size >= BATCH_BYTES:
+                break
+    finally:
+        transaction.roll_back()
+    results = [decision.result for decision in decisions]
+    if not size:
+        return Evaluation(None, results)
+    version = max(decision.version for decision in decisions)
+    packed_rows = [decision.packed_rows for decision in decisions if decision.packed_rows]
+    return Evaluation(entries.encode(version, machine.base, packed_rows), results)
+
+
+def _decide_or_refuse(
+    transaction: Transaction, data: bytes, outdated: OutdatedServers
+) -> _Decision:
+    try:
+        return _decide(transaction, data, outdated)
+    except RefusedError as error:
+        return _Decision(error.refused)
+    except commands.CommandError as error:
+        return _Decision(Refused(Reason.BAD_COMMAND, str(error)))
+    except commands.NewerVersionError:
+        return _Decision(Refused(Reason.NEEDS_UPGRADE, "upgrade the leader"))
+    except DamagedStateError:
+        raise
+    except Exception as error:  # noqa: BLE001  # The traceback is logged.
+        detail = traceback.format_exc(limit=-1)
+        _LOG.error("deciding a command failed; this is a bug", reason=repr(error), detail=detail)
+        return _Decision(Refused(Reason.BUG, type(error).__name__))
+
+
+def _decide(transaction: Transaction, data: bytes, outdated: OutdatedServers) -> _Decision:
+    """Write the rows and the events of one command, and check that every server can read them."""
+    command = commands.decode(data)
+    applied = decide(transaction.state, command)
+    if not applied.rows:
+        return _Decision(Done(applied.subjects))
+    first = len(transaction.rows)
+    for row in applied.rows:
+        transaction.put(row)
+    events.store(transaction, command, applied.rows)
+    rows = transaction.rows[first:]
+    version = commands.version_of_rows(rows)
+    if names := outdated(max(version, data[0])):
+        raise RefusedError(Reason.NEEDS_UPGRADE, f"upgrade {', '.join(names)}")
+    packed_rows = msgspec.msgpack.encode(rows)
+    if len(packed_rows) > MAX_RESULT_BYTES:
+        raise RefusedError(Reason.LIMIT, "changes for one entry of the log; split the request")
+    try:
+        unpack(
+            packed_rows
+        )  # Only decoding checks the fields, and a bad one would stop all servers.
+    except ValueError as error:
+        raise RefusedError(Reason.BAD_COMMAND, f"it would write an invalid row: {error}") from error
+    return _Decision(Done(applied.subjects), packed_rows, version)

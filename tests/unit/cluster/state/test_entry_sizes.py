@@ -1,0 +1,112 @@
+"""The commands that list many objects fit one entry, even if a tenant makes every row large.
+
+Any other command writes a few rows, or a bounded number of tombstones (``test_cost.py``).
+"""
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.state_machine import (
+    ORIGIN,
+    Driver,
+    address_of,
+    key,
+    new,
+    prefix,
+    set_tenant,
+)
+from wgmap_cluster.state import commands, peer_spec, quota, rows
+from wgmap_cluster.state.commands import Done
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.prefixes import MAX_PREFIXES
+
+TENANT = 7
+WIDE = "\U0001f600"  # four bytes
+WORDY = replace(ORIGIN, server=63 * "s", operator=256 * "o", address=256 * "a")
+TOKEN = rows.Token(63 * "t", key(1), rows.Role.OPERATE)
+PREFIXES = tuple(prefix(f"fd66::{number}/128") for number in range(MAX_PREFIXES))
+LARGEST_SPEC = PeerSpec(
+    PREFIXES,
+    allowed_endpoints=PREFIXES,
+    tags=tuple(f"{number:063}={number:063}" for number in range(peer_spec.MAX_TAGS)),
+    description=peer_spec.MAX_DESCRIPTION * WIDE,
+    certificate=bytes(peer_spec.MAX_CERTIFICATE_BYTES),
+)
+
+
+@pytest.fixture
+def driver(monkeypatch: pytest.MonkeyPatch) -> Driver:
+    monkeypatch.setattr(quota, "TENANT_BYTES", 10**10)
+    driver = Driver()
+    driver.done(set_tenant(TENANT, name=63 * "n"))
+    return driver
+
+
+def add_peers(driver: Driver, count: int, spec: PeerSpec) -> range:
+    numbers = range(1, count + 1)
+    for number in numbers:
+        own = (prefix(f"fd66::{number}:{host}/128") for host in range(len(spec.prefixes)))
+        spec = replace(spec, prefixes=tuple(own))
+        peer = rows.Peer(
+            number, f"{number:063}", key(number), address_of(key(number)), TENANT, spec
+        )
+        driver.machine.state.put(peer)
+        driver.machine.state.put(rows.Registration(number, 2**63, bytes(16), 0, 1, key(number)))
+    return numbers
+
+
+def add_invitations(driver: Driver, count: int) -> tuple[str, ...]:
+    driver.done(commands.CreateToken(TOKEN, ORIGIN))
+    keys = commands.MAX_TUNNELS * (key(1),)
+    for number in range(count):
+        row = rows.Invitation(f"{number:063}", 256 * "n", TENANT, LARGEST_SPEC, keys, (), 1, 1, 0)
+        driver.machine.state.put(replace(row, token=TOKEN.id))
+    return tuple(driver.machine.state.invitations)
+
+
+def test_the_largest_enrolment_fits(driver: Driver) -> None:
+    peers = tuple(
+        new(f"{number}", 1000 + number, f"10.66.{number // 250}.{number % 250}/32", tenant=TENANT)
+        for number in range(450)
+    )
+    command = commands.Enrol(peers, WORDY)
+    assert len(commands.encode(command)) > 0.8 * commands.MAX_COMMAND_BYTES
+    assert driver.apply(command) == Done(len(peers))
+
+
+def test_the_largest_batches_of_presence_and_renewals_fit(driver: Driver) -> None:
+    numbers = add_peers(driver, commands.MAX_BATCH, PeerSpec())
+    online = tuple(rows.Presence(number, True, 2**31) for number in numbers)
+    assert driver.apply(commands.SetPresence(online, 2**31)) == Done(len(numbers))
+    driver.done(commands.Expire(1.0))
+    assert driver.apply(commands.Renew(tuple(numbers))) == Done(len(numbers))
+
+
+def test_the_largest_batch_of_reports_fits(driver: Driver) -> None:
+    numbers = add_peers(driver, commands.MAX_REPORTS, LARGEST_SPEC)
+    report = rows.HostReport(32 * "v", PREFIXES[:16], bytes(16), 300 * "r", TENANT)
+    reports = tuple((address_of(key(number)), report) for number in numbers)
+    driver.done(commands.RecordReports(reports))
+    assert len(driver.changed()) == len(numbers)
+
+
+def test_the_largest_invitations_can_be_kept(driver: Driver) -> None:
+    invitations = add_invitations(driver, commands.MAX_REWRITTEN_INVITATIONS)
+    driver.done(commands.KeepInvitations(invitations, WORDY))
+    assert not any(row.token for row in driver.machine.state.invitations.values())
+
+
+def test_the_largest_invitations_expire_without_stopping_the_clock(driver: Driver) -> None:
+    add_invitations(driver, commands.MAX_INVITATIONS)
+    for clock in range(2, 20):
+        driver.done(commands.Expire(clock))
+    assert all(row.expired for row in driver.machine.state.invitations.values())
+
+
+def test_a_reading_writes_only_its_own_epoch(driver: Driver) -> None:
+    traffic = rows.Traffic(*8 * [2**50])
+    for number in range(20):
+        reading = commands.Reading(TENANT, number.to_bytes(8), traffic)
+        driver.done(commands.RecordUsage(f"{number:063}", (reading,)))
+    assert len(driver.machine.state.epochs) == 20
+    assert len(driver.entries[-1]) < 300
