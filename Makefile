@@ -32,7 +32,7 @@ format: setup ## Format the code, apply lint fixes and regenerate the reference 
 	.venv/bin/python scripts/reference.py
 test: $(if $(T),setup,check) ## Run the checks and the quick tests (4 to 9 min); T=PATH runs all tests of a file
 	.venv/bin/pytest $(or $(T),$(PARALLEL) -m "not slow and not drill" --junitxml=build/quick.xml)
-test-all: test docs ## Run everything that CI runs (25 to 50 min)
+test-all: test docs ## Run everything that CI runs (25 to 55 min)
 	@scripts/setup.sh browser firewalls resolved rollout
 	.venv/bin/pytest $(PARALLEL) -m "slow and not drill" --junitxml=build/slow.xml
 test-long: setup ## Run a suite that is too long for CI; without SUITE=NAME, list the suites

@@ -7,7 +7,7 @@ timing, and shares the cores and the disk with them.
 import asyncio
 from collections.abc import Iterator
 
-from bench.failover import longest_pause_s, watch
+from bench.failover import kill_and_watch, longest_pause_s, watch
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target
 from bench.support.clients import FleetProcess, simulated_clients
@@ -26,27 +26,41 @@ ELECTION_TIMEOUT_MS = 1000.0  # etcd's default
 
 
 def measure_registrations(run: Run) -> Iterator[Sample]:
-    """Commit registrations at each server in turn, first with one engine and then the other."""
+    """Commit registrations at each server in turn and then at all, with each engine."""
     seconds = run.size(1.5, short=0.3)
     for engine in (Engine.EMBEDDED, Engine.ETCD):
         with run.lab(agents=0, engine=engine) as lab, simulated_clients(run, lab) as fleet:
             fleet.add(run.size(CLIENTS, short=20))
-            for server in lab.server_names:  # The handshakes are not to be measured.
-                fleet.call(Fleet.keep_registering, server, Change.NONE, 16, seconds)
+            for name in lab.server_names:  # The handshakes are not to be measured.
+                fleet.call(Fleet.keep_registering, name, Change.NONE, 16, seconds)
             groups = {
                 "replicas": [server.pids["replica"] for server in lab.file.servers],
                 "etcd": [member.pid for member in lab.etcd.members] if lab.file.etcd else [],
             }
             run.prioritize(lab)
-            for server in run.size(2, short=1) * list(lab.server_names):
+            for server in run.size(2, short=1) * [*lab.server_names, None]:
+                case = engine.value if server else f"{engine.value}, all servers"
                 meter = Meter(groups)
                 latencies, rate = fleet.call(
                     Fleet.keep_registering, server, Change.NONCE, IN_FLIGHT, seconds
                 )
-                yield Sample(engine.value, "time per registration", 1e6 / rate, "µs")
+                yield Sample(case, "time per registration", 1e6 / rate, "µs")
                 for name in groups:
                     each_us = 1e6 * meter.cpu_s(name) / len(latencies)
-                    yield Sample(engine.value, f"time of {name}", each_us, "µs each")
+                    yield Sample(case, f"time of {name}", each_us, "µs each")
+
+
+def measure_leading_server(run: Run) -> Iterator[Sample]:
+    """Kill the map server that leads, while simulated clients keep registering at all servers."""
+    for engine in Engine:
+        with run.lab(agents=0, engine=engine) as lab, simulated_clients(run, lab) as fleet:
+            fleet.add(1 + len(lab.server_names))
+            fleet.call(watch, 1.0)  # The handshakes with all servers are not to be measured.
+            for _ in range(run.size(3, short=1)):
+                leader = lab.wait_until_healthy()
+                run.prioritize(lab)
+                pause_s = asyncio.run(kill_and_watch(run, lab, fleet, [leader]))["registrations"]
+                yield Sample(engine.value, "pause in registrations", 1e3 * pause_s, "ms")
 
 
 def measure_election(run: Run) -> Iterator[Sample]:
@@ -78,7 +92,11 @@ async def _kill_leader_and_watch(lab: Lab, fleet: FleetProcess) -> dict[str, flo
 
 BENCHMARK = Benchmark(
     "The embedded log and etcd",
-    cases={"registrations": measure_registrations, "election": measure_election},
+    cases={
+        "registrations": measure_registrations,
+        "election": measure_election,
+        "leading server": measure_leading_server,
+    },
     targets=[
         Target(
             "registrations/etcd",

@@ -167,8 +167,8 @@ def _bootstrap(config: ServerConfig) -> Bootstrap:
 
 def _first_entry(command: Bootstrap) -> bytes:
     """Return the entry with the cluster's first rows. Raises ConfigError."""
-    entry, [result] = evaluate(Machine(), [commands.encode(command)])
-    if entry is None:
+    entry, [result] = evaluate(Machine(), command.origin.server, [commands.encode(command)])
+    if isinstance(result, commands.Refused):
         raise ConfigError(f"no cluster can be founded with these settings: {result}")
     return entry
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from formats.stored import entries_in
 from support.connections import never_limit_icmp, open_socket
 from support.lab import Lab, program, running_lab
 from support.netns import paused
@@ -39,10 +40,7 @@ from wgmap_chaos.lab.topology import FLOATING, PRINTER, PUBLIC, RESOLVERS
 from wgmap_chaos.workloads import initiations, noise
 from wgmap_chaos.workloads.flow import Flow
 from wgmap_chaos.workloads.initiations import Kind
-from wgmap_cluster.log.raft.directory import WAL_NAME
-from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
-from wgmap_cluster.log.raft.wal import LogImage
-from wgmap_cluster.state import commands
+from wgmap_cluster.state import entries, rows
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600 * TIME_SCALE)]
 OPTIONS = "--servers=1", "--agents=3", "--group=access=a1,a2", "--devices=2", "--lan", "--exit"
@@ -109,16 +107,12 @@ def forget(lab: Lab, device: StockDevice) -> None:
     lab.wgmap("peer", "resume", device.name)
 
 
-def writes(lab: Lab) -> list[type[commands.Command]]:
-    """Return the types of the log's commands, without ticks, renewals, presence and usage."""
-    path = lab.file.server("ms1").state_dir / WAL_NAME
-    entries = (entry for entry, _, _ in LogImage(path, path.read_bytes()).entries)
-    kinds = (type(commands.decode(each[1:])) for each in entries if each.startswith(COMMAND_ENTRY))
-    return [
-        kind
-        for kind in kinds
-        if kind not in (commands.Expire, commands.Renew, commands.SetPresence, commands.RecordUsage)
-    ]
+def writes(lab: Lab) -> list[type[rows.Row]]:
+    """Return the types of the log's rows, without those of ticks, renewals, presence and usage."""
+    background = rows.Cluster, rows.Registration, rows.Presence, rows.Event, rows.Usage, rows.Epoch
+    stored = entries_in(lab.file.server("ms1").state_dir)
+    kinds = (type(row) for _, entry in stored for row in entries.decode(entry).rows)
+    return [kind for kind in kinds if kind not in background]
 
 
 def move(lab: Lab, name: str) -> None:
@@ -275,7 +269,7 @@ def test_the_first_initiation_is_answered_without_a_write(site: Lab, delay_ms: i
     start = len(writes(site))
     forget(site, device)
     before = writes(site)
-    assert commands.SetSuspended in before[start:]  # The control: writes are seen.
+    assert rows.Peer in before[start:]  # The control: writes are seen.
     with (
         site.underlay(delay_ms=delay_ms),
         counting(site.group.home_netns, "forward", INITIATIONS) as sent,

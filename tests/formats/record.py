@@ -165,7 +165,8 @@ def renumbered_entries(state_dir: Path) -> Iterator[bytes]:
     machine = Machine()
     accepted = [data for index, data in stored.entries_in(state_dir) if machine.apply(index, data)]
     for base, data in enumerate(accepted):
-        yield entries.encode(data[0], base, pack(entries.decode(data).rows, len(data)))
+        entry = entries.decode(data)
+        yield entries.encode(entry.version, base, entry.decider, pack(entry.rows, len(data)))
 
 
 async def fill_etcd(etcd: EtcdCluster, out: Path) -> None:

@@ -14,7 +14,7 @@ from support.builders.state_machine import ORIGIN, bootstrap, enrol
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_cluster.log.interface import MAX_ENTRY_BYTES, CannotApplyError, Outcome
-from wgmap_cluster.replica.forwarding import AfterLostRace
+from wgmap_cluster.replica.forwarding import to_winner
 from wgmap_cluster.state import rules
 from wgmap_cluster.state.commands import Command, Done, Revoke, encode
 from wgmap_cluster.state.machine import Machine
@@ -224,7 +224,7 @@ async def test_decisions_survive_races_and_a_release_without_the_rules(
     await servers.start()
     deciders = RunningDeciders()
     for name, machine in servers.machines.items():
-        deciders.start(name, machine, servers.logs[name], AfterLostRace(machine))
+        deciders.start(name, machine, servers.logs[name], to_winner)
 
     async def is_done(name: str, command: Command) -> bool:
         proposal = await deciders[name].submit(encode(command), TIMEOUT_S)

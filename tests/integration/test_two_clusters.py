@@ -8,11 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.raft_cluster import found_together, loopback_members
-from support.builders.state_machine import bootstrap
+from support.builders.state_machine import bootstrap, entry_for
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import Cause, Outcome, Refusal
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.voters import Member
+from wgmap_cluster.state import entries
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine
 
@@ -32,7 +33,7 @@ async def start(
 
 async def founded(members: Members, base: Path, cluster_id: bytes, *names: str) -> list[RaftLog]:
     started = [await start(name, members, base / name, cluster_id) for name in names]
-    data = encode(replace(bootstrap(), cluster_id=cluster_id))
+    data, _ = entry_for(Machine(), encode(replace(bootstrap(), cluster_id=cluster_id)))
     await eventually(lambda: all(log.status().leader for log, _ in started))
     assert (await started[0][0].propose(data, TIMEOUT_S)).outcome is Outcome.APPLIED
     await eventually(lambda: all(machine.state.cluster.id for _, machine in started))
@@ -56,7 +57,8 @@ async def test_servers_of_two_clusters_never_connect(
         foreign = Refusal(Cause.OTHER_CLUSTER, "ms3")
         await eventually(lambda: new[0].status().others["ms3"].refusal == foreign)
         await eventually(lambda: back.status().others["ms1"].refusal == foreign)
-        assert (await new[0].propose(b"\1still there", TIMEOUT_S)).outcome is Outcome.APPLIED
+        empty = entries.encode(1, 0, "ms1", ())
+        assert (await new[0].propose(empty, TIMEOUT_S)).outcome is Outcome.APPLIED
         await back.stop()
         fresh, machine = await start("ms3", members, tmp_path / "new" / "ms3", b"n" * 16)
         stack.push_async_callback(fresh.stop)

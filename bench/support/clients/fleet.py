@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections import deque
 from collections.abc import Sequence
+from itertools import cycle
 
 from bench.support.clients.client import Change, Client
 from bench.support.clients.data_plane import DataPlane
@@ -47,20 +48,23 @@ class Fleet:
             await asyncio.gather(*map(register, self.clients[first:]))
 
     async def keep_registering(
-        self, server: str, change: Change, window: int, seconds: float
+        self, server: str | None, change: Change, window: int, seconds: float
     ) -> tuple[list[float], float]:
         """Let the clients register in turns, with up to ``window`` registrations in flight.
+
+        Without a ``server``, they use all servers at once.
 
         Returns the latencies in ms and the rate per second. Raises TimeoutError.
         """
         free = deque(self.clients)
         latencies: list[float] = []
+        servers = cycle([server] if server else self.clients[0].tunnels)
         started_at = now()
 
         async def work() -> None:
             while (sent_at := now()) < started_at + seconds:
                 client = free.popleft()
-                await client.register(server, change)
+                await client.register(next(servers), change)
                 latencies.append(1e3 * (now() - sent_at))
                 free.append(client)
 

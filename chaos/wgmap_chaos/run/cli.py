@@ -36,7 +36,7 @@ class NotJudgedError(WgmapError):
     "name",
     default="default",
     metavar="NAME",
-    help="default, gateways, release, raft or etcd (servers only), or a TOML file.",
+    help="default, gateways, upgrade, release, raft or etcd (servers only), or a TOML file.",
 )
 @click.option("--seed", type=int, help="Override the scenario's seed.")
 @click.option("--engine", type=ENGINES, help="Override the servers' engine.")

@@ -40,7 +40,7 @@ class RunSection(Section):
     nat: tuple[NatField, ...] = ()  # as in ``lab up --nat``: "a2,a3=keep"
     group: GroupField | None = None  # as in ``lab up --group``: "access=a2,a3"; it gets devices
     shared_gateway: bool = False  # with a tenant that uses its exit, and has a host without UDP
-    upgrade_from: str = ""  # the commit of the other release; default: a copy of this one
+    upgrade_from: str = ""  # the commit of the other release; default: this one with other rules
 
     @field_validator("agents")
     @classmethod

@@ -115,7 +115,7 @@ class LogStatus:
 class StateMachine(Protocol):
     """The replicated state. It is deterministic: it reads no clock, randomness or configuration."""
 
-    def apply(self, index: int, command: bytes) -> object:
+    def apply(self, index: int, command: bytes, /) -> object:
         """Apply a committed command and return its result.
 
         After any exception this server applies nothing more, writes no snapshot, and exits.
@@ -170,8 +170,8 @@ class OperatorsLog(LogReader, Protocol):
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
         """Have a command of ``state.commands`` decided, and wait until its rows are applied here.
 
-        The result of an APPLIED proposal is ``Done`` or ``Refused``. No attempt begins after
-        ``deadline_s``, but the one that is under way may take as long again.
+        The result of an APPLIED proposal is ``Done`` or ``Refused``. This server begins no attempt
+        after ``deadline_s``, but the one that is under way may take as long again.
         """
         ...
 

@@ -1,24 +1,23 @@
-"""Takes commands into the log: it decides them here, or forwards them to the leader (ADR 36).
+"""Takes commands into the log: it decides them here, or forwards them to another server (ADR 36).
 
 A server has one entry in flight, and the commands that arrive meanwhile share the next. A result,
-also a refusal, counts only once the log has confirmed the state on which it was decided.
+also a refusal, counts only once the log has accepted that entry, which may have no rows.
 
 A command is tried again only if it has certainly had no effect, so it takes effect at most once.
 ``Decider._run`` is the place to start reading.
 """
 
 import asyncio
-from collections import Counter, deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 
 import msgspec
 
 from wgmap.clock import now
 from wgmap_cluster.log.interface import LogStatus, Outcome, Proposal, ReplicatedLog
-from wgmap_cluster.replica.forwarding import Batch, Reply, Routing
+from wgmap_cluster.replica.forwarding import Batch, Reply, Routing, Situation
 from wgmap_cluster.state.evaluation import evaluate
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.notes import outdated_servers
@@ -27,8 +26,9 @@ MAX_QUEUED = 16_384  # Further commands are rejected at once.
 BATCH_COMMANDS = 256
 BATCH_S = 0.02  # of deciding, during which heartbeats wait
 FORWARDED_BYTES = 24 * 1024  # One more command still fits MAX_ASK_BYTES.
-MAX_FORWARDED = 4  # batches that wait for the answer of one leader
-LEADER_POLL_S = 0.02  # while that many wait
+MAX_FORWARDED = 4  # batches that wait for the answer of one server
+REROUTE_S = 0.02  # between two looks for another decider, while that many wait
+FENCE_TIMEOUT_S = 1.5
 MIN_ATTEMPT_S = 0.25  # A shorter attempt would likely end as UNKNOWN.
 
 
@@ -39,7 +39,7 @@ class _Request:
     command: bytes
     deadline: float
     outcome: asyncio.Future[Proposal | None]  # None returns a forwarded command to its sender.
-    sender_base: int | None  # ``Batch.base``; None for a command of this server
+    forwarded: Batch | None  # in which it came; None for a command of this server
 
     def resolve(self, proposal: Proposal | None) -> None:
         if not self.outcome.done():
@@ -49,13 +49,16 @@ class _Request:
 class Decider:
     """Implements ``OperatorsLog`` on a server's own log, while ``running``."""
 
-    def __init__(self, machine: Machine, log: ReplicatedLog, routing: Routing) -> None:
+    def __init__(self, name: str, machine: Machine, log: ReplicatedLog, routing: Routing) -> None:
+        self._name = name
         self._machine = machine
         self._log = log
         self._routing = routing
         self._queue = deque[_Request]()
         self._wake = asyncio.Event()
-        self._forwarded = Counter[str]()  # unanswered batches, by server
+        self._unanswered = defaultdict[str, list[float]](list)  # the times of batches, by server
+        self._lost_race_at = float("-inf")
+        self._needs_fence = False  # A batch was given up, and has not been made void yet.
         self._own_base = 0  # the index of the last accepted entry that this server has decided
         self._foreign_base = 0  # likewise, of any other server
 
@@ -83,18 +86,18 @@ class Decider:
             batch = Batch.decode(request)
         except ValueError:
             return b""
-        outcomes = [self._enqueue(data, left_s, batch.base) for data, left_s in batch.commands]
+        outcomes = [self._enqueue(data, left_s, batch) for data, left_s in batch.commands]
         proposals = [await outcome for outcome in outcomes]
         return msgspec.msgpack.encode(Reply.of(self._machine.index, proposals))
 
     def _enqueue(
-        self, command: bytes, deadline_s: float, sender_base: int | None
+        self, command: bytes, deadline_s: float, forwarded: Batch | None
     ) -> asyncio.Future[Proposal | None]:
         outcome = asyncio.get_running_loop().create_future()
         if len(self._queue) >= MAX_QUEUED:
             outcome.set_result(Proposal(Outcome.NOT_APPLIED, reason="too many commands wait"))
         else:
-            self._queue.append(_Request(command, now() + deadline_s, outcome, sender_base))
+            self._queue.append(_Request(command, now() + deadline_s, outcome, forwarded))
             self._wake.set()
         return outcome
 
@@ -109,22 +112,36 @@ class Decider:
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             while True:
+                await self._wake.wait()
                 self._wake.clear()
-                if not self._queue:
+                await self._take_step(tasks)
+                if self._queue:
+                    self._wake.set()
+                    await asyncio.sleep(0)  # A log may answer without a turn of the event loop.
+
+    async def _take_step(self, tasks: asyncio.TaskGroup) -> None:
+        """Decide the next batch, or begin to forward it."""
+        status = self._log.status()
+        target = None if self._needs_fence else self._route(status)
+        if target is None:
+            await self._decide(status.extension_s)
+        elif len(self._unanswered[target]) >= MAX_FORWARDED:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REROUTE_S):
                     await self._wake.wait()
-                    continue
-                status = self._log.status()
-                leader = self._routing.choose(now(), status)
-                if leader is None:
-                    await self._decide(status.extension_s)
-                elif self._forwarded[leader] >= MAX_FORWARDED:
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(LEADER_POLL_S):
-                            await self._wake.wait()
-                elif batch := self._take_for_leader(status.extension_s):
-                    self._forwarded[leader] += 1
-                    tasks.create_task(self._forward(leader, batch, status.extension_s))
-                await asyncio.sleep(0)  # A log may answer without a turn of the event loop.
+        elif batch := self._take_for_forwarding(status.extension_s):
+            sent_at = now()
+            self._unanswered[target].append(sent_at)
+            tasks.create_task(self._forward(target, batch, sent_at, status.extension_s))
+
+    def _route(self, status: LogStatus) -> str | None:
+        """Return the server that gets the next batch, or None to decide it here."""
+        time = now()
+        winner = self._machine.winner
+        silent_s = time - min(self._unanswered[winner], default=time)
+        name = self._routing(Situation(status.leader, winner, silent_s, time - self._lost_race_at))
+        target = status.others.get(name or "")
+        return name if target is not None and target.connected else None
 
     def _take(self, extension_s: float) -> Iterator[_Request]:
         """Yield up to a batch of the queued requests that are still wanted, and end the others."""
@@ -142,36 +159,35 @@ class Decider:
     # Deciding here.
 
     async def _decide(self, extension_s: float) -> None:
-        """Decide a batch, and wait until the log has confirmed or rejected the decision."""
-        base = self._machine.base
-        if base != self._own_base:
-            self._foreign_base = base
+        """Decide a batch, and wait until the log has accepted or skipped its entry."""
+        if self._machine.base != self._own_base:
+            self._foreign_base = self._machine.base
         batch: list[_Request] = []
         commands = self._take_for_entry(batch, extension_s)
-        entry, results = evaluate(self._machine, commands, partial(outdated_servers, self._log))
-        if not batch:
+        entry, results = evaluate(self._machine, self._name, commands, self._outdated_servers)
+        is_fence = self._needs_fence
+        if not batch and not is_fence:
             return
-        if entry is None:
-            proposal = await self._confirm(base, _attempt_s(batch))
-        else:
-            proposal = await self._log.propose(entry, _attempt_s(batch))
+        proposal = await self._log.propose(entry, _attempt_s(batch) if batch else FENCE_TIMEOUT_S)
         if proposal.outcome is not Outcome.APPLIED:
             _fail(batch, proposal)
-        elif not proposal.result:
+            return
+        if is_fence:
+            self._needs_fence = False
+        is_accepted = proposal.result
+        if not is_accepted:
+            self._lost_race_at = now()
             self._try_again(batch)
-        else:
-            if entry is not None:
-                self._own_base = proposal.index
-            for request, result in zip(batch, results, strict=True):
-                request.resolve(Proposal(Outcome.APPLIED, proposal.index, result))
+            return
+        self._own_base = proposal.index
+        for request, result in zip(batch, results, strict=True):
+            request.resolve(Proposal(Outcome.APPLIED, proposal.index, result))
 
     def _take_for_entry(self, batch: list[_Request], extension_s: float) -> Iterator[bytes]:
         """Yield commands for up to BATCH_S, and add their requests to ``batch``."""
         ends_at = now() + BATCH_S
         for request in self._take(extension_s):
-            # This server may have been frozen, while the sender gave the command up and had later
-            # ones decided elsewhere. Only the sender knows whether it is still wanted.
-            if request.sender_base is not None and request.sender_base < self._foreign_base:
+            if request.forwarded is not None and self._is_void(request.forwarded):
                 request.resolve(None)
                 continue
             batch.append(request)
@@ -179,21 +195,27 @@ class Decider:
             if now() >= ends_at:
                 return
 
-    async def _confirm(self, base: int, deadline_s: float) -> Proposal:
-        """Return the outcome that an entry without rows would have, at the cost of a read."""
-        index = await self._log.read_barrier(deadline_s)
-        if index is None:
-            return Proposal(Outcome.NOT_APPLIED, reason="no quorum answered")
-        return Proposal(Outcome.APPLIED, index, result=self._machine.base == base)
+    def _is_void(self, batch: Batch) -> bool:
+        """Return whether a batch may be so late that it would undo later commands.
+
+        A sender that gives a batch up writes an entry of its own as a *fence*. If the sender has
+        died, a third server's decision shows that this server may have been frozen meanwhile.
+        """
+        fence = self._machine.last_entries.get(batch.sender, 0)
+        return batch.index < max(fence, self._foreign_base)
+
+    def _outdated_servers(self, version: int) -> list[str]:
+        # A dead server has no note. It must not block the rewriting of rows that exist already.
+        return outdated_servers(self._log, version) if version > self._machine.version else []
 
     # Forwarding.
 
-    def _take_for_leader(self, extension_s: float) -> list[_Request]:
+    def _take_for_forwarding(self, extension_s: float) -> list[_Request]:
         """Return a batch of this server's commands. Those of others go back, and never circle."""
         batch: list[_Request] = []
         size = 0
         for request in self._take(extension_s):
-            if request.sender_base is not None:
+            if request.forwarded is not None:
                 request.resolve(None)
                 continue
             batch.append(request)
@@ -202,37 +224,37 @@ class Decider:
                 break
         return batch
 
-    async def _forward(self, leader: str, batch: list[_Request], extension_s: float) -> None:
-        """Have the leader decide a batch, and report the results once its rows are here."""
+    async def _forward(
+        self, target: str, batch: list[_Request], sent_at: float, extension_s: float
+    ) -> None:
+        """Have another server decide a batch, and report the results once its rows are here."""
         timeout_s = _attempt_s(batch) + extension_s
         try:
             async with asyncio.timeout(timeout_s):
-                reply = await self._ask_leader(leader, batch, timeout_s)
+                reply = await self._send(target, batch, sent_at, timeout_s)
                 await self._wait_for_index(reply.index)
+            verdicts = list(zip(batch, reply.verdicts, strict=True))
         except (TimeoutError, ValueError):
-            _fail(batch, Proposal(Outcome.UNKNOWN, reason=f"no answer from {leader}"))
+            self._needs_fence = True
+            _fail(batch, Proposal(Outcome.UNKNOWN, reason=f"no answer from {target}"))
             return
-        returned = []
-        for request, verdict in zip(batch, reply.verdicts, strict=True):
-            if verdict is None:
-                returned.append(request)
-            else:
+        for request, verdict in verdicts:
+            if verdict is not None:
                 request.resolve(verdict.proposal(reply.index))
-        self._try_again(returned)
+        self._try_again([request for request, verdict in verdicts if verdict is None])
 
-    async def _ask_leader(self, leader: str, batch: list[_Request], timeout_s: float) -> Reply:
+    async def _send(
+        self, target: str, batch: list[_Request], sent_at: float, timeout_s: float
+    ) -> Reply:
         """Send a batch. Raises ValueError if the reply is missing or malformed."""
-        time = now()
-        commands = [(request.command, request.deadline - time) for request in batch]
-        message = Batch(self._machine.base, commands)
+        commands = [(request.command, request.deadline - sent_at) for request in batch]
+        message = Batch(self._name, self._machine.index, commands)
         try:
-            answer = await self._log.ask(leader, message.encode(), timeout_s)
+            answer = await self._log.ask(target, message.encode(), timeout_s)
         finally:
-            self._forwarded[leader] -= 1
+            self._unanswered[target].remove(sent_at)
             self._wake.set()
-        reply = msgspec.msgpack.decode(answer or b"", type=Reply)
-        self._routing.on_answer(leader)
-        return reply
+        return msgspec.msgpack.decode(answer or b"", type=Reply)
 
     async def _wait_for_index(self, index: int) -> None:
         while self._machine.index < index:

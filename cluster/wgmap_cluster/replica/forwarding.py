@@ -1,89 +1,57 @@
 """The choice of the server that decides a command, and the messages that take it there.
 
-Any server may decide, but of two that do so at once, one loses the race and has to start again. So
-the choice affects only the speed. The messages travel by ``ask``, between different releases too.
+Any server may decide, but of two that do so at once, one loses the race and has to start again.
+The messages travel by ``ask``, between different releases too.
 """
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import Struct
 
-from wgmap_cluster.log.interface import LogStatus, Outcome, Proposal
+from wgmap_cluster.log.interface import Outcome, Proposal
 from wgmap_cluster.state.commands import Done, Reason, Refused
-from wgmap_cluster.state.machine import Machine
 
 BATCH_REQUEST = b"decide"  # followed by a ``Batch``
-CONTENTION_S = 2.0  # For this long after a lost race, the servers leave decisions to the leader.
-PATIENCE_S = 0.5  # A leader that owes an answer for longer gets no further batch,
-AVOIDANCE_S = 4.0  # until it answers, or until the log has had this long to notice its death.
+CONTENTION_S = 2.0  # For this long, the loser of a race leaves decisions to the winner.
+PATIENCE_S = 0.5  # A winner that owes an answer for longer gets no further batch.
 _TEXT_BYTES = 48 * 1024  # of all verdicts in a reply, which must fit MAX_ASK_BYTES
 
 
-class Routing(Protocol):
-    """A strategy that chooses between this server and the leader."""
+class Situation(NamedTuple):
+    """The facts from which a server chooses the decider of its next batch."""
 
-    def choose(self, now: float, status: LogStatus) -> str | None:
-        """Return the server that gets the next batch, or None to decide it here."""
-
-    def on_answer(self, name: str) -> None:
-        """Record that a server has answered a batch."""
-
-
-class ToLeader:
-    """For the embedded log, where every entry passes through the leader anyway."""
-
-    def choose(self, now: float, status: LogStatus) -> str | None:  # noqa: ARG002  # See Routing.
-        """Return the leader, if that is another server and connected."""
-        return _remote_leader(status)
-
-    def on_answer(self, name: str) -> None:
-        """Do nothing: Raft replaces a silent leader."""
+    leader: str | None  # ``LogStatus.leader``
+    winner: str  # ``Machine.winner``
+    winner_silent_s: float  # the age of the oldest batch that the winner has not answered, or 0
+    since_lost_race_s: float  # since the last entry of this server that was skipped
 
 
-class AfterLostRace:
-    """For etcd, where forwarding takes three writes instead of one.
+# A strategy. If it names no other server that is connected, this one decides.
+Routing: TypeAlias = Callable[[Situation], str | None]
 
-    The winner of a race forwards too. Otherwise it would always be one step ahead of the leader.
+
+def to_leader(situation: Situation) -> str | None:
+    """Route on the embedded log, where every entry passes through the leader anyway."""
+    return situation.leader
+
+
+def to_winner(situation: Situation) -> str | None:
+    """Route on etcd, where forwarding takes three writes instead of one.
+
+    The leader has no shorter way to etcd than the others, and may be slow or dead for seconds. The
+    winner of a race has just shown that it works.
     """
-
-    def __init__(self, machine: Machine) -> None:
-        self._machine = machine
-        self._lost_races = 0
-        self._chosen_at = float("-inf")
-        self._forwards_until = float("-inf")
-        self._unanswered_since: dict[str, float] = {}
-
-    def choose(self, now: float, status: LogStatus) -> str | None:
-        """Return the leader if any server has just lost a race, and the leader answers."""
-        # After a pause, the races that are news to this server may be long past.
-        if self._machine.lost_races > self._lost_races and now - self._chosen_at < CONTENTION_S:
-            self._forwards_until = now + CONTENTION_S
-        self._lost_races = self._machine.lost_races
-        self._chosen_at = now
-        leader = _remote_leader(status)
-        if leader is None or now >= self._forwards_until:
-            return None
-        silence_s = now - self._unanswered_since.setdefault(leader, now)
-        if silence_s > AVOIDANCE_S:
-            self._unanswered_since[leader] = now
-        return None if PATIENCE_S < silence_s <= AVOIDANCE_S else leader
-
-    def on_answer(self, name: str) -> None:
-        """Record that a server has answered a batch."""
-        self._unanswered_since.pop(name, None)
-
-
-def _remote_leader(status: LogStatus) -> str | None:
-    leader = status.others.get(status.leader or "")
-    return leader.name if leader is not None and leader.connected else None
+    is_contended = situation.since_lost_race_s < CONTENTION_S
+    return situation.winner if is_contended and situation.winner_silent_s < PATIENCE_S else None
 
 
 class Batch(Struct, frozen=True, array_like=True):
-    """Commands that a server asks the leader to decide."""
+    """Commands that a server asks another to decide."""
 
-    base: int  # the sender's ``Machine.base``
+    sender: str
+    index: int  # of the last entry that the sender had applied
     commands: list[tuple[bytes, float]]  # each with the seconds until its deadline
 
     def encode(self) -> bytes:

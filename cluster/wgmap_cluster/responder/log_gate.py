@@ -9,7 +9,7 @@ from collections.abc import Hashable
 
 from wgmap.token_bucket import RateLimiter
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.state.commands import Command
+from wgmap_cluster.state.commands import Command, Register
 from wgmap_cluster.state.rules import decide
 from wgmap_cluster.stream.log_share import LogShare, price_of
 
@@ -32,8 +32,16 @@ class LogGate:
 
     def admits(self, command: Command, tenant: int, sender: Hashable, now: float) -> bool:
         """Return whether to propose a command, and charge for it. Raises commands.RefusedError."""
-        rows = decide(self._follower.tables, command).rows
-        return bool(rows) and self.pays(price_of(command, rows), tenant, sender, now)
+        tables = self._follower.tables
+        rows = decide(tables, command).rows
+        if not rows:
+            return False
+        price = price_of(command, rows)
+        if isinstance(command, Register) and tenant:
+            # If a change through another server comes first, this one rewrites every mapping.
+            mappings = tables.mappings_of(tables.addresses[command.control_address])
+            price = max(price, price_of(command, mappings))
+        return self.pays(price, tenant, sender, now)
 
     def pays(self, price: int, tenant: int, sender: Hashable, now: float) -> bool:
         """Charge a price to a peer or an invitation and to its tenant, or return False."""

@@ -1,8 +1,8 @@
 """The format of an entry of the log: the rows of some commands, and the base of their decision.
 
 An entry is one byte, which is the first version that reads its rows, and a msgpack array
-``[base, [rows of a command, ...]]``. The *base* is the index of the last entry that the deciding
-server had accepted. The entry takes effect only if no other was accepted in between.
+``[base, decider, [rows of a command, ...]]``. The *base* is the index of the last entry that the
+deciding server had accepted. The entry takes effect only if no other was accepted in between.
 """
 
 from collections.abc import Iterable
@@ -14,24 +14,27 @@ import msgspec
 from wgmap_cluster.state.commands import require_readable
 from wgmap_cluster.state.rows import Long, Row
 
-_DECODER = msgspec.msgpack.Decoder(tuple[Long, list[list[Row]]])
+_DECODER = msgspec.msgpack.Decoder(tuple[Long, str, list[list[Row]]])
 
 
 class Entry(NamedTuple):
     """A decoded entry. Its rows are in the order in which they must be written."""
 
+    version: int
     base: int
+    decider: str  # the name of a server
     rows: tuple[Row, ...]
 
 
-def encode(version: int, base: int, packed_rows: Iterable[bytes]) -> bytes:
+def encode(version: int, base: int, decider: str, packed_rows: Iterable[bytes]) -> bytes:
     """Encode an entry from one msgpack array of rows for each command."""
-    return bytes((version,)) + msgspec.msgpack.encode((base, list(map(msgspec.Raw, packed_rows))))
+    by_command = list(map(msgspec.Raw, packed_rows))
+    return bytes((version,)) + msgspec.msgpack.encode((base, decider, by_command))
 
 
 def decode(data: bytes) -> Entry:
     """Decode an entry; raises ValueError if it is malformed, or NewerVersionError."""
     if data:
         require_readable(data[0], "rows")
-    base, by_command = _DECODER.decode(memoryview(data)[1:])
-    return Entry(base, tuple(chain.from_iterable(by_command)))
+    base, decider, by_command = _DECODER.decode(memoryview(data)[1:])
+    return Entry(data[0], base, decider, tuple(chain.from_iterable(by_command)))

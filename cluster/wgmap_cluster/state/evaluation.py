@@ -28,7 +28,7 @@ _LOG = Log("replica")
 class Evaluation(NamedTuple):
     """An entry to propose, and the results that hold if the log accepts it."""
 
-    entry: bytes | None  # None if no command changes a row
+    entry: bytes
     results: list[Done | Refused]  # one for each command that was taken
 
 
@@ -39,11 +39,14 @@ class _Decision(NamedTuple):
 
 
 def evaluate(
-    machine: Machine, encoded: Iterable[bytes], outdated: OutdatedServers = lambda _: ()
+    machine: Machine,
+    decider: str,
+    encoded: Iterable[bytes],
+    outdated: OutdatedServers = lambda _: (),
 ) -> Evaluation:
     """Decide encoded commands in order, and take no more of them once the entry is full.
 
-    Raises DamagedStateError.
+    ``decider`` is the name of this server. Raises DamagedStateError.
     """
     transaction = Transaction(machine.state)
     decisions: list[_Decision] = []
@@ -61,11 +64,9 @@ def evaluate(
     finally:
         transaction.roll_back()
     results = [decision.result for decision in decisions]
-    if not size:
-        return Evaluation(None, results)
-    version = max(decision.version for decision in decisions)
+    version = max((decision.version for decision in decisions), default=1)
     packed_rows = [decision.packed_rows for decision in decisions if decision.packed_rows]
-    return Evaluation(entries.encode(version, machine.base, packed_rows), results)
+    return Evaluation(entries.encode(version, machine.base, decider, packed_rows), results)
 
 
 def _decide_or_refuse(
@@ -78,7 +79,7 @@ def _decide_or_refuse(
     except commands.CommandError as error:
         return _Decision(Refused(Reason.BAD_COMMAND, str(error)))
     except commands.NewerVersionError:
-        return _Decision(Refused(Reason.NEEDS_UPGRADE, "upgrade the leader"))
+        return _Decision(Refused(Reason.NEEDS_UPGRADE, "upgrade all servers"))
     except DamagedStateError:
         raise
     except Exception as error:  # noqa: BLE001  # The traceback is logged.
@@ -104,10 +105,9 @@ def _decide(transaction: Transaction, data: bytes, outdated: OutdatedServers) ->
     packed_rows = msgspec.msgpack.encode(rows)
     if len(packed_rows) > MAX_RESULT_BYTES:
         raise RefusedError(Reason.LIMIT, "changes for one entry of the log; split the request")
+    # Only decoding checks the fields, and a bad one would stop all servers.
     try:
-        unpack(
-            packed_rows
-        )  # Only decoding checks the fields, and a bad one would stop all servers.
+        unpack(packed_rows)
     except ValueError as error:
         raise RefusedError(Reason.BAD_COMMAND, f"it would write an invalid row: {error}") from error
     return _Decision(Done(applied.subjects), packed_rows, version)

@@ -5,7 +5,8 @@ hosts, so neither can starve the other. Each server grants an equal part, and ne
 
 In an hour, both together admit 62 MB of a tenant with the default limits. The snapshots that this
 causes on etcd can triple that, and its queries (``admin.responders``) add 31 MB. The sum is about a
-tenth of etcd's default quota, and up to twice that if the servers race for each entry.
+tenth of etcd's default quota. Entries that lose a race, renewals and presence are not charged, and
+can add about as much again.
 """
 
 from collections.abc import Collection
@@ -24,7 +25,6 @@ TENANT_RATE = (7000.0, 6_000_000)
 ENTRY_PRICE = 250  # the bytes that etcd stores for an entry, beside its rows
 ROW_PRICE = 16  # for the time that a changed row takes in each process of every server
 EVENT_PRICE = 100  # of a registration's event, beyond the prefixes that ROW_PRICE covers
-RENEWAL_PRICE = 100  # of one row in a Renew
 DELETION_PRICE = 2 * ENTRY_PRICE  # The servers themselves delete an ephemeral peer.
 
 

@@ -65,8 +65,6 @@ def connected_notes(status: LogStatus) -> dict[str, ServerNote]:
 
 def outdated_servers(log: LogReader, version: int) -> list[str]:
     """Return the other servers that cannot read a version, or whose note is missing."""
-    if version <= 1:
-        return []
     notes = {name: ServerNote.decode(other.note) for name, other in log.status().others.items()}
     return sorted(name for name, note in notes.items() if note is None or note.reads < version)
 

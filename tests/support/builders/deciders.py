@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from wgmap_cluster.log.interface import ReplicatedLog
 from wgmap_cluster.replica.decider import Decider
-from wgmap_cluster.replica.forwarding import Routing, ToLeader
+from wgmap_cluster.replica.forwarding import Routing, to_leader
 from wgmap_cluster.state.machine import Machine
 
 
@@ -17,9 +17,9 @@ class RunningDeciders(dict[str, Decider]):
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def start(
-        self, name: str, machine: Machine, log: ReplicatedLog, routing: Routing | None = None
+        self, name: str, machine: Machine, log: ReplicatedLog, routing: Routing = to_leader
     ) -> Decider:
-        self[name] = Decider(machine, log, routing or ToLeader())
+        self[name] = Decider(name, machine, log, routing)
         log.on_asked(self[name].answer)
         self._tasks[name] = asyncio.create_task(_run(self[name]))
         return self[name]

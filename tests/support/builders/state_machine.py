@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from support.builders.state_image import unchanged_if_small
 from wgmap.addresses import control_address, prefix_to_bytes
-from wgmap_cluster.state import entries, searches
+from wgmap_cluster.state import searches
 from wgmap_cluster.state.commands import (
     Bootstrap,
     Command,
@@ -167,10 +167,10 @@ def completed(state: State, command: Command) -> Command:
 
 
 def entry_for(machine: Machine, data: bytes) -> tuple[bytes, Done | Refused]:
-    """Decide an encoded command. It gets an entry even if it changes nothing."""
-    entry, [result] = evaluate(machine, [data])
+    """Return the entry and the result of an encoded command."""
+    entry, [result] = evaluate(machine, "ms1", [data])
     assert not isinstance(result, Refused) or result.reason is not Reason.BUG, result
-    return entry or entries.encode(1, machine.base, ()), result
+    return entry, result
 
 
 def commit(machine: Machine, index: int, data: bytes) -> Done | Refused:

@@ -50,7 +50,7 @@ class MemoryLog:
         self.quorum = False
 
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """Stand in for the decider. Every command gets an entry, also one that changes nothing."""
+        """Stand in for the decider, with an entry for each command."""
         return await self._commit(partial(self.decide_now, command), deadline_s)
 
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:

@@ -5,8 +5,9 @@ import dataclasses
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -25,8 +26,10 @@ from wgmap_cluster.agent_config import assignment
 from wgmap_cluster.log.etcd.log import SNAPSHOT_DIVISOR
 from wgmap_cluster.log.interface import Proposal
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.registrations import CLONE_NOTE_PRICE
+from wgmap_cluster.responder.log_gate import LogGate
+from wgmap_cluster.responder.registrations import CLONE_NOTE_PRICE, MIN_RENEWAL_GAP_S
 from wgmap_cluster.state import commands, quota
+from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import Peer, Role, Tenant
 from wgmap_cluster.state.rules import decide
@@ -104,7 +107,7 @@ def test_a_restless_host_is_slowed_and_its_neighbour_is_not(
 ) -> None:
     monkeypatch.setattr(log_share, "TENANT_RATE", (150.0, 120_000))
     network = fleet(2)
-    for nonce in range(1, 300):
+    for nonce in range(1, 400):
         network.now += 0.01
         register(network, 2, nonce)
     assert network.service.counters["rejected.log_share"] > 50
@@ -169,7 +172,9 @@ def test_a_renewal_is_proposed_only_if_it_postpones_the_expiry() -> None:
     assert not proposals(network.tick(10))
     network.change(replace(tables.CLUSTER, clock=tables.CLUSTER.clock + 5))
     register(network, 2)
-    assert [proposal.command for proposal in proposals(network.tick(1))] == [commands.Renew((2,))]
+    assert not proposals(network.tick(1)), "a restless host's renewal waits"
+    network.change(replace(tables.CLUSTER, clock=tables.CLUSTER.clock + MIN_RENEWAL_GAP_S))
+    assert [proposal.command for proposal in proposals(network.tick(5))] == [commands.Renew((2,))]
 
 
 async def test_a_token_beyond_the_share_waits_but_can_revoke(
@@ -240,19 +245,19 @@ async def test_an_operator_waits_behind_one_command_of_a_tenant(
     assert [peer.name for peer in state.peers.values()] == ["a1", "own", "a2", "a3", "a4"]
 
 
-def test_renewals_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 4 * log_share.RENEWAL_PRICE))
-    network = fleet(10)
-    for host in range(2, 12):
-        network.now += 1000
-        assert register(network, host)
-    network.now += 1000
-    network.service.follower.lease_until = network.now + 10
-    network.change(replace(tables.CLUSTER, clock=tables.CLUSTER.clock + 5))
-    for host in range(2, 12):
-        register(network, host)
-    [proposal] = proposals(network.tick(1))
-    assert proposal.command == commands.Renew((2, 3, 4, 5))
+def test_a_registration_pays_for_every_mapping_that_it_may_rewrite() -> None:
+    """A group's holder can race two registrations, of which one seems to change no mapping."""
+    network = fleet(1)
+    prefixes = [f"10.66.{number}.0/24" for number in range(60)]
+    spec = PeerSpec(tuple(map(tables.prefix, prefixes)), as_group=GroupSpec(bytes((192, 0, 2, 9))))
+    state = network.service.follower.tables
+    member = replace(state.peers[2], spec=replace(state.peers[2].spec, group=100))
+    network.change(Peer(100, "g", b"", b"", ACME, spec), member)
+    assert register(network, 2)
+    network.change(*decide(state, commands.Hold(100, 2, 0)).rows)
+    with patch.object(LogGate, "pays") as pays:
+        assert register(network, 2, nonce=2)
+    assert pays.call_args.args[0] > len(msgspec.msgpack.encode(list(state.mappings.values())))
 
 
 def test_the_price_covers_the_bytes_of_the_entry_with_its_events() -> None:
@@ -270,3 +275,17 @@ def test_the_price_covers_the_bytes_of_the_entry_with_its_events() -> None:
         price = log_share.price_of(command, decide(driver.machine.state, command).rows)
         driver.done(command)
         assert len(driver.entries[-1]) < price < 2 * len(driver.entries[-1])
+
+
+async def test_a_suspension_that_seems_to_change_nothing_is_confirmed_by_the_log(
+    tmp_path: Path,
+) -> None:
+    cluster = await found(tmp_path / "admin.sock")
+    suspend = commands.SetSuspended("a1", 0, True, ORIGIN)
+    await cluster.apply(enrol("a1", 1, "10.66.0.1/32"))
+    await cluster.apply(suspend)
+    stale = Machine()
+    state_machine.load_snapshot(stale, cluster.machine.snapshot())
+    await cluster.apply(replace(suspend, suspended=False))
+    await executor.Executor("ms2", stale, cluster.log).execute(suspend)
+    assert cluster.machine.state.peers[1].suspended

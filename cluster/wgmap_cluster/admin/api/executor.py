@@ -1,7 +1,7 @@
 """Runs an operator's command through the replicated log, and turns a refusal into an error.
 
 Each command is first decided on this process's copy of the state, as a part of its request. One
-that is refused or changes nothing thus costs only its caller, and never enters the log (ADR 28).
+that is refused or changes nothing thus costs only its caller, and stays out of the log (ADR 28).
 
 A tenant pays for any other with its share of the log. Its commands run one at a time, so that
 others never wait behind more than one from each server.
@@ -37,6 +37,7 @@ from wgmap_cluster.state.commands import (
     RefusedError,
     Revoke,
     SetSuspended,
+    SuspendTenant,
     Withdraw,
     decode,
     encode,
@@ -117,7 +118,8 @@ class Executor:
             command = decode(encode(command))  # Only decoding checks the limits of the fields.
             command = await self._proposer.complete(self._machine.state, command)
             applied = decide(self._machine.state, command)
-            if not applied.rows:
+            # etcd has given stale answers to reads, so only a write confirms the end of a right.
+            if not applied.rows and not _ends_access(command):
                 return Done(applied.subjects)
             self._pay(tenant, price_of(command, applied.rows), is_urgent=_ends_access(command))
             return await self._commit(command)
@@ -147,7 +149,7 @@ class Executor:
 
 
 def _ends_access(command: Command) -> bool:
-    if isinstance(command, SetSuspended):
+    if isinstance(command, SetSuspended | SuspendTenant):
         return command.suspended
     return isinstance(command, Revoke | DeletePeer | Withdraw)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from support.builders.admin_cluster import Cluster, serving, wgmap
-from support.builders.state_machine import ORIGIN, Driver, enrol, prefix
+from support.builders.state_machine import ORIGIN, bootstrap, enrol, entry_for, prefix
 from wgmap_cluster import state_dir
 from wgmap_cluster.cli import stopped_server
 from wgmap_cluster.log.raft import snapshot
@@ -14,7 +14,7 @@ from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME
 from wgmap_cluster.log.raft.disk import Disk
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.wal import WriteAheadLog
-from wgmap_cluster.state.commands import RestoreBegin, Revoke
+from wgmap_cluster.state.commands import Command, RestoreBegin, Revoke, encode
 from wgmap_cluster.state.machine import Machine
 
 TERM = 1
@@ -27,13 +27,21 @@ async def empty(tmp_path: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
+def entries_of(*commands: Command) -> list[bytes]:
+    """Return the entries that found a cluster and run these commands."""
+    machine = Machine()
+    entries = []
+    for index, command in enumerate((bootstrap(), *commands), FIRST_INDEX):
+        entry, _ = entry_for(machine, encode(command))
+        machine.apply(index, entry)
+        entries.append(entry)
+    return entries
+
+
 def history() -> list[bytes]:
-    """Return the commands that found a cluster, enrol a1 and a2, and revoke a2."""
-    driver = Driver()
-    driver.done(enrol("a1", 1, "10.66.1.0/24"))
-    driver.done(enrol("a2", 2, "10.66.2.0/24"))
-    driver.done(Revoke("a2", ORIGIN))
-    return driver.entries
+    return entries_of(
+        enrol("a1", 1, "10.66.1.0/24"), enrol("a2", 2, "10.66.2.0/24"), Revoke("a2", ORIGIN)
+    )
 
 
 def write_log(directory: Path, commands: list[bytes], uncommitted: int = 0) -> WriteAheadLog:
@@ -128,9 +136,8 @@ async def test_directories_without_a_whole_state_are_refused(
     write_log(tmp_path / "unused", [])
     await check_refused(empty, tmp_path / "unused", 2, "never belonged to a cluster")
 
-    driver = Driver()
-    driver.done(RestoreBegin(b"d" * 32, prefix("fd77:676d:6170::/64"), ORIGIN))
-    write_log(tmp_path / "partial", driver.entries)
+    begun = entries_of(RestoreBegin(b"d" * 32, prefix("fd77:676d:6170::/64"), ORIGIN))
+    write_log(tmp_path / "partial", begun)
     await check_refused(empty, tmp_path / "partial", 2, "interrupted restore")
 
     old = tmp_path / "old"

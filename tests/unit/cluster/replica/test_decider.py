@@ -8,12 +8,13 @@ import msgspec
 import pytest
 
 from support.builders.deciders import RunningDeciders
-from support.builders.state_machine import ORIGIN, bootstrap, enrol
+from support.builders.state_machine import ORIGIN, bootstrap, enrol, load_snapshot
 from support.fakes.log import MemoryLog
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import MAX_ASK_BYTES, LogStatus, MemberStatus, Outcome, Proposal
 from wgmap_cluster.replica import decider, forwarding
-from wgmap_cluster.replica.forwarding import AfterLostRace, Reply, Verdict
+from wgmap_cluster.replica.forwarding import Batch, Reply, Situation, Verdict, to_winner
+from wgmap_cluster.state import commands, entries, rows
 from wgmap_cluster.state.commands import (
     Command,
     Done,
@@ -29,10 +30,12 @@ from wgmap_cluster.state.machine import Machine
 NAMES = ("ms1", "ms2", "ms3")
 PREFIX = "10.66.0.1/32"
 NOTE = Note("note", "", "", ORIGIN)
+RESUME = SetSuspended("a1", 0, False, ORIGIN)
+SUSPEND = SetSuspended("a1", 0, True, ORIGIN)
 
 
 class Server(MemoryLog):
-    """One server's view of a common log. While it ``lags``, only its own calls make it catch up."""
+    """A view of a common log. While it ``lags``, only its own entries make it catch up."""
 
     def __init__(self, name: str, cluster: "Cluster") -> None:
         super().__init__(Machine())
@@ -52,11 +55,6 @@ class Server(MemoryLog):
             if not server.lags:
                 server.catch_up()
         return is_accepted
-
-    async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
-        index = await super().read_barrier(deadline_s)
-        self.catch_up()
-        return index
 
     def status(self) -> LogStatus:
         others = {name: MemberStatus(name, True, b"") for name in NAMES if name != self._name}
@@ -108,7 +106,7 @@ async def test_of_three_deciders_that_race_for_a_prefix_one_wins(cluster: Cluste
     first, *others = [proposal.result for proposal in await asyncio.gather(*rivals)]
     assert first == Done(1)
     assert all(isinstance(each, Refused) and each.reason is Reason.PREFIX_TAKEN for each in others)
-    assert {server.machine.lost_races for server in cluster.servers.values()} == {2}
+    assert {server.machine.lost_races for server in cluster.servers.values()} == {2 + 1}
 
 
 async def test_a_refusal_on_a_stale_state_does_not_count(cluster: Cluster) -> None:
@@ -149,20 +147,31 @@ async def test_a_command_with_an_unknown_outcome_is_not_repeated(cluster: Cluste
 
 
 async def test_a_leader_that_thaws_does_not_undo_what_came_later(cluster: Cluster) -> None:
-    unread = list[bytes]()
-
-    async def freeze(request: bytes) -> None:
-        unread.append(request)
-
-    await cluster.submit("ms2", enrol("a1", 1, PREFIX))
+    enrolled = await cluster.submit("ms2", enrol("a1", 1, PREFIX))
+    unread = Batch("ms2", enrolled.index, [(encode(RESUME), TIMEOUT_S)])
     cluster.servers["ms1"].lags = True
-    cluster.servers["ms2"].neighbours["ms1"] = freeze
-    await cluster.submit("ms2", SetSuspended("a1", 0, False, ORIGIN))
-    cluster.servers["ms2"].leads = "ms3"
     cluster.servers["ms3"].leads = "ms3"
-    assert (await cluster.submit("ms2", SetSuspended("a1", 0, True, ORIGIN))).result == Done(1)
-    await cluster.deciders["ms1"].answer(*unread)
+    assert (await cluster.submit("ms3", SUSPEND)).result == Done(1)
+    await cluster.deciders["ms1"].answer(unread.encode())
     assert all(server.machine.state.peers[1].suspended for server in cluster.servers.values())
+
+
+@pytest.mark.parametrize("fence_loses", [False, True])
+async def test_a_batch_that_was_given_up_does_not_undo_what_came_later(
+    cluster: Cluster, fence_loses: bool
+) -> None:
+    delayed = list[bytes]()
+
+    async def delay(request: bytes) -> None:
+        delayed.append(request)
+
+    cluster.servers["ms2"].lags = fence_loses
+    cluster.servers["ms2"].neighbours["ms1"] = delay
+    await cluster.submit("ms1", enrol("a1", 1, PREFIX))
+    assert (await cluster.submit("ms2", RESUME)).outcome is Outcome.UNKNOWN
+    assert (await cluster.submit("ms3", SUSPEND)).result == Done(1)
+    await cluster.deciders["ms1"].answer(*delayed)
+    assert cluster.servers["ms1"].machine.state.peers[1].suspended
 
 
 async def test_a_returned_command_is_sent_again(cluster: Cluster) -> None:
@@ -211,16 +220,36 @@ def test_the_longest_refusals_fit_a_reply() -> None:
     assert len(msgspec.msgpack.encode(reply)) <= MAX_ASK_BYTES
 
 
-def test_on_etcd_a_server_forwards_only_after_a_race_and_while_the_leader_answers() -> None:
-    machine = Machine()
-    routing = AfterLostRace(machine)
-    status = LogStatus("ms1", 1, 0, {"ms1": MemberStatus("ms1", True, b"")})
-    machine.lost_races += 1
-    assert routing.choose(100.0, status) is None, "that race may be long past"
-    machine.lost_races += 1
-    assert routing.choose(100.1, status) == "ms1"
-    assert routing.choose(100.2 + forwarding.PATIENCE_S, status) is None
-    routing.on_answer("ms1")
-    assert routing.choose(101.0, status) == "ms1"
-    routing.on_answer("ms1")
-    assert routing.choose(100.2 + forwarding.CONTENTION_S, status) is None
+async def test_on_etcd_a_slow_leader_forwards_to_the_winner_of_a_race(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(decider, "now", lambda: 100.0)
+    for each in cluster.deciders.values():
+        each._routing = to_winner
+    cluster.servers["ms1"].gate.clear()
+    slow = cluster.submit("ms1", NOTE)
+    await cluster.submit("ms2", NOTE)
+    cluster.servers["ms1"].gate.set()
+    assert (await slow).outcome is Outcome.APPLIED
+    assert [entries.decode(entry).decider for entry in cluster.entries[1:]] == ["ms2", "ms1", "ms2"]
+
+
+def test_on_etcd_forwarding_ends_after_a_while_or_when_the_winner_is_silent() -> None:
+    lost = Situation("ms1", "ms2", 0.0, 0.0)
+    assert to_winner(lost) == "ms2"
+    assert to_winner(lost._replace(since_lost_race_s=forwarding.CONTENTION_S)) is None
+    assert to_winner(lost._replace(winner_silent_s=forwarding.PATIENCE_S)) is None
+
+
+async def test_a_version_that_is_in_use_needs_no_note_of_any_server(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commands, "VERSION", 2)
+    monkeypatch.setattr(rows.Audit, "SINCE", 2, raising=False)
+    refused = await cluster.submit("ms1", NOTE)
+    assert refused.result == Refused(Reason.NEEDS_UPGRADE, "upgrade ms2, ms3")
+    cluster.servers["ms1"].decide_now(encode(NOTE))
+    assert (await cluster.submit("ms1", NOTE)).result == Done(1)
+    restarted = Machine()
+    load_snapshot(restarted, cluster.servers["ms1"].machine.snapshot())
+    assert restarted.version == 2

@@ -42,7 +42,7 @@ from wgmap_cluster.log.interface import LogError, Outcome, Proposal
 from wgmap_cluster.log.voters import Member, RefusedError
 from wgmap_cluster.membership_file import SavedMembership
 from wgmap_cluster.replica import replica as module
-from wgmap_cluster.replica.members import keep_file
+from wgmap_cluster.replica.members import Roster, keep_file
 from wgmap_cluster.replica.presence import Hearing
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state import commands
@@ -214,9 +214,8 @@ async def test_housekeeping_proposes_nothing_that_another_server_does_not_read_y
     whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # it never sent its note
     async with whole.running():
         await eventually(lambda: whole.replica.note().authoritative)
-        proposed = len(whole.log.entries)
         await eventually(lambda: whole.replica.publisher.counters["housekeeping.needs_upgrade"] > 1)
-        assert len(whole.log.entries) == proposed
+        assert whole.machine.state.cluster.clock == 0
         del whole.log.servers["ms2"]
         await eventually(lambda: whole.machine.state.cluster.clock > 0)
 
@@ -366,3 +365,11 @@ async def test_an_admin_process_forgets_a_walk_that_broke_off(tmp_path: Path) ->
             await link.close()
         finally:
             task.cancel()
+
+
+def test_a_state_from_before_its_join_does_not_remove_a_server() -> None:
+    driver = Driver()
+    roster = Roster(driver.machine, SavedMembership(CLUSTER_ID, (server(4),), index=2), server(4))
+    assert not roster.is_removed()
+    driver.done(commands.Expire(1.0))
+    assert roster.is_removed()

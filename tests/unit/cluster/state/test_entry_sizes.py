@@ -17,6 +17,7 @@ from support.builders.state_machine import (
 )
 from wgmap_cluster.state import commands, peer_spec, quota, rows
 from wgmap_cluster.state.commands import Done
+from wgmap_cluster.state.invitations import MAX_FOR_ONE_PEER
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 
@@ -101,6 +102,16 @@ def test_the_largest_invitations_expire_without_stopping_the_clock(driver: Drive
     for clock in range(2, 20):
         driver.done(commands.Expire(clock))
     assert all(row.expired for row in driver.machine.state.invitations.values())
+
+
+def test_a_peer_with_the_most_invitations_can_be_revoked(driver: Driver) -> None:
+    """After a renaming, some are for its name and as many for its number."""
+    add_peers(driver, 1, LARGEST_SPEC)
+    state = driver.machine.state
+    for invitation in add_invitations(driver, 2 * MAX_FOR_ONE_PEER):
+        state.put(replace(state.invitations[invitation], replaces=1))
+    driver.done(commands.Revoke(state.peers[1].name, WORDY, tenant=TENANT))
+    assert all(row.is_closed for row in state.invitations.values())
 
 
 def test_a_reading_writes_only_its_own_epoch(driver: Driver) -> None:

@@ -28,9 +28,8 @@ PREFIX = "10.66.0.1/32"
 def decide_all(machine: Machine, *batch: Command) -> tuple[bytes, Sequence[Done | Refused]]:
     """Return the entry and the results of a batch, which must leave no trace in the state."""
     before = image(machine.state)
-    entry, results = evaluate(machine, map(encode, batch))
+    entry, results = evaluate(machine, "ms1", map(encode, batch))
     assert image(machine.state) == before
-    assert entry is not None
     return entry, results
 
 
@@ -86,14 +85,13 @@ def test_a_bug_in_an_index_ends_the_process(monkeypatch: pytest.MonkeyPatch) -> 
     machine = Driver().machine
     monkeypatch.setattr(machine.state.tenant_index, "replace", bug)
     with pytest.raises(DamagedStateError, match="table Peer"):
-        evaluate(machine, [encode(enrol("a1", 1, PREFIX))])
+        evaluate(machine, "ms1", [encode(enrol("a1", 1, PREFIX))])
 
 
 def test_a_full_entry_takes_no_further_command() -> None:
     note = commands.Note("note", "", 256 * "x", ORIGIN)
     waiting = iter(1000 * [encode(note)])
-    entry, results = evaluate(Driver().machine, waiting)
-    assert entry is not None
+    entry, results = evaluate(Driver().machine, "ms1", waiting)
     assert len(entry) == pytest.approx(evaluation.BATCH_BYTES, abs=1000)
     assert len(results) + len(list(waiting)) == 1000
 

@@ -24,12 +24,12 @@ PRIVATE = bytes((192, 168, 0, 1))
 
 
 def test_a_command_of_a_later_version_is_refused() -> None:
-    assert Driver().apply_bytes(NEW) == Refused(Reason.NEEDS_UPGRADE, "upgrade the leader")
+    assert Driver().apply_bytes(NEW) == Refused(Reason.NEEDS_UPGRADE, "upgrade all servers")
 
 
 def entry_with_an_unknown_author() -> bytes:
     row = rows.Audit(9, 0.0, "", "", "", "revoke", "a1", "", author=cast("rows.Author", 99))
-    return entries.encode(1, 1, rows.pack([mapping(b""), row], 1000))
+    return entries.encode(1, 1, "ms1", rows.pack([mapping(b""), row], 1000))
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def entry_with_an_unknown_author() -> bytes:
         (lambda: b"", "truncated"),
         (lambda: encode(commands.Revoke("a1", ORIGIN)), "Expected"),
         (entry_with_an_unknown_author, "Invalid enum value 99"),
-        (lambda: entries.encode(1, 2, ()), "follows entry 2, which is missing"),
+        (lambda: entries.encode(1, 2, "ms1", ()), "follows entry 2, which is missing"),
     ],
     ids=["a later version", "empty", "a command", "an unknown value", "a higher base"],
 )
@@ -168,7 +168,6 @@ def test_a_new_command_waits_for_the_last_server(reads: int | None) -> None:
     others = {"ms2": _status("ms2", 2), "ms3": _status("ms3", reads)}
     log = ClusterLog(Machine())
     log.others = others
-    assert outdated_servers(log, 1) == []
     assert outdated_servers(log, 2) == ["ms3"]
     others["ms3"] = _status("ms3", 2)
     assert outdated_servers(log, 2) == []
@@ -178,9 +177,11 @@ def test_an_old_command_whose_rows_use_a_later_field_waits_for_the_last_server()
     machine = Driver().machine
     command = encode(commands.Note("note", "", "", ORIGIN, tenant=0))
     with later_release(rows.Audit, "tenant_name"):
-        waiting = evaluate(machine, [command], lambda version: ["ms3"] if version > 1 else [])
-        entry, _ = evaluate(machine, [command])
-    assert waiting == (None, [Refused(Reason.NEEDS_UPGRADE, "upgrade ms3")])
-    assert entry is not None
+        waiting = evaluate(
+            machine, "ms1", [command], lambda version: ["ms3"] if version > 1 else []
+        )
+        entry, _ = evaluate(machine, "ms1", [command])
+    assert waiting.results == [Refused(Reason.NEEDS_UPGRADE, "upgrade ms3")]
+    assert not entries.decode(waiting.entry).rows
     with pytest.raises(CannotApplyError, match=_TOO_NEW):
         machine.apply(2, entry)
