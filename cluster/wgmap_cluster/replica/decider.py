@@ -28,8 +28,7 @@ BATCH_S = 0.02  # of deciding, during which heartbeats wait
 FORWARDED_BYTES = 24 * 1024  # One more command still fits MAX_ASK_BYTES.
 MAX_FORWARDED = 4  # batches that wait for the answer of one server
 REROUTE_S = 0.02  # between two looks for another decider, while that many wait
-FENCE_TIMEOUT_S = 1.5
-MIN_ATTEMPT_S = 0.25  # A shorter attempt would likely end as UNKNOWN.
+MIN_ATTEMPT_S = 1.0  # On a slow log, a shorter attempt would end as UNKNOWN.
 
 
 @dataclass(slots=True)
@@ -168,7 +167,7 @@ class Decider:
         is_fence = self._needs_fence
         if not batch and not is_fence:
             return
-        proposal = await self._log.propose(entry, _attempt_s(batch) if batch else FENCE_TIMEOUT_S)
+        proposal = await self._log.propose(entry, _attempt_s(batch))
         if proposal.outcome is not Outcome.APPLIED:
             _fail(batch, proposal)
             return
@@ -265,7 +264,7 @@ class Decider:
 
 def _attempt_s(batch: Sequence[_Request]) -> float:
     """Return the time for one attempt at a batch: until the last of its deadlines."""
-    return max(MIN_ATTEMPT_S, max(request.deadline for request in batch) - now())
+    return max(MIN_ATTEMPT_S, max((request.deadline for request in batch), default=0.0) - now())
 
 
 def _fail(batch: Sequence[_Request], proposal: Proposal) -> None:
