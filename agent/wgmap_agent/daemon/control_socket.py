@@ -210,7 +210,7 @@ class ControlSocket:
 def _best_mapping(eid: IPAddress, traces: Iterable[Trace]) -> Json:
     """Describe the best answer: authoritative, then most specific. Raises UnavailableError."""
     answers = [
-        # Only the first records of an answer have all endpoints.
+        # Only the first record of an answer has the key and the endpoints.
         (bool(trace.authoritative), replace(record, locators=trace.records[0].locators))
         for trace in traces
         for record in trace.records

@@ -92,3 +92,17 @@ def test_every_server_learns_of_a_move(delay: float) -> None:
         endpoint = server.wireguard.peers[alice.control.key].endpoint
         assert endpoint is not None
         assert endpoint.address == alice.address
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_a_double_jump_in_two_steps_is_as_fast_as_in_one(delay: float) -> None:
+    """Each host adds its new address, and removes the old one a moment later."""
+    outages = []
+    for has_two_steps in (False, True):
+        lab = start_with_flow(delay, 1)
+        for host in lab.hosts if has_two_steps else ():
+            host.move(host.address, f"192.0.2.{90 + host.number}")
+        lab.run(0.01)
+        move_both(lab)
+        outages.append(time_next_answer(lab, lab.hosts[0]))
+    assert outages[1] <= outages[0] + 0.01

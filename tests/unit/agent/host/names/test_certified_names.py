@@ -144,3 +144,15 @@ async def test_a_gateway_checks_names_with_the_certificate_of_its_host(hosts: Re
     forwarder = Runner._make_forwarder(runner)
     forwarder.close()
     assert forwarder._trust is hosts.trust
+
+
+async def test_an_answer_that_a_tunnel_confirms_needs_no_server_but_still_its_certificate(
+    hosts: Resolvers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    query = hosts.prepare("bob.corp A 10.66.3.1", MALLORY)
+    monkeypatch.setattr(hosts._queries, "is_confirmed", lambda *_: True)
+    for forwarder in (hosts.unsigned, hosts.signed):
+        await forwarder.answer(query)
+        monkeypatch.setattr(forwarder, "_flush", lambda: None)  # No response or timeout comes.
+    assert (await hosts.unsigned.answer(query)).answer
+    assert (await hosts.signed.answer(query)).rcode() == SERVFAIL
