@@ -105,7 +105,7 @@ async def ensure_interface(
     """Open or create an interface and correct it. Raises WireGuardError and NetworkError."""
     wireguard = await backend.open(spec.interface)
     try:
-        state = await wireguard.read()
+        state = await wireguard.read_settings()
         # Setting a private key ends all sessions of an interface, even if the key is the same.
         change = InterfaceConfig(
             private_key=None if state.public_key == spec.key.public else spec.key,

@@ -11,6 +11,7 @@ import select
 import socket
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from wgmap.net import unix
@@ -205,6 +206,10 @@ class UserspaceInterface:
             if len(reply) <= MAX_INLINE_STATE_BYTES:
                 return uapi.parse_state(self._name, reply, self._peer_cache)
             return await asyncio.to_thread(uapi.parse_state, self._name, reply, self._peer_cache)
+
+    async def read_settings(self) -> InterfaceState:
+        """See ``WireGuardInterface.read_settings``."""
+        return replace(await self.read(), peers={})
 
     async def dump(self) -> uapi.UapiDump:
         """See ``WireGuardInterface.dump``."""

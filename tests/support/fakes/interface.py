@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from dataclasses import replace
 from typing import Self
 
+from wgmap.addresses import Endpoint
 from wgmap.wg.interface import (
     Dump,
     InterfaceConfig,
@@ -26,6 +27,10 @@ class StateDump:
     def peer(self, key: PublicKey) -> PeerState | None:
         """Return a peer's state, or None."""
         return self._peers.get(key)
+
+    def endpoint(self, key: PublicKey) -> Endpoint | None:
+        peer = self.peer(key)
+        return peer.endpoint if peer else None
 
     def rx_bytes(self, key: PublicKey) -> int:
         peer = self.peer(key)
@@ -81,6 +86,9 @@ class MemoryInterface:
         state = InterfaceState(self.name, None, 0, {peer.key: peer for peer in self.peers.values()})
         await asyncio.sleep(self.read_s)
         return state
+
+    async def read_settings(self) -> InterfaceState:
+        return replace(await self.read(), peers={})
 
     async def dump(self) -> Dump:
         """Return a snapshot for lookups of single peers."""
