@@ -92,32 +92,6 @@ records = st.builds(
     partial=flags,
     is_exit=flags,
 )
-usual_records = st.builds(  # as map servers write them
-    Record,
-    eids,
-    tuples(
-        st.builds(
-            Locator,
-            addresses,
-            ports,
-            st.binary(min_size=32, max_size=32),
-            flags,
-            bytes_8,
-            bytes_8,
-            bytes_8,
-            bytes_8,
-            local=flags,
-            probed=flags,
-            reachable=flags,
-        )
-    ),
-    st.integers(0, (1 << 32) - 1),
-    st.sampled_from(Action),
-    flags,
-    st.integers(0, 4095),
-    peer_id=peer_ids,
-    peer_name=peer_names,
-)
 authentications = st.builds(Authentication, bytes_8, bytes_8, st.binary(max_size=40))
 map_requests = st.builds(
     MapRequest,
