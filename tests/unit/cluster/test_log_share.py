@@ -168,6 +168,8 @@ def test_a_registration_beyond_a_limit_is_not_proposed() -> None:
 
 def test_a_renewal_is_proposed_only_if_it_postpones_the_expiry() -> None:
     network = fleet(1)
+    host = network.service.follower.tables.peers[2]
+    network.change(replace(host, spec=replace(host.spec, ephemeral=True)))
     assert [register(network, 2), register(network, 2)] == [True, False]
     assert not proposals(network.tick(10))
     network.change(replace(tables.CLUSTER, clock=tables.CLUSTER.clock + 5))

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import structs
 
 from support.builders.tables import (
     Network,
@@ -45,8 +46,10 @@ def expected(rows: dict[str, Mapping], eid: str) -> list[Record] | None:
     if best is None:
         return None
     peer = rows[best].peer
-    first, *others = (replace(record(r), peer_id=peer) for r in rows.values() if r.peer == peer)
-    return [replace(first, peer_name=f"a{peer}"), *others]
+    first, *others = (row for row in rows.values() if row.peer == peer)
+    keyless = (record(structs.replace(row, data_key=b"")) for row in others)
+    records = replace(record(first), peer_name=f"a{peer}"), *keyless
+    return [replace(each, peer_id=peer) for each in records]
 
 
 def _bytes_of(text: str) -> bytes:

@@ -125,7 +125,7 @@ def test_a_signed_peer_with_one_address_in_each_family_has_the_price_of_one_pack
     network = Network(Tenant(7), *dual_stack_host(1, 7), *dual_stack_host(2, 7), settings=settings)
     actions = network.ask("a1", "10.66.0.2", tenant=7)
     [reply] = replies(actions)
-    assert [len(record.locators) for record in reply.records] == [3, 3]  # with the relay
+    assert [len(record.locators) for record in reply.records] == [3, 1]  # with the relay
     trust.verify_proof(trust.public_key(key("secret")), reply.records[0].proof, key("a2"))
     notification_bytes, reply_bytes = (len(send.datagram) for send in sent(actions))
     assert max(notification_bytes, reply_bytes) <= parts.PACKET_BYTES

@@ -43,6 +43,7 @@ from wgmap_cluster.state.rows import Registration
 from wgmap_cluster.stream.messages import Cloned, ProposeResult, Source
 
 PLAIN = ("10.9.9.9", 4342)
+HALF_TTL_S = 1800.0
 
 
 @pytest.fixture
@@ -123,17 +124,29 @@ def test_what_a_lost_replica_had_is_forgotten(server: Registering) -> None:
     assert len(server.end(server.held[-1])) == 1
 
 
+@pytest.mark.parametrize("ephemeral", [False, True])
+def test_only_an_ephemeral_host_has_an_early_renewal_recorded(
+    server: Registering, ephemeral: bool
+) -> None:
+    server.apply(set_peer(server.driver.machine, "a1", ephemeral=ephemeral))
+    server.register(register(5, "10.66.1.0/24"))
+    server.apply(Expire(HALF_TTL_S - 1))
+    server.register(register(5, "10.66.1.0/24"))
+    server.tick(RENEW_INTERVAL_S)
+    assert seen(server) == (HALF_TTL_S - 1 if ephemeral else 0.0)
+
+
 def test_an_unchanged_registration_is_no_log_entry_and_counts_as_seen(server: Registering) -> None:
     datagram = register(5, "10.66.1.0/24")
     first = server.register(datagram)
-    server.apply(Expire(50.0))
+    server.apply(Expire(HALF_TTL_S))
     entries = len(server.driver.log)
     for _ in range(3):
         assert server.register(datagram) == first
     assert len(server.driver.log) == entries
     server.tick(RENEW_INTERVAL_S)
     assert server.proposed[-1].command == Renew((1,)), "once"
-    assert seen(server) == 50.0
+    assert seen(server) == HALF_TTL_S
     server.lease(0.0)
     assert server.send(datagram) == []
     assert server.counted("rejected.registration_no_lease") == 1
@@ -149,7 +162,7 @@ def test_who_was_seen_is_reported_to_the_log_even_if_it_takes_two_tries(
     server: Registering,
 ) -> None:
     server.register(register(5, "10.66.1.0/24"))
-    server.apply(Expire(50.0))
+    server.apply(Expire(HALF_TTL_S))
     server.register(register(5, "10.66.1.0/24"))
     server.held = []
     server.tick(RENEW_INTERVAL_S)
@@ -165,7 +178,7 @@ def test_who_was_seen_is_reported_to_the_log_even_if_it_takes_two_tries(
     server.tick(RENEW_INTERVAL_S)
     assert [asked.command for asked in server.held] == 3 * [Renew((1,))]
     server.end(server.held[-1])
-    assert seen(server) == 50.0
+    assert seen(server) == HALF_TTL_S
 
 
 def test_an_older_nonce_is_answered_with_what_is_stored(server: Registering) -> None:

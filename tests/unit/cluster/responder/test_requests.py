@@ -68,9 +68,10 @@ def test_an_answer_carries_every_prefix_of_the_peer_with_key_and_endpoint() -> N
     assert prefixes(reply) == {"10.66.2.1/32", "fd66::2/128"}
     for record in reply.records:
         assert (record.ttl_minutes, record.version, record.authoritative) == (60, 9, True)
-        (locator,) = record.locators
-        assert (str(locator.address), locator.port, locator.key) == ("192.0.2.2", 51820, key("a2"))
-        assert (locator.form, locator.local) == (LocatorForm.WGMAP, False)
+    (locator,), (later,) = (record.locators for record in reply.records)
+    assert (str(locator.address), locator.port, locator.key) == ("192.0.2.2", 51820, key("a2"))
+    assert (locator.form, locator.local) == (LocatorForm.WGMAP, False)
+    assert (later.form, later.address) == (LocatorForm.PLAIN, locator.address)
     assert sent(actions)[-1].destination == (control("a1"), 4342)
 
 
@@ -95,8 +96,8 @@ def test_answers_are_authoritative_only_within_the_lease() -> None:
     network.lease(1.0)
     assert only_reply(network.ask("a1", "10.66.2.1/32")).records[0].authoritative
     network.now += 1.0
-    late = only_reply(network.ask("a1", "10.66.2.1/32", "10.66.99.1/32"))
-    assert [record.authoritative for record in late.records] == [False] * 3
+    late = replies(network.ask("a1", "10.66.2.1/32", "10.66.99.1/32"))
+    assert [record.authoritative for reply in late for record in reply.records] == [False] * 3
     network.lease(1.0)
     assert only_reply(network.ask("a1", "10.66.2.1/32")).records[0].authoritative
 
@@ -133,11 +134,10 @@ def test_without_a_configured_overlay_nothing_is_forwarded_natively() -> None:
     assert record.action is Action.SEND_MAP_REQUEST
 
 
-def test_several_records_are_answered_in_one_message() -> None:
+def test_several_records_are_each_answered_by_a_message() -> None:
     network = Network(*TWO)
-    reply = only_reply(network.ask("a1", "10.66.2.1/32", "fd66::2/128", "10.66.9.9/32"))
-    assert prefixes(reply) == {"10.66.2.1/32", "fd66::2/128", "10.66.8.0/21"}
-    assert len(reply.records) == 3
+    answers = replies(network.ask("a1", "10.66.2.1/32", "10.66.9.9/32"))
+    assert list(map(prefixes, answers)) == [{"10.66.2.1/32", "fd66::2/128"}, {"10.66.8.0/21"}]
     assert network.ask("a1", *["10.66.2.1/32"] * 40) == []
     assert network.service.counters["rejected.too_many_records"] == 1
 
@@ -281,7 +281,7 @@ def test_many_pieces_with_many_endpoints_fit_a_datagram() -> None:
     ]
     assert any(ipaddress.ip_address("10.66.128.1") in record.eid.prefix for record in records)
     assert len(records) > 100
-    assert [len(record.locators) for record in records[3:5]] == [8, 1]
+    assert {len(record.locators) for record in records[1:]} == {1}
     assert len(encode(MapReply(1, tuple(records)))) < 28_000
 
 

@@ -176,7 +176,7 @@ def test_only_an_active_ephemeral_peer_is_abandoned_and_a_renewal_saves_it(drive
     assert not state.peers
 
 
-@pytest.mark.parametrize("change", ["resume", "move", "key"])
+@pytest.mark.parametrize("change", ["resume", "move", "key", "ephemeral"])
 def test_an_ephemeral_peer_gets_time_to_register_after_a_change(
     driver: Driver, change: str
 ) -> None:
@@ -187,6 +187,7 @@ def test_an_ephemeral_peer_gets_time_to_register_after_a_change(
         "resume": [SUSPEND, RESUME],
         "move": [set_peer(driver.machine, "a1", move_to=7)],
         "key": [set_peer(driver.machine, "a1", control_key=key(2))],
+        "ephemeral": [set_peer(driver.machine, "a1", ephemeral=each) for each in (False, True)],
     }
     for command in commands[change]:
         driver.done(command)

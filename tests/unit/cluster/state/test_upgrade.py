@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import ClassVar, cast
+from typing import cast
 
 import pytest
 
@@ -56,7 +56,6 @@ def test_a_server_stops_at_an_entry_that_it_cannot_follow(
 class Later(commands.Command, frozen=True, tag=4):
     """``Revoke`` as a later version has it."""
 
-    ADDED: ClassVar = {"why": commands.VERSION + 1}
     name: str
     origin: commands.Origin
     if_match: int | None = None
@@ -65,14 +64,17 @@ class Later(commands.Command, frozen=True, tag=4):
 
 
 def test_a_field_that_came_later_stops_old_servers_only_where_it_is_given() -> None:
-    plain = encode(Later("a1", ORIGIN, 7))
+    with later_release(Later, "why"):
+        plain = encode(Later("a1", ORIGIN, 7))
+        with_field = encode(Later("a1", ORIGIN, 7, why="stolen"))
     assert commands.decode(plain) == commands.Revoke("a1", ORIGIN, 7)
     with pytest.raises(commands.NewerVersionError):
-        commands.decode(encode(Later("a1", ORIGIN, 7, why="stolen")))
+        commands.decode(with_field)
 
 
 def test_a_command_that_came_later_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     assert encode(commands.Expire(1.0))[0] == 1
+    monkeypatch.setattr(commands, "VERSION", 2)
     monkeypatch.setattr(commands.Expire, "SINCE", 2)
     assert encode(commands.Expire(1.0))[0] == 2
 
