@@ -84,7 +84,9 @@ def register_own_prefixes(agent: AgentEntry, server: ServerEntry) -> None:
         own = exchange(sender, server, request(agent.eids[0], agent, next(NONCES)))
         assert isinstance(own, MapReply), "the control tunnel carries the hostile program"
         same = tuple(
-            Record(r.eid, r.locators, ttl_minutes=r.ttl_minutes) for r in own.records if r.locators
+            Record(r.eid, own.records[0].locators, ttl_minutes=r.ttl_minutes)
+            for r in own.records
+            if r.locators
         )
         assert isinstance(exchange(sender, server, MapRegister(next(NONCES), same)), MapNotify)
 

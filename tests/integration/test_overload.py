@@ -158,7 +158,8 @@ def test_every_class_counts_what_it_sheds(server: Server, sources: Sources) -> N
     def all_are_served_or_counted() -> bool:
         counters = counted(server)
         served = counters["refresh.received"] + counters["registration.received"] - PEERS
-        return served + counters["shed.later"] + counters["shed.late"] == 3 * sent
+        dropped = counters["shed.later"] + counters["shed.late"] + counters["backlog.replaced"]
+        return served + dropped == 3 * sent
 
     receive(sources, lambda answers: address(6) in dict(answers))
     wait_until(all_are_served_or_counted, lambda: str(counted(server)))

@@ -175,5 +175,5 @@ def ports(message: MapReply | MapNotify | None) -> set[int]:
     """Return the ports of the direct locators. Tests use them to tell registrations apart."""
     if message is None:
         return set()
-    locators = (locator for record in message.records for locator in record.locators)
+    locators = (locator for record in message.records[:1] for locator in record.locators)
     return {locator.port for locator in locators if locator.priority != RELAY_PRIORITY}

@@ -258,7 +258,7 @@ def shown(records: Sequence[Record]) -> int:
     """Return the number of the registration that an answer shows, 0 for none."""
     ports = [
         locator.port
-        for record in records
+        for record in records[:1]  # The others have no ports.
         for locator in record.locators
         if not locator.key_revoked and locator.priority != RELAY_PRIORITY
     ]

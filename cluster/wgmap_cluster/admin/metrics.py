@@ -100,6 +100,7 @@ RESPONDER = (
     MetricSpec("registration.unchanged", "Renewals, answered without an entry in the log."),
     MetricSpec("lookup.received", "Map-Requests that were served."),
     MetricSpec("lookup.traced", "Traced Map-Requests, answered with a report."),
+    MetricSpec("backlog.replaced", "Repeated datagrams whose first copy was still waiting."),
     MetricSpec("shed.", "Datagrams dropped: more came than could be served.", "class"),
     MetricSpec("subscriptions.evicted", "Subscriptions that made room for newer ones."),
     MetricSpec("subscriptions.refused", "Subscriptions of agents that have too many."),

@@ -156,3 +156,12 @@ async def test_an_answer_that_a_tunnel_confirms_needs_no_server_but_still_its_ce
         monkeypatch.setattr(forwarder, "_flush", lambda: None)  # No response or timeout comes.
     assert (await hosts.unsigned.answer(query)).answer
     assert (await hosts.signed.answer(query)).rcode() == SERVFAIL
+
+
+async def test_a_confirmed_answer_with_an_old_certificate_waits_for_the_servers(
+    hosts: Resolvers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hosts._queries, "is_confirmed", lambda *_: True)
+    old = certify("bob", "10.66.2.1", serial=4)
+    await hosts.signed.answer(hosts.prepare("bob.corp A 10.66.2.1", old))
+    assert (await hosts.signed.answer(hosts.prepare("bob.corp A 10.66.2.1", BOB))).answer
