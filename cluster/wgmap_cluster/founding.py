@@ -31,10 +31,10 @@ from wgmap_cluster.log.etcd import position as etcd_position
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.log.raft import directory as log_directory
 from wgmap_cluster.membership_file import CLUSTER_ID_BYTES, SavedMembership
+from wgmap_cluster.replica.evaluation import evaluate
 from wgmap_cluster.replica.members import member_of
 from wgmap_cluster.state import commands, servers
 from wgmap_cluster.state.commands import Bootstrap, Origin, Reason
-from wgmap_cluster.state.evaluation import evaluate
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 

@@ -17,8 +17,8 @@ import msgspec
 
 from wgmap.clock import now
 from wgmap_cluster.log.interface import LogStatus, Outcome, Proposal, ReplicatedLog
+from wgmap_cluster.replica.evaluation import evaluate
 from wgmap_cluster.replica.forwarding import Batch, Reply, Routing, Situation
-from wgmap_cluster.state.evaluation import evaluate
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.notes import outdated_servers
 

@@ -1,7 +1,7 @@
 """The replicated state machine.
 
 ``rows`` and ``commands`` define the data, and ``state`` holds the tables. On one server,
-``evaluation`` turns commands into the rows of an entry; on all, ``machine`` writes these rows.
+``replica.evaluation`` turns commands into the rows of an entry; on all, ``machine`` writes them.
 
 ``rules`` lists the rules. They are pure functions, in one file for each resource: ``peers``,
 ``life_cycle`` (of peers), ``groups`` (with devices), ``holding`` (of groups), ``invitations``,

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from support.builders.state_image import unchanged_if_small
 from wgmap.addresses import control_address, prefix_to_bytes
+from wgmap_cluster.replica.evaluation import evaluate
 from wgmap_cluster.state import searches
 from wgmap_cluster.state.commands import (
     Bootstrap,
@@ -27,7 +28,6 @@ from wgmap_cluster.state.commands import (
     SetTenant,
     encode,
 )
-from wgmap_cluster.state.evaluation import evaluate
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.peers import first_revision

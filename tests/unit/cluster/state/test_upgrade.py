@@ -10,9 +10,9 @@ from support.builders.state_machine import ORIGIN, Driver, bootstrap, commit, lo
 from support.fakes.cluster_log import ClusterLog
 from wgmap_cluster.admin import backup
 from wgmap_cluster.log.interface import CannotApplyError, MemberStatus
+from wgmap_cluster.replica.evaluation import evaluate
 from wgmap_cluster.state import commands, entries, rows
 from wgmap_cluster.state.commands import Reason, Refused, encode
-from wgmap_cluster.state.evaluation import evaluate
 from wgmap_cluster.state.machine import Machine, SnapshotError
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.stream.notes import ServerNote, outdated_servers

@@ -15,9 +15,10 @@ from support.builders.state_machine import (
     register,
     set_tenant,
 )
-from wgmap_cluster.state import commands, evaluation, events, rules
+from wgmap_cluster.replica import evaluation
+from wgmap_cluster.replica.evaluation import evaluate
+from wgmap_cluster.state import commands, events, rules
 from wgmap_cluster.state.commands import Applied, Command, Done, Reason, Refused, Revoke, encode
-from wgmap_cluster.state.evaluation import evaluate
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role, Token
 from wgmap_cluster.state.transaction import DamagedStateError
