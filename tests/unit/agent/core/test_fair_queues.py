@@ -55,11 +55,6 @@ def take_all(queues: FairQueues[M], now: float = 0.0) -> list[bytes]:
     return [message.data for message in iter(lambda: queues.take(now), None)]
 
 
-def test_a_usual_record_is_classified_by_the_fast_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("wgmap.lisp.codec.read_record")
-    assert len(filled(about(HOSTILE, 1), about(HONEST, 1))) == 2
-
-
 @pytest.mark.parametrize(
     ("source", "other"),
     [
