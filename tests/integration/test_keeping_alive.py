@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from formats.stored import entries_in
 from support.fakes.loopback_agents import Sources, address, prefix, write_peers
 from support.fakes.responder import map_register
 from support.lab import execute, program
@@ -20,6 +21,8 @@ from support.signals import kill_remaining
 from support.waiting import wait_until
 from wgmap.clock import now
 from wgmap_chaos.lab.observation import admin_get
+from wgmap_cluster.state import entries
+from wgmap_cluster.state.rows import Registration
 
 LONG = bool(os.environ.get("WGMAP_LONG"))
 pytestmark = pytest.mark.slow
@@ -71,7 +74,7 @@ def ask(server: Server, path: str, **query: str) -> Any:
 
 
 def applied(server: Server) -> int:
-    """Return the index of the last command of the log."""
+    """Return the index of the last entry of the log."""
     index: int = ask(server, "status")["servers"][0]["applied_index"]
     return index
 
@@ -82,17 +85,23 @@ def present(server: Server) -> list[int]:
     return [n for n, eid in eids.items() if ask(server, "resolve", eid=eid)["found"]]
 
 
+def written_registrations(server: Server) -> int:
+    """Count the rows of registrations in the log. Many of them may share an entry."""
+    stored = entries_in(server.state)
+    rows = (row for _, entry in stored for row in entries.decode(entry).rows)
+    return sum(isinstance(row, Registration) for row in rows)
+
+
 def test_unchanged_registrations_cost_no_log_entries(server: Server) -> None:
-    before = applied(server)
+    before = written_registrations(server)
     for _ in range(25):
         repeat(server, range(PEERS))
-    # Only the clock and the batch of seen peers add entries: two for each tick.
-    assert applied(server) - before < PEERS, "25 rounds cost less than one entry for each peer"
+    assert written_registrations(server) - before < 5 * PEERS, "only a renewal in each half TTL"
 
-    # In contrast, each new registration is an entry.
-    before = applied(server)
+    # In contrast, each new registration is written.
+    before = written_registrations(server)
     repeat(server, range(PEERS), nonce=2)
-    wait_until(lambda: applied(server) - before >= PEERS)
+    assert written_registrations(server) - before >= PEERS
     # Peers that were seen are recorded in the log, not only acknowledged.
     wait_until(
         lambda: all(peer["online"] for peer in ask(server, "peers")),

@@ -132,7 +132,11 @@ class EtcdLog:
 
     def _save_position(self, saved: position.Position) -> position.Position:
         current = self._follower.position
-        if current.entries <= saved.entries or self._follower.loss:
+        if (
+            current.entries <= saved.entries
+            or self._follower.loss
+            or not self._follower.is_verified
+        ):
             return saved
         position.save(self._state_dir, current)
         return current

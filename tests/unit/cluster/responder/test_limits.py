@@ -201,7 +201,7 @@ def test_the_changes_of_a_peer_are_paced_by_what_its_subscribers_are_sent() -> N
     for number in subscribers:
         network.ask(f"a{number}", "10.66.200.1/32", nonce=1)
     notified = 0
-    for version in range(2, 22):
+    for version in range(2, 62):
         actions = network.change(*router("a1", version=version))
         for _ in range(20):
             notified += size(sent(actions))
