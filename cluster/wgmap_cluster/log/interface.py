@@ -168,7 +168,7 @@ class OperatorsLog(LogReader, Protocol):
     """The log as proposers of commands see it: ``replica.decider``, or the admin's proxy for it."""
 
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """Have a command of ``state.commands`` decided, and wait until its rows are applied here.
+        """Submit a command of ``state.commands``, and wait until this server has applied its rows.
 
         The result of an APPLIED proposal is ``Done`` or ``Refused``. This server begins no attempt
         after ``deadline_s``, but the one that is under way may take as long again.

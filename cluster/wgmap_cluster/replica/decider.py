@@ -226,7 +226,7 @@ class Decider:
     async def _forward(
         self, target: str, batch: list[_Request], sent_at: float, extension_s: float
     ) -> None:
-        """Have another server decide a batch, and report the results once its rows are here."""
+        """Forward a batch to ``target``, and resolve its requests once its rows are applied."""
         timeout_s = _attempt_s(batch) + extension_s
         try:
             async with asyncio.timeout(timeout_s):
