@@ -298,7 +298,8 @@ async def test_the_admin_process_sees_what_its_calls_changed(whole: Whole) -> No
         refused = await remote.submit(commands.encode(enrol("a1", 77, "10.66.77.0/24")))
         assert isinstance(refused.result, Refused)
         assert refused.result.position == 0
-        assert remote.machine.copies() == whole.machine.copies()
+        # The replica has commands of its own, such as the cluster's key, and no call awaits those.
+        await eventually(lambda: remote.machine.copies() == whole.machine.copies())
         whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")
         assert await remote.hand_over("ms2") == "ms2"
         with pytest.raises(RefusedError, match="nobody fits"):
