@@ -1,6 +1,6 @@
 """The growth of costs with the fleet, and the work that more servers share."""
 
-from bench.growth import replica, revocation, sharing
+from bench.growth import hosts, replica, revocation, sharing
 from bench.runner import Benchmark
 from bench.samples import Target
 
@@ -10,6 +10,7 @@ BENCHMARK = Benchmark(
         "revocation": revocation.measure,
         "replica": replica.measure,
         "servers": sharing.measure,
+        "hosts": hosts.measure,
     },
     targets=[
         Target("revocation/100,000 peers", "revocation/1,000 peers", "second revocation", 2.0),

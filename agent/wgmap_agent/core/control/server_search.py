@@ -2,7 +2,9 @@
 
 The search asks every endpoint that the host knows (``wgmap.protocol.search``), and is repeated with
 backoff. Any message through a control tunnel ends it and discards what it has found, so a former
-server cannot take a host away from a server that answers it.
+server cannot take a host away from a server that answers it. So while a search would change the
+list, the known servers are asked again and again. If it only confirms them, a busy one is asked
+once, and the next search waits for the longest interval.
 """
 
 from collections.abc import Iterable
@@ -36,6 +38,7 @@ class ServerSearch:
         self._search: Search | None = None
         self._retries = 0
         self._distrusted_until = -NEVER
+        self._paused_until = -NEVER
 
     def on_servers_changed(self, now: float) -> None:
         """Search for as long as all servers are unresponsive."""
@@ -67,7 +70,7 @@ class ServerSearch:
         self._context.effects.resolve.update(dns_names(self._servers.known_endpoints()))
         wait_s = backoff(FIRST_WAIT_S, SELDOM_S, self._retries, self._context.rng)
         self._retries += 1
-        self._timers.call_at(now + wait_s, self._begin)
+        self._timers.call_at(max(now + wait_s, self._paused_until), self._begin)
 
     def _begin(self, now: float) -> None:
         key = self._servers.cluster_key
@@ -83,8 +86,19 @@ class ServerSearch:
         assert self._search is not None, "the timer is cancelled with the search"
         self._send(self._search.queries())
         if self._search.is_answered:
-            self._servers.ping_all(now)
+            is_confirmation = self._confirms_servers(self._search)
+            for server in self._servers.all:
+                if not (is_confirmation and server.is_busy(now)):
+                    self._servers.ping(now, server)
         self._timers.call_at(now + RESEND_S, self._resend)
+
+    def _confirms_servers(self, search: Search) -> bool:
+        """Return whether a search has so far found the servers that are in use, and no fork."""
+        try:
+            found = search.result()
+        except ForkError:
+            return False
+        return found is not None and self._servers.are_listed_in(found)
 
     def _send(self, queries: Iterable[tuple[Endpoint, bytes]]) -> None:
         for destination, query in queries:
@@ -97,6 +111,8 @@ class ServerSearch:
         search = self._search
         self._search = None
         self._timers.cancel(self._resend)
+        if self._confirms_servers(search) and self._servers.is_any_busy(now):
+            self._paused_until = now + SELDOM_S
         self._schedule(now)
         try:
             found = search.result()

@@ -42,6 +42,8 @@ SAVED = Saved(
     cluster_key=ClusterKey(3, bytes(32)),
     group=Group("access", tuple(PEER.prefixes), PLACE.address, KEYS[2], 9, tuple(PEER.prefixes)),
     is_holder=True,
+    registered="5e" * 32,
+    incarnations={"fd77::1": "ab" * 16},
 )
 
 

@@ -333,6 +333,12 @@ def test_the_control_prefix_is_answered_with_the_servers() -> None:
     assert len(only_reply(network.ask("a1", "fd77:676d:6170::/64")).records) == 3
 
 
+def test_a_servers_address_is_answered_with_that_server_alone() -> None:
+    network = Network(*TWO, server("ms1"), server("ms2"))
+    reply = only_reply(network.ask("a1", "fd77:676d:6170::1002/128"))
+    assert prefixes(reply) == {"fd77:676d:6170::1002/128"}
+
+
 @pytest.mark.parametrize("eid", ["fd77:676d:6170::/64", "fd77:676d:6170::9/128"])
 def test_where_nobody_knows_the_servers_the_control_prefix_is_denied_whole(eid: str) -> None:
     """The set of servers is asked for by the prefix itself, as agents do."""

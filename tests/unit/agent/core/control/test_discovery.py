@@ -165,7 +165,7 @@ def test_a_host_without_answers_is_registered_and_gets_its_endpoint_later(site: 
 def test_a_nat_that_shows_each_server_another_port_causes_no_churn(site: Site, deaf: str) -> None:
     site.nat_ports = {"ms1": 40_001, "ms2": 40_002, "ms3": 40_003}
     site.deaf = {deaf}
-    site.move(CAMPUS)
+    site.move(CAMPUS, seconds=3.0)  # A host that starts is slow to ask a second server.
     [endpoint] = site.stored()
     site.deaf = set(site.responders) - {deaf}  # Renewals go to the server that saw another port.
     site.run(1000.0)

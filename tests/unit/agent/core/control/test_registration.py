@@ -80,9 +80,18 @@ def test_a_registration_ends_with_its_ttl() -> None:
     assert not control.registration.is_registered(3600.2)
 
 
+def test_a_host_that_starts_waits_a_second_for_the_first_server() -> None:
+    control, _, _ = started()
+    assert 1.0 < control.registers_at() < 2.7
+
+
 def test_the_next_server_is_asked_soon_and_then_less_and_less_often() -> None:
-    control, name, _ = started()
-    asked, times, now = [name], [0.005], 0.0
+    control, name, register = started()
+    control.receive(0.005, name, answer(register))
+    control.register(0.005, ADDRESSES)
+    asked = [name for name, _ in registers(control, 0.005)]
+    times = [0.01]
+    now = 0.0
     while now < 120.0:
         now = control.registers_at()
         control.on_timer(now)

@@ -198,8 +198,9 @@ def test_a_server_that_ignores_a_trace_is_tested_for_liveness() -> None:
     control.sent()
     control.receive(1.1, "ms1", MapReply(CONTACT + 5, (record(),)))
     control.run(1.1, 2.0)
-    pings = dict(control.requests(IDENTITY.control_prefix))
+    pings = dict(control.requests(None))
     assert set(pings) == {"ms2", "ms3"}
+    assert pings["ms2"].records[0].eid.prefix == net("fd77:676d:6170::2/128")
     control.receive(2.1, "ms2", MapReply(pings["ms2"].nonce, ()))  # It has only lacked a leader.
     control.run(2.1, 4.0)
     assert [server.unresponsive for server in control.servers.all] == [False, False, True]
