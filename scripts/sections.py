@@ -208,6 +208,17 @@ def _growth() -> str:
     return results.table(("cost", "with", "first", "second", "ratio"), rows)
 
 
+def _host_load() -> str:
+    results = _Results("growth", "hosts/")
+    metrics = ("messages", "handshakes", "probes", "registrations")
+    rows = (
+        (case, *(f"{results.median(case, metric):.3g}" for metric in metrics))
+        for case in results.cases
+    )
+    head = ("a host", "messages", "handshakes", "probes and searches", "registrations in the log")
+    return results.table(head, rows)
+
+
 def _fleet_pages() -> str:
     results = _Results("fleet_pages", "pages/")
     sizes = ("1,000 peers", "100,000 peers")
@@ -525,6 +536,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "protocols": _protocols,
     "hostile": _hostile,
     "growth": _growth,
+    "host-load": _host_load,
     "fleet-pages": _fleet_pages,
     "engines": _engines,
     "policy": _policy,
