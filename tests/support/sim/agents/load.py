@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from support.sim.agents.cluster import Responder
 from support.sim.agents.lab import Lab
@@ -58,7 +58,7 @@ class HostAndServers(Lab):
 
         self._log.publish = count_and_publish  # type: ignore[method-assign]
 
-    def load_of(self, action: "Callable[[HostAndServers], None]") -> Load:
+    def load_of(self, action: Callable[[Self], None]) -> Load:
         """Run an action, and return the load during it."""
         self._counts.clear()
         capture = self.network.capture()
