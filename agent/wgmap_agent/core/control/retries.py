@@ -72,7 +72,7 @@ class RetrySchedule:
     def first(self, now: float, wanted: list[Server]) -> list[Server]:
         """Return the recipients of a first attempt. Without a known round trip, those are all."""
         if wanted[0].rtt is None and not self.is_overloaded:
-            return self.servers.order(now)
+            return list(dict.fromkeys((*wanted, *self.servers.order(now))))
         return wanted
 
     def retry(self, now: float, attempts: Attempts) -> list[Server]:
