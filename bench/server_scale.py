@@ -1,63 +1,52 @@
 """One real map server with tens of thousands of control tunnels, or 100,000 peers without any.
 
 The agents are simulated (``support.crowd``), and share the machine with the server. They come all
-at once twice: when they all start, and when the server returns from a long outage. In between, some
-start from an orderly queue, whose rate is all that ``sizing.return_s`` knows of the machine.
+at once: when they start for the first time, when they start again after a power cut, and when the
+server returns from a long outage. In between, some start from an orderly queue, whose rate is all
+that ``sizing.return_s`` knows of the machine.
 """
 
 import asyncio
+import time
+import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import TypeAlias
-
-import psutil
-import tomli_w
 
 from bench import sizing
 from bench.runner import Benchmark, Run
 from bench.samples import LOST, Sample, Target, quantile
 from bench.support.clients import create_host
 from bench.support.crowd import Crowd, Return
-from bench.support.processes import Remote, remote, spawned
+from bench.support.processes import Remote, remote
+from bench.support.unprotected_server import UnprotectedServer, child_pids, enrol, server_and_crowd
 from bench.support.usage import Meter
-from wgmap.cli.api_client import Client
-from wgmap.errors import UnavailableError
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_chaos.faults.servers import power_off, process_killed
-from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.observation import SERVER_ROLES
-from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY
 from wgmap_chaos.lab.waiting import Deadline
 from wgmap_chaos.workloads import client_host, nat_paths
 from wgmap_chaos.workloads.flow import Flow
 from wgmap_cluster.replica.__main__ import ENDPOINTS_FILE
+from wgmap_cluster.responder.service import NOTE_EVERY_S
 
 SMALL = 1_000  # tunnels, for comparison
 LARGE = 30_000  # that come at once; the process that plays them lags already
 LARGEST = 50_000  # that start in a queue, and are idle; wireguard-go holds 65,536 peers
 PEERS = 100_000  # without tunnels
+REGION = 25_000  # likewise, in the case that has only the power cut
 QUEUED = 2_000  # agents from which the orderly rate is measured
 HOSTS_START = "all hosts start"
+POWER_RETURNS = "the power returns"
 SERVER_RETURNS = "the server returns"
 RETURN_TIMEOUT_S = 900.0  # above the model's time on a slow machine, which is the target
 FLOW_RATE = 20.0  # packets per second between the real agents
-IMPORT_BATCH = 250  # peers; they fit into one entry of the log
-UNPROTECTED = ("::1", 14342)
 
 
 Pids: TypeAlias = Mapping[str, int | None]  # of a server's processes, by role
-
-
-def enrol(crowd: Remote[Crowd], admin_socket: Path, size: int) -> None:
-    """Create and enrol agents until there are ``size``. Raises WgmapError."""
-    peers = crowd.call(Crowd.create, size)
-    client = Client(admin_socket)
-    for start in range(0, len(peers), IMPORT_BATCH):
-        client.change("POST", "/v1/imports", {"peers": peers[start : start + IMPORT_BATCH]})
 
 
 def start_hosts(crowd: Remote[Crowd]) -> Return:
@@ -118,7 +107,8 @@ def measure_tunnels(run: Run) -> Iterator[Sample]:
     move_s = run.size(5.0, short=0.3)
     with run.lab(servers=1, agents=2) as lab:
         [server] = lab.file.servers
-        create = partial(Crowd.with_tunnels, create_host(lab), client_host.server_endpoint(server))
+        endpoint = client_host.server_endpoint(server)
+        create = partial(Crowd.with_tunnels, create_host(lab), endpoint, _cluster_key(lab))
         with remote(create) as crowd:
             run.prioritize(pids=[crowd.pid])
             enrol(crowd, server.admin_socket, small)
@@ -136,6 +126,12 @@ def measure_tunnels(run: Run) -> Iterator[Sample]:
             enrol(crowd, server.admin_socket, largest)
             crowd.call(Crowd.boot_in_queue, size, largest)
             yield from measure_idle(crowd, largest, _lab_pids(lab), run.size(20.0, short=0.3))
+
+
+def _cluster_key(lab: Lab) -> ClusterKey:
+    """Return the key with which hosts search for the servers."""
+    identity = tomllib.loads((lab.file.agents[0].state_dir / "identity.toml").read_text())
+    return ClusterKey.parse(identity["control"]["cluster_key"])
 
 
 def _beside_a_flow(lab: Lab, case: str, action: Callable[[], Return]) -> Iterator[Sample]:
@@ -198,74 +194,44 @@ def _lab_pids(lab: Lab) -> dict[str, int | None]:
 def measure_peers(run: Run) -> Iterator[Sample]:
     """Do the same with more peers than wireguard-go holds, at a server with ``insecure_listen``."""
     size = run.size(PEERS, short=30)
-    with run.private_network(), run.directory() as directory:
-        shell.run(["ip", "-6", "route", "add", "local", str(CONTROL_PREFIX), "dev", "lo"])
-        server = UnprotectedServer(directory)
-        with remote(partial(Crowd.without_tunnels, UNPROTECTED)) as crowd:
-            with server.running() as supervisor:
-                server.wait_until_ready()
-                run.prioritize(pids=[crowd.pid, *_child_pids(supervisor).values()])
-                enrol(crowd, server.admin_socket, size)
-                pids = _child_pids(supervisor)
-                yield from describe_return(HOSTS_START, start_hosts(crowd), pids)
-                yield from measure_idle(crowd, size, pids, run.size(10.0, short=0.3))
-                yield from measure_model(run, crowd, size)
-            crowd.call(Crowd.skip_outage)
-            with server.running() as supervisor:
-                course = crowd.call(Crowd.watch_return, RETURN_TIMEOUT_S)
-                yield from describe_return(SERVER_RETURNS, course, _child_pids(supervisor))
+    with server_and_crowd(run) as (server, crowd):
+        with server.running() as supervisor:
+            yield from _start_twice(run, server, supervisor, crowd, size)
+            yield from measure_idle(crowd, size, child_pids(supervisor), run.size(10.0, short=0.3))
+            yield from measure_model(run, crowd, size)
+        crowd.call(Crowd.skip_outage)
+        with server.running() as supervisor:
+            course = crowd.call(Crowd.watch_return, RETURN_TIMEOUT_S)
+            yield from describe_return(SERVER_RETURNS, course, child_pids(supervisor))
 
 
-class UnprotectedServer:
-    """A cluster of one server that serves LISP on loopback. Methods raise LabError."""
-
-    def __init__(self, directory: Path) -> None:
-        """Found the cluster."""
-        self.admin_socket = directory / "admin.sock"
-        self._log = directory / "log"
-        config = directory / "server.toml"
-        address, port = UNPROTECTED
-        settings = {
-            "server": {
-                "name": "bench",
-                "endpoints": ["192.0.2.1"],
-                "state_dir": str(directory / "state"),
-                "admin_socket": str(self.admin_socket),
-            },
-            "control": {"insecure_listen": f"[{address}]:{port}", "prefix": str(CONTROL_PREFIX)},
-            "overlay": {"prefixes": list(map(str, OVERLAY))},
-        }
-        config.write_text(tomli_w.dumps(settings))
-        program = shell.program("wgmap-server")
-        shell.run([program, "init", "--config", str(config), "--no-start"])
-        self._command = [program, "run", "--config", config]
-
-    @contextmanager
-    def running(self) -> Iterator[int]:
-        """Start the server, yield its supervisor's process ID, and kill it afterwards."""
-        with self._log.open("a") as log, spawned(self._command, stderr=log) as process:
-            yield process.pid
-
-    def wait_until_ready(self) -> None:
-        """Wait until the server has the cluster's data."""
-
-        def has_data() -> bool:
-            with suppress(UnavailableError):
-                return bool(Client(self.admin_socket).get("/v1/status")["cluster_id"])
-            return False
-
-        Deadline(60.0).wait(has_data, lambda: f"the server answers\n{shell.tail(self._log)}")
+def measure_power_cut(run: Run) -> Iterator[Sample]:
+    """Measure only the two starts of a region's hosts, without tunnels."""
+    with server_and_crowd(run) as (server, crowd), server.running() as supervisor:
+        yield from _start_twice(run, server, supervisor, crowd, run.size(REGION, short=130))
 
 
-def _child_pids(supervisor: int) -> dict[str, int]:
-    """Return the process IDs of a server by role."""
-    children = {
-        role: child.pid
-        for child in psutil.Process(supervisor).children()
-        for role in ("replica", "responder", "admin")
-        if f"wgmap_cluster.{role}" in child.cmdline()
-    }
-    return {"supervisor": supervisor, **children}
+def _start_twice(
+    run: Run, server: UnprotectedServer, supervisor: int, crowd: Remote[Crowd], size: int
+) -> Iterator[Sample]:
+    """Start new hosts at once. When they have settled, start them again with their addresses."""
+    server.wait_until_ready()
+    pids = child_pids(supervisor)
+    run.prioritize(pids=[crowd.pid, *pids.values()])
+    enrol(crowd, server.admin_socket, size)
+    proposed_before = 0
+    for case in (HOSTS_START, POWER_RETURNS):
+        course = start_hosts(crowd)
+        yield from describe_return(case, course, pids)
+        settling_s = crowd.call(Crowd.settle)
+        yield Sample(case, "all settled", course.times_s[-1] + settling_s, "s")
+        time.sleep(1.5 * NOTE_EVERY_S)
+        counters = server.responder_counters()
+        # A proposal that has timed out at the responder is usually committed all the same.
+        proposed = counters["registration.committed"] + counters["registration.not_committed"]
+        per_agent = (proposed - proposed_before) / size
+        yield Sample(case, "registrations in the log", per_agent, "for each agent")
+        proposed_before = proposed
 
 
 def _targets() -> Iterator[Target]:
@@ -273,12 +239,13 @@ def _targets() -> Iterator[Target]:
         yield Target(f"tunnels/{case}", "tunnels/model", "all registered", 1)
         yield Target(f"tunnels/{case}", "tunnels/allowed", "lost in a tunnel", 1)
         yield Target(f"peers/{case}", "peers/model", "all registered", 1)
+    yield Target(f"peers/{POWER_RETURNS}", "peers/model", "all registered", 1)
     moves = "tunnels/move"
     yield Target(f"{moves}/{LARGE:,} agents", f"{moves}/{SMALL:,} agents", "median latency", 1.5)
 
 
 BENCHMARK = Benchmark(
     "One server with 50,000 tunnels, or 100,000 peers",
-    cases={"tunnels": measure_tunnels, "peers": measure_peers},
+    cases={"tunnels": measure_tunnels, "peers": measure_peers, "power cut": measure_power_cut},
     targets=list(_targets()),
 )

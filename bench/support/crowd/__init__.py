@@ -8,15 +8,17 @@ import asyncio
 import gc
 import socket
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from bench.samples import LOST
 from bench.support.clients.members import PORT, Member
 from bench.support.clients.shared_socket import SharedSocket
 from bench.support.crowd.agent import SimulatedAgent
+from bench.support.crowd.messages import HOSTS_PER_TENANT, Host
 from bench.support.crowd.tunnel import Context
 from wgmap.clock import now
 from wgmap.lisp.messages import LISP_PORT
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
@@ -25,7 +27,10 @@ MAX_TIMERS_PER_TURN = 64  # Then the socket is read.
 HEADER_BYTES = 20 + 8  # IPv4 and UDP
 QUEUE_WINDOW = 32  # agents that start at a time; with more, they would repeat their messages
 BOOT_SPREAD_S = 1.0  # of agents that start "at once"
+SETTLE_POLL_S = 0.1
 TIMEOUT_S = 600.0
+
+Bodies: TypeAlias = list[dict[str, object]]  # for the admin API
 
 
 class Return(NamedTuple):
@@ -40,10 +45,14 @@ class Crowd:
     """The agents, their timers and their socket. Create it on a running loop."""
 
     def __init__(
-        self, sock: socket.socket, endpoint: tuple[str, int], server: ServerEndpoint | None
+        self,
+        sock: socket.socket,
+        endpoint: tuple[str, int],
+        server: ServerEndpoint | None,
+        cluster_key: ClusterKey | None = None,
     ) -> None:
         gc.disable()  # A collection would stop all agents for seconds.
-        self._context = Context()
+        self._context = Context(cluster_key)
         self._endpoint = endpoint
         self._server = server
         self._socket = SharedSocket(sock, PORT if server else LISP_PORT, self._on_datagram)
@@ -55,9 +64,9 @@ class Crowd:
         self._task = asyncio.create_task(self._run_timers())
 
     @classmethod
-    def with_tunnels(cls, netns: str, server: ServerEndpoint) -> "Crowd":
+    def with_tunnels(cls, netns: str, server: ServerEndpoint, cluster_key: ClusterKey) -> "Crowd":
         """Return a crowd in a namespace to which the members' underlay addresses are local."""
-        return cls(socket_in(netns, socket.AF_INET), server.endpoint, server)
+        return cls(socket_in(netns, socket.AF_INET), server.endpoint, server, cluster_key)
 
     @classmethod
     def without_tunnels(cls, endpoint: tuple[str, int]) -> "Crowd":
@@ -65,18 +74,23 @@ class Crowd:
         sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         return cls(sock, endpoint, None)
 
-    async def create(self, size: int) -> list[dict[str, object]]:
-        """Create agents until there are ``size``, and return the new ones' enrolments."""
-        enrolments = []
+    async def create(self, size: int) -> tuple[Bodies, Bodies]:
+        """Create agents until there are ``size``, and return the new tenants and the new peers."""
+        tenants: Bodies = []
+        peers: Bodies = []
         for number in range(len(self._agents), size):
             member = Member(number)
-            agent = SimulatedAgent(self._context, member, self._server, self._send, self._on_done)
+            host = Host(member)
+            agent = SimulatedAgent(self._context, host, self._server, self._send, self._on_done)
             self._agents.append(agent)
             for address in member.underlay if self._server else (member.control_address,):
                 self._by_address[address.packed] = agent
-            enrolments.append(agent.enrolment)
+            enrolment = agent.enrolment
+            if number % HOSTS_PER_TENANT == 0:
+                tenants.append({"name": enrolment["tenant"], "instance_id": host.tenant})
+            peers.append(enrolment)
             await asyncio.sleep(0)
-        return enrolments
+        return tenants, peers
 
     async def boot_in_queue(self, start: int, stop: int) -> float:
         """Start a slice of the agents without overloading the server; return their rate per second.
@@ -93,6 +107,18 @@ class Crowd:
         async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*(work() for _ in range(QUEUE_WINDOW)))
         return (stop - start) / (now() - started_at)
+
+    async def settle(self) -> float:
+        """Wait until all agents have finished their start, and return the seconds that it took.
+
+        Raises TimeoutError.
+        """
+        started_at = now()
+        async with asyncio.timeout(TIMEOUT_S):
+            for agent in self._agents:
+                while not agent.is_settled:  # noqa: ASYNC110  # An event for each would cost more.
+                    await asyncio.sleep(SETTLE_POLL_S)
+        return now() - started_at
 
     async def spread_timers(self) -> None:
         """Bring all agents' periodic messages to random phases, as after hours of running."""

@@ -1,8 +1,12 @@
-"""The LISP messages of simulated agents. They are copies of templates, since the codec is slow."""
+"""The addresses and LISP messages of simulated hosts.
 
-from ipaddress import IPv4Address, IPv6Address
+A message is a copy of its tenant's template, since the codec is slow.
+"""
 
-from bench.support.clients.members import PORT
+from functools import cache
+from ipaddress import IPv4Address, IPv6Address, IPv6Network
+
+from bench.support.clients.members import OVERLAY, PORT, Member
 from wgmap.addresses import Endpoint, host_prefix
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Eid, Locator, MapRegister, MapRequest, Record, RequestRecord
@@ -12,41 +16,65 @@ from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab.topology import CONTROL_PREFIX
 from wgmap_chaos.workloads.lisp import NONCE, TTL_MINUTES, as_authentication
 
+HOSTS_PER_TENANT = 100
+OVERLAY6 = IPv6Network("fd66::1:0:0/96")
+PRIVATE_ADDRESS = IPv4Address("192.168.1.2")  # of each host, behind its own NAT
+
 # These placeholders are replaced in each copy.
 _CONTROL = IPv6Address(b"control address.")
-_EID = IPv6Address(b"overlay address.")
+_EID4 = IPv4Address(b"eid4")
+_EID6 = IPv6Address(b"overlay address.")
 _ADDRESS = IPv4Address(b"rloc")
 _PROOF = Proof(Endpoint(IPv4Address(b"seen"), PORT), bytes(SALT_BYTES), bytes(COOKIE_BYTES))
 _ENCODED_PROOF = encode_proofs([_PROOF])
-
 _TOKEN = SyncToken(UNKNOWN, 0).xtr()
-_SOURCE = Eid(host_prefix(_EID))
-_REQUEST = codec.encode(
-    MapRequest(0, (_CONTROL,), (RequestRecord(Eid(CONTROL_PREFIX)),), _SOURCE, xtr=_TOKEN)
-)
-# No peer uses the data key, so any bytes that no other agent has will do.
-_LOCATOR = Locator(_ADDRESS, PORT, PublicKey(2 * _EID.packed), local=True)
-_RECORDS = (Record(_SOURCE, (_LOCATOR,), TTL_MINUTES),)
-_REGISTER = codec.encode(MapRegister(0, _RECORDS, as_authentication([]), xtr=_TOKEN))
-_REGISTER_WITH_PROOF = codec.encode(
-    MapRegister(0, _RECORDS, as_authentication([_PROOF]), xtr=_TOKEN)
-)
 
 
-def request_for_servers(control: IPv6Address, eid: IPv6Address, nonce: int) -> bytes:
-    """Return the Map-Request for the list of servers, with a blank sync token."""
-    request = _REQUEST.replace(_CONTROL.packed, control.packed).replace(_EID.packed, eid.packed)
-    return _with_nonce(request, nonce)
+class Host:
+    """A member as an ordinary host: in a named tenant, with two addresses, behind a NAT.
+
+    Its messages have a blank sync token.
+    """
+
+    def __init__(self, member: Member) -> None:
+        self.member = member
+        self.tenant = 1 + member.number // HOSTS_PER_TENANT  # the instance ID
+        self.eid4 = OVERLAY[member.number % HOSTS_PER_TENANT]  # All tenants use the same ones.
+        self.eid6 = OVERLAY6[member.number]
+
+    def request_for_servers(self, nonce: int) -> bytes:
+        """Return the Map-Request for the list of servers."""
+        return self._fill_in(_request_for_servers(self.tenant), nonce)
+
+    def map_register(self, address: IPv4Address, nonce: int, proof: Proof | None) -> bytes:
+        """Return the Map-Register of both overlay addresses at the NAT's public address."""
+        message = _map_register(self.tenant, has_proof=proof is not None)
+        message = message.replace(_ADDRESS.packed, address.packed)
+        if proof:
+            message = message.replace(_ENCODED_PROOF, encode_proofs([proof]))
+        return self._fill_in(message, nonce)
+
+    def _fill_in(self, template: bytes, nonce: int) -> bytes:
+        message = template.replace(_EID4.packed, self.eid4.packed)
+        message = message.replace(_EID6.packed, self.eid6.packed)
+        message = message.replace(_CONTROL.packed, self.member.control_address.packed)
+        return message[: NONCE.start] + nonce.to_bytes(8) + message[NONCE.stop :]
 
 
-def map_register(eid: IPv6Address, address: IPv4Address, nonce: int, proof: Proof | None) -> bytes:
-    """Return the Map-Register of one address at one endpoint, with a blank sync token."""
-    message = _REGISTER_WITH_PROOF if proof else _REGISTER
-    message = message.replace(_ADDRESS.packed, address.packed).replace(_EID.packed, eid.packed)
-    if proof:
-        message = message.replace(_ENCODED_PROOF, encode_proofs([proof]))
-    return _with_nonce(message, nonce)
+@cache
+def _request_for_servers(tenant: int) -> bytes:
+    records = (RequestRecord(Eid(CONTROL_PREFIX, tenant)),)
+    source = Eid(host_prefix(_EID6), tenant)
+    return codec.encode(MapRequest(0, (_CONTROL,), records, source, xtr=_TOKEN))
 
 
-def _with_nonce(message: bytes, nonce: int) -> bytes:
-    return message[: NONCE.start] + nonce.to_bytes(8) + message[NONCE.stop :]
+@cache
+def _map_register(tenant: int, *, has_proof: bool) -> bytes:
+    # No peer uses the data key, so any bytes that no other agent has will do.
+    key = PublicKey(2 * _EID6.packed)
+    locator = Locator(_ADDRESS, PORT, key, local=True, private_address=PRIVATE_ADDRESS)
+    records = tuple(
+        Record(Eid(host_prefix(eid), tenant), (locator,), TTL_MINUTES) for eid in (_EID4, _EID6)
+    )
+    authentication = as_authentication([_PROOF] if has_proof else [])
+    return codec.encode(MapRegister(0, records, authentication, xtr=_TOKEN))

@@ -12,11 +12,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from wgmap.net.wireguard_cookie import read_cookie, with_cookie
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.parts import Reassembly
+from wgmap.token_bucket import RateLimiter
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.schedule import NEVER, Timers
 from wgmap_chaos.workloads import noise
 from wgmap_chaos.workloads.noise import Handshake, NoiseError, Session
+from wgmap_cluster.responder import searches
 
 REKEY_AFTER_S = 120.0
 REJECT_AFTER_S = 180.0
@@ -31,6 +34,9 @@ MAX_STAGED = 128
 class Context:
     """The timers, random numbers, counters and reassembly that all agents of a crowd share."""
 
+    cluster_key: ClusterKey | None = None  # for searches; only with tunnels
+    # Without tunnels a server answers no searches, so the crowd applies the server's limit itself.
+    search_limit: RateLimiter = field(default_factory=lambda: RateLimiter(*searches.TOTAL_RATE))
     timers: Timers = field(default_factory=Timers)
     rng: random.Random = field(default_factory=lambda: random.Random(1))
     counters: Counter[str] = field(default_factory=Counter)
