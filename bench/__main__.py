@@ -32,6 +32,7 @@ NAMES = (
     "devices",
     "agent_scale",
     "server_scale",
+    "overload",
     "growth",
     "fleet_pages",
     "engines",
@@ -159,7 +160,10 @@ def main(
     if not records:
         raise click.ClickException("there are no samples of these cases")
     click.echo(report.format_table(records))
-    report.draw_plot(out / f"{name}.png", benchmark.summary, records)
+    if benchmark.x_metric:
+        report.draw_lines(out / f"{name}.png", benchmark.summary, records, benchmark.x_metric)
+    else:
+        report.draw_plot(out / f"{name}.png", benchmark.summary, records)
     click.echo(f"plot: {out / name}.png", err=True)
     if publish:
         samples.replace_cases(samples.RESULTS / f"{name}.csv", records)

@@ -76,6 +76,27 @@ def draw_plot(path: Path, title: str, records: Sequence[Record]) -> None:
     figure.savefig(path, dpi=100)
 
 
+def draw_lines(path: Path, title: str, records: Sequence[Record], x_metric: str) -> None:
+    """Write a PNG file with the cases' medians of all metrics in the unit of ``x_metric``."""
+    units = {sample.metric: sample.unit for sample, _ in records}
+    series = group(records)
+    cases = [case for case, metric in series if metric == x_metric]
+    figure = Figure(figsize=(8, 5), layout="constrained")
+    axes = figure.subplots()
+    positions = [median(series[case, x_metric]) for case in cases]
+    for metric, unit in units.items():
+        if unit == units[x_metric] and metric != x_metric:
+            axes.plot(
+                positions, [median(series[case, metric]) for case in cases], "o-", label=metric
+            )
+    axes.set(title=title, xlabel=f"{x_metric} ({units[x_metric]})", ylabel=units[x_metric])
+    axes.set_xlim(left=0)
+    axes.set_ylim(bottom=0)
+    axes.grid(visible=True, alpha=0.2)
+    axes.legend()
+    figure.savefig(path, dpi=100)
+
+
 def _draw_panel(axes: Axes, cases: dict[str, list[float]]) -> None:
     colors: dict[str, str] = {}  # by the last element of the case, which is often a system
     plotted: list[float] = []

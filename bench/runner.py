@@ -114,8 +114,12 @@ class Run:
 
 @dataclass(frozen=True)
 class Benchmark:
-    """A benchmark's summary in one line, its cases by name, and its targets."""
+    """A benchmark's summary in one line, its cases by name, and its targets.
+
+    With ``x_metric``, its plot has a line for each other metric of the same unit, over that one.
+    """
 
     summary: str
     cases: Mapping[str, Callable[[Run], Iterator[Sample]]]
     targets: Sequence[Target] = ()
+    x_metric: str | None = None

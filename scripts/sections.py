@@ -450,6 +450,18 @@ def _returns() -> str:
     return results.table(head, rows)
 
 
+def _overload() -> str:
+    results = _Results("overload", "load/")
+    steps = [case for case in results.cases if case.endswith(" times")]
+    best = max(results.median(step, "completed") for step in steps)
+    metrics = ("offered", "messages", "registrations", "contacts", "contacts within a second")
+    rows = []
+    for step in steps:
+        rates = (f"{results.median(step, metric):,.0f}" for metric in metrics)
+        rows.append((step, *rates, f"{results.median(step, 'completed') / best:.2f}"))
+    return results.table(("load", *metrics, "part of the best rate"), rows)
+
+
 def _moves_at_size() -> str:
     results = _Results("server_scale", "tunnels/move/")
     baseline = results.median(results.cases[0], "median latency")
@@ -538,6 +550,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "paper": _paper,
     "sizing": _sizing,
     "returns": _returns,
+    "overload": _overload,
     "moves-at-size": _moves_at_size,
     "ports": _ports,
     "limits": _limits,

@@ -7,13 +7,16 @@ than real agents would send, so each result says how late the timers were.
 import asyncio
 import gc
 import socket
+from collections import defaultdict
 from collections.abc import Callable
+from functools import cached_property
 from typing import NamedTuple, TypeAlias
 
 from bench.samples import LOST
 from bench.support.clients.members import PORT, Member
 from bench.support.clients.shared_socket import SharedSocket
 from bench.support.crowd.agent import SimulatedAgent
+from bench.support.crowd.load import Load
 from bench.support.crowd.messages import HOSTS_PER_TENANT, Host
 from bench.support.crowd.tunnel import Context
 from wgmap.clock import now
@@ -162,6 +165,26 @@ class Crowd:
         done, missing = await asyncio.wait(self._awaited.values(), timeout=timeout_s)
         times_s = sorted(future.result() - started_at for future in done) + [LOST] * len(missing)
         return Return(times_s, dict(self._context.counters), self._max_lag_s)
+
+    async def offer_at_rate(self, rate: float) -> None:
+        """Start so many operations of ``Load`` in each second. All agents must be registered."""
+        self._load.offer_at_rate(now(), rate)
+
+    async def watch_load(self, seconds: float) -> tuple[dict[str, float], float]:
+        """Wait; return the counts of operations and messages per second, and the timers' lag."""
+        started_at = now()
+        self._load.counts.clear()
+        self._context.counters.clear()
+        self._max_lag_s = 0.0
+        await asyncio.sleep(seconds)
+        elapsed_s = now() - started_at
+        counts = self._load.counts + self._context.counters
+        rates = {name: count / elapsed_s for name, count in counts.items()}
+        return defaultdict(float, rates), self._max_lag_s
+
+    @cached_property
+    def _load(self) -> Load:
+        return Load(self._context, self._agents)
 
     def _expect(
         self, agent: SimulatedAgent, action: Callable[[float], None], delay_s: float

@@ -24,6 +24,7 @@ PRIVATE_ADDRESS = IPv4Address("192.168.1.2")  # of each host, behind its own NAT
 _CONTROL = IPv6Address(b"control address.")
 _EID4 = IPv4Address(b"eid4")
 _EID6 = IPv6Address(b"overlay address.")
+_PEER = IPv4Address(b"peer")
 _ADDRESS = IPv4Address(b"rloc")
 _PROOF = Proof(Endpoint(IPv4Address(b"seen"), PORT), bytes(SALT_BYTES), bytes(COOKIE_BYTES))
 _ENCODED_PROOF = encode_proofs([_PROOF])
@@ -46,6 +47,11 @@ class Host:
         """Return the Map-Request for the list of servers."""
         return self._fill_in(_request_for_servers(self.tenant), nonce)
 
+    def request_for_peer(self, peer: "Host", nonce: int) -> bytes:
+        """Return the Map-Request for the IPv4 address of a host in the same tenant."""
+        request = _request_for_peer(self.tenant).replace(_PEER.packed, peer.eid4.packed)
+        return self._fill_in(request, nonce)
+
     def map_register(self, address: IPv4Address, nonce: int, proof: Proof | None) -> bytes:
         """Return the Map-Register of both overlay addresses at the NAT's public address."""
         message = _map_register(self.tenant, has_proof=proof is not None)
@@ -65,6 +71,13 @@ class Host:
 def _request_for_servers(tenant: int) -> bytes:
     records = (RequestRecord(Eid(CONTROL_PREFIX, tenant)),)
     source = Eid(host_prefix(_EID6), tenant)
+    return codec.encode(MapRequest(0, (_CONTROL,), records, source, xtr=_TOKEN))
+
+
+@cache
+def _request_for_peer(tenant: int) -> bytes:
+    records = (RequestRecord(Eid(host_prefix(_PEER), tenant)),)
+    source = Eid(host_prefix(_EID4), tenant)
     return codec.encode(MapRequest(0, (_CONTROL,), records, source, xtr=_TOKEN))
 
 
