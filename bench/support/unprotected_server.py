@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from ipaddress import IPv6Address
 from pathlib import Path
 
 import psutil
@@ -12,13 +13,16 @@ import tomli_w
 from bench.runner import Run
 from bench.support.crowd import Crowd
 from bench.support.processes import Remote, remote, spawned
+from wgmap.addresses import prefix_to_bytes
 from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY
 from wgmap_chaos.lab.waiting import Deadline
+from wgmap_cluster.state import servers
 from wgmap_cluster.stream.messages import sum_counters
 
+NAME = "bench"
 ENDPOINT = ("::1", 14342)
 IMPORT_BATCH = 200  # peers; they fit into one entry of the log
 
@@ -44,7 +48,7 @@ class UnprotectedServer:
         address, port = ENDPOINT
         settings = {
             "server": {
-                "name": "bench",
+                "name": NAME,
                 "endpoints": ["192.0.2.1"],
                 "state_dir": str(directory / "state"),
                 "admin_socket": str(self.admin_socket),
@@ -83,7 +87,8 @@ def server_and_crowd(run: Run) -> Iterator[tuple[UnprotectedServer, Remote[Crowd
     """Provide a server that does not run yet and an empty crowd, in a network of their own."""
     with run.private_network(), run.directory() as directory:
         shell.run(["ip", "-6", "route", "add", "local", str(CONTROL_PREFIX), "dev", "lo"])
-        with remote(partial(Crowd.without_tunnels, ENDPOINT)) as crowd:
+        _, address = servers.addresses(prefix_to_bytes(CONTROL_PREFIX), NAME)
+        with remote(partial(Crowd.without_tunnels, ENDPOINT, IPv6Address(address))) as crowd:
             yield UnprotectedServer(directory), crowd
 
 

@@ -10,6 +10,7 @@ import socket
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cached_property
+from ipaddress import IPv6Address
 from typing import NamedTuple, TypeAlias
 
 from bench.samples import LOST
@@ -52,10 +53,10 @@ class Crowd:
         sock: socket.socket,
         endpoint: tuple[str, int],
         server: ServerEndpoint | None,
-        cluster_key: ClusterKey | None = None,
+        context: Context,
     ) -> None:
         gc.disable()  # A collection would stop all agents for seconds.
-        self._context = Context(cluster_key)
+        self._context = context
         self._endpoint = endpoint
         self._server = server
         self._socket = SharedSocket(sock, PORT if server else LISP_PORT, self._on_datagram)
@@ -69,13 +70,14 @@ class Crowd:
     @classmethod
     def with_tunnels(cls, netns: str, server: ServerEndpoint, cluster_key: ClusterKey) -> "Crowd":
         """Return a crowd in a namespace to which the members' underlay addresses are local."""
-        return cls(socket_in(netns, socket.AF_INET), server.endpoint, server, cluster_key)
+        context = Context(server.control, cluster_key)
+        return cls(socket_in(netns, socket.AF_INET), server.endpoint, server, context)
 
     @classmethod
-    def without_tunnels(cls, endpoint: tuple[str, int]) -> "Crowd":
+    def without_tunnels(cls, endpoint: tuple[str, int], server_address: IPv6Address) -> "Crowd":
         """Return a crowd for ``insecure_listen``. All control addresses must be local."""
         sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        return cls(sock, endpoint, None)
+        return cls(sock, endpoint, None, Context(server_address))
 
     async def create(self, size: int) -> tuple[Bodies, Bodies]:
         """Create agents until there are ``size``, and return the new tenants and the new peers."""

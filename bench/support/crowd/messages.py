@@ -7,7 +7,7 @@ from functools import cache
 from ipaddress import IPv4Address, IPv6Address, IPv6Network
 
 from bench.support.clients.members import OVERLAY, PORT, Member
-from wgmap.addresses import Endpoint, host_prefix
+from wgmap.addresses import Endpoint, IPNetwork, host_prefix
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Eid, Locator, MapRegister, MapRequest, Record, RequestRecord
 from wgmap.lisp.sync_token import UNKNOWN, SyncToken
@@ -45,7 +45,11 @@ class Host:
 
     def request_for_servers(self, nonce: int) -> bytes:
         """Return the Map-Request for the list of servers."""
-        return self._fill_in(_request_for_servers(self.tenant), nonce)
+        return self._fill_in(_request_for_servers(self.tenant, CONTROL_PREFIX), nonce)
+
+    def ping(self, server: IPv6Address, nonce: int) -> bytes:
+        """Return the Map-Request for a server's control address."""
+        return self._fill_in(_request_for_servers(self.tenant, host_prefix(server)), nonce)
 
     def request_for_peer(self, peer: "Host", nonce: int) -> bytes:
         """Return the Map-Request for the IPv4 address of a host in the same tenant."""
@@ -68,8 +72,8 @@ class Host:
 
 
 @cache
-def _request_for_servers(tenant: int) -> bytes:
-    records = (RequestRecord(Eid(CONTROL_PREFIX, tenant)),)
+def _request_for_servers(tenant: int, prefix: IPNetwork) -> bytes:
+    records = (RequestRecord(Eid(prefix, tenant)),)
     source = Eid(host_prefix(_EID6), tenant)
     return codec.encode(MapRequest(0, (_CONTROL,), records, source, xtr=_TOKEN))
 

@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from ipaddress import IPv6Address
 
 from wgmap.net.wireguard_cookie import read_cookie, with_cookie
 from wgmap.protocol.cluster_key import ClusterKey
@@ -34,6 +35,7 @@ MAX_STAGED = 128
 class Context:
     """The timers, random numbers, counters and reassembly that all agents of a crowd share."""
 
+    server_address: IPv6Address  # its control address
     cluster_key: ClusterKey | None = None  # for searches; only with tunnels
     # Without tunnels a server answers no searches, so the crowd applies the server's limit itself.
     search_limit: RateLimiter = field(default_factory=lambda: RateLimiter(*searches.TOTAL_RATE))
