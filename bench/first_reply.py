@@ -118,6 +118,30 @@ def measure_names(run: Run) -> Iterator[Sample]:
             yield first_reply_sample(f"{NAME_DELAY_MS} ms/wgmap", reply_ms)
 
 
+def measure_known_names(run: Run) -> Iterator[Sample]:
+    """Resolve a name and ping its address, between agents that have done so before.
+
+    The tunnels are up, also the one that was configured by hand.
+    """
+    run.require("dnsmasq")
+    with run.lab(agents=run.size(4, short=2), delay_ms=NAME_DELAY_MS) as lab:
+        tunnel = TunnelByHand(lab)
+        names = NamesByHand(lab, tunnel)
+        run.prioritize(pids=[*tunnel.pids, names.pid])
+        lab.settle()
+        agents = lab.file.agents
+        pairs = list(itertools.combinations(agents, 2))
+        by_name.by_hand_ms(names, agents[0], agents[1])
+        for source, target in pairs:
+            by_name.through_wgmap_ms(source, target)
+        for source, target in run.size(5, short=1) * pairs:
+            time.sleep(transit_s(NAME_DELAY_MS))
+            reply_ms = by_name.by_hand_ms(names, agents[0], agents[1])
+            yield first_reply_sample(f"{NAME_DELAY_MS} ms/by hand", reply_ms)
+            reply_ms = by_name.through_wgmap_ms(source, target)
+            yield first_reply_sample(f"{NAME_DELAY_MS} ms/wgmap", reply_ms)
+
+
 def measure_signed(run: Run) -> Iterator[Sample]:
     """Ping once between every two agents of an unsigned lab and of a signed one, in turns.
 
@@ -228,6 +252,7 @@ BENCHMARK = Benchmark(
         "new peer": measure_new_peer,
         "strangers": measure_strangers,
         "name": measure_names,
+        "known name": measure_known_names,
         "signed": measure_signed,
         "known peer": measure_known_peer,
         "nat": measure_nats,
@@ -236,6 +261,7 @@ BENCHMARK = Benchmark(
         Target("new peer/20 ms/wgmap", "new peer/20 ms/by hand", "first reply", max_ratio=1.05),
         Target("strangers/20 ms/wgmap", "strangers/20 ms/by hand", "first reply", max_ratio=1.05),
         Target("name/20 ms/wgmap", "name/20 ms/by hand", "first reply", max_ratio=0.75),
+        Target("known name/20 ms/wgmap", "known name/20 ms/by hand", "first reply", max_ratio=0.6),
         Target("signed/20 ms/signed", "signed/20 ms/unsigned", "first reply", max_ratio=1.05),
     ],
 )

@@ -14,6 +14,7 @@ import psutil
 
 from bench.runner import Run
 from bench.samples import Sample, Target
+from bench.support.usage import cpu_s
 from wgmap.clock import now
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
@@ -101,13 +102,6 @@ def daemons_of(machine: Machine) -> Iterator[psutil.Process]:
                 process = psutil.Process(pid)
                 if process.name() not in {"ip", "nft"}:
                     yield process
-
-
-def cpu_s(process: psutil.Process) -> float:
-    """Return the processor time of a process and its ended children."""
-    times = process.cpu_times()
-    clock = ~process.pid << 3 | 2  # as from clock_getcpuclockid(3); /proc counts in steps of 10 ms
-    return time.clock_gettime(clock) + times.children_user + times.children_system
 
 
 def compare(before: Cost, after: Cost) -> Iterator[Sample]:

@@ -3,10 +3,15 @@
 A load generator asks three servers in turns, over loopback: a minimal map server in C, an echo
 server in C, and the responder. The rate is per second of the server's processor time, which
 depends little on other work on the machine.
+
+The hosts are those of the paper, with one address and no NAT or tenant, because the server in C
+knows no others. ``contacts`` and ``batches`` have ordinary ones.
 """
 
 import itertools
 import os
+import select
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,12 +23,15 @@ from typing import NamedTuple
 import tomli_w
 
 from bench import loadgen
+from bench.hostile import processes
 from bench.lookups import tables
 from bench.runner import Run
 from bench.samples import Sample
 from bench.support import fake_replica
 from bench.support.processes import forked, spawned, wait_for_line
 from bench.support.usage import Meter
+from wgmap.lisp.codec import acknowledgement
+from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.udp import open_socket
 from wgmap_cluster import watchdog
 from wgmap_cluster.state.state import State
@@ -31,6 +39,7 @@ from wgmap_cluster.state.state import State
 ADDRESS = IPv4Address("127.0.0.1")
 PORTS = {"plain": 14340, "echo": 14341, "responder": 14342}
 WINDOW = 64  # requests in flight
+SILENCE_S = 2.0
 
 
 class Server(NamedTuple):
@@ -62,11 +71,14 @@ def measure_size(run: Run, programs: Path, mappings: int, *, with_keys: bool) ->
         tables.write_records(records, mappings, with_keys=with_keys)
         rows = tables.rows(mappings, with_keys=with_keys)
         replica.enter_context(forked(fake_replica.serve, directory, rows, State()))
+        agents = stack.enter_context(open_socket(IPv4Address(0), LISP_PORT))
+        agents.setsockopt(socket.IPPROTO_IP, processes.IP_PKTINFO, 1)
         servers = {
             "C": stack.enter_context(start_c_server(programs / "plain", records)),
             "echo": stack.enter_context(start_c_server(programs / "echo")),
             "wgmap": stack.enter_context(start_responder(directory)),
         }
+        acknowledge_announcements(agents)
         for server in servers.values():  # The first turn only fills the caches.
             send_lookups(programs, server, mappings, seconds, seed=0)
         for turn in range(run.size(5, short=1)):
@@ -77,6 +89,16 @@ def measure_size(run: Run, programs: Path, mappings: int, *, with_keys: bool) ->
                 yield Sample(case, "answers", answered / meter.cpu_s(name), "per core-second")
                 yield Sample(case, "lost", lost, "lookups")
                 yield Sample(case, "memory", meter.memory_mb(name), "MB")
+
+
+def acknowledge_announcements(agents: socket.socket) -> None:
+    """Answer for all agents until the new responder has announced itself to each.
+
+    It tells 2,000 a second, so a million take more than eight minutes.
+    """
+    while select.select([agents], [], [], SILENCE_S)[0]:
+        announcement, agent = processes.receive_at(agents)
+        processes.send_from(agents, agent, acknowledgement(announcement), str(ADDRESS))
 
 
 @contextmanager

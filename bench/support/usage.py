@@ -1,5 +1,6 @@
 """Processor time and memory of the processes that a benchmark watches."""
 
+import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -42,7 +43,14 @@ class Meter:
 
     def _total_cpu_s(self, name: str) -> float:
         times = (process.cpu_times() for process in self.groups[name])
-        return sum(time.user + time.system for time in times)
+        return sum(each.user + each.system for each in times)
+
+
+def cpu_s(process: psutil.Process) -> float:
+    """Return the processor time of a process and its ended children."""
+    times = process.cpu_times()
+    clock = ~process.pid << 3 | 2  # as from clock_getcpuclockid(3); /proc counts in steps of 10 ms
+    return time.clock_gettime(clock) + times.children_user + times.children_system
 
 
 def _peak_bytes(process: psutil.Process) -> int:

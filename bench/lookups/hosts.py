@@ -1,0 +1,172 @@
+"""Ordinary hosts, as rows for a responder and as the messages of their agents.
+
+An ordinary host has an overlay address of each family, is behind a NAT, and belongs to a named
+tenant. A named tenant gets only a quarter of a responder, so a fleet has many. Each tenant is also
+on a shared gateway, where it has a group with two members.
+"""
+
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from hashlib import sha256
+from ipaddress import IPv4Address, IPv6Address
+
+from wgmap.addresses import IPNetwork, control_address, host_prefix, prefix_to_bytes
+from wgmap.lisp import codec
+from wgmap.lisp.messages import Eid, Locator, MapRegister, MapRequest, Record, RequestRecord
+from wgmap.lisp.sync_token import OF_REGISTRATION, SyncToken
+from wgmap.wg.keys import PublicKey
+from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY
+from wgmap_cluster.state import rows as row
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
+
+CLUSTER_ID = bytes(range(16))
+SERVERS = 3
+HOSTS_PER_TENANT = 100
+PEERS_PER_TENANT = HOSTS_PER_TENANT + 3  # with the gateway's two members, and their group
+PUBLIC_ADDRESSES = "100.64.0.0/10"  # of the NATs
+FIRST_PUBLIC_ADDRESS = IPv4Address("100.64.0.0")
+PRIVATE_ADDRESS = IPv4Address("192.168.1.20")
+FIRST_PORT = 40_000  # at a NAT
+TTL_MINUTES = 60
+
+
+def derive_key(label: str) -> bytes:
+    """Return bytes that pass for a public key. Nothing is encrypted, so no private one exists."""
+    return sha256(label.encode()).digest()
+
+
+@dataclass(frozen=True)
+class Host:
+    """A host's keys and addresses, which all follow from its place in its tenant."""
+
+    tenant: int
+    index: int
+
+    @property
+    def number(self) -> int:
+        """The number of its peer."""
+        return self.tenant * PEERS_PER_TENANT + self.index
+
+    @property
+    def name(self) -> str:
+        """The name of its peer."""
+        return f"host-{self.number}"
+
+    @property
+    def control_key(self) -> bytes:
+        """The key of its control tunnels."""
+        return derive_key(f"control {self.number}")
+
+    @property
+    def data_key(self) -> bytes:
+        """The key of its data tunnels."""
+        return derive_key(f"data {self.number}")
+
+    @cached_property
+    def control_address(self) -> IPv6Address:
+        """The source of its messages."""
+        return control_address(CONTROL_PREFIX, PublicKey(self.control_key))
+
+    @cached_property
+    def prefixes(self) -> tuple[IPNetwork, ...]:
+        """Its overlay addresses, with IPv4 first."""
+        return tuple(host_prefix(network[1 + self.index]) for network in OVERLAY)
+
+    def request(self, prefix: IPNetwork, nonce: int, token: SyncToken) -> bytes:
+        """Return its agent's Map-Request for a prefix."""
+        record = RequestRecord(Eid(prefix, self.tenant))
+        own = next(own for own in self.prefixes if own.version == prefix.version)
+        source = Eid(own, self.tenant)
+        rlocs = (self.control_address,)
+        return codec.encode(MapRequest(nonce, rlocs, (record,), source, xtr=token.xtr()))
+
+    def registration(self, nonce: int, token: SyncToken) -> bytes:
+        """Return its agent's Map-Register. Each nonce has another port at the NAT."""
+        locator = Locator(
+            FIRST_PUBLIC_ADDRESS + self.number,
+            FIRST_PORT + nonce,
+            self.data_key,
+            local=True,
+            private_address=PRIVATE_ADDRESS,
+        )
+        eids = (Eid(prefix, self.tenant) for prefix in self.prefixes)
+        records = tuple(Record(eid, (locator,), TTL_MINUTES) for eid in eids)
+        xtr = token._replace(since=OF_REGISTRATION).xtr()
+        return codec.encode(MapRegister(nonce, records, xtr=xtr))
+
+
+def tenants(size: int) -> range:
+    """Return the numbers of the tenants in a fleet with this many hosts."""
+    return range(1, 1 + size // HOSTS_PER_TENANT)
+
+
+def all_hosts(size: int) -> list[Host]:
+    """Return the hosts of a fleet, without the members of gateways."""
+    return [Host(tenant, index) for tenant in tenants(size) for index in range(HOSTS_PER_TENANT)]
+
+
+def members(tenant: int) -> tuple[Host, Host]:
+    """Return the holder and the standby of a tenant's gateway."""
+    return Host(tenant, HOSTS_PER_TENANT), Host(tenant, HOSTS_PER_TENANT + 1)
+
+
+def random_pair(size: int, rng: random.Random) -> tuple[Host, Host]:
+    """Return two hosts of one tenant."""
+    tenant = rng.choice(tenants(size))
+    first, second = rng.sample(range(HOSTS_PER_TENANT), 2)
+    return Host(tenant, first), Host(tenant, second)
+
+
+def rows(size: int) -> Iterator[row.Row]:
+    """Yield the tables of a cluster in which this many hosts are registered."""
+    overlay = tuple(map(prefix_to_bytes, OVERLAY))
+    yield row.Cluster(CLUSTER_ID, prefix_to_bytes(CONTROL_PREFIX), overlay)
+    yield row.SigningKey(1, derive_key("cluster"), b"", derive_key("secret"))
+    yield from map(_server_row, range(1, 1 + SERVERS))
+    for tenant in tenants(size):
+        yield row.Tenant(tenant, name=f"tenant{tenant}")
+        yield from _gateway_rows(tenant)
+    for host in all_hosts(size):
+        yield from _host_rows(host)
+
+
+def _server_row(number: int) -> row.Server:
+    return row.Server(
+        name=f"s{number}",
+        mesh_key=derive_key(f"mesh {number}"),
+        control_key=derive_key(f"server {number}"),
+        endpoints=(row.ServerEndpoint(f"192.0.2.{number}", 51822),),
+        mesh_port=51821,
+        mesh_address=(IPv6Address("fd00:1::") + number).packed,
+        control_address=CONTROL_PREFIX[number].packed,
+    )
+
+
+def _gateway_rows(tenant: int) -> Iterator[row.Row]:
+    number = Host(tenant, PEERS_PER_TENANT - 1).number
+    pool = prefix_to_bytes(host_prefix(OVERLAY[0][-1]).supernet(new_prefix=24))
+    gateway = GroupSpec(FIRST_PUBLIC_ADDRESS.packed, derive_key(f"gateway {tenant}"))
+    spec = PeerSpec((pool,), as_group=gateway)
+    yield row.Peer(number, "gateway", b"", b"", tenant, spec, id=number)
+    holder, standby = members(tenant)
+    yield from _host_rows(holder, group=number)
+    yield from _host_rows(standby, group=number)
+    yield _mapping_row(holder, pool)
+
+
+def _host_rows(host: Host, group: int = 0) -> Iterator[row.Row]:
+    prefixes = tuple(map(prefix_to_bytes, host.prefixes))
+    spec = PeerSpec(prefixes, group=group)
+    address = host.control_address.packed
+    number = host.number
+    yield row.Peer(number, host.name, host.control_key, address, host.tenant, spec, id=number)
+    for prefix in prefixes:
+        yield _mapping_row(host, prefix)
+
+
+def _mapping_row(host: Host, prefix: bytes) -> row.Mapping:
+    public = FIRST_PUBLIC_ADDRESS + host.number
+    locator = row.Locator(public.packed, FIRST_PORT, 1, 100, PRIVATE_ADDRESS.packed, is_proven=True)
+    return row.Mapping(host.tenant, prefix, host.number, host.data_key, (locator,), TTL_MINUTES, 1)
