@@ -1,35 +1,43 @@
-"""The model behind the sizing table in docs/requirements.md. It measures nothing itself.
+"""The model behind the sizing tables in the documents. It measures nothing itself.
 
 Every agent has a control tunnel to every server, so an idle agent costs each server about the same,
 however many servers there are. Those costs are extended along a straight line through the smallest
-and the largest fleet with tunnels in the published run of ``server_scale``. First contacts are
-shared out among the servers, and cost a responder as much as in the case ``contacts`` of
-``lookups``. A changed endpoint costs every replica as much as in ``registrations``.
+and the largest fleet with tunnels in the published run of ``server_scale``. Contacts, moves and the
+messages of shared gateways cost as much as in the case ``batches`` of ``lookups``, because a server
+near its limit is busy. Contacts and polls are shared out among the servers; the others are not.
 
-The one server of that run also got all renewals and registrations, which a cluster shares out. The
-line probably overestimates processor time for larger fleets for another reason too: a busy process
-is woken less often per message. It knows nothing of the kernel's WireGuard.
+The one server of ``server_scale`` also got all renewals and registrations, which a cluster shares
+out. The line probably overestimates processor time for larger fleets for another reason too: a busy
+process is woken less often per message. It knows nothing of the kernel's WireGuard.
 """
 
+from collections.abc import Callable
+from functools import cache
 from statistics import median
 from typing import NamedTuple
 
-from bench.samples import group, read_published
+from bench.samples import Series, group, read_published
+from wgmap.protocol.holding import HEARTBEAT_S
+from wgmap.protocol.shared_gateways import SEATS
 from wgmap_agent.core.control.registration import MAX_RETRY_S
+from wgmap_agent.gateway.client import POLL_INTERVAL_S
 
 SMALL_RUN = 1_000  # agents
 LARGE_RUN = 50_000
 PROCESSES = ("supervisor", "replica", "responder", "admin", "wireguard-go")
-REPLICAS_MEASURED = 3  # in ``registrations``
+TENANTS_MEASURED = 30  # in the case ``tenants`` of ``devices``
 
 # The assumed behaviour of an average agent. It makes 20 first contacts an hour, and renews 20
 # mappings an hour, each for half the cost of a first contact.
 CONTACTS_PER_HOUR = 20 + 20 / 2
 MOVES_PER_DAY = 2
-WIREGUARD_PER_CONTACT = 1.0  # its assumed time for the four datagrams, relative to the responder's
+# WireGuard's assumed time for a contact, relative to the responder's for one that comes singly.
+WIREGUARD_PER_CONTACT = 1.0
 HEADROOM = 2  # for subscriptions, which idle agents lack, and for a crowd after an outage
 MIN_CORES = 2
 MIN_MEMORY_GB = 2
+PAIR_TENANTS = 250  # the planned size of a shared gateway
+PAIR_CORES = 8  # of each of its machines
 
 
 class Needs(NamedTuple):
@@ -37,6 +45,7 @@ class Needs(NamedTuple):
 
     cores: float
     responder_share: float  # of the one core that the responder can use; part of ``cores``
+    replica_share: float  # likewise
     memory_gb: float
     outgoing_mbit_per_s: float
     return_s: float
@@ -48,11 +57,17 @@ class Needs(NamedTuple):
         return cores, _round_up(HEADROOM * self.memory_gb, MIN_MEMORY_GB)
 
 
+class PairNeeds(NamedTuple):
+    """The resources that each machine of an idle shared gateway uses, and its time to fail over."""
+
+    cores: float
+    memory_gb: float
+    failover_s: float
+
+
 def estimate(agents: int, servers: int) -> Needs:
     """Return the needs of each of these servers with this many agents."""
-    scale = group(read_published("server_scale"))
-    contacts = group(read_published("lookups"))
-    commits = group(read_published("registrations"))
+    scale = _published("server_scale")
 
     def extrapolate(metric: str) -> float:
         small = median(scale[f"tunnels/idle/{SMALL_RUN:,} agents", metric])
@@ -64,29 +79,55 @@ def estimate(agents: int, servers: int) -> Needs:
         for name in PROCESSES
         if (f"tunnels/idle/{SMALL_RUN:,} agents", f"{name} load") in scale
     ]
-    contact_us = median(contacts["contacts/100,000 peers", "processor time"])
-    replicas_us = median(commits["committed/64 in flight/leader", "time of all replicas"])
-    commit_us = replicas_us / REPLICAS_MEASURED
     contacts_per_s = agents * CONTACTS_PER_HOUR / 3600 / servers
     moves_per_s = agents * MOVES_PER_DAY / 86_400
+    single_contact_us = median(_published("lookups")["contacts/100,000 peers", "processor time"])
     idle_cores = sum(extrapolate(f"{process} load") for process in processes) / 100
-    contact_cores = contacts_per_s * contact_us / 1e6
-    move_cores = moves_per_s * commit_us / 1e6
+    wireguard_cores = contacts_per_s * WIREGUARD_PER_CONTACT * single_contact_us / 1e6
+    # A responder only applies the moves that came to another server, so this is an upper bound.
+    responder_cores = contacts_per_s * _cost_s("contact") + moves_per_s * _cost_s("move")
+    replica_cores = moves_per_s * _cost_s("move", "replica")
     return Needs(
-        cores=idle_cores + (1 + WIREGUARD_PER_CONTACT) * contact_cores + move_cores,
-        responder_share=extrapolate("responder load") / 100 + contact_cores,
+        cores=idle_cores + wireguard_cores + responder_cores + replica_cores,
+        responder_share=extrapolate("responder load") / 100 + responder_cores,
+        replica_share=extrapolate("replica load") / 100 + replica_cores,
         memory_gb=sum(extrapolate(f"{process} memory") for process in processes) / 1000,
         outgoing_mbit_per_s=extrapolate("outgoing traffic"),
         return_s=return_s(agents, median(scale["tunnels/queue", "rate"])),
     )
 
 
-def max_agents(servers: int) -> int:
-    """Return the number of agents that fill each responder's core, rounded down to 10,000."""
-    base = estimate(0, servers).responder_share
-    per_agent = estimate(1, servers).responder_share - base
-    agents = int((1 - base) / per_agent)
-    return agents - agents % 10_000
+def core_limits(servers: int) -> dict[str, int]:
+    """Return the number of agents that fill the one core of a process, by its role."""
+    return {
+        "responder": _agents_that_fill(lambda agents: estimate(agents, servers).responder_share),
+        "replica": _agents_that_fill(lambda agents: estimate(agents, servers).replica_share),
+    }
+
+
+def idle_tenant_share(servers: int) -> float:
+    """Return the part of each responder's core that an idle tenant of a shared gateway takes."""
+    heartbeats_per_s = len(SEATS) / HEARTBEAT_S
+    polls_per_s = len(SEATS) / POLL_INTERVAL_S / servers
+    return heartbeats_per_s * _cost_s("heartbeat") + polls_per_s * _cost_s("poll")
+
+
+def estimate_pair(tenants: int) -> PairNeeds:
+    """Return the needs of a shared gateway with this many tenants, and PAIR_CORES in each machine.
+
+    A failover is mostly processor time. In the lab both machines shared all cores, so each had
+    half of them.
+    """
+    case = f"tenants/{TENANTS_MEASURED}"
+    measured = _published("devices")
+    origin = next(origin for sample, origin in read_published("devices") if sample.case == case)
+    lab_cores = int(origin.machine.split()[0])
+    failover_core_s = median(measured[case, "failover of all"]) * lab_cores / len(SEATS)
+    return PairNeeds(
+        cores=tenants * median(measured[case, "processor time of a tenant"]) / 1e3,
+        memory_gb=tenants * median(measured[case, "memory of a tenant"]) / 1e3,
+        failover_s=failover_core_s * tenants / TENANTS_MEASURED / PAIR_CORES,
+    )
 
 
 def return_s(agents: int, rate: float) -> float:
@@ -97,6 +138,22 @@ def return_s(agents: int, rate: float) -> float:
     may have just begun its longest pause.
     """
     return 2 * agents / rate + 1.1 * MAX_RETRY_S
+
+
+@cache
+def _published(benchmark: str) -> Series:
+    return group(read_published(benchmark))
+
+
+def _cost_s(kind: str, role: str = "responder") -> float:
+    """Return the processor time that a process spends on one message in a batch."""
+    return median(_published("lookups")[f"batches/{kind}", f"time of the {role}"]) / 1e6
+
+
+def _agents_that_fill(share: Callable[[int], float]) -> int:
+    """Return where a straight line reaches a whole core, rounded down to 10,000 agents."""
+    agents = int((1 - share(0)) / (share(1) - share(0)))
+    return agents - agents % 10_000
 
 
 def _round_up(value: float, minimum: int) -> int:

@@ -150,6 +150,17 @@ def _contacts() -> str:
     return results.table(("a contact among", "median", "ratio"), rows)
 
 
+def _batches() -> str:
+    results = _Results("lookups", "batches/")
+    rows = []
+    for kind in results.cases:
+        datagrams = f"{results.median(kind, 'datagrams'):.0f}"
+        for role in ("responder", "replica") if kind == "move" else ("responder",):
+            time_us = results.median(kind, f"time of the {role}")
+            rows.append((kind, datagrams, role, f"{time_us:,.0f} µs"))
+    return results.table(("one", "datagrams", "process", "median"), rows)
+
+
 def _protocols() -> str:
     results = _Results("lookups", "protocols/")
     rows = []
@@ -390,7 +401,7 @@ def _paper() -> str:
             "8: the server's time for a request",
             "the same for tables of any size; the key adds 40 µs",
             f"{small_us:.0f} µs among 1,000 mappings ({keyless_us:.0f} µs without keys),"
-            f" and {large_us:.0f} µs among a million",
+            f" and {large_us:.0f} µs among 1,000,000",
             "`lookups`, `rate`",
         ),
         (
@@ -412,7 +423,8 @@ def _paper() -> str:
 def _sizing() -> str:
     rows = []
     servers = 3
-    for agents in (1000, 10_000, 50_000, 100_000, sizing.max_agents(servers)):
+    limit = min(sizing.core_limits(servers).values())
+    for agents in (*(size for size in (1000, 10_000, 50_000, 100_000) if size < limit), limit):
         needs = sizing.estimate(agents, servers)
         cores, memory_gb = needs.machine
         basis = "interpolated" if agents < sizing.LARGE_RUN else "**extrapolated**"
@@ -430,6 +442,37 @@ def _sizing() -> str:
         )
     head = ("agents", "servers to buy", "busy cores", "responder's core", "memory", "outgoing")
     return table((*head, "all return in", "idle cost is"), rows)
+
+
+def _first_limit() -> str:
+    full_at = sizing.core_limits(servers=3)
+    role = min(full_at, key=full_at.__getitem__)
+    in_core = f"the {role}'s core, which is full at about {full_at[role]:,} agents (computed)"
+    if full_at[role] <= MAX_PEERS:
+        return f"**The limit that comes first is {in_core}.**\n"
+    return (
+        f"**The limit that comes first is wireguard-go, which holds {MAX_PEERS:,} peers.**\n"
+        f"With the kernel's WireGuard on three servers, it is {in_core}.\n"
+    )
+
+
+def _idle_tenants() -> str:
+    share = sizing.idle_tenant_share(servers=3)
+    rows = (
+        ("1", f"{100 * share:.3f} %"),
+        (f"{sizing.PAIR_TENANTS}, or one pair", f"{100 * share * sizing.PAIR_TENANTS:.0f} %"),
+        (f"about {round(1 / share, -2):,.0f}", "all of it"),
+    )
+    return table(("idle tenants on all pairs", "core of each of three responders (computed)"), rows)
+
+
+def _pair_size() -> str:
+    rows = []
+    for tenants in (100, sizing.PAIR_TENANTS):
+        cores, memory_gb, failover_s = sizing.estimate_pair(tenants)
+        rows.append((str(tenants), f"{cores:.1f}", f"{memory_gb:.0f} GB", f"{failover_s:.0f} s"))
+    failover = f"failover of all, with {sizing.PAIR_CORES} cores"
+    return table(("idle tenants (computed)", "busy cores", "memory", failover), rows)
 
 
 def _returns() -> str:
@@ -488,7 +531,11 @@ def _limits() -> str:
         ("prefixes of a peer", f"{MAX_PREFIXES}", "fixed"),
         ("tunnels of a host at a time", f"{Settings().max_tunnels:,}", "fixed"),
         ("devices of a gateway at a time", f"{MAX_DEVICES:,}", "fixed"),
-        ("tenants of a shared gateway", f"{SLOTS:,}", "`--max-tenants`, which starts lower"),
+        (
+            "tenants of a shared gateway",
+            f"{SLOTS:,}",
+            "[plan far fewer](shared-gateways.md#size)",
+        ),
         ("hosts without UDP", f"{MAX_ADMITTED:,}", "fixed; each host connects to every server"),
         ("of those, of one tenant", f"{MAX_ADMITTED // TENANT_SHARE:,}", "fixed"),
         ("relayed traffic of a host", f"{control.relay_rate} MB/s", "`control.relay_rate`"),
@@ -514,6 +561,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "new-peer": partial(_first_reply, "new peer/"),
     "strangers": partial(_first_reply, "strangers/"),
     "by-name": partial(_first_reply, "name/"),
+    "known-name": partial(_first_reply, "known name/"),
     "signed": partial(_first_reply, "signed/", "unsigned"),
     "known-peer": partial(_first_reply, "known peer/"),
     "nat-pairs": _nat_pairs,
@@ -522,6 +570,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "nat-changes": _nat_changes,
     "lookups": _lookups,
     "contacts": _contacts,
+    "batches": _batches,
     "protocols": _protocols,
     "hostile": _hostile,
     "growth": _growth,
@@ -537,6 +586,9 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "headline": _headline,
     "paper": _paper,
     "sizing": _sizing,
+    "first-limit": _first_limit,
+    "idle-tenants": _idle_tenants,
+    "pair-size": _pair_size,
     "returns": _returns,
     "moves-at-size": _moves_at_size,
     "ports": _ports,
