@@ -119,27 +119,24 @@ def measure_names(run: Run) -> Iterator[Sample]:
 
 
 def measure_known_names(run: Run) -> Iterator[Sample]:
-    """Resolve a name and ping its address, between agents that have done so before.
+    """Resolve a name and ping its address, between two agents that have done so before.
 
     The tunnels are up, also the one that was configured by hand.
     """
     run.require("dnsmasq")
-    with run.lab(agents=run.size(4, short=2), delay_ms=NAME_DELAY_MS) as lab:
+    with run.lab(agents=2, delay_ms=NAME_DELAY_MS) as lab:
         tunnel = TunnelByHand(lab)
         names = NamesByHand(lab, tunnel)
         run.prioritize(pids=[*tunnel.pids, names.pid])
         lab.settle()
-        agents = lab.file.agents
-        pairs = list(itertools.combinations(agents, 2))
-        by_name.by_hand_ms(names, agents[0], agents[1])
-        for source, target in pairs:
-            by_name.through_wgmap_ms(source, target)
-        for source, target in run.size(5, short=1) * pairs:
+        source, target = lab.file.agents
+        for turn in range(1 + run.size(30, short=2)):
             time.sleep(transit_s(NAME_DELAY_MS))
-            reply_ms = by_name.by_hand_ms(names, agents[0], agents[1])
-            yield first_reply_sample(f"{NAME_DELAY_MS} ms/by hand", reply_ms)
-            reply_ms = by_name.through_wgmap_ms(source, target)
-            yield first_reply_sample(f"{NAME_DELAY_MS} ms/wgmap", reply_ms)
+            by_hand_ms = by_name.by_hand_ms(names, source, target)
+            wgmap_ms = by_name.through_wgmap_ms(source, target)
+            if turn:  # The first one makes the contacts.
+                yield first_reply_sample(f"{NAME_DELAY_MS} ms/by hand", by_hand_ms)
+                yield first_reply_sample(f"{NAME_DELAY_MS} ms/wgmap", wgmap_ms)
 
 
 def measure_signed(run: Run) -> Iterator[Sample]:
