@@ -23,7 +23,7 @@ from bench.runner import Run
 from bench.samples import Sample
 from bench.support.unprotected_server import ENDPOINT, UnprotectedServer, child_pids
 from bench.support.usage import cpu_s
-from wgmap.addresses import IPNetwork
+from wgmap.addresses import IPNetwork, host_prefix
 from wgmap.cli.api_client import Client
 from wgmap.protocol import devices, holding
 from wgmap.wg.keys import PublicKey
@@ -109,8 +109,8 @@ def _lookup(fleet: Fleet, host: Host, prefix: IPNetwork, rng: random.Random) -> 
 
 
 def _sign_of_life(fleet: Fleet, host: Host, rng: random.Random) -> Request:
-    """Return the request of ``Servers.ping``, which asks for the list of servers."""
-    return _lookup(fleet, host, CONTROL_PREFIX, rng)
+    """Return the request of ``Servers.ping``, which asks for the server's own record."""
+    return _lookup(fleet, host, host_prefix(CONTROL_PREFIX[1]), rng)
 
 
 def _heartbeat(member: Host) -> Request:
