@@ -26,8 +26,8 @@ name queries, ``searches`` hosts that look for the cluster, and ``reflector`` NA
 answers to probes carry ``cookies``, which prove the endpoints in a registration.
 
 The other modules support these: ``tables`` (prefix matching), ``answers`` (record encoding),
-``subscriptions``, ``limits``, ``shares``, ``backlog``, ``floods`` and ``log_gate`` (overload), and
-``actions`` (the service's outputs).
+``subscriptions``, ``limits``, ``shares``, ``backlog``, ``early_drop``, ``floods`` and ``log_gate``
+(overload), and ``actions`` (the service's outputs).
 
 Terms:
 

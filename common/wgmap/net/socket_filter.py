@@ -9,11 +9,16 @@ from typing import TypeAlias
 Instruction: TypeAlias = tuple[int, int, int, int]  # code, jump if true, jump if false, value
 
 LOAD_WORD = 0x20  # BPF_LD | BPF_W | BPF_ABS
+LOAD_BYTE = 0x30  # BPF_LD | BPF_B | BPF_ABS
+SHIFT_RIGHT = 0x74  # BPF_ALU | BPF_RSH | BPF_K
 IF_EQUAL = 0x15  # BPF_JMP | BPF_JEQ | BPF_K
+IF_AT_LEAST = 0x35  # BPF_JMP | BPF_JGE | BPF_K
+IF_ANY_BIT = 0x45  # BPF_JMP | BPF_JSET | BPF_K
 RETURN = 0x06  # BPF_RET | BPF_K: the value is the number of bytes to keep
 PACKET_MARK = 0xFFFFF014  # SKF_AD_OFF + SKF_AD_MARK
+RANDOM_WORD = 0xFFFFF038  # SKF_AD_OFF + SKF_AD_RANDOM
 _WHOLE_PACKET = 0xFFFFFFFF
-_ACCEPT = ((RETURN, 0, 0, _WHOLE_PACKET),)
+ACCEPT = ((RETURN, 0, 0, _WHOLE_PACKET),)
 _PACKET_TYPE = 0xFFFFF004  # SKF_AD_OFF + SKF_AD_PKTTYPE
 _ARRIVAL_INTERFACE = 0xFFFFF008  # SKF_AD_OFF + SKF_AD_IFINDEX
 _LOOPBACK_INDEX = 1  # in every network namespace
@@ -55,7 +60,7 @@ def _require(sock: socket.socket, field: int, value: int) -> None:
 
 
 def bind_to_interface(
-    sock: socket.socket, interface: str, then: Sequence[Instruction] = _ACCEPT
+    sock: socket.socket, interface: str, then: Sequence[Instruction] = ACCEPT
 ) -> None:
     """Restrict a UDP or TCP socket to unicast packets that arrive on an interface; raises OSError.
 
@@ -67,7 +72,15 @@ def bind_to_interface(
     The program ``then`` judges the packets that pass.
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+    replace_program(sock, then)
+
+
+def replace_program(sock: socket.socket, then: Sequence[Instruction]) -> None:
+    """Replace a socket's filter, but keep the checks of ``bind_to_interface``; raises OSError."""
     index = sock.getsockopt(socket.SOL_SOCKET, _SO_BINDTOIFINDEX)
+    if not index:
+        attach_filter(sock, then)
+        return
     program = [
         (LOAD_WORD, 0, 0, _ARRIVAL_INTERFACE),
         (IF_EQUAL, 0, 2 + len(then), index),

@@ -1,5 +1,7 @@
 """A host that starts costs the servers little, and does not multiply their overload (ADR 37)."""
 
+from ipaddress import ip_network
+
 import pytest
 
 from support.sim.agents.lab import DELAYS, START_S, Lab, start_lab
@@ -7,6 +9,9 @@ from support.sim.agents.load import HostAndServers
 from support.sim.agents.network import ALWAYS, Fault
 from wgmap.protocol import search
 from wgmap_agent.core.control.servers import RESET_S, SELDOM_S, SHUT_OUT
+from wgmap_agent.core.types import Saved
+from wgmap_cluster.state.commands import Expire
+from wgmap_cluster.state.registration import expires_at
 
 
 def silence_responders(lab: Lab) -> None:
@@ -61,6 +66,43 @@ def test_a_start_registers_an_endpoint_that_was_refused_before() -> None:
     host.power_on()
     lab.wait_until(lab.is_registered, START_S)
     assert sorted(lab.registered_addresses(host)) == ["192.0.2.11", "2001:db8::b"]
+
+
+def test_a_host_that_has_lost_its_nonce_registers_a_new_prefix() -> None:
+    lab = start_lab(0.02, agents=1)
+    [host] = lab.hosts
+    host.power_off()
+    host.saved = Saved()
+    host.prefixes += (ip_network("10.66.200.0/24"),)
+    lab.set_prefixes(host.number, *map(str, host.prefixes))
+    host.power_on()
+    lab.start()
+    assert len(lab.state.peer_mappings[lab.registration(host).peer]) == 2
+
+
+def test_a_start_just_before_the_expiry_is_in_the_log_when_it_is_acknowledged() -> None:
+    lab = start_lab(0.02, servers=1)
+    end = expires_at(lab.registration(lab.hosts[0]))
+    for host in lab.hosts:
+        host.power_off()
+    lab.commit(Expire(end - 3))
+    for host in lab.hosts:  # The second one comes between two batches of renewals.
+        host.power_on()
+        lab.run(1.0)
+        assert host.status().registered
+        assert expires_at(lab.registration(host)) > end
+
+
+def test_a_move_before_the_first_acknowledgement_is_repeated_as_soon_as_any() -> None:
+    lab = start_lab(0.02, agents=1)
+    [host] = lab.hosts
+    lab.lose_quorum()
+    host.start()
+    lab.run(12.0)
+    lab.regain_quorum()
+    lab.network.faults.append(Fault("ctl.data.register"))
+    host.move("192.0.2.99")
+    lab.wait_until(lambda: lab.registered_addresses(host) == ["192.0.2.99"], 0.4)
 
 
 def test_a_host_learns_of_a_revocation_and_a_restart_that_it_has_missed() -> None:
@@ -134,6 +176,8 @@ def test_a_tunnel_that_breaks_just_after_its_handshake_is_reset_as_soon_as_any(
 ) -> None:
     lab = start_lab(delay)
     alice, bob = lab.hosts
+    alice.reboot()
+    lab.run(0.5)  # The agent has not polled its interface yet.
     for server in lab.servers:  # They lose their sessions, as in a reboot.
         server.wireguard.remove_all_peers()
         for host in lab.hosts:

@@ -31,7 +31,7 @@ from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.discovery import Discovery
 from wgmap_agent.core.control.servers import SELDOM_S, Server, Servers
 from wgmap_agent.core.events import CoreEvent
-from wgmap_agent.core.schedule import MAX_DOUBLINGS, NEVER, backoff
+from wgmap_agent.core.schedule import NEVER, backoff
 from wgmap_agent.core.types import Attachment, Saved, TlsLink
 
 CHECK_S = 2.0  # from the probes of a check until its result; also the first pause between checks
@@ -172,9 +172,10 @@ class TlsFallback:
             for server in self._servers.all:
                 if server not in self._links:
                     self._open(server)
-        elif self._servers.is_any_busy(now) and not self._links:
-            self._checks = MAX_DOUBLINGS  # UDP works, so the next check can wait.
         pause_s = backoff(CHECK_S, SELDOM_S, self._checks, self._context.rng)
+        if self._only_probes_since != NEVER and self._servers.is_any_busy(now) and not self._links:
+            # UDP works, so the next check can wait until the last resort is due.
+            pause_s = max(pause_s, self._only_probes_since + LAST_RESORT_AFTER_S - now)
         self._checks += 1
         self._timers.call_at(now + pause_s, self._check)
 

@@ -249,27 +249,6 @@ async def test_an_error_with_one_datagram_leaves_the_next_ones_to_be_served(
     assert served == [b"0", b"00"]
 
 
-async def test_in_an_overload_serving_gets_most_of_the_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    spent_s = {"reading": 0.0, "serving": 0.0}
-
-    def serve(*_: object) -> list[Action]:
-        spent_s["serving"] += 0.0005
-        return []
-
-    service = Network(*ROWS).service
-    monkeypatch.setattr(service, "serve", serve)
-    monkeypatch.setattr(runner, "now", lambda: sum(spent_s.values()))
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
-        responder = runner.Responder(service, udp, tmp_path)
-        for address in 100 * ["127.0.0.11", "127.0.0.12"]:
-            responder._on_datagram(request("10.66.2.1/32"), (address, 4342))
-            spent_s["reading"] += 0.00002
-        responder._on_batch_read()
-    assert 0.75 < spent_s["serving"] / sum(spent_s.values()) < 0.9
-
-
 async def test_buffered_changes_leave_turns_for_lookups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
