@@ -59,7 +59,7 @@ def measure(run: Run) -> Iterator[Sample]:
                 samples = list(measure_step(run, f"{load:g} times", crowd, pids["responder"]))
                 costs_ms.append(median(each.value for each in samples if each.metric == COST))
                 yield from samples
-            yield Sample("best", COST, min(costs_ms), "ms")
+            yield Sample("best", COST, min(1e3 / capacity, *costs_ms), "ms")
 
 
 def find_capacity(run: Run, crowd: Remote[Crowd]) -> float:

@@ -507,7 +507,7 @@ def _returns() -> str:
 def _overload() -> str:
     results = _Results("overload", "load/")
     steps = [case for case in results.cases if case.endswith(" times")]
-    best = max(results.median(step, "completed") for step in steps)
+    best = 1e3 / results.median("best", "time per completed operation")
     metrics = ("offered", "messages", "registrations", "contacts", "contacts within a second")
     rows = []
     for step in steps:

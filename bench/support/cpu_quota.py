@@ -9,7 +9,7 @@ from wgmap_chaos.lab.errors import LabError
 
 V1_ROOT = Path("/sys/fs/cgroup/cpu")
 V2_ROOT = Path("/sys/fs/cgroup")
-QUOTA_US = 1000  # the least that the kernel takes, so the pauses are as short as possible
+QUOTA_US = 4000  # With the least, 1000, the process would run with cold caches most of the time.
 # The highest weights. Other work on the machine must not keep the process from using its quota.
 V1_SHARES = 262_144
 V2_WEIGHT = 10_000

@@ -18,7 +18,12 @@ class CoreEvent:
 
 @dataclass(frozen=True, slots=True)
 class Reconnected(CoreEvent):
-    """A map server has answered after a time in which none did."""
+    """A map server answers after all were unresponsive."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterRestarted(CoreEvent):
+    """The servers that answer after an outage are new, so they may have been restored."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -84,7 +84,12 @@ def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> 
         return counters(lab, holder).get(what, 0)
 
     # The agent can notice a restart only if it knew the responder's former identity.
-    wait_until(lambda: asked("notification_received") >= 3, "it knows all three")
+    def knows_all_responders() -> bool:
+        asked("notification_received")
+        saved = json.loads((holder.state_dir / "state.json").read_text())
+        return sum(any(bytes.fromhex(each)) for each in saved["incarnations"].values()) == 3
+
+    wait_until(knows_all_responders, "it knows all three")
     before = asked("server_restarted")
     former = [pid for name in lab.server_names for pid in lab.pids(name, ["responder"])]
     assert len(former) == 3

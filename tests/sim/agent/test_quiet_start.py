@@ -1,6 +1,7 @@
 """A host that starts costs the servers little, and does not multiply their overload (ADR 37)."""
 
-from ipaddress import ip_network
+from collections import Counter
+from ipaddress import ip_address, ip_network
 
 import pytest
 
@@ -126,6 +127,24 @@ def test_a_start_into_an_overload_sends_little(seed: int) -> None:
     assert load.messages <= 80
     assert load.handshakes <= 15
     lab.wait_until(lambda: lab.host.status().settled, 1.2 * SELDOM_S)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_silence_causes_a_renewal_and_a_report_only_if_the_servers_have_restarted(
+    *, is_restarted: bool
+) -> None:
+    lab = HostAndServers(seed=0)
+    silence_responders(lab)
+    lab.host.app.ping(ip_address("10.66.99.1"))
+    lab.run(RESET_S)
+    lab.network.faults.clear()
+    for server in lab.servers if is_restarted else ():
+        server.restart()
+    capture = lab.network.capture()
+    lab.run(10.0)
+    kinds = Counter(sent.datagram.kind for sent in capture)
+    assert kinds["ctl.data.reply"]
+    assert kinds["ctl.data.register"] == kinds["ctl.data.heartbeat"] == is_restarted
 
 
 def test_a_busy_server_gets_no_reset_and_one_search_and_is_not_said_to_shut_out() -> None:

@@ -217,8 +217,8 @@ def test_a_server_may_take_fewer_addresses_than_were_registered() -> None:
     control = Control()
     control.register(0.0, ADDRESSES)
     ((name, register),) = registers(control, 0.0)
-    fewer = replace(register.records[0], locators=register.records[0].locators[:1])
-    control.receive(0.1, name, answer(register, None, fewer))
+    fewer = (replace(each, locators=each.locators[:1]) for each in register.records)
+    control.receive(0.1, name, answer(register, None, *fewer))
     assert control.registration.is_registered(0.1)
 
 
