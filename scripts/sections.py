@@ -504,6 +504,18 @@ def _returns() -> str:
     return results.table(head, rows)
 
 
+def _power_cut() -> str:
+    results = _Results("server_scale", "power cut/")
+    titles = {"all hosts start": "new hosts", "the power returns": "the same, after a power cut"}
+    rows = []
+    for case, title in titles.items():
+        metrics = ("half registered", "99 % registered", "all registered")
+        times = (f"{results.median(case, metric):.0f} s" for metric in metrics)
+        messages = f"{results.median(case, 'messages'):.1f}"
+        rows.append((title, *times, messages))
+    return results.table(("25,000 start", "half", "99 %", "all", "messages of each"), rows)
+
+
 def _overload() -> str:
     results = _Results("overload", "load/")
     steps = [case for case in results.cases if case.endswith(" times")]
@@ -614,6 +626,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "idle-tenants": _idle_tenants,
     "pair-size": _pair_size,
     "returns": _returns,
+    "power-cut": _power_cut,
     "overload": _overload,
     "moves-at-size": _moves_at_size,
     "ports": _ports,

@@ -230,14 +230,26 @@ def test_old_answers_and_notifications_change_nothing() -> None:
     assert registers(control) == []
 
 
-def test_it_is_renewed_when_all_servers_were_gone() -> None:
+def test_it_is_renewed_when_all_servers_were_gone_and_a_new_responder_answers() -> None:
     control, name, register = started()
     control.receive(0.1, name, answer(register))
     control.lookups.start(1.0, TARGET, CONTACT + 9)
     control.run(1.0, 20.0)
     control.sent()
     control.receive(20.0, name, MapReply(1, ()))
+    assert control.registers_at() > 200.0
+    control.receive(20.0, name, MapNotify(1, (), xtr=SyncToken(b"n" * 16, 0).xtr()))
     assert control.registers_at() <= 22.0
+
+
+def test_an_unanswered_renewal_is_repeated_when_a_server_is_back() -> None:
+    control, name, register = started()
+    control.receive(0.1, name, answer(register))
+    control.run(1.0, 600.0)
+    now = control.registers_at()
+    control.run(600.0, now)
+    control.receive(now, name, MapReply(1, ()))
+    assert control.registers_at() <= now + 1.0
 
 
 def test_ranks_of_own_addresses() -> None:
