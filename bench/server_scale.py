@@ -11,6 +11,7 @@ import time
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from typing import TypeAlias
 
@@ -105,27 +106,48 @@ def measure_tunnels(run: Run) -> Iterator[Sample]:
     """Measure a small fleet and then a large one, beside two real agents with a direct tunnel."""
     small, size, largest = run.size((SMALL, LARGE, LARGEST), short=(10, 30, 40))
     move_s = run.size(5.0, short=0.3)
-    with run.lab(servers=1, agents=2) as lab:
+    with _lab_and_crowd(run) as (lab, crowd):
         [server] = lab.file.servers
-        endpoint = client_host.server_endpoint(server)
+        enrol(crowd, server.admin_socket, small)
+        crowd.call(Crowd.boot_in_queue, 0, small)
+        yield from measure_idle(crowd, small, _lab_pids(lab), run.size(15.0, short=0.3))
+        yield from measure_moves(crowd, small, move_s)
+        enrol(crowd, server.admin_socket, size)
+        yield Sample("allowed", "lost in a tunnel", 0, "packets")
+        yield from _beside_a_flow(lab, HOSTS_START, partial(start_hosts, crowd))
+        yield from measure_idle(crowd, size, _lab_pids(lab), run.size(30.0, short=0.3))
+        yield from measure_moves(crowd, size, move_s)
+        yield from measure_model(run, crowd, size)
+        asyncio.run(_save_endpoints(lab, size))
+        yield from _beside_a_flow(lab, SERVER_RETURNS, partial(_reboot, run, lab, crowd))
+        enrol(crowd, server.admin_socket, largest)
+        crowd.call(Crowd.boot_in_queue, size, largest)
+        yield from measure_idle(crowd, largest, _lab_pids(lab), run.size(20.0, short=0.3))
+
+
+def measure_sizing(run: Run) -> Iterator[Sample]:
+    """Measure only the inputs of ``sizing``: two idle fleets, and the rate of an orderly start."""
+    with _lab_and_crowd(run) as (lab, crowd):
+        [server] = lab.file.servers
+        started = 0
+        for size in run.size((sizing.SMALL_RUN, sizing.LARGE_RUN), short=(10, 30)):
+            enrol(crowd, server.admin_socket, size)
+            rate = crowd.call(Crowd.boot_in_queue, started, size)
+            started = size
+            crowd.call(Crowd.settle)
+            yield Sample(f"queue/{size:,} agents", "rate", rate, "per second")
+            yield from measure_idle(crowd, size, _lab_pids(lab), run.size(20.0, short=0.3))
+
+
+@contextmanager
+def _lab_and_crowd(run: Run) -> Iterator[tuple[Lab, Remote[Crowd]]]:
+    """Provide a lab with one server and two real agents, and an empty crowd with tunnels."""
+    with run.lab(servers=1, agents=2) as lab:
+        endpoint = client_host.server_endpoint(lab.file.servers[0])
         create = partial(Crowd.with_tunnels, create_host(lab), endpoint, _cluster_key(lab))
         with remote(create) as crowd:
             run.prioritize(pids=[crowd.pid])
-            enrol(crowd, server.admin_socket, small)
-            crowd.call(Crowd.boot_in_queue, 0, small)
-            yield from measure_idle(crowd, small, _lab_pids(lab), run.size(15.0, short=0.3))
-            yield from measure_moves(crowd, small, move_s)
-            enrol(crowd, server.admin_socket, size)
-            yield Sample("allowed", "lost in a tunnel", 0, "packets")
-            yield from _beside_a_flow(lab, HOSTS_START, partial(start_hosts, crowd))
-            yield from measure_idle(crowd, size, _lab_pids(lab), run.size(30.0, short=0.3))
-            yield from measure_moves(crowd, size, move_s)
-            yield from measure_model(run, crowd, size)
-            asyncio.run(_save_endpoints(lab, size))
-            yield from _beside_a_flow(lab, SERVER_RETURNS, partial(_reboot, run, lab, crowd))
-            enrol(crowd, server.admin_socket, largest)
-            crowd.call(Crowd.boot_in_queue, size, largest)
-            yield from measure_idle(crowd, largest, _lab_pids(lab), run.size(20.0, short=0.3))
+            yield lab, crowd
 
 
 def _cluster_key(lab: Lab) -> ClusterKey:
@@ -246,6 +268,11 @@ def _targets() -> Iterator[Target]:
 
 BENCHMARK = Benchmark(
     "One server with 50,000 tunnels, or 100,000 peers",
-    cases={"tunnels": measure_tunnels, "peers": measure_peers, "power cut": measure_power_cut},
+    cases={
+        "tunnels": measure_tunnels,
+        "peers": measure_peers,
+        "power cut": measure_power_cut,
+        "sizing": measure_sizing,
+    },
     targets=list(_targets()),
 )

@@ -1,8 +1,8 @@
 """The model behind the sizing tables in the documents. It measures nothing itself.
 
 Every agent has a control tunnel to every server, so an idle agent costs each server about the same,
-however many servers there are. Those costs are extended along a straight line through the smallest
-and the largest fleet with tunnels in the published run of ``server_scale``. Contacts, moves and the
+however many servers there are. Those costs are extended along a straight line through the two
+fleets with tunnels in the published case ``sizing`` of ``server_scale``. Contacts, moves and the
 messages of shared gateways cost as much as in the case ``batches`` of ``lookups``, because a server
 near its limit is busy. Contacts and polls are shared out among the servers; the others are not.
 
@@ -23,7 +23,7 @@ from wgmap_agent.core.control.registration import MAX_RETRY_S
 from wgmap_agent.gateway.client import POLL_INTERVAL_S
 
 SMALL_RUN = 1_000  # agents
-LARGE_RUN = 50_000
+LARGE_RUN = 20_000
 PROCESSES = ("supervisor", "replica", "responder", "admin", "wireguard-go")
 TENANTS_MEASURED = 30  # in the case ``tenants`` of ``devices``
 
@@ -70,14 +70,12 @@ def estimate(agents: int, servers: int) -> Needs:
     scale = _published("server_scale")
 
     def extrapolate(metric: str) -> float:
-        small = median(scale[f"tunnels/idle/{SMALL_RUN:,} agents", metric])
-        large = median(scale[f"tunnels/idle/{LARGE_RUN:,} agents", metric])
+        small = median(scale[f"sizing/idle/{SMALL_RUN:,} agents", metric])
+        large = median(scale[f"sizing/idle/{LARGE_RUN:,} agents", metric])
         return large + (large - small) / (LARGE_RUN - SMALL_RUN) * (agents - LARGE_RUN)
 
     processes = [
-        name
-        for name in PROCESSES
-        if (f"tunnels/idle/{SMALL_RUN:,} agents", f"{name} load") in scale
+        name for name in PROCESSES if (f"sizing/idle/{SMALL_RUN:,} agents", f"{name} load") in scale
     ]
     contacts_per_s = agents * CONTACTS_PER_HOUR / 3600 / servers
     moves_per_s = agents * MOVES_PER_DAY / 86_400
@@ -93,7 +91,7 @@ def estimate(agents: int, servers: int) -> Needs:
         replica_share=extrapolate("replica load") / 100 + replica_cores,
         memory_gb=sum(extrapolate(f"{process} memory") for process in processes) / 1000,
         outgoing_mbit_per_s=extrapolate("outgoing traffic"),
-        return_s=return_s(agents, median(scale["tunnels/queue", "rate"])),
+        return_s=return_s(agents, median(scale[f"sizing/queue/{LARGE_RUN:,} agents", "rate"])),
     )
 
 

@@ -3,7 +3,7 @@
 import math
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -42,8 +42,11 @@ def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
 class _Results:
     """The published samples of a benchmark whose cases start with a prefix, without the prefix."""
 
-    def __init__(self, benchmark: str, prefix: str = "") -> None:
+    def __init__(self, benchmark: str, prefix: str = "", top_cases: Collection[str] = ()) -> None:
+        """``top_cases`` selects among the benchmark's cases; by default all count."""
         published = read_published(benchmark)
+        if top_cases:
+            published = [record for record in published if record.top_case in top_cases]
         self._records = [record for record in published if record.sample.case.startswith(prefix)]
         self._prefix = prefix
         self._series = group(self._records)
@@ -435,7 +438,8 @@ def _sizing() -> str:
     rows = []
     servers = 3
     limit = min(sizing.core_limits(servers).values())
-    for agents in (*(size for size in (1000, 10_000, 50_000, 100_000) if size < limit), limit):
+    sizes = (sizing.SMALL_RUN, 10_000, sizing.LARGE_RUN, 50_000, 100_000)
+    for agents in (*(size for size in sizes if size < limit), limit):
         needs = sizing.estimate(agents, servers)
         cores, memory_gb = needs.machine
         basis = "interpolated" if agents < sizing.LARGE_RUN else "**extrapolated**"
@@ -487,7 +491,7 @@ def _pair_size() -> str:
 
 
 def _returns() -> str:
-    results = _Results("server_scale")
+    results = _Results("server_scale", top_cases=("tunnels", "peers"))
     rows = []
     for fleet, title in (("tunnels", "30,000 tunnels"), ("peers", "100,000 without tunnels")):
         for outage in ("all hosts start", "the server returns"):
