@@ -140,7 +140,8 @@ def end_processes(ids: set[NamespaceId]) -> None:
 
 def send_signal(pid: int, ids: set[NamespaceId], number: signal.Signals) -> None:
     """Signal a process only if it is in one of these namespaces, without a race on its pid."""
-    with suppress(ProcessLookupError, FileNotFoundError):
+    # For a process that ends while its link to the namespace is followed, Linux returns EACCES.
+    with suppress(ProcessLookupError, FileNotFoundError, PermissionError):
         descriptor = os.pidfd_open(pid)
         try:
             if namespace_id(Path(f"/proc/{pid}/ns/net")) in ids:
