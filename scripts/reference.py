@@ -292,8 +292,9 @@ def ansible() -> str:
     for role in sorted((ROOT / "deploy/ansible/roles").iterdir()):
         specs = yaml.safe_load((role / "meta/argument_specs.yml").read_text())["argument_specs"]
         defaults = yaml.safe_load((role / "defaults/main.yml").read_text())
+        [options] = (entry["options"] for entry in specs.values())
         rows = []
-        for name, option in specs["main"]["options"].items():
+        for name, option in options.items():
             missing = "required" if option.get("required") else "absent"
             default = f"`{json.dumps(defaults[name])}`" if name in defaults else missing
             kind = " or ".join(option.get("choices", [option["type"]]))

@@ -21,15 +21,19 @@
   gather_facts: false
   any_errors_fatal: true
   roles:
-    - role: wgmap.rollout.common
     - role: wgmap.rollout.map_server
   tasks:
     - name: Start it if an interrupted run has let it join
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: start
+      when: map_server_is_member and not ansible_check_mode
 
     - name: Join the cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: join
+      when: not map_server_is_member and not ansible_check_mode
+
+- name: Tell the servers' clients
+  import_playbook: clients.yml

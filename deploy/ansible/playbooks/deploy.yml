@@ -1,7 +1,29 @@
 ---
-# Deploys a cluster and its agents on empty machines. A second run changes nothing.
+# Brings up everything that the inventory has. A second run changes nothing.
 - name: Bring up the map servers
   import_playbook: servers.yml
 
+- name: Bring up the shared gateways
+  import_playbook: shared_gateways.yml
+
+- name: Bring up the monitoring
+  import_playbook: monitoring.yml
+
+# Customers' machines come last, so that their faults keep nothing of the operator's from coming up.
 - name: Bring up the agents
   import_playbook: agents.yml
+
+- name: Say how to go on
+  hosts: map_servers
+  gather_facts: false
+  tags: [always]
+  tasks:
+    - name: Print the web UI's addresses and the next command
+      ansible.builtin.debug:
+        msg:
+          - "Web UI: {{ deploy_urls | join(' ') or 'only on a server, with: sudo wgmap ui' }}"
+          - "Next: ssh {{ inventory_hostname }} sudo wgmap tenant add NAME"
+      vars:
+        deploy_urls: "{{ groups.map_servers | wgmap.rollout.api_urls(hostvars) }}"
+      run_once: true
+      when: not ansible_check_mode

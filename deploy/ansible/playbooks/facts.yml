@@ -1,12 +1,11 @@
 ---
 # Sets the facts that the roles share, for playbooks that install nothing.
 - name: Set the common facts
-  hosts: map_servers:agents
+  hosts: all
   gather_facts: false
   tags: [always]
   tasks:
     - name: Set the common facts on this host
-      ansible.builtin.include_role:
+      ansible.builtin.import_role:
         name: wgmap.rollout.common
         tasks_from: facts
-        apply: {tags: [always]}

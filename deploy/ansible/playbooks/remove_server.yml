@@ -1,8 +1,5 @@
 ---
 # Removes a server and uninstalls it: -e server=NAME. Remove it from the inventory afterwards.
-- name: Set the common facts
-  import_playbook: facts.yml
-
 - name: Validate the server's name
   hosts: localhost
   connection: local
@@ -15,6 +12,9 @@
           server: say -e server=NAME, one of {{ groups.map_servers | default([]) | join(', ') }}
         quiet: true
 
+- name: Validate the inventory
+  import_playbook: validate.yml
+
 - name: Remove the server
   hosts: "{{ server | default('unnamed') }}"
   become: true
@@ -26,6 +26,10 @@
         name: wgmap.rollout.map_server
         tasks_from: remove
       when: not ansible_check_mode
+
+    - name: Leave the server out from here on
+      ansible.builtin.set_fact:
+        map_server_is_removed: true
 
 - name: Uninstall the server
   hosts: "{{ server | default('unnamed') }}"
@@ -43,4 +47,7 @@
         name: wgmap.rollout.map_server
         tasks_from: uninstall
       # A machine that only now becomes reachable was not checked.
-      when: map_server_name_in_use is reachable
+      when: common_machine is reachable
+
+- name: Tell the servers' clients
+  import_playbook: clients.yml

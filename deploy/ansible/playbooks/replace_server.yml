@@ -34,10 +34,11 @@
         tasks_from: remove
       when: not ansible_check_mode
 
-    - name: Stop the server and delete its state
+    - name: Uninstall the server with its state and keys
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
-        tasks_from: wipe
+        tasks_from: uninstall
+      when: common_machine.server.settings | length > 0 or map_server_is_member
 
 - name: Add the server again
   import_playbook: add_server.yml

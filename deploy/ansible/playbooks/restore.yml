@@ -1,8 +1,8 @@
 ---
-# After the loss of all map servers: -e backup_dir=DIR, as backup.yml wrote it. Encrypted backups need
-# -e backup_key=FILE (the private half of backup_encrypt_to); the servers get their old keys and agents
-# come back by themselves. With -e backup_revoked=FILE (one [TENANT/]NAME a line) peers that were
-# revoked after the backup stay revoked. On etcd, map_server_etcd_prefix must be unused.
+# After the loss of all map servers. It takes backups/ and backup.key beside the inventory, or
+# -e backup_dir=DIR and -e backup_key=FILE. From encrypted backups the servers get their old keys, and
+# agents come back by themselves. With -e backup_revoked=FILE (one [TENANT/]NAME a line) peers that
+# were revoked after the backup stay revoked. On etcd, map_server_etcd_prefix must be unused.
 - name: Validate the inventory
   import_playbook: validate.yml
 
@@ -12,21 +12,29 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
+    - name: Locate the backups and their key
+      ansible.builtin.set_fact:
+        restore_dir: "{{ backup_dir | default(inventory_dir ~ '/backups') | expanduser | realpath }}"
+        restore_key: "{{ restore_given_key and restore_given_key | expanduser | realpath }}"
+      vars:
+        restore_default_key: "{{ inventory_dir }}/backup.key"
+        restore_given_key: "{{ backup_key | default(restore_default_key if restore_default_key is file else '') }}"
+
     - name: Validate the backup directory
       ansible.builtin.assert:
-        that: backup_dir is defined
-        fail_msg: "backup_dir: say where on the control host the backups are"
+        that: query('ansible.builtin.fileglob', restore_dir ~ '/*.wgmap') != []
+        fail_msg: "backup_dir: there is no backup in {{ restore_dir }}; say where on the control host they are"
         quiet: true
       run_once: true
 
     - name: Look for state
       ansible.builtin.stat:
-        path: "{{ map_server_state_dir | default('/var/lib/wgmap') }}/membership.json"
+        path: /var/lib/wgmap/membership.json
       register: restore_state
 
     - name: Inspect the existing state
       ansible.builtin.command:
-        argv: ["{{ common_bin }}/wgmap", --json, status]
+        argv: [wgmap, --json, status]
       register: restore_asked
       changed_when: false
       failed_when: false
@@ -53,7 +61,6 @@
   gather_facts: false
   any_errors_fatal: true
   roles:
-    - role: wgmap.rollout.common
     - role: wgmap.rollout.map_server
   tasks:
     - name: Take the keys out of the backup
@@ -61,26 +68,23 @@
         name: wgmap.rollout.map_server
         tasks_from: unseal
       vars:
-        map_server_backup: "{{ backup_dir | expanduser | realpath }}/{{ inventory_hostname }}.wgmap"
-        map_server_backup_key: "{{ backup_key | expanduser | realpath }}"
+        map_server_backup: "{{ restore_dir }}/{{ inventory_hostname }}.wgmap"
+        map_server_backup_key: "{{ restore_key }}"
         map_server_has_state: "{{ restore_state.stat.exists }}"
-      when: backup_key is defined and not ansible_check_mode
+      when: restore_key != '' and not ansible_check_mode
 
-- name: Found a new cluster
-  hosts: map_servers
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  tasks:
     - name: Found a cluster if there is none
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: found
+      vars:
+        map_server_restores: true
 
     - name: Start and wait for the cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: start
+      when: map_server_is_member and not ansible_check_mode
 
 - name: Restore the backup
   hosts: map_servers[0]
@@ -91,7 +95,7 @@
     # The file of a server that was down during the last backups is older than the others.
     - name: Find the backups
       ansible.builtin.find:
-        paths: "{{ backup_dir | expanduser | realpath }}"
+        paths: "{{ restore_dir }}"
         patterns: "{{ groups.map_servers | product(['.wgmap']) | map('join') }}"
       delegate_to: localhost
       become: false
@@ -108,9 +112,12 @@
         tasks_from: restore
       vars:
         map_server_backup: "{{ restore_newest }}"
-        map_server_backup_key: "{{ backup_key | expanduser | realpath if backup_key is defined else '' }}"
+        map_server_backup_key: "{{ restore_key }}"
         map_server_revoked: "{{ backup_revoked | expanduser | realpath if backup_revoked is defined else '' }}"
       when: not ansible_check_mode
 
 - name: Let the other servers join
   import_playbook: servers.yml
+
+- name: Tell the servers' clients
+  import_playbook: clients.yml

@@ -12,5 +12,5 @@
   tasks:
     - name: Rotate the data key
       ansible.builtin.command:
-        argv: ["{{ common_bin }}/wgmap-agent", rotate-key]
+        argv: [wgmap-agent, rotate-key]
       changed_when: true

@@ -3,34 +3,25 @@
 - name: Validate the inventory
   import_playbook: validate.yml
 
-- name: Install the map servers
+- name: Install the map servers, and start the members of the cluster
   hosts: map_servers
   become: true
   gather_facts: false
   tags: [servers]
   roles:
-    - role: wgmap.rollout.common
     - role: wgmap.rollout.map_server
-
-- name: Start the members of the cluster
-  hosts: map_servers
-  become: true
-  gather_facts: false
-  tags: [servers]
   tasks:
     - name: Found a cluster if there is none
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: found
-        apply: {tags: [servers]}
-      tags: [servers]
+      when: ansible_play_hosts | map('extract', hostvars) | selectattr('map_server_is_member') | list == []
 
     - name: Start and wait for the cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: start
-        apply: {tags: [servers]}
-      tags: [servers]
+      when: map_server_is_member and not ansible_check_mode
 
 - name: Let the empty map servers join, one at a time
   hosts: map_servers
@@ -44,8 +35,7 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: join
-        apply: {tags: [servers]}
-      tags: [servers]
+      when: not map_server_is_member and not ansible_check_mode
 
 - name: Apply changes to one map server at a time
   hosts: map_servers
@@ -59,8 +49,14 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: apply
-        apply: {tags: [servers]}
-      tags: [servers]
-      when:
-        - common_outdated | default(false)
-        - not ansible_check_mode
+      when: map_server_unit.is_outdated | default(false) and map_server_restarted | default({}) is not changed
+
+- name: Collect the API's certificates
+  hosts: map_servers
+  gather_facts: false
+  tags: [servers]
+  tasks:
+    - name: Write api.crt
+      ansible.builtin.import_role:
+        name: wgmap.rollout.map_server
+        tasks_from: publish

@@ -1,7 +1,7 @@
 ---
 # Removes everything that was installed, the state and the keys as well: -e confirm=yes, with
 # --limit to select hosts, and --tags agents, shared_gateways or servers to remove only those.
-# This closes their tunnels.
+# This closes their tunnels. Packages that only came with wgmap's, such as keepalived, stay.
 - name: Set the common facts
   import_playbook: facts.yml
 
@@ -31,7 +31,6 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         tasks_from: uninstall
-        apply: {tags: [agents]}
 
 - name: Remove the shared gateways
   hosts: shared_gateways
@@ -39,17 +38,10 @@
   gather_facts: false
   tags: [shared_gateways]
   tasks:
-    - name: Set the common facts on this host
-      ansible.builtin.include_role:
-        name: wgmap.rollout.common
-        tasks_from: facts
-        apply: {tags: [shared_gateways]}
-
     - name: Uninstall wgmap from this host
       ansible.builtin.include_role:
         name: wgmap.rollout.shared_gateway
         tasks_from: uninstall
-        apply: {tags: [shared_gateways]}
 
 - name: Remove the map servers
   hosts: map_servers
@@ -61,4 +53,3 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: uninstall
-        apply: {tags: [servers]}

@@ -1,50 +1,27 @@
 ---
-# Upgrades to another release: one map server at a time, the leader last, then the
-# agents in batches, then the shared gateways. Stops at the first problem; the same
-# command resumes from there.
+# Brings all machines to common_version: one map server at a time, the leader last, then the agents
+# in batches, then the shared gateways. Stops at the first problem; the same command resumes from there.
 - name: Validate the inventory
   import_playbook: validate.yml
 
-- name: Install the new release on the map servers
-  hosts: map_servers
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  tags: [servers]
-  roles:
-    - role: wgmap.rollout.common
-
-# An unreachable agent does not stop the upgrade of the others.
-- name: Install the new release on the agents
-  hosts: agents
-  become: true
-  gather_facts: false
-  tags: [agents]
-  roles:
-    - role: wgmap.rollout.common
-
-- name: Check the cluster before the upgrade
+- name: Fetch the release for the map servers, and check the cluster
   hosts: map_servers
   become: true
   gather_facts: false
   any_errors_fatal: true
   tags: [servers]
   tasks:
-    - name: Refuse an unhealthy cluster
+    - name: Fetch the release
       ansible.builtin.include_role:
-        name: wgmap.rollout.map_server
-        tasks_from: healthy
-        apply: {tags: [servers]}
+        name: wgmap.rollout.common
+        tasks_from: prepare_upgrade
       vars:
-        map_server_ready_timeout_s: 10
-      tags: [servers]
+        common_package: wgmap-server
 
-    - name: Refuse a full disk
-      ansible.builtin.include_role:
+    - name: Refuse an unhealthy cluster or a full disk
+      ansible.builtin.import_role:
         name: wgmap.rollout.map_server
-        tasks_from: disk
-        apply: {tags: [servers]}
-      tags: [servers]
+        tasks_from: check_upgrade
 
     - name: Put the followers first
       ansible.builtin.add_host:
@@ -68,8 +45,36 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: upgrade
-        apply: {tags: [servers]}
-      tags: [servers]
+      when: common_needs_package or map_server_runs != common_version
+
+# An unreachable agent drops out here, and does not stop the upgrade of the others.
+- name: Fetch the release for the agents
+  hosts: agents
+  become: true
+  gather_facts: false
+  tags: [agents]
+  tasks:
+    - name: Fetch the release
+      ansible.builtin.include_role:
+        name: wgmap.rollout.common
+        tasks_from: prepare_upgrade
+      vars:
+        common_package: wgmap-agent
+
+    - name: Ask the agent for its release
+      ansible.builtin.command:
+        argv: [wgmap-agent, --json, status]
+      register: agent_status
+      changed_when: false
+      failed_when: false
+      check_mode: false
+
+    # A host that has not joined runs no agent, and must not get one started.
+    - name: Record the running release
+      ansible.builtin.set_fact:
+        agent_runs: >-
+          {{ common_version if common_machine.agent.control_key == ''
+             else (agent_status.stdout | from_json).version if agent_status.rc == 0 else '' }}
 
 - name: Upgrade the agents in batches
   hosts: agents
@@ -83,8 +88,20 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         tasks_from: upgrade
-        apply: {tags: [agents]}
-      tags: [agents]
+      when: common_needs_package or agent_runs != common_version
+
+- name: Fetch the release for the shared gateways
+  hosts: shared_gateways
+  become: true
+  gather_facts: false
+  tags: [shared_gateways]
+  tasks:
+    - name: Fetch the release
+      ansible.builtin.include_role:
+        name: wgmap.rollout.common
+        tasks_from: prepare_upgrade
+      vars:
+        common_package: wgmap-agent
 
 - name: Upgrade the shared gateways, one machine at a time
   hosts: shared_gateways
@@ -93,11 +110,9 @@
   serial: 1
   any_errors_fatal: true
   tags: [shared_gateways]
-  roles:
-    - role: wgmap.rollout.common
   tasks:
     - name: Upgrade this host
       ansible.builtin.include_role:
         name: wgmap.rollout.shared_gateway
         tasks_from: upgrade
-        apply: {tags: [shared_gateways]}
+      when: common_needs_package

@@ -1,4 +1,4 @@
-"""A filter that chooses the map server through which the set of servers is changed."""
+"""Filters that evaluate the servers' answers to ``wgmap --json server list``."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ _value:
   type: dict
 """
 
+SERVER_KEYS = ("name", "control_key", "endpoint", "other_endpoints", "control_address")
+
 
 def contact(results: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the first host that knows a leader, and the names of the cluster's servers."""
@@ -41,9 +43,19 @@ def contact(results: list[dict[str, Any]]) -> dict[str, Any]:
     return {}
 
 
+def server_entries(answers: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the entries ``[[server]]`` of agent.toml, from the first of such results."""
+    servers = json.loads(answers[0]["stdout"])["servers"] if answers else []
+    return [
+        {key: server[key] for key in SERVER_KEYS if server.get(key)}
+        for server in sorted(servers, key=lambda server: server["name"])
+        if server["control_key"]
+    ]
+
+
 class FilterModule:
     """The entry point through which Ansible finds the filters."""
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"contact": contact}
+        return {"contact": contact, "server_entries": server_entries}

@@ -41,8 +41,7 @@ _value:
       C(invitations) maps TENANT/NAME of each host that must join to the options of
       C(wgmap invite), C(changed) lists the options of C(wgmap peer set) for peers that differ
       from the inventory, C(policies) has C(tenant), C(file) and C(is_new) for each tenant with
-      a policy file, C(has_groups) says whether a host is a member of one,
-      C(trust_dirs) maps each signed tenant to its signing directory, and
+      a policy file, C(trust_dirs) maps each signed tenant to its signing directory, and
       C(refused) has a sentence for each host that cannot join.
   type: dict
 """
@@ -93,7 +92,6 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
         "invitations": invitations,
         "changed": changed,
         "policies": policies,
-        "has_groups": any(agent["group"]["name"] for agent in agents),
         "trust_dirs": trust_dirs,
         "refused": refused + disagreements + conflicts,
     }

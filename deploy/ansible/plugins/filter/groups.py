@@ -170,7 +170,6 @@ class FilterModule:
         """Return the filters by name."""
         return {
             "group_changes": group_changes,
-            "resolvers": resolvers,
             "offered_routes": offered_routes,
             "network_versions": network_versions,
             "new_private_key": new_private_key,

@@ -26,7 +26,7 @@ agent_masquerade: false
 # Make this host an exit node.
 agent_exit: false
 
-# Tags of this host, each WORD or KEY=VALUE. Tags that are not listed here are removed.
+# Tags of this host, each WORD or KEY=VALUE. If there are none, those set by command stay.
 agent_tags: []
 
 # The file with the access rules of this host's tenant, on the control host. If no host of a
@@ -67,16 +67,9 @@ agent_connections_per_prefix: 4096
 # Public IPv4 prefixes of carrier-grade NATs, behind which many devices share an address.
 agent_group_carrier_nats: []
 
-agent_state_dir: /var/lib/wgmap-agent
-agent_user: wgmap-agent
-agent_config: /etc/wgmap/agent.toml
-agent_tun_interface: wgm-tun
 agent_tun_mtu: 1420
-agent_control_interface: wgm-agent
 agent_control_port: 51823
-agent_data_interface: wgm-data
 agent_data_port: 51820
-agent_gateway_interface: wgm-gateway
 
 agent_idle_timeout_s: 900
 
@@ -97,6 +90,3 @@ agent_ready_timeout_s: 120
 # How many agents are upgraded or changed at a time, and how they are spread within a batch.
 agent_batch: 20%
 agent_jitter_s: 10
-
-# The release that an upgrade activates.
-agent_release_dir: "{{ common_release_dir }}"

@@ -1,11 +1,8 @@
 ---
 argument_specs:
-  main:
+  validate:
     short_description: Create the agent's user and directories.
-    options: &options
-      agent_release_dir:
-        type: path
-        description: Which release an upgrade brings into use; the default is the wheelhouse's.
+    options:
       agent_name:
         type: str
         description: Its name in its tenant; the default is the inventory's name.
@@ -49,7 +46,7 @@ argument_specs:
         type: list
         elements: str
         default: []
-        description: Tags of this host, each WORD or KEY=VALUE. Tags that are not listed are removed.
+        description: Tags of this host, each WORD or KEY=VALUE. If there are none, those that were set by command stay.
       agent_policy:
         type: str
         default: ""
@@ -122,46 +119,18 @@ argument_specs:
         elements: str
         default: []
         description: Public IPv4 prefixes of carrier-grade NATs, behind which many devices share an address.
-      agent_state_dir:
-        type: path
-        default: /var/lib/wgmap-agent
-        description: Its state and keys.
-      agent_user:
-        type: str
-        default: wgmap-agent
-        description: The user that runs it.
-      agent_config:
-        type: path
-        default: /etc/wgmap/agent.toml
-        description: Its configuration.
-      agent_tun_interface:
-        type: str
-        default: wgm-tun
-        description: The inner device through which the agent gets first packets.
       agent_tun_mtu:
         type: int
         default: 1420
         description: MTU inside the tunnels, 80 less than the underlay's.
-      agent_control_interface:
-        type: str
-        default: wgm-agent
-        description: Interface of the tunnels to the map servers.
       agent_control_port:
         type: int
         default: 51823
         description: Its own UDP port for these.
-      agent_data_interface:
-        type: str
-        default: wgm-data
-        description: Interface of the tunnels to other agents.
       agent_data_port:
         type: int
         default: 51820
         description: Its own UDP port for these.
-      agent_gateway_interface:
-        type: str
-        default: wgm-gateway
-        description: Interface of the tunnels to devices.
       agent_domain:
         type: str
         default: wgmap
@@ -194,33 +163,3 @@ argument_specs:
         type: int
         default: 10
         description: Over how many seconds the restarts of a batch are spread.
-  validate:
-    short_description: The variables, before a host is touched.
-    options: *options
-  check_policies:
-    short_description: The policy files and their tests, before a setting is changed.
-    options: *options
-  enrol:
-    short_description: Update tags and policies, and let each new host join with an invitation.
-    options: *options
-  configure:
-    short_description: Configuration and units.
-    options: *options
-  member:
-    short_description: The gateway key, the resolver and VRRP of a group's member.
-    options: *options
-  start:
-    short_description: Start it, and wait until it is registered.
-    options: *options
-  apply:
-    short_description: Bring a change into use.
-    options: *options
-  registered:
-    short_description: Wait until it is registered.
-    options: *options
-  upgrade:
-    short_description: Bring another release into use.
-    options: *options
-  uninstall:
-    short_description: Remove it with its state and keys.
-    options: *options

@@ -1,11 +1,24 @@
 ---
-- name: Set up the tenants
-  ansible.builtin.include_tasks: tenants.yml
-  when: agent_todo is not defined
+# Changes the cluster as compare.yml has found. This comes before a host's configuration is written,
+# because the cluster refuses an overlay that would strand a peer.
+- name: Add or update the tenants that differ from the inventory
+  ansible.builtin.command:
+    argv: "{{ ['wgmap', 'tenant'] + item }}"
+  loop: "{{ agent_todo.tenants }}"
+  delegate_to: "{{ agent_enroller }}"
+  run_once: true
+  changed_when: true
 
-- name: Set up the groups
-  ansible.builtin.include_tasks: groups.yml
-  when: agent_answers | length > 0 and agent_todo.has_groups
+- name: Add or update the groups that differ from the inventory
+  ansible.builtin.command:
+    argv: "{{ agent_wgmap + ['group'] + item }}"
+  loop: "{{ agent_group_todo.commands }}"
+  delegate_to: "{{ agent_writer }}"
+  become: "{{ not agent_signs }}"
+  vars:
+    agent_changed_tenant: "{{ item | wgmap.rollout.tenant_option }}"
+  run_once: true
+  changed_when: true
 
 # This comes before the invitations, because a new peer may need a prefix that another gives up.
 - name: Update the peers that differ from the inventory
@@ -25,17 +38,18 @@
 # invitations, so that a new host is never reachable without the rules.
 - name: Put the policies in force
   ansible.builtin.include_tasks: policy.yml
-  loop: "{{ agent_todo.policies }}"
+  loop: "{{ agent_todo.policies if agent_answers else [] }}"
   loop_control:
     loop_var: agent_wanted
     label: "{{ agent_wanted.tenant }}"
-  when: agent_answers | length > 0
 
-# These come first, or another host could get one of their addresses from the pool.
-- name: Let the hosts with prefixes in the inventory join
-  ansible.builtin.include_tasks: join.yml
-  when: agent_must_join and agent_prefixes | length > 0
-
-- name: Let the other hosts join
-  ansible.builtin.include_tasks: join.yml
-  when: agent_must_join and agent_prefixes | length == 0
+- name: Record what this deployment has set
+  ansible.builtin.copy:
+    dest: "{{ agent_deployed_file }}"
+    content: "{{ agent_kept.deployed | to_nice_json }}\n"
+    mode: "0644"
+  delegate_to: localhost
+  become: false
+  run_once: true
+  changed_when: false  # The tasks above have reported the changes.
+  diff: false

@@ -42,7 +42,7 @@
 
     - name: Join with the invitation
       ansible.builtin.command:
-        argv: ["{{ common_bin }}/wgmap-agent", join, --json, --config, "{{ agent_config }}"]
+        argv: [wgmap-agent, join, --json]
         stdin: "{{ agent_invitation.stdout }}"
       register: agent_joined
       changed_when: true
@@ -64,7 +64,7 @@
 - name: Set the allowed endpoints of a host that has just joined
   ansible.builtin.command:
     argv: >-
-      {{ [common_bin ~ '/wgmap', 'peer', 'set', agent_name, '--tenant=' ~ agent_tenant]
+      {{ ['wgmap', 'peer', 'set', agent_name, '--tenant=' ~ agent_tenant]
          + agent_allowed_endpoints | map('regex_replace', '^', '--allowed-endpoint=') | list }}
   delegate_to: "{{ agent_enroller }}"
   throttle: 8

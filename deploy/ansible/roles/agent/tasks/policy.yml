@@ -12,7 +12,7 @@
   block:
     - name: Compare the file with the policy in force
       ansible.builtin.command:
-        argv: "{{ [common_bin ~ '/wgmap', 'policy', 'diff'] + agent_policy_options }}"
+        argv: "{{ ['wgmap', 'policy', 'diff'] + agent_policy_options }}"
         stdin: "{{ agent_policy_text }}"
         stdin_add_newline: false
       delegate_to: "{{ agent_enroller }}"
@@ -30,7 +30,7 @@
     # The exit code 3 means that the policy is in the log, but a server has not confirmed it.
     - name: Apply the policy
       ansible.builtin.command:
-        argv: "{{ [common_bin ~ '/wgmap', 'policy', 'apply', '--yes', '--json'] + agent_policy_options }}"
+        argv: "{{ ['wgmap', 'policy', 'apply', '--yes', '--json'] + agent_policy_options }}"
         stdin: "{{ agent_policy_text }}"
         stdin_add_newline: false
       delegate_to: "{{ agent_enroller }}"

@@ -2,13 +2,16 @@
 - name: Check that the agent is registered
   vars:
     agent_said: "{{ agent_status.stdout | default('', true) | from_json if agent_status.rc == 0 else {} }}"
+    # A suspended host cannot register, and one unpaid bill must not fail a playbook.
+    agent_is_suspended: >-
+      {{ agent_said.problems | default([]) | selectattr('what', 'search', '^this host is suspended') | list != [] }}
     agent_well: >-
-      {{ agent_said.registered | default(false)
+      {{ (agent_said.registered | default(false) or agent_is_suspended)
          and agent_release | default('') in ['', agent_said.version | default('')] }}
   block:
-    - name: Wait until the agent is registered
+    - name: Wait until the agent is registered or suspended
       ansible.builtin.command:
-        argv: ["{{ common_bin }}/wgmap-agent", --json, status]
+        argv: [wgmap-agent, --json, status]
       register: agent_status
       changed_when: false
       failed_when: not agent_well

@@ -22,7 +22,6 @@
   vars:
     agent_changed_tenant: "{{ agent_revoked_tenant }}"
     agent_checked_dir: "{{ agent_todo.trust_dirs[agent_revoked_tenant] }}"
-    agent_enroller: "{{ agent_answers[0].item }}"
   block:
     # A silent server must not keep the mark out of the ledger.
     - name: Check the control host, or find a server that answers

@@ -3,7 +3,7 @@
 # all hosts if a host was unreachable, unless errors are ignored as well.
 - name: Read the list of map servers
   ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", --json, server, list]
+    argv: [wgmap, --json, server, list]
   loop: "{{ groups[agent_map_server_group] }}"
   delegate_to: "{{ item }}"
   run_once: true

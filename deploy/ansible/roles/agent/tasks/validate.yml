@@ -6,27 +6,14 @@
     quiet: true
   vars:
     agent_wrong: >-
-      {{ {'agent_name': agent_name, 'agent_prefixes': agent_prefixes,
-          'agent_overlay': agent_overlay, 'agent_allowed_endpoints': agent_allowed_endpoints,
-          'agent_tags': agent_tags, 'agent_policy': agent_policy, 'agent_domain': agent_domain,
-          'agent_metrics': agent_metrics, 'agent_tenant': agent_tenant,
-          'agent_instance_id': agent_instance_id,
-          'agent_tun_mtu': agent_tun_mtu, 'agent_idle_timeout_s': agent_idle_timeout_s,
-          'agent_enforced_max_age_hours': agent_enforced_max_age_hours,
-          'agent_ready_timeout_s': agent_ready_timeout_s, 'agent_jitter_s': agent_jitter_s,
+      {{ {'agent_prefixes': agent_prefixes, 'agent_overlay': agent_overlay,
+          'agent_allowed_endpoints': agent_allowed_endpoints, 'agent_policy': agent_policy,
           'agent_batch': agent_batch, 'agent_local_networks': agent_local_networks | default([]),
           'agent_control_port': agent_control_port, 'agent_data_port': agent_data_port,
-          'agent_tun_interface': agent_tun_interface,
-          'agent_control_interface': agent_control_interface,
-          'agent_data_interface': agent_data_interface,
-          'agent_gateway_interface': agent_gateway_interface, 'agent_group': agent_group,
-          'agent_group_prefixes': agent_group_prefixes, 'agent_group_address': agent_group_address,
-          'agent_group_key_file': agent_group_key_file, 'agent_group_port': agent_group_port,
-          'agent_group_tags': agent_group_tags, 'agent_group_interface': agent_group_interface,
-          'agent_group_vrrp_id': agent_group_vrrp_id, 'agent_group_lans': agent_group_lans,
-          'agent_connections_per_prefix': agent_connections_per_prefix,
-          'agent_group_carrier_nats': agent_group_carrier_nats,
-          'agent_group_dns': agent_group_dns}
+          'agent_group': agent_group, 'agent_group_prefixes': agent_group_prefixes,
+          'agent_group_address': agent_group_address, 'agent_group_key_file': agent_group_key_file,
+          'agent_group_port': agent_group_port, 'agent_group_interface': agent_group_interface,
+          'agent_group_lans': agent_group_lans}
          | wgmap.rollout.wrong_settings }}
 
 # With --limit, the play lacks some of the inventory's agents.

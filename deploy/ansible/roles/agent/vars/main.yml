@@ -4,6 +4,10 @@ agent_records: >-
      | map(attribute='agent_record') | list }}
 agent_path: "{{ agent_tenant }}/{{ agent_name }}"
 agent_must_join: "{{ agent_path in agent_todo.invitations and not ansible_check_mode }}"
+agent_deployed_file: "{{ inventory_dir }}/deployed.json"
+
+# With --check on empty machines no server answers, and the tasks that need one are skipped.
+agent_enroller: "{{ agent_answers | map(attribute='item') | first | default(inventory_hostname) }}"
 
 # The command that changes the peers of the tenant agent_changed_tenant, and its machine. A signing
 # directory stays on the control host. Only the inventory says which tenants have one.
@@ -11,9 +15,10 @@ agent_signs: "{{ agent_changed_tenant in agent_todo.trust_dirs }}"
 agent_writer: "{{ 'localhost' if agent_signs else agent_enroller }}"
 agent_wgmap: >-
   {{ ['env', 'WGMAP_TRUST=' ~ agent_todo.trust_dirs[agent_changed_tenant], agent_trust_command]
-     if agent_signs else [common_bin ~ '/wgmap'] }}
+     if agent_signs else ['wgmap'] }}
 
 agent_has_devices: "{{ agent_group != '' and agent_group_key_file != '' }}"
+agent_has_vrrp: "{{ agent_group != '' and agent_group_interface != '' }}"
 agent_offers_exit: "{{ agent_exit | bool or (agent_group != '' and agent_group_exit | bool) }}"
 # A host takes a network from the map servers only if its own file offers it.
 agent_offered_routes: >-
@@ -24,21 +29,48 @@ agent_forwarded_versions: >-
   {{ (agent_overlay if agent_offers_exit else agent_prefixes + (agent_group_prefixes if agent_group else []))
      | wgmap.rollout.network_versions }}
 agent_gateway_key: /etc/wgmap/gateway.key
-agent_resolvers: "{{ agent_group_prefixes | wgmap.rollout.resolvers if agent_has_devices else [] }}"
-agent_wireguard_interfaces: >-
-  {{ [agent_control_interface, agent_data_interface] + ([agent_gateway_interface] if agent_has_devices else []) }}
 
-# The programs that run beside the agent on a member of a group.
-agent_companions:
-  - program: dnsmasq
-    package: dnsmasq-base  # The package dnsmasq would start one on all addresses.
-    service: wgmap-agent-dns
-    config: /etc/wgmap/dnsmasq.conf
-    validate: dnsmasq --test --conf-file=%s
-    is_wanted: "{{ agent_has_devices }}"
-  - program: keepalived
-    package: keepalived  # Its own service does not start without a file in /etc/keepalived.
-    service: wgmap-agent-vrrp
-    config: /etc/wgmap/keepalived.conf
-    validate: keepalived --config-test --use-file=%s
-    is_wanted: "{{ agent_group != '' and agent_group_interface != '' }}"
+# The parts of agent.toml, by the variable that decides each. An empty string says nothing.
+agent_settings:
+  agent_overlay: {agent: {overlay: "{{ agent_overlay }}"}}
+  agent_prefixes: {agent: {routes: "{{ agent_offered_routes or '' }}"}}
+  agent_exit: {agent: {offer_exit: "{{ agent_offers_exit or '' }}"}}
+  agent_masquerade: {agent: {masquerade: "{{ agent_masquerade | bool or '' }}"}}
+  agent_connections_per_prefix: {agent: {connections_per_prefix: "{{ agent_connections_per_prefix | int }}"}}
+  agent_idle_timeout_s: {agent: {idle_timeout_s: "{{ agent_idle_timeout_s | float }}"}}
+  agent_local_networks: {underlay: {local_networks: "{{ agent_local_networks | default('') }}"}}
+  agent_enforced_max_age_hours:
+    cache:
+      max_age_hours: "{{ agent_enforced_max_age_hours | float or '' }}"
+      enforce_max_age: "{{ agent_enforced_max_age_hours | float != 0 or '' }}"
+  agent_tun_mtu: {tun: {mtu: "{{ agent_tun_mtu | int }}"}}
+  agent_control_port: {control: {port: "{{ agent_control_port | int }}"}}
+  common_control_prefix: {control: {prefix: "{{ common_control_prefix }}"}}
+  agent_data_port: {data: {port: "{{ agent_data_port | int }}"}}
+  agent_group_key_file: {gateway: {key_file: "{{ agent_gateway_key if agent_has_devices else '' }}"}}
+  agent_group_carrier_nats: {gateway: {carrier_nats: "{{ agent_has_devices and agent_group_carrier_nats or '' }}"}}
+  agent_group_dns: {gateway: {resolvers: "{{ agent_has_devices and agent_group_dns or '' }}"}}
+  agent_domain: {names: {domain: "{{ agent_domain }}"}}
+  agent_metrics: {metrics: {listen: "{{ agent_metrics }}"}}
+  # With these a host finds the servers even if all of them have new addresses.
+  agent_map_server_group: {server: "{{ agent_answers | wgmap.rollout.server_entries or '' }}"}
+
+# The rules follow the file, which may also have values that were set on the machine.
+agent_in_file: "{{ agent_file.settings }}"
+agent_is_gateway: "{{ agent_in_file.gateway.key_file is defined }}"
+agent_forwards: >-
+  {{ agent_is_gateway or agent_in_file.agent.keys() | intersect(['routes', 'managed_routes', 'offer_exit']) != [] }}
+agent_other_members: >-
+  {{ groups.agents | difference([inventory_hostname]) | sort | map('extract', hostvars)
+     | selectattr('agent_group', 'defined') | selectattr('agent_group', 'equalto', agent_group)
+     | map(attribute='inventory_hostname') }}
+agent_metrics_port: "{{ agent_in_file.metrics.listen | default('') | wgmap.rollout.listen_port }}"
+agent_firewall_rules: >-
+  {{ [{'protocol': 'udp', 'port': agent_in_file.data.port}, {'interface': 'wgm-agent'}, {'interface': 'wgm-data'}]
+     + ([{'interface': 'wgm-data', 'forward': true}] if agent_forwards else [])
+     + ([{'protocol': 'udp', 'port': agent_group_port | int}, {'interface': 'wgm-gateway'},
+         {'interface': 'wgm-gateway', 'forward': true}] if agent_is_gateway else [])
+     + ([{'protocol': 'vrrp', 'sources': agent_other_members | wgmap.rollout.addresses(hostvars)}]
+        if agent_has_vrrp else [])
+     + ([{'protocol': 'tcp', 'port': agent_metrics_port, 'sources': common_metrics_sources}]
+        if agent_metrics_port else []) }}

@@ -1,11 +1,11 @@
 ---
-# Required: the file that `make wheelhouse` wrote, on the control host.
-# common_wheelhouse: dist/wgmap-wheelhouse-0.3.0-cp311-linux_x86_64.tar
+# The release that empty machines get, and to which `upgrade` brings the others.
+common_version: 0.3.0
 
-# The directory of the installed releases. `current` links to the active release.
-common_root: /opt/wgmap
-common_keep_releases: 3
-common_python: python3
+# The packages come from this directory on the control host, unless there is a repository.
+common_packages: "{{ inventory_dir }}/dist"
+common_repository: ""
+common_repository_key: ""
 
 # The address space inside the tunnels.
 common_overlay: []
@@ -13,5 +13,12 @@ common_overlay: []
 # Control addresses are derived from this prefix, so it can never change.
 common_control_prefix: fd77:676d:6170::/64
 
-# auto: the kernel's WireGuard where it has one. userspace: wireguard-go in units of its own.
-common_wireguard: auto
+# Add rules to an active ufw or firewalld.
+common_firewall: true
+# The addresses from which this machine sends, for the rules of the others. If empty, ansible_host.
+common_addresses: []
+# Networks that may read the metrics, besides the machines of the group monitoring.
+common_metrics_networks: []
+
+# Let the inventory win over what commands have set. Give it for one run, with -e.
+common_overwrite: false

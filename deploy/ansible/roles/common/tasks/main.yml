@@ -1,25 +1,18 @@
 ---
-- name: Set the common facts
-  ansible.builtin.import_tasks: facts.yml
+# Installs the package common_package and common_further_packages, unless they are there. A new
+# version restarts the daemon, so only `upgrade` installs one, on one machine after the other.
+- name: Fetch the package
+  ansible.builtin.include_tasks: fetch.yml
+  when: common_installed == ''
 
-- name: Detect the host's capabilities
-  ansible.builtin.import_tasks: machine.yml
+- name: Install the packages
+  wgmap.rollout.packages:
+    names: "{{ common_companions + ([] if common_installed else [common_apt_name]) }}"
+  when: common_installed == '' or common_companions | length > 0
 
-- name: Install packages
-  ansible.builtin.import_tasks: packages.yml
-
-- name: Install the release
-  ansible.builtin.import_tasks: release.yml
-
-- name: Activate the release on a first installation
-  ansible.builtin.include_tasks: activate.yml
-  when: not common_current.stat.exists
-
-- name: Report the active release
+- name: Report another release
   ansible.builtin.debug:
     msg: >-
-      {{ inventory_hostname }} runs {{ common_current.stat.lnk_source | basename }};
-      {{ common_release }} is installed next to it: wgmap.rollout.upgrade brings it into use
-  when:
-    - common_current.stat.exists
-    - common_current.stat.lnk_source | basename != common_release
+      {{ inventory_hostname }} keeps {{ common_package }} {{ common_installed }};
+      wgmap.rollout.upgrade installs {{ common_version }}
+  when: common_installed not in ['', common_wanted]

@@ -1,24 +1,30 @@
 ---
-- name: Stop the daemons and interfaces
-  ansible.builtin.import_tasks: stop.yml
+# Purges common_package with its state and keys, and removes common_files and the rules of
+# common_unit in the firewall.
+- name: Close the firewall
+  wgmap.rollout.firewall:
+    owner: "{{ common_unit }}"
+    rules: []
+  when: common_firewall | bool
 
-- name: Remove the service's files
+- name: Remove the files of the deployment
+  ansible.builtin.file:
+    path: /etc/wgmap/{{ item }}
+    state: absent
+  loop: "{{ common_files }}"
+
+- name: Purge the package
+  wgmap.rollout.packages:
+    names: ["{{ common_package }}"]
+    state: purged
+
+- name: Look for the other package
+  wgmap.rollout.machine:
+  register: common_remains
+
+- name: Remove the repository with the last package
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop:
-    - /etc/systemd/system/{{ common_service }}.service
-    - /etc/systemd/system/{{ common_service }}.service.d
-    - /etc/systemd/system/{{ common_service }}-wg@.service
-    - /etc/systemd/system/{{ common_service }}-guard.service
-    - /etc/systemd/networkd.conf.d/{{ common_service }}.conf
-    - "{{ common_config }}"
-    - "{{ common_state_dir }}"
-
-- name: Remove the user
-  ansible.builtin.user:
-    name: "{{ common_user }}"
-    state: absent
-
-- name: Remove the shared files after the last service
-  ansible.builtin.import_tasks: remove_shared.yml
+  loop: [/etc/apt/sources.list.d/wgmap.list, /etc/apt/keyrings/wgmap.asc]
+  when: common_remains.packages | select('match', 'wgmap-') | list == []

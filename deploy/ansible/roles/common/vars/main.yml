@@ -1,28 +1,17 @@
 ---
-common_programs: [wgmap, wgmap-server, wgmap-agent]
-# The links below /usr/local, and their targets inside a release.
-common_shown: >-
-  {{ common_programs | map('regex_replace', '^', 'bin/')
-     + common_programs | map('regex_replace', '^', 'share/bash-completion/completions/')
-     + common_programs | map('regex_replace', '^', 'share/zsh/site-functions/_')
-     + ['share/fish/vendor_completions.d/'] | product(common_programs, ['.fish']) | map('join')
-     + ['share/man/man8/'] | product(common_programs, ['.8']) | map('join') }}
+# These describe the package common_package on a machine that was inspected.
+common_wanted: "{{ common_version | string | wgmap.rollout.package_version(common_machine.distribution) }}"
+common_installed: "{{ common_machine.packages[common_package] | default('') }}"
+common_file_name: "{{ common_package }}_{{ common_wanted }}_{{ common_machine.architecture }}.deb"
+common_file: "{{ common_file_name | wgmap.rollout.package_file(common_packages) }}"
+common_apt_name: >-
+  {{ common_package ~ '=' ~ common_wanted if common_repository
+     else '/var/cache/apt/archives/' ~ common_file_name }}
 
-# A release is installed inside this unit.
-common_install_unit: wgmap-install.service
-
-# The units of wireguard-go create their sockets as members of this group.
-common_socket_group: wgmap-wg
-
-# The tables of nftables that each daemon writes itself, as a regular expression for their names.
-# The agent's are named after its TUN device.
-common_daemon_tables:
-  wgmap-server: wgmap_(control|ports)$
-  wgmap-agent: wgmap_(?!(control|ports)$)
-
-common_packages:
-  - iproute2
-  - netbase  # nft looks the names of protocols up in its /etc/protocols.
-  - nftables
-  - python3-venv
-  - wireguard-tools
+# What the packages only recommend, and this machine needs. systemd-resolved accepts settings from
+# the agent's user only through polkit.
+common_companions: >-
+  {{ (['wireguard-tools', 'ca-certificates'] + common_further_packages | default([])
+      + ([] if common_machine.has_wireguard else ['wireguard-go'])
+      + (['polkitd'] if 'systemd-resolved' in common_machine.packages and common_package == 'wgmap-agent' else []))
+     | reject('in', common_machine.packages) | list }}

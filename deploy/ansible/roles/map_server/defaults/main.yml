@@ -4,10 +4,6 @@ map_server_name: "{{ inventory_hostname }}"
 # Where the agents and the other servers reach it: addresses or DNS names, each HOST or HOST:PORT.
 map_server_endpoints: ["{{ ansible_host | default(inventory_hostname) }}"]
 
-map_server_state_dir: /var/lib/wgmap
-map_server_user: wgmap-server
-map_server_config: /etc/wgmap/server.toml
-
 # No authoritative answer is older than this many seconds.
 map_server_staleness_s: 1.0
 
@@ -27,19 +23,21 @@ map_server_also_port: 0
 map_server_tls_port: 0
 map_server_relay: true
 map_server_relay_ports: [51820]
-map_server_mesh_interface: wgm-mesh
-map_server_control_interface: wgm-ctl
 
 # The metrics listener: ADDRESS:PORT, a socket's path, or empty to disable it. Traffic over
 # the underlay is not protected: use an address of a management network.
-map_server_metrics: ""
+map_server_metrics: "{{ '0.0.0.0:9342' if groups.monitoring | default([]) else '' }}"
 
-# The daily backups: their number, and a WireGuard public key to which they are encrypted.
+# The daily backups: their number, and a WireGuard public key to which they are encrypted. If that is
+# empty, it is the public half of backup.key beside the inventory.
 map_server_backups_keep: 7
 map_server_backups_encrypt_to: ""
 
-# The admin API over TLS: listen, certificate and key, as in the section [admin].
-map_server_admin: {}
+# The API and the web UI: listen, certificate and key, as in the section [admin]. A missing
+# certificate is made. An empty dictionary closes the API.
+map_server_admin: {listen: "0.0.0.0:8443"}
+# Networks for which the firewall opens it, besides the machines of the shared gateways.
+map_server_api_networks: []
 
 # Sign-in with OpenID Connect: issuer, client_id and roles, as in the section [admin.oidc].
 map_server_oidc: {}
@@ -58,6 +56,3 @@ map_server_unreachable: []
 
 # The required release by server name. Other servers may run any release.
 map_server_expected_releases: {}
-
-# The release that an upgrade activates.
-map_server_release_dir: "{{ common_release_dir }}"

@@ -1,11 +1,8 @@
 ---
 argument_specs:
-  main:
+  validate:
     short_description: A map server, installed and configured, not yet started.
-    options: &options
-      map_server_release_dir:
-        type: path
-        description: Which release an upgrade brings into use; the default is the wheelhouse's.
+    options:
       map_server_name:
         type: str
         description: Its name in the cluster; the default is the inventory's name.
@@ -13,18 +10,6 @@ argument_specs:
         type: list
         elements: str
         description: Up to four addresses or DNS names at which agents and servers reach it, each HOST or HOST:PORT.
-      map_server_state_dir:
-        type: path
-        default: /var/lib/wgmap
-        description: Its log, snapshots and keys.
-      map_server_user:
-        type: str
-        default: wgmap-server
-        description: The user that runs it.
-      map_server_config:
-        type: path
-        default: /etc/wgmap/server.toml
-        description: Its configuration.
       map_server_staleness_s:
         type: float
         default: 1.0
@@ -79,14 +64,6 @@ argument_specs:
         type: int
         default: 4343
         description: TCP port of the log inside the mesh.
-      map_server_mesh_interface:
-        type: str
-        default: wgm-mesh
-        description: Interface of the mesh.
-      map_server_control_interface:
-        type: str
-        default: wgm-ctl
-        description: Interface of the control tunnels.
       map_server_backups_keep:
         type: int
         default: 7
@@ -94,15 +71,13 @@ argument_specs:
       map_server_backups_encrypt_to:
         type: str
         default: ""
-        description: WireGuard public key to which they are encrypted; empty, they are readable.
+        description: WireGuard public key to which they are encrypted; empty, that of C(backup.key) beside the inventory. Without either, they are readable.
       map_server_metrics:
         type: str
-        default: ""
         description: Where Prometheus asks, ADDRESS:PORT or the path of a socket; empty, nowhere.
       map_server_admin:
         type: dict
-        default: {}
-        description: The keys of the section [admin], for the API over TLS; you provide its files.
+        description: The keys of the section [admin], for the API and the web UI. A missing certificate is made. An empty dictionary closes the API.
       map_server_oidc:
         type: dict
         default: {}
@@ -128,48 +103,8 @@ argument_specs:
         type: dict
         default: {}
         description: Releases that servers must run to be well, by their names.
-  validate:
-    short_description: The variables, before a host is touched.
-    options: *options
-  found:
-    short_description: Found a cluster, if every server of the inventory is known to be empty.
-    options: *options
-  configure:
-    short_description: Configuration and units.
-    options: *options
-  start:
-    short_description: Start it if it is a member, and wait until it answers.
-    options: *options
-  healthy:
-    short_description: Wait until the whole cluster is well.
-    options: *options
-  apply:
-    short_description: Bring a change into use on a running server, between two looks at the cluster.
-    options: *options
-  transfer:
-    short_description: Let another server lead, unless the log is in etcd.
-    options: *options
-  upgrade:
-    short_description: Bring another release into use.
-    options: *options
-  revive:
-    short_description: Go back to the previous release where the present one does not serve.
-    options: *options
-  join:
-    short_description: Join the cluster of the other servers, unless it is a member.
-    options: *options
-  remove:
-    short_description: Have the other servers remove it from the cluster.
-    options: *options
-  wipe:
-    short_description: Stop it and delete its state.
-    options: *options
-  unseal:
-    short_description: Take its keys out of a backup (map_server_backup, map_server_backup_key).
-    options: *options
-  restore:
-    short_description: Put a backup into an empty cluster (map_server_backup, map_server_backup_key, map_server_revoked).
-    options: *options
-  uninstall:
-    short_description: Remove it with its state and keys.
-    options: *options
+      map_server_api_networks:
+        type: list
+        elements: str
+        default: []
+        description: Networks for which the firewall opens the API and the web UI, besides the shared gateways' machines.

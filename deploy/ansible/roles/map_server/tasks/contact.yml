@@ -2,7 +2,7 @@
 # Any other server that has a leader will do, and one that is down must not matter.
 - name: Ask the other servers for the list of servers
   ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", --json, server, list]
+    argv: [wgmap, --json, server, list]
   loop: "{{ groups[map_server_group] | reject('equalto', inventory_hostname) }}"
   delegate_to: "{{ item }}"
   register: map_server_asked

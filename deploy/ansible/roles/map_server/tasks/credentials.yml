@@ -4,7 +4,7 @@
     path: "{{ map_server_etcd_dir }}"
     state: directory
     owner: root
-    group: "{{ map_server_user }}"
+    group: wgmap-server
     mode: "0750"
 
 # The server reads them at each reconnection, so a renewed certificate needs no restart.
@@ -13,10 +13,10 @@
     src: "{{ item.file | expanduser | realpath }}"
     dest: "{{ map_server_etcd_dir }}/{{ item.name }}.pem"
     owner: "{{ item.owner }}"
-    group: "{{ map_server_user }}"
+    group: wgmap-server
     mode: "{{ item.mode }}"
   loop:
     - {name: ca, file: "{{ map_server_etcd_ca }}", owner: root, mode: "0644"}
     - {name: certificate, file: "{{ map_server_etcd_certificate }}", owner: root, mode: "0644"}
-    - {name: key, file: "{{ map_server_etcd_key }}", owner: "{{ map_server_user }}", mode: "0600"}
+    - {name: key, file: "{{ map_server_etcd_key }}", owner: wgmap-server, mode: "0600"}
   diff: false  # --diff would print the key

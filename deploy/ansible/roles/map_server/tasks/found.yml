@@ -3,9 +3,7 @@
 # outside of --limit, and one that does not answer counts as a possible member. A run_once task ends
 # the play for all hosts if a host was unreachable, unless errors are ignored as well.
 - name: Look for the state of a cluster on every server
-  ansible.builtin.stat:
-    path: "{{ hostvars[item].map_server_state_dir | default('/var/lib/wgmap') }}/membership.json"
-    get_checksum: false
+  wgmap.rollout.machine:
   loop: "{{ groups[map_server_group] }}"
   delegate_to: "{{ item }}"
   run_once: true
@@ -15,9 +13,9 @@
 
 - name: Found the cluster if no server is a member
   vars:
-    map_server_answered: "{{ map_server_survey.results | selectattr('stat', 'defined') }}"
+    map_server_answered: "{{ map_server_survey.results | selectattr('server', 'defined') }}"
     map_server_silent: "{{ groups[map_server_group] | difference(map_server_answered | map(attribute='item')) }}"
-  when: map_server_answered | selectattr('stat.exists') | length == 0
+  when: map_server_answered | selectattr('server.is_member') | length == 0
   block:
     - name: Refuse to found what may be a second cluster
       ansible.builtin.assert:
@@ -33,13 +31,21 @@
         map_server_founder: "{{ ansible_play_hosts | first }}"
       run_once: true
 
-    - name: Let systemd read the server's unit
-      ansible.builtin.systemd_service:
-        daemon_reload: true
-      when: inventory_hostname == map_server_founder and not ansible_check_mode
-
     - name: Found the cluster on the first server
       ansible.builtin.command:
-        argv: ["{{ common_bin }}/wgmap-server", init, --config, "{{ map_server_config }}"]
+        argv: [wgmap-server, init]
       changed_when: true
       when: inventory_hostname == map_server_founder
+
+    - name: Record that the founder is a member
+      ansible.builtin.set_fact:
+        map_server_is_member: true
+      when: inventory_hostname == map_server_founder and not ansible_check_mode
+
+    - name: Forget what was deployed in a former cluster
+      ansible.builtin.file:
+        path: "{{ inventory_dir }}/deployed.json"
+        state: absent
+      delegate_to: localhost
+      become: false
+      when: inventory_hostname == map_server_founder and not map_server_restores | default(false)

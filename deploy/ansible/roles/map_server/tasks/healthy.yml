@@ -6,7 +6,7 @@
   block:
     - name: Wait until the cluster has a leader and every server has caught up
       ansible.builtin.command:
-        argv: ["{{ common_bin }}/wgmap", --json, status]
+        argv: [wgmap, --json, status]
       register: map_server_status
       changed_when: false
       check_mode: false

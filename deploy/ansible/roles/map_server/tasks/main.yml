@@ -2,43 +2,53 @@
 - name: Check the machine
   ansible.builtin.import_tasks: own_machine.yml
 
-- name: Make the directory of the configuration
-  ansible.builtin.file:
-    path: /etc/wgmap
-    state: directory
-    owner: root
-    group: root
-    mode: "0755"
+# With another engine or prefix a member would not find its data, and would stop serving.
+- name: Refuse another engine or prefix
+  ansible.builtin.assert:
+    that: map_server_prefix_in_use == (map_server_etcd_prefix if map_server_uses_etcd else '')
+    fail_msg: >-
+      map_server_etcd_endpoints, map_server_etcd_prefix: {{ inventory_hostname }} keeps its log
+      {{ 'in etcd below ' ~ map_server_prefix_in_use if map_server_prefix_in_use else 'on its own disk' }},
+      and a deployment does not move it. Undo the change, or see "Use etcd" in docs/ansible.md.
+    quiet: true
+  vars:
+    map_server_prefix_in_use: >-
+      {{ common_machine.server.settings.etcd.prefix | default('/wgmap/')
+         if 'etcd' in common_machine.server.settings else '' }}
+  when: common_machine.server.is_member and common_machine.server.settings | length > 0
 
-- name: Create the group
-  ansible.builtin.group:
-    name: "{{ map_server_user }}"
-    system: true
-
-- name: Create the user
-  ansible.builtin.user:
-    name: "{{ map_server_user }}"
-    group: "{{ map_server_user }}"
-    system: true
-    create_home: false
-    home: "{{ map_server_state_dir }}"
-    shell: /usr/sbin/nologin
-
-- name: Create the state directory
-  ansible.builtin.file:
-    path: "{{ map_server_state_dir }}"
-    state: directory
-    owner: "{{ map_server_user }}"
-    group: "{{ map_server_user }}"
-    mode: "0700"
-
-- name: Write configuration and units
-  ansible.builtin.import_tasks: configure.yml
-
-- name: Add the client for etcd to the active release
+- name: Install the package
   ansible.builtin.include_role:
     name: wgmap.rollout.common
-    tasks_from: etcd_client
   vars:
-    common_wanted_dir: "{{ common_current.stat.lnk_source | default(common_release_dir) }}"
-  when: map_server_etcd_endpoints | length > 0
+    common_package: wgmap-server
+
+- name: Install the credentials for etcd
+  ansible.builtin.include_tasks: credentials.yml
+  when: map_server_uses_etcd
+
+- name: Write the configuration
+  wgmap.rollout.settings:
+    path: /etc/wgmap/server.toml
+    group: wgmap-server
+    settings: "{{ map_server_settings }}"
+    validate: [wgmap-server, check-config]
+    overwrite: "{{ common_overwrite }}"
+  register: map_server_file
+
+- name: Open the firewall
+  wgmap.rollout.firewall:
+    owner: wgmap-server
+    rules: "{{ map_server_firewall_rules }}"
+  when: common_firewall | bool
+
+# A reload of all servers at once would cost the quorum, so apply.yml restarts them one by one.
+- name: Make the API's certificate, unless it has one for the server's addresses
+  ansible.builtin.command:
+    argv: >-
+      {{ ['wgmap-server', 'open-api', '--json', '--no-reload', '--extend']
+         + (map_server_endpoints + [map_server_api_url.removeprefix('https://')])
+           | map('regex_replace', '^', '--host=') | list }}
+  register: map_server_opened
+  changed_when: map_server_opened.rc == 0 and (map_server_opened.stdout | from_json).changed
+  when: map_server_api | length > 0 and not ansible_check_mode

@@ -5,7 +5,7 @@
 
 - name: Remove the server from the cluster
   ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", server, remove, "{{ map_server_name }}"]
+    argv: [wgmap, server, remove, "{{ map_server_name }}"]
   delegate_to: "{{ map_server_contact.host }}"
   changed_when: true
   when: map_server_name in map_server_contact.servers

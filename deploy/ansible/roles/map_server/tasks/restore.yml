@@ -40,7 +40,7 @@
     - name: Restore the backup into the cluster
       ansible.builtin.command:
         argv: >-
-          {{ [common_bin ~ '/wgmap', 'restore', '/run/wgmap-restore/backup']
+          {{ ['wgmap', 'restore', '/run/wgmap-restore/backup']
              + (['--decrypt-with', '/run/wgmap-restore/operator.key'] if map_server_backup_key | default('') else [])
              + (['--revoke', '/run/wgmap-restore/revoked'] if map_server_revoked else []) }}
       register: map_server_restored

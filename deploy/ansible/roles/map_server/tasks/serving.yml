@@ -3,7 +3,7 @@
 # The check retries: during an election no server serves, and all would restart at once.
 - name: Check whether the server is serving
   ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", --json, status]
+    argv: [wgmap, --json, status]
   register: map_server_status
   changed_when: false
   check_mode: false

@@ -26,7 +26,7 @@
     - name: Unseal the keys
       ansible.builtin.command:
         argv:
-          - "{{ common_bin }}/wgmap"
+          - wgmap
           - restore
           - /run/wgmap-restore/backup
           - --decrypt-with
@@ -38,10 +38,10 @@
     - name: Install the keys
       ansible.builtin.copy:
         src: "/run/wgmap-restore/keys/{{ map_server_name }}/{{ item }}"
-        dest: "{{ map_server_state_dir }}/{{ item }}"
+        dest: "/var/lib/wgmap/{{ item }}"
         remote_src: true
-        owner: "{{ map_server_user }}"
-        group: "{{ map_server_user }}"
+        owner: wgmap-server
+        group: wgmap-server
         mode: "0600"
       loop: [mesh.key, control.key]
       check_mode: "{{ map_server_has_state | default(false) }}"

@@ -1,20 +1,26 @@
 ---
-# Required: shared_gateway_address, shared_gateway_key_file, shared_gateway_servers, and for each
-# machine shared_gateway_seat. Both machines of a pair have the same values, except for the seat.
+# Required: shared_gateway_address, and for each machine shared_gateway_seat. Both machines of a
+# pair have the same values, except for the seat.
 shared_gateway_name: edge
 
-# The file with the certificates of the servers' API, on the control host. If empty, the system's.
-shared_gateway_ca_file: ""
+# The pair's private key, on the control host. A missing file is made.
+shared_gateway_key_file: "{{ inventory_dir }}/{{ shared_gateway_name }}.key"
+
+# The URLs of the map servers' API. If empty, those of the inventory's servers.
+shared_gateway_servers: []
+# The file with the certificates of that API, on the control host. If empty, the system's.
+shared_gateway_ca_file: "{{ inventory_dir }}/api.crt"
 
 # The interface on which keepalived moves the address. If empty, something else must move it.
 shared_gateway_interface: ""
 shared_gateway_vrrp_id: 67
 
-# The limits of each tenant's agent, together with its wireguard-go.
-shared_gateway_memory_max: 512M
-shared_gateway_cpu_quota: 100%
+# Private or directly connected networks from which customers connect. Others get no answer.
+shared_gateway_client_networks: []
+# DNS servers for the Internet's names. If empty, those of the machine.
+shared_gateway_resolvers: []
 
 shared_gateway_map_server_group: map_servers
 
-# Further keys of tenants.toml, such as resolvers, client_networks or megabits_per_s.
+# Further keys of tenants.toml, such as megabits_per_s.
 shared_gateway_settings: {}

@@ -1,6 +1,6 @@
 ---
 argument_specs:
-  main:
+  validate:
     short_description: One machine of a shared gateway, with keepalived.
     options:
       shared_gateway_name:
@@ -16,17 +16,14 @@ argument_specs:
         required: true
         description: The floating IPv4 address, to which devices connect.
       shared_gateway_key_file:
-        type: path
-        required: true
+        type: str
         description: The pair's private key, on the control host. A missing file is made.
       shared_gateway_servers:
         type: list
         elements: str
-        required: true
-        description: The URLs of the map servers' admin API.
+        description: The URLs of the map servers' API; empty, those of the inventory's servers.
       shared_gateway_ca_file:
         type: str
-        default: ""
         description: The certificates of that API, on the control host; empty, those of the system.
       shared_gateway_interface:
         type: str
@@ -36,14 +33,6 @@ argument_specs:
         type: int
         default: 67
         description: The ID of the virtual router. Pairs on one link need different ones.
-      shared_gateway_memory_max:
-        type: str
-        default: 512M
-        description: The most memory for a tenant's agent, with its wireguard-go.
-      shared_gateway_cpu_quota:
-        type: str
-        default: 100%
-        description: The most processor time for the same, where one core is 100%.
       shared_gateway_map_server_group:
         type: str
         default: map_servers
@@ -51,4 +40,12 @@ argument_specs:
       shared_gateway_settings:
         type: dict
         default: {}
-        description: Further keys of C(tenants.toml), such as C(resolvers) or C(client_networks).
+        description: Further keys of C(tenants.toml), such as C(megabits_per_s).
+      shared_gateway_client_networks:
+        type: list
+        elements: str
+        description: Private or directly connected networks from which customers connect, as in a lab or behind CGNAT. The gateway answers no other such networks.
+      shared_gateway_resolvers:
+        type: list
+        elements: str
+        description: DNS servers for the Internet's names; empty, those of the machine.

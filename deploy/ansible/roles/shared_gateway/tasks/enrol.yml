@@ -6,78 +6,48 @@
   vars:
     agent_map_server_group: "{{ shared_gateway_map_server_group }}"
 
-- name: List the gateways
+- name: List the gateways and the tokens
   ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", --json, gateway, list]
+    argv: [wgmap, --json, "{{ item }}", list]
+  loop: [gateway, token]
   delegate_to: "{{ shared_gateway_enroller }}"
+  run_once: true
   register: shared_gateway_listed
   changed_when: false
 
-# The servers refuse another address or key for an existing gateway.
-- name: Add the gateway
-  ansible.builtin.command:
-    argv:
-      - "{{ common_bin }}/wgmap"
-      - gateway
-      - add
-      - "{{ shared_gateway_name }}"
-      - --address={{ shared_gateway_address }}
-      - --key={{ agent_group_public_key }}
-  delegate_to: "{{ shared_gateway_enroller }}"
-  changed_when: true
-  when: >-
-    shared_gateway_listed.stdout | from_json | selectattr('name', 'equalto', shared_gateway_name)
-    | selectattr('address', 'equalto', shared_gateway_address)
-    | selectattr('key', 'equalto', agent_group_public_key) | list == []
-
-- name: List the tokens
-  ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", --json, token, list]
-  delegate_to: "{{ shared_gateway_enroller }}"
-  register: shared_gateway_tokens
-  changed_when: false
-
-- name: Look for this machine's token
-  ansible.builtin.stat:
-    path: /etc/wgmap/tenants.token
-    get_checksum: false
-  register: shared_gateway_token_file
-
-- name: Make a token, unless both the servers and this machine have one
-  when: not (shared_gateway_seat_tokens | length > 0 and shared_gateway_token_file.stat.exists)
+- name: Enrol the machine
   vars:
+    shared_gateway_rows: >-
+      {{ shared_gateway_listed.results[0].stdout | from_json | selectattr('name', 'equalto', shared_gateway_name) }}
     shared_gateway_seat_tokens: >-
-      {{ shared_gateway_tokens.stdout | from_json | selectattr('gateway', 'equalto', shared_gateway_name)
+      {{ shared_gateway_listed.results[1].stdout | from_json | selectattr('gateway', 'equalto', shared_gateway_name)
          | selectattr('seat', 'equalto', shared_gateway_seat | int) | map(attribute='name') | list }}
+    shared_gateway_has_token: "{{ 'tenants.token' in common_machine.files }}"
   block:
-    - name: Revoke the token of the seat's former machine
-      ansible.builtin.command:
-        argv: ["{{ common_bin }}/wgmap", token, revoke, "{{ shared_gateway_seat_tokens | first }}"]
-      delegate_to: "{{ shared_gateway_enroller }}"
-      changed_when: true
-      when: shared_gateway_seat_tokens | length > 0
+    - name: Stop at a machine whose token was revoked
+      ansible.builtin.fail:
+        msg: >-
+          shared_gateway_seat: the token of {{ inventory_hostname }} was revoked, or a restore has lost it. Take the
+          machine out of the inventory, or give it a new token with -e common_overwrite=true
+      when: shared_gateway_has_token and shared_gateway_seat_tokens == [] and not common_overwrite | bool
 
-    - name: Create the token
+    # The servers refuse another address or key for an existing gateway, and accept the same again.
+    - name: Add the gateway
       ansible.builtin.command:
         argv:
-          - "{{ common_bin }}/wgmap"
-          - token
-          - create
-          - "{{ shared_gateway_token }}"
-          - --role=gateway
-          - --gateway={{ shared_gateway_name }}
-          - --seat={{ shared_gateway_seat }}
+          - wgmap
+          - gateway
+          - add
+          - "{{ shared_gateway_name }}"
+          - --address={{ shared_gateway_address }}
+          - --key={{ agent_group_public_key }}
       delegate_to: "{{ shared_gateway_enroller }}"
-      register: shared_gateway_created
+      throttle: 1
       changed_when: true
-      no_log: true
+      when: >-
+        shared_gateway_rows | selectattr('address', 'equalto', shared_gateway_address)
+        | selectattr('key', 'equalto', agent_group_public_key) | list == []
 
-    - name: Save the token
-      ansible.builtin.copy:
-        content: "{{ shared_gateway_created.stdout }}\n"
-        dest: /etc/wgmap/tenants.token
-        owner: root
-        group: root
-        mode: "0600"
-      diff: false
-      no_log: true
+    - name: Make a token, unless both the servers and this machine have one
+      ansible.builtin.include_tasks: token.yml
+      when: not (shared_gateway_has_token and shared_gateway_seat_tokens != [])

@@ -1,20 +1,47 @@
 ---
-- name: Install the tenants' resolver
-  ansible.builtin.apt:
-    name: dnsmasq-base
-    state: present
-    install_recommends: false
-    update_cache: true
-    cache_valid_time: 3600
-  when: "'dnsmasq-base installed' not in common_dpkg.stdout_lines"
+# Installs and configures a machine. It restarts nothing: run.yml does, on one machine at a time.
+- name: Inspect the machine  # noqa: var-naming[no-role-prefix]
+  wgmap.rollout.machine:
+  register: common_machine
 
-- name: Create the directory of the configuration
-  ansible.builtin.file:
-    path: /etc/wgmap
-    state: directory
+- name: Stop at a machine that was retired
+  ansible.builtin.fail:
+    msg: >-
+      shared_gateways: `wgmap-agent disable-tenants` has retired {{ inventory_hostname }}. Take it out of
+      the inventory, or let it serve again with -e common_overwrite=true
+  when: "'tenants.disabled' in common_machine.files and not common_overwrite | bool"
+
+- name: Install the package
+  ansible.builtin.include_role:
+    name: wgmap.rollout.common
+  vars:
+    common_package: wgmap-agent
+    common_further_packages: "{{ ['dnsmasq-base'] + (['keepalived'] if shared_gateway_interface else []) }}"
+
+- name: Write the configuration
+  wgmap.rollout.settings:
+    path: /etc/wgmap/tenants.toml
+    settings: "{{ shared_gateway_file_parts }}"
+    validate: [wgmap-agent, check-config, --tenants]
+    overwrite: "{{ common_overwrite }}"
+
+- name: Copy the API's certificates
+  ansible.builtin.copy:
+    content: "{{ lookup('ansible.builtin.file', shared_gateway_ca_file | expanduser, lstrip=true) }}\n"
+    dest: /etc/wgmap/tenants.crt
     owner: root
     group: root
-    mode: "0755"
+    mode: "0600"
+  when: shared_gateway_ca_file != '' and (shared_gateway_ca_file is file or not ansible_check_mode)
+
+- name: Open the firewall
+  wgmap.rollout.firewall:
+    owner: wgmap-tenants
+    rules:
+      - {interface: wgmap-t+, forward: true}
+      - protocol: vrrp
+        sources: "{{ shared_gateway_other_machines | wgmap.rollout.addresses(hostvars) }}"
+  when: common_firewall | bool
 
 - name: Provide the gateway key
   ansible.builtin.include_role:
@@ -26,51 +53,3 @@
 - name: Add the gateway, and this machine's token
   ansible.builtin.include_tasks: enrol.yml
   when: not ansible_check_mode
-
-- name: Copy the key and the API's certificates
-  ansible.builtin.copy:
-    src: "{{ item.src }}"
-    dest: /etc/wgmap/{{ item.name }}
-    owner: root
-    group: root
-    mode: "0600"
-  loop:
-    - {src: "{{ shared_gateway_key_file }}", name: tenants.key}
-    - {src: "{{ shared_gateway_ca_file }}", name: tenants.crt}
-  diff: false
-  when: item.src != ''
-
-- name: Write the configuration
-  ansible.builtin.template:
-    src: tenants.toml.j2
-    dest: /etc/wgmap/tenants.toml
-    owner: root
-    group: root
-    mode: "0600"
-
-- name: Write the units
-  ansible.builtin.template:
-    src: "{{ item.template }}.service.j2"
-    dest: /etc/systemd/system/{{ item.name }}.service
-    owner: root
-    group: root
-    mode: "0644"
-  loop: "{{ shared_gateway_units }}"
-  vars:
-    shared_gateway_program: "{{ item.program }}"
-
-- name: Run the supervisor
-  ansible.builtin.include_tasks: start.yml
-  when: not ansible_check_mode
-
-- name: Set up or remove keepalived
-  ansible.builtin.include_role:
-    name: wgmap.rollout.agent
-    tasks_from: "{{ 'companion' if shared_gateway_interface else 'remove_companion' }}"
-  vars:
-    agent_companion: "{{ shared_gateway_keepalived }}"
-    agent_group_address: "{{ shared_gateway_address }}"
-    agent_group_interface: "{{ shared_gateway_interface }}"
-    agent_group_vrrp_id: "{{ shared_gateway_vrrp_id }}"
-    # The check asks no tenant's agent: one tenant could otherwise make all others fail over.
-    agent_group_check: /usr/bin/systemctl --quiet is-active wgmap-tenants

@@ -1,12 +1,22 @@
 ---
-- name: Activate the release
+# The new supervisor restarts the tenants' agents, a few at a time.
+- name: Replace the package
   ansible.builtin.include_role:
     name: wgmap.rollout.common
-    tasks_from: activate
+    tasks_from: upgrade
   vars:
-    common_wanted_dir: "{{ shared_gateway_release_dir | default(common_release_dir) }}"
+    common_package: wgmap-agent
+    common_unit: wgmap-tenants
+    common_runs: "{{ common_version }}"
 
-# The new supervisor restarts the tenants' agents, a few at a time.
-- name: Run the supervisor of that release
-  ansible.builtin.include_tasks: start.yml
-  when: not ansible_check_mode
+- name: Wait for the new supervisor
+  when: common_upgraded is changed and not ansible_check_mode and 'tenants.disabled' not in common_machine.files
+  block:
+    # The package has only asked for the restart, and the old supervisor's status would still be read.
+    - name: Wait until the supervisor has restarted  # noqa: command-instead-of-module
+      ansible.builtin.command:
+        argv: [systemctl, start, wgmap-tenants]
+      changed_when: false
+
+    - name: Wait until the machine has the list of tenants
+      ansible.builtin.import_tasks: ready.yml

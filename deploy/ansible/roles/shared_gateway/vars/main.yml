@@ -1,16 +1,18 @@
 ---
 shared_gateway_token: "{{ shared_gateway_name }}-{{ shared_gateway_seat }}"
 shared_gateway_enroller: "{{ agent_answers[0].item }}"
-shared_gateway_units:
-  - {name: wgmap-tenants, template: wgmap-tenants}
-  - {name: wgmap-tenant-agent@, template: tenant@, program: agent}
-  - {name: wgmap-tenant-resolver@, template: tenant@, program: resolver}
+shared_gateway_other_machines: >-
+  {{ groups.shared_gateways | difference([inventory_hostname]) | sort | map('extract', hostvars)
+     | selectattr('shared_gateway_address', 'equalto', shared_gateway_address) | map(attribute='inventory_hostname') }}
 
-# keepalived runs as on the member of a group; see agent_companions.
-shared_gateway_keepalived:
-  program: keepalived
-  package: keepalived
-  service: wgmap-tenants-vrrp
-  config: /etc/wgmap/tenants-keepalived.conf
-  validate: keepalived --config-test --use-file=%s
-  failed_checks: 15  # A restart of the supervisor must not move the address.
+# The parts of tenants.toml, by the variable that decides each. An empty string says nothing.
+shared_gateway_file_parts:
+  shared_gateway_name: {gateway: "{{ shared_gateway_name }}", token_file: /etc/wgmap/tenants.token}
+  shared_gateway_seat: {seat: "{{ shared_gateway_seat | int }}"}
+  shared_gateway_key_file: {key_file: /etc/wgmap/tenants.key}
+  shared_gateway_servers:
+    servers: "{{ shared_gateway_servers or groups[shared_gateway_map_server_group] | wgmap.rollout.api_urls(hostvars) }}"
+  shared_gateway_ca_file: {ca_file: "{{ shared_gateway_ca_file and '/etc/wgmap/tenants.crt' }}"}
+  shared_gateway_client_networks: {client_networks: "{{ shared_gateway_client_networks or '' }}"}
+  shared_gateway_resolvers: {resolvers: "{{ shared_gateway_resolvers or '' }}"}
+  shared_gateway_settings: "{{ shared_gateway_settings }}"

@@ -1,0 +1,16 @@
+---
+# Tells the shared gateways and the monitoring of a changed set of servers, and of their certificates.
+- name: Collect the API's certificates
+  hosts: map_servers
+  gather_facts: false
+  tasks:
+    - name: Write api.crt
+      ansible.builtin.import_role:
+        name: wgmap.rollout.map_server
+        tasks_from: publish
+
+- name: Update the shared gateways
+  import_playbook: shared_gateways.yml
+
+- name: Update the monitoring
+  import_playbook: monitoring.yml

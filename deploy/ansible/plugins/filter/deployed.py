@@ -1,0 +1,216 @@
+"""A filter that keeps a deployment from undoing what somebody has set in the cluster by command.
+
+It follows the rule of the module ``settings``. A value that differs from the inventory is changed
+only if the last deployment has set it. Otherwise it stays if the inventory says nothing about it,
+and stops the hosts concerned if the inventory says something else. ``_Merge.settle`` is that rule.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+from typing import Any
+
+DOCUMENTATION = """
+name: keep_changes
+short_description: Combine the inventory with what commands have changed since the last deployment
+description:
+  - The result is the input of the filters C(enrolment) and C(group_changes).
+positional: cluster, deployed
+options:
+  _input:
+    description: The agents, as for C(enrolment), each with the C(policy_text) of its tenant.
+    type: list
+    elements: dict
+    required: true
+  cluster:
+    description:
+      - The lists C(peers), C(groups) and C(tenants) as C(wgmap --json) prints them, and
+        C(policies) with the text in force by tenant.
+    type: dict
+    required: true
+  deployed:
+    description: The item C(deployed) of the last deployment's result.
+    type: dict
+    required: true
+  overwrite:
+    description: Let the inventory win where it says something else.
+    type: bool
+    default: false
+"""
+
+EXAMPLES = """
+kept: "{{ agents | wgmap.rollout.keep_changes(cluster, deployed) }}"
+"""
+
+RETURN = """
+_value:
+  description:
+    - C(agents) are those that may go on, with the values that stay, and C(members) those of them
+      that the inventory puts into a group. C(conflicts) has a sentence by TENANT/NAME of each host
+      that must stop, C(suspended) lists the same for hosts that cannot join now, and
+      C(deployed) is what the next deployment must know.
+  type: dict
+"""
+
+ADVICE = "Change the inventory, or let it win with -e common_overwrite=true"
+PEER_KEYS = ("prefixes", "allowed_endpoints", "tags", "exit")
+GROUP_KEYS = ("prefixes", "address", "key", "port", "exit", "tags")
+VARIABLES = {"agent_group_key": "agent_group_key_file"}  # where the name is not that of the key
+
+Row = dict[str, Any]
+
+
+class _Merge:
+    """The values of one host, and of its group and its tenant."""
+
+    def __init__(self, deployed: dict[str, Row], *, overwrite: bool) -> None:
+        self._deployed = deployed
+        self._overwrite = overwrite
+        self.conflicts: list[str] = []
+        self.record: dict[str, Row] = {}
+
+    def settle(self, subject: str, prefix: str, wanted: Row, current: Row | None) -> Row:
+        """Return the values that ``subject`` shall have. It has ``current``, unless it is new.
+
+        An empty or false value says nothing. ``prefix`` and a key make the name of a variable.
+        """
+        self.record[subject] = {key: _canonical(key, value) for key, value in wanted.items()}
+        last = self._deployed.get(subject, {})
+        result = dict(wanted)
+        for key, value in (current or {}).items():
+            if _canonical(key, value) in (self.record[subject][key], last.get(key)):
+                continue
+            if not wanted[key]:
+                result[key] = value
+            elif not self._overwrite:
+                variable = VARIABLES.get(prefix + key, prefix + key)
+                found = "another policy" if key == "policy" and value else value or "none"
+                self.conflicts.append(
+                    f"{variable}: {subject} has {found}, which the last deployment has not set"
+                )
+        return result
+
+    def knows(self, subject: str) -> bool:
+        """Return whether a deployment has set values of ``subject``."""
+        return subject in self._deployed
+
+    def was_silent(self, subject: str, key: str) -> bool:
+        """Return whether the last deployment has left this value to the cluster."""
+        return self.knows(subject) and not self._deployed[subject][key]
+
+    def refuse(self, reason: str) -> None:
+        """Stop the host, unless the inventory shall win."""
+        if not self._overwrite:
+            self.conflicts.append(reason)
+
+
+def keep_changes(
+    agents: list[Row], cluster: Row, deployed: dict[str, Row], *, overwrite: bool = False
+) -> Row:
+    """Return the agents that may go on, those that must not, and the record of this deployment."""
+    tenants = {row["name"]: row for row in cluster["tenants"]}
+    peers = {(row["tenant"], row["name"].lower()): row for row in cluster["peers"]}
+    groups = {(row["tenant"], row["name"].lower()): row for row in cluster["groups"]}
+    keys = {row["control_key"] for row in cluster["peers"]}
+    result: Row = {"agents": [], "members": [], "conflicts": {}, "suspended": []}
+    record = dict(deployed)
+    for agent in agents:
+        name, tenant = agent["name"], agent["tenant"]
+        peer = peers.get((tenant, name.lower()))
+        merge = _Merge(deployed, overwrite=overwrite)
+        if peer is None and agent["control_key"] and agent["control_key"] not in keys:
+            merge.refuse(
+                f"agent_name: {name} had joined, but its peer was deleted, or a restore has lost it"
+            )
+        _settle_tenant(merge, agent, tenants.get(tenant), cluster["policies"].get(tenant, ""))
+        settled = _settle_peer(merge, agent, peer)
+        group = _settle_group(merge, agent, groups.get((tenant, agent["group"]["name"].lower())))
+        if merge.conflicts:
+            result["conflicts"][f"{tenant}/{name}"] = f"{'; '.join(merge.conflicts)}. {ADVICE}"
+        elif not agent["control_key"] and _is_suspended(tenants.get(tenant), peer):
+            result["suspended"].append(f"{tenant}/{name}")
+        else:
+            record |= merge.record
+            result["agents"].append(settled)
+            result["members"] += [agent | {"group": group}] if group else []
+    return result | {"deployed": record}
+
+
+def _is_suspended(*rows: Row | None) -> bool:
+    return any(row and row["suspended"] for row in rows)
+
+
+def _settle_tenant(merge: _Merge, agent: Row, row: Row | None, policy: str) -> None:
+    wanted = {"overlay": agent["overlay"], "domain": agent["domain"]}
+    # What a tenant only inherits, nobody has set.
+    current = {"overlay": row["overlay"]} if row and row["own_overlay"] else {}
+    current |= {"domain": row["domain"]} if row and row["domain"] else {}
+    merge.settle(f"tenant {agent['tenant']}", "agent_", wanted, current)
+    if agent["policy"]:
+        subject = f"the policy of tenant {agent['tenant']}"
+        was_set = row is not None and (policy or merge.knows(subject))
+        wanted = {"policy": agent["policy_text"] or " "}
+        merge.settle(subject, "agent_", wanted, {"policy": policy} if was_set else None)
+
+
+def _settle_peer(merge: _Merge, agent: Row, peer: Row | None) -> Row:
+    wanted = {key: agent[key] for key in PEER_KEYS} | {"group": agent["group"]["name"]}
+    subject = f"peer {agent['tenant']}/{agent['name']}"
+    current = None
+    # A host can join under any free name, so only its key shows that the values are its own.
+    if peer is not None and not peer["revoked"] and peer["control_key"] == agent["control_key"]:
+        current = {key: peer[key] for key in PEER_KEYS} | {"group": peer["group"] or ""}
+        if merge.was_silent(subject, "prefixes") and all(map(_is_address, peer["prefixes"])):
+            del current["prefixes"]  # They are from the pool.
+    values = merge.settle(subject, "agent_", wanted, current)
+    return agent | values | {"group": agent["group"] | {"name": values["group"]}}
+
+
+def _settle_group(merge: _Merge, agent: Row, row: Row | None) -> Row | None:
+    group = agent["group"]
+    if not group["name"]:
+        return None
+    current = None
+    if row is not None and row["state"] != "revoked":
+        current = {
+            "prefixes": _without_gateway_addresses(row["prefixes"], group["prefixes"]),
+            "address": row["address"] or "",
+            "key": row["gateway_key"] or "",
+            **{key: row[key] for key in ("port", "exit", "tags")},
+        }
+    subject = f"group {agent['tenant']}/{group['name']}"
+    wanted = {key: group[key] for key in GROUP_KEYS}
+    return group | merge.settle(subject, "agent_group_", wanted, current)
+
+
+def _without_gateway_addresses(prefixes: list[str], wanted: list[str]) -> list[str]:
+    """Return a group's prefixes without the pools' first addresses, which the cluster adds."""
+    networks = [ipaddress.ip_network(prefix) for prefix in prefixes]
+    added = {ipaddress.ip_network(pool[1]) for pool in networks if pool.num_addresses > 1}
+    added -= set(map(ipaddress.ip_network, wanted))
+    return [str(network) for network in networks if network not in added]
+
+
+def _is_address(prefix: str) -> bool:
+    return ipaddress.ip_network(prefix).num_addresses == 1
+
+
+def _canonical(key: str, value: Any) -> Any:
+    """Return a value in one spelling, which JSON keeps."""
+    if key in ("prefixes", "allowed_endpoints", "overlay"):
+        return sorted({str(ipaddress.ip_network(prefix)) for prefix in value})
+    if key == "policy":
+        return value and hashlib.sha256(value.strip().encode()).hexdigest()
+    if key == "address":
+        return value and str(ipaddress.ip_address(value))
+    spellings = {"tags": sorted, "group": str.lower, "port": int}
+    return spellings[key](value) if key in spellings else value
+
+
+class FilterModule:
+    """The entry point through which Ansible finds the filters."""
+
+    def filters(self) -> dict[str, Any]:
+        """Return the filters by name."""
+        return {"keep_changes": keep_changes}

@@ -1,0 +1,140 @@
+"""A module that reads, in one step, everything of a machine that the roles decide by."""
+
+from __future__ import annotations
+
+import platform
+import shutil
+import tomllib
+from pathlib import Path
+from typing import Any
+
+from ansible.module_utils.basic import AnsibleModule
+
+DOCUMENTATION = """
+module: machine
+short_description: Describe a machine, and what it has of wgmap
+description:
+  - Changes no file. It loads the kernel's WireGuard, to see whether there is one.
+author: The wgmap developers
+options: {}
+"""
+
+EXAMPLES = """
+- name: Inspect the machine
+  wgmap.rollout.machine:
+  register: common_machine
+"""
+
+RETURN = """
+distribution:
+  description: The end of the versions of packages for this machine, such as C(debian12).
+  type: str
+  returned: always
+codename:
+  description: The suite in an apt repository, such as C(bookworm).
+  type: str
+  returned: always
+architecture:
+  description: As dpkg names it.
+  type: str
+  returned: always
+packages:
+  description: The versions of those of the packages in question that are completely installed.
+  type: dict
+  returned: always
+has_wireguard:
+  description: Whether the kernel has WireGuard.
+  type: bool
+  returned: always
+server:
+  description: The map server's C(settings), whether it C(is_member) of a cluster, and C(free_mb).
+  type: dict
+  returned: always
+agent:
+  description:
+    - The public C(control_key) with which the agent has joined, or an empty string; and whether
+      it C(has_certificate).
+  type: dict
+  returned: always
+files:
+  description: The names of the files in C(/etc/wgmap).
+  type: list
+  elements: str
+  returned: always
+"""
+
+SETTINGS = Path("/etc/wgmap")
+SERVER_STATE = Path("/var/lib/wgmap")
+AGENT_STATE = Path("/var/lib/wgmap-agent")
+PACKAGES = (
+    "wgmap-*",
+    "wireguard-*",
+    "ca-certificates",
+    "dnsmasq-base",
+    "keepalived",
+    "polkitd",
+    "systemd-resolved",
+)
+
+
+def installed_packages(module: AnsibleModule) -> dict[str, str]:
+    """Return the versions by name. What an interrupted dpkg has left does not count."""
+    columns = "${Package} ${db:Status-Status} ${Version}\n"
+    _, listed, _ = module.run_command(["dpkg-query", "--show", "--showformat", columns, *PACKAGES])
+    rows = (line.split(" ") for line in listed.splitlines())
+    return {name: version for name, status, version in rows if status == "installed"}
+
+
+def has_wireguard(module: AnsibleModule) -> bool:
+    """Return whether the kernel has WireGuard, by the test that the packages' units make."""
+    if modprobe := module.get_bin_path("modprobe"):
+        module.run_command([modprobe, "wireguard"])
+    return Path("/sys/module/wireguard").exists()
+
+
+def describe_server(module: AnsibleModule) -> dict[str, Any]:
+    """Return the map server's settings and state."""
+    path = SETTINGS / "server.toml"
+    try:
+        settings = tomllib.loads(path.read_text()) if path.exists() else {}
+    except ValueError as error:
+        module.fail_json(msg=f"{path}: {error}; correct or delete the file")
+    disk = shutil.disk_usage(SERVER_STATE if SERVER_STATE.exists() else SERVER_STATE.parent)
+    return {
+        "settings": settings,
+        "is_member": (SERVER_STATE / "membership.json").exists(),
+        "free_mb": disk.free >> 20,
+    }
+
+
+def describe_agent(module: AnsibleModule) -> dict[str, Any]:
+    """Return the agent's identity."""
+    control_key = ""
+    if (AGENT_STATE / "identity.toml").exists():
+        wg = module.get_bin_path("wg")
+        if wg is None:
+            module.fail_json(msg="this host has joined, but lacks wg: apt install wireguard-tools")
+        secret = (AGENT_STATE / "control.key").read_text()
+        control_key = module.run_command([wg, "pubkey"], data=secret, check_rc=True)[1].strip()
+    return {"control_key": control_key, "has_certificate": (AGENT_STATE / "trust.key").exists()}
+
+
+def main() -> None:
+    """Print the description."""
+    module = AnsibleModule(argument_spec={}, supports_check_mode=True)
+    system = platform.freedesktop_os_release()
+    _, architecture, _ = module.run_command(["dpkg", "--print-architecture"], check_rc=True)
+    module.exit_json(
+        distribution=system["ID"] + system.get("VERSION_ID", ""),
+        codename=system.get("VERSION_CODENAME", ""),
+        architecture=architecture.strip(),
+        packages=installed_packages(module),
+        has_wireguard=has_wireguard(module),
+        server=describe_server(module),
+        agent=describe_agent(module),
+        files=sorted(path.name for path in SETTINGS.glob("*")),
+    )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,78 @@
+---
+# Compares the cluster with the inventory, and stops before a change if they cannot be made to agree.
+# The module leaves standard input open if it has no text, so an empty file is sent as a space.
+- name: Check the policy files and run their tests
+  ansible.builtin.command:
+    argv: [wgmap, policy, check, "-"]
+    stdin: "{{ lookup('ansible.builtin.file', item, rstrip=false) or ' ' }}"
+    stdin_add_newline: false
+  loop: "{{ agent_records | map(attribute='policy') | select | unique(case_sensitive=true) if agent_answers else [] }}"
+  delegate_to: "{{ agent_enroller }}"
+  run_once: true
+  changed_when: false
+  check_mode: false
+
+# Devices are peers too, but no inventory has them.
+- name: List the tenants, the hosts and the groups
+  ansible.builtin.command:
+    argv: "{{ ['wgmap', '--json'] + item }}"
+  loop: >-
+    {{ [['tenant', 'list'], ['peer', 'list', '--kind=host']]
+       + ([['group', 'list']] if agent_records | selectattr('group.name') else []) if agent_answers else [] }}
+  delegate_to: "{{ agent_enroller }}"
+  run_once: true
+  register: agent_listed
+  changed_when: false
+  check_mode: false
+
+- name: Read the policies in force
+  ansible.builtin.command:
+    argv: [wgmap, policy, show, "--tenant={{ item }}"]
+  loop: >-
+    {{ agent_records | selectattr('policy') | map(attribute='tenant')
+       | intersect(agent_listed.results[0].stdout | default('[]') | from_json | map(attribute='name')) }}
+  delegate_to: "{{ agent_enroller }}"
+  run_once: true
+  register: agent_in_force
+  changed_when: false
+  failed_when: agent_in_force.rc != 0 and 'has no policy' not in agent_in_force.stderr
+  check_mode: false
+
+- name: Compare the cluster with the inventory
+  ansible.builtin.set_fact:
+    agent_kept: "{{ agent_merged | dict2items | rejectattr('key', 'in', ['agents', 'members']) | items2dict }}"
+    agent_todo: "{{ agent_merged.agents | wgmap.rollout.enrolment(agent_peers, agent_tenants) }}"
+    agent_group_todo: "{{ agent_merged.members | wgmap.rollout.group_changes(agent_groups) }}"
+  vars:
+    agent_tenants: "{{ agent_listed.results[0].stdout | default('[]') }}"
+    agent_peers: "{{ agent_listed.results[1].stdout | default('[]') }}"
+    agent_groups: "{{ agent_listed.results[2].stdout | default('[]') }}"
+    agent_cluster:
+      tenants: "{{ agent_tenants | from_json }}"
+      peers: "{{ agent_peers | from_json }}"
+      groups: "{{ agent_groups | from_json }}"
+      policies: >-
+        {{ dict(agent_in_force.results | map(attribute='item') | zip(agent_in_force.results | map(attribute='stdout'))) }}
+    agent_deployed: >-
+      {{ lookup('ansible.builtin.file', agent_deployed_file) | from_json if agent_deployed_file is file else {} }}
+    agent_merged: >-
+      {{ agent_records | wgmap.rollout.keep_changes(agent_cluster, agent_deployed, overwrite=common_overwrite | bool) }}
+  run_once: true
+
+- name: Fail if a host or a group cannot be enrolled
+  ansible.builtin.assert:
+    that: agent_todo.refused + agent_group_todo.refused == []
+    fail_msg: "{{ (agent_todo.refused + agent_group_todo.refused) | join('; ') }}"
+    quiet: true
+  run_once: true
+
+- name: Stop where the inventory would undo a command
+  ansible.builtin.fail:
+    msg: "{{ agent_kept.conflicts[agent_path] }}"
+  when: agent_path in agent_kept.conflicts
+
+- name: Check the control host of the signed tenants
+  ansible.builtin.include_tasks: signer.yml
+  loop: "{{ agent_todo.trust_dirs.values() | list }}"
+  loop_control:
+    loop_var: agent_checked_dir
