@@ -11,7 +11,7 @@ from wgmap.net.errors import named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import closed_chains
 from wgmap_agent.host import reach
-from wgmap_agent.tenants import status
+from wgmap_agent.tenants import status, unanswered
 from wgmap_agent.tenants.addresses import LINK_PREFIX
 from wgmap_agent.tenants.config import TenantsConfig
 
@@ -24,7 +24,7 @@ def check(path: Path) -> list[Finding]:
 
 def check_reachability(config: TenantsConfig) -> list[Finding]:
     """Report the two obstacles to customers' packets that a new machine may have."""
-    return [_check_firewall(), _describe_clients(config)]
+    return [_check_firewall(), _check_clients(config)]
 
 
 def _check_firewall() -> Finding:
@@ -49,7 +49,9 @@ def _check_exit() -> Finding:
     return warned("exit", detail, "if a tenant has --gateway-exit, add a default route")
 
 
-def _describe_clients(config: TenantsConfig) -> Finding:
+def _check_clients(config: TenantsConfig) -> Finding:
+    if clients := unanswered.read(config.client_networks):
+        return warned("clients", unanswered.describe(clients), unanswered.FIX)
     networks = ", ".join(["the Internet", *map(str, config.client_networks)])
     others = "other private or directly connected networks need enable-tenants --client-network"
     return passed("clients", f"answered in {networks}; {others}")

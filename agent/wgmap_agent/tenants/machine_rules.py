@@ -32,6 +32,9 @@ from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
 from wgmap_agent.tenants.addresses import CONTROL_PORT, DATA_PORT, LINK_PREFIX, link_of
 
 COUNTERS = "gateway_in", "gateway_out", "exit_in", "exit_out", "other_in", "other_out"
+UNANSWERED = "unanswered"  # the set of closed addresses to which a handshake's answer was dropped
+UNANSWERED_S = 3600  # after the last drop
+_MAX_UNANSWERED = 1024
 SESSION_S = 200  # WireGuard uses a session for 180 s at most.
 # New sessions at one port of a tenant. The set has room for those of all slots.
 ENTRIES_PER_S = 100
@@ -327,10 +330,13 @@ def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
     """Return the chains for the three ports."""
     servers = {f"{address} . {port}" for address, port in machine.servers if address.version == 4}
     return (
-        chain(
+        dynamic_set(UNANSWERED, "type ipv4_addr", UNANSWERED_S, _MAX_UNANSWERED)
+        + chain(
             "to_closed_network",
             _lookup("ip daddr . udp dport", sorted(servers), "return"),
             *address_rules("daddr", machine.client_networks, "return"),
+            # Only a response shows that a client is there: agents also probe hosts' LAN addresses.
+            f"{_TYPE} 2 update @{UNANSWERED} {{ ip daddr }}",
             "drop",
         )
         + _tunnel_chains("data", machine.shares)

@@ -23,7 +23,7 @@ from wgmap.checksum import internet_checksum
 from wgmap.net.rawport import build_packet
 from wgmap.protocol import nat_probe
 from wgmap.protocol.shared_gateways import TenantBytes
-from wgmap_agent.tenants import machine_rules, neighbours
+from wgmap_agent.tenants import machine_rules, neighbours, unanswered
 from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
@@ -199,6 +199,21 @@ def test_a_tenant_has_only_the_listed_ways_and_a_flush_opens_no_other(site: Site
     assert {way: reached(*way) for way in WAYS} == WAYS
     site.machine.run("nft", "flush ruleset")  # the control
     assert reached(ACME, f"{ACME.address}:40001") == set(DESTINATIONS)
+
+
+def test_only_a_dropped_answer_to_a_handshake_names_its_client(site: Site) -> None:
+    def clients() -> list[str]:
+        with site.machine.entered():
+            return list(map(str, unanswered.read(())))
+
+    site.send_as(ACME, 51820, OUTSIDE["private"], INITIATION, DATA)
+    assert clients() == []
+    for name in ("Internet", "client network", "private", "neighbour"):
+        site.send_as(ACME, 20000, OUTSIDE[name], RESPONSE)
+    site.fit(TENANTS[:2])  # New rules keep the record.
+    assert clients() == ["10.1.0.1", "192.0.2.2"]
+    site.table.remove()
+    assert clients() == []
 
 
 def test_the_exit_does_not_lead_to_the_api_that_the_supervisor_asks(site: Site) -> None:

@@ -7,11 +7,14 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from wgmap.cli.checks import Finding
 from wgmap.config import read
 from wgmap.net.link_routes import LinkRoute
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.cli import doctor, main, tenants
 from wgmap_agent.host import reach
+
+LIST_KEYS = "wgmap.net.nftables.nftsets.list_keys"
 
 
 @pytest.fixture
@@ -21,6 +24,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(keys.encode())))
     monkeypatch.setattr("os.geteuid", lambda: 0)
     monkeypatch.setattr("wgmap.net.nftables.closed_chains.find", lambda *_: "ip filter FORWARD")
+    monkeypatch.setattr(LIST_KEYS, lambda *_: [])
     default_route = LinkRoute(ip_network("0.0.0.0/0"), 2, is_connected=False, has_carrier=True)
     monkeypatch.setattr(reach, "routes_to_internet", lambda: [default_route])
     monkeypatch.setattr(tenants, "Api", MagicMock())
@@ -61,6 +65,23 @@ def test_doctor_does_not_tell_the_machine_to_join(config: Path) -> None:
     set_up(config)
     findings = doctor.check(config.with_name("agent.toml"))
     assert [each.check for each in findings if each.verdict != "ok"] == ["firewall", "supervisor"]
+
+
+def test_doctor_warns_of_dropped_answers_until_their_network_is_a_client_network(
+    config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def finding() -> Finding:
+        findings = doctor.check(config.with_name("agent.toml"))
+        return next(each for each in findings if each.check == "clients")
+
+    set_up(config)
+    monkeypatch.setattr(LIST_KEYS, lambda *_: [bytes([100, 64, 0, 7])])
+    _, verdict, detail, advice = finding()
+    assert verdict == "warn"
+    assert "answers to 100.64.0.7 were dropped" in detail
+    assert "client_networks" in str(advice)
+    assert enable(config, "--client-network=100.64.0.0/10") == 0
+    assert finding().verdict == "ok"
 
 
 def test_doctor_warns_that_exits_forward_nothing_with_only_an_ipv6_default_route(
