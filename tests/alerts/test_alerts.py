@@ -82,7 +82,7 @@ CASES = {
     "gateway silent": Case(
         faults.silent_gateway,
         {"WgmapTenantNotServed": "tenant globex", "WgmapGatewayMachineSilent": "seat 1"},
-        {"ms1": "^healthy"},
+        {"ms1": "^degraded: gateway edge has no active machine"},
     ),
     "agent stopped": Case(
         lambda lab: faults.stopped(lab, "a2"), {"WgmapAgentDown": "a2"}, {"a2": "no agent answers"}

@@ -370,6 +370,7 @@ def test_a_tenant_that_is_not_served_is_named_and_repaired(gateway: SharedGatewa
             return any("evil" in line and reason in line for line in lines)
 
         wait_until(is_named_by_server, lambda: gateway.lab.wgmap("status", check=False))
+        assert "no active machine" not in gateway.lab.wgmap("status")
         for machine in gateway.machines:
             agent = machine.pid("evil")
             machine.namespace_of("evil").ip("link", "delete", "eth0")
@@ -495,6 +496,20 @@ def test_an_address_on_both_machines_is_reported(gateway: SharedGateway) -> None
         wait_until(lambda: SPLIT_BRAIN in cluster_status(), cluster_status)
     finally:
         gateway.move_address(first)
+    wait_until_working(gateway, *TENANTS)
+
+
+def test_an_address_on_neither_machine_is_an_outage(gateway: SharedGateway) -> None:
+    def has_outage() -> bool:
+        return any("no active machine" in each["what"] for each in gateway.lab.status()["problems"])
+
+    first = holder(gateway)
+    first.namespace.ip("address", "flush", "to", str(FLOATING))
+    try:
+        wait_until(has_outage, gateway.describe)
+    finally:
+        gateway.move_address(first)
+    wait_until(lambda: not has_outage(), gateway.describe)
     wait_until_working(gateway, *TENANTS)
 
 

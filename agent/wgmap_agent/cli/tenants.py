@@ -47,7 +47,7 @@ def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
     listed = api.new_list()
     assert listed is not None, "the first request has no ETag"
     problems = {tenant.id: "its machine is being set up" for tenant in listed.tenants}
-    api.report(SeatReport(problems, slots=listed.slots))
+    api.report(SeatReport(problems, slots=listed.slots, has_address=_is_active(config)))
 
     _save(config.key_file, key.encode())
     values["token_file"] = _save(path.with_suffix(".token"), read_text(config.token_file))
@@ -89,6 +89,14 @@ def _save(path: Path, text: str) -> str:
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from error
     return str(path)
+
+
+def _is_active(config: TenantsConfig) -> bool:
+    """Return whether a supervisor runs already, and has the floating address."""
+    try:
+        return status.read(config.directory).has_address
+    except UnavailableError:
+        return False
 
 
 def _wait_for_supervisor(directory: Path) -> None:

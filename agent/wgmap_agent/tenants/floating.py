@@ -30,6 +30,12 @@ class FloatingAddress:
         self._updates: dict[int, asyncio.Task[None]] = {}  # by slot
         self._lock = asyncio.Lock()
 
+    async def look_for(self, address: IPv4Address) -> None:
+        """Update ``is_here``, and leave the slots alone."""
+        async with self._lock:
+            own = await self._network.addresses()
+            self.is_here = any(each.interface.ip == address for each in own)
+
     async def use(self, address: IPv4Address) -> None:
         """Follow this address from now on."""
         self._address = address
@@ -50,9 +56,7 @@ class FloatingAddress:
     async def _pass_on(self) -> None:
         if self._address is None:
             return
-        async with self._lock:
-            own = await self._network.addresses()
-            self.is_here = any(each.interface.ip == self._address for each in own)
+        await self.look_for(self._address)
         for slot in self._slots.complete():
             if self._is_outdated(slot) and slot not in self._updates:
                 self._updates[slot] = asyncio.create_task(self._update(slot))

@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from ipaddress import IPv4Address
 from math import inf
 from typing import NamedTuple, NoReturn
 
@@ -34,7 +35,7 @@ from wgmap.protocol.shared_gateways import (
 )
 from wgmap.wg import keyfile
 from wgmap_agent.host import forwarding
-from wgmap_agent.tenants import files, health, neighbours, status
+from wgmap_agent.tenants import files, health, neighbours, status, unanswered
 from wgmap_agent.tenants.api import Api
 from wgmap_agent.tenants.config import TenantsConfig
 from wgmap_agent.tenants.core import MAX_STARTING, STARTING, Core, Start, Version
@@ -140,6 +141,7 @@ class Supervisor:
         # After a restart, the first report waits until the running agents have been checked.
         self._reported_at = now() if self._listed else -inf
         self._counted_at = self._reported_at + REPORT_GAP_S - REPORT_INTERVAL_S
+        self._has_unanswered_clients = False
         self._problems: dict[str, str] = {}  # by job
 
     async def run(self) -> None:
@@ -152,6 +154,7 @@ class Supervisor:
             self._repeat("slots", self._reconcile),
             self._repeat("floating address", self._floating.follow_change, pause_s=0),
             self._repeat("neighbours", self._limit_neighbours),
+            self._repeat("dropped answers", self._log_unanswered_clients, pause_s=SURVEY_S),
             self._repeat("status", self._write_status),
             self._table.keep(self._fit_table, log.warning),
         )
@@ -215,6 +218,8 @@ class Supervisor:
         old = self._next_plan
         if old and old.listed == listed and now() < self._planned_at + SURVEY_S:
             return
+        if old is None:  # The first plan can take long, and a report may be due before it.
+            await self._floating.look_for(IPv4Address(listed.address))
         machine = await asyncio.to_thread(find_machine, self._config, listed)
         self._planned_at = now()
         if old is None or old.listed != listed or old.machine != machine:
@@ -342,7 +347,7 @@ class Supervisor:
     def _make_report(self) -> SeatReport:
         """Return a report without counters."""
         problems = {each.id: text[:MAX_PROBLEM] for each, text in self._tenant_problems() if text}
-        return SeatReport(problems, slots=self._occupied)
+        return SeatReport(problems, slots=self._occupied, has_address=self._floating.is_here)
 
     async def _report_if_due(self) -> None:
         has_news = self._final_counters or self._make_report() != self._reported
@@ -361,6 +366,13 @@ class Supervisor:
         self._reported = report
         self._reported_at = now()
         self._final_counters = dict(self._final_counters.items() - counters.items())
+
+    async def _log_unanswered_clients(self) -> None:
+        """Log when the drops begin. A tenant can cause them, and must not fill the journal."""
+        clients = unanswered.read(self._config.client_networks)
+        if clients and not self._has_unanswered_clients:
+            log.warning(unanswered.describe(clients), fix=unanswered.FIX)
+        self._has_unanswered_clients = bool(clients)
 
     async def _write_status(self) -> None:
         problems = list(self._problems.values())

@@ -49,7 +49,7 @@ HOSTS_ONLINE = "hosts online"
 HOSTS_OFFLINE = "hosts offline"
 DEVICES = "devices"  # those that are not revoked
 GATEWAY = "gateway"  # a group with a gateway key that is not revoked
-UNHELD = "unheld"  # an active group whose prefixes no member holds
+UNHELD = "unheld"  # an active group without a holder, or whose holder is offline
 # Groups and devices never register, so they are "active" in place of the first two.
 PeerState: TypeAlias = Literal["registered", "enrolled", "active", "suspended", "revoked"]
 _ListKey: TypeAlias = tuple[str, int | None]  # a facet, and a tenant or None for the cluster
@@ -280,7 +280,12 @@ class Fleet:
             yield DEVICES
         if peer.spec.pools:
             yield GATEWAY
-        if is_own and peer.spec.as_group and state.is_active(peer) and state.holder(peer) is None:
+        if (
+            is_own
+            and peer.spec.as_group
+            and state.is_active(peer)
+            and not state.living_holder(peer)
+        ):
             yield UNHELD
 
     def _count_used(self, peer: Peer) -> tuple[_PoolKey, int]:

@@ -1,11 +1,16 @@
 """Finds the tenants that a shared gateway does not serve, and the reasons.
 
-A tenant is served if a member holds its group, and the machine of that member reports, without a
-problem for this tenant. A suspended tenant needs no service.
+A tenant is served if its group has a living holder, and the machine of that member reports, without
+a problem for this tenant. A suspended tenant needs no service.
+
+A tenant can make its own agents fail, so its faults are only warnings. An *outage* of the whole
+gateway is a problem of the cluster. It is judged by two facts on which no tenant has an influence:
+whether a machine's supervisor reports, and whether that machine has the floating address.
 """
 
 from collections.abc import Iterator
 from ipaddress import ip_address
+from itertools import starmap
 from typing import Literal, NamedTuple, TypeAlias
 
 from wgmap.protocol.shared_gateways import SEATS
@@ -70,20 +75,22 @@ class GatewayHealth:
 
     def _fault(self, tenant: Tenant, placement: Placement) -> Fault | None:
         state = self._state
-        if tenant.suspended or placement.leaving:
+        if not _needs_service(tenant, placement):
             return None
         if _is_cut_off(state, tenant):
             return Fault("revoked", "the gateway's peers in it are suspended or revoked")
         failures = self._failures.get(placement.group, {})
         reasons = self._absent | failures
         text = "; ".join(reasons[seat] for seat in sorted(reasons))
-        holder = state.holder(state.peers[placement.group])
+        group = state.peers[placement.group]
+        holder = state.holder(group)
         seats = dict(zip(placement.members, SEATS, strict=True))
-        if holder is not None and seats.get(holder.number) not in reasons:
+        has_machine_failed = holder is not None and seats.get(holder.number) in reasons
+        if state.living_holder(group) and not has_machine_failed:
             return Fault("failed", text, is_served=True) if failures else None
         if failures:
             return Fault("failed", text)
-        if holder is not None or len(self._absent) == len(SEATS):
+        if has_machine_failed or len(self._absent) == len(SEATS):
             return Fault("no_machine", text)
         address = ip_address(state.gateways[self._name].address)
         return Fault("unheld", f"no machine has the address {address} and a running agent")
@@ -92,6 +99,24 @@ class GatewayHealth:
         """Return whether one tenant has all the service that it needs."""
         fault = self._fault(tenant, placement)
         return fault is None or fault.is_served
+
+    def outage(self) -> Problem | None:
+        """Return a problem if tenants need service, and no reporting machine has the address."""
+        seats = self._state.seats_of(self._name)
+        reporting = (seat for seat in seats.values() if seat and seat.number not in self._absent)
+        if any(seat.has_address for seat in reporting):
+            return None
+        if not any(starmap(_needs_service, placed_tenants(self._state, self._name))):
+            return None
+        address = ip_address(self._state.gateways[self._name].address)
+        reasons = (
+            self._absent.get(number, f"the machine in seat {number} lacks the address {address}")
+            for number in seats
+        )
+        return Problem(
+            f"gateway {self._name} has no active machine for its tenants: {'; '.join(reasons)}",
+            f"on the machines of gateway {self._name}, check keepalived and run wgmap-agent doctor",
+        )
 
     def silence(self) -> dict[int, bool]:
         """Return for each seat that has had a machine whether that is silent."""
@@ -130,6 +155,10 @@ class GatewayHealth:
             verb = "has no standby for" if fault.is_served else "does not serve"
             what = f"gateway {self._name} {verb} {_describe(tenants[fault])}: {fault.text}"
             yield tenants[fault][0], Problem(what, fix)
+
+
+def _needs_service(tenant: Tenant, placement: Placement) -> bool:
+    return not (tenant.suspended or placement.leaving)
 
 
 def _is_cut_off(state: State, tenant: Tenant) -> bool:

@@ -74,7 +74,7 @@ class ClusterFacts(NamedTuple):
     has_votes: bool = True  # False on etcd, where one server is enough
     log_problems: Sequence[Problem] = ()
     port_problems: Sequence[Problem] = ()
-    group_problems: Sequence[Problem] = ()
+    outages: Sequence[Problem] = ()  # of shared gateways and groups, which are no server's fault
     unix_time: float = 0.0  # of the cluster
 
 
@@ -194,7 +194,7 @@ def capacity_problems(cluster: ClusterFacts, state: State) -> Iterator[Problem]:
 
 
 def unheld_problem(state: State, group: Peer) -> Problem:
-    """Describe a group whose prefixes no member holds."""
+    """Describe a group without a living holder."""
     label = f" of tenant {state.tenant_label(group.tenant)}" if group.tenant else ""
     members = " or ".join(_active_members(state, group))
     if not members:
@@ -206,7 +206,10 @@ def unheld_problem(state: State, group: Peer) -> Problem:
     fix = f"check wgmap-agent status on {members}"
     if group.spec.as_group and group.spec.as_group.address:
         fix += f", and that the address {ip_address(group.spec.as_group.address)} is there"
-    return Problem(f"no member holds the group {group.name}{label}, so it gets no traffic", fix)
+    what = f"no member holds the group {group.name}{label}, so it gets no traffic"
+    if holder := state.holder(group):
+        what += f": its last holder {holder.name} is offline"
+    return Problem(what, fix)
 
 
 def group_warnings(state: State, *numbers: int) -> list[str]:
@@ -280,7 +283,7 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
         yield Problem(description, "wait; if wgmap restore was interrupted, run it again")
     yield from cluster.port_problems
     yield from certificate_problems(cluster)
-    yield from cluster.group_problems
+    yield from cluster.outages
     current_notes = {name: note for name, note in notes.items() if name not in unreachable}
     yield from _clock_problems(current_notes)
     yield from _subscription_problems(current_notes)

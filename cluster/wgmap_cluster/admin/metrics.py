@@ -363,7 +363,7 @@ def _fleet_families(state: State, fleet: Fleet) -> Iterator[Metric]:
         yield gauge(f"{PREFIX}_{name}", text, fleet.count(facet))
     yield gauge(
         f"{PREFIX}_groups_unheld",
-        "Groups whose prefixes no member holds. Absent for a tenant without any.",
+        "Groups without a holder, or whose holder is offline. Absent for a tenant without any.",
         _unheld_groups(state, fleet),
         "tenant",
     )

@@ -21,7 +21,13 @@ if TYPE_CHECKING:
 COMMON = {"name": "name", "address": "address", "tenants": "tenants", "not served": "not_served"}
 COLUMNS = {**COMMON, "seats": "seats"}
 FIELDS = {**COMMON, "key": "key"}
-SEAT_COLUMNS = {"seat": "seat", "state": "state", "token": "token", "seen": "last_seen"}
+SEAT_COLUMNS = {
+    "seat": "seat",
+    "state": "state",
+    "has address": "has_address",
+    "token": "token",
+    "seen": "last_seen",
+}
 SLOT_COLUMNS = {name: name for name in ("tenant", "slot", "port", "exit", "state", "problem")}
 
 name_argument = click.argument("name", help="Name of the gateway.")

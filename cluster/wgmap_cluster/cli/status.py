@@ -38,10 +38,15 @@ SERVER_COLUMNS = {
 
 @click.command()
 @click.option("--check", is_flag=True, help="Exit with 1 unless the cluster is healthy.")
+@click.option(
+    "--servers-only",
+    is_flag=True,
+    help="Judge only the map servers. The outage of a shared gateway or a group is then a warning.",
+)
 @with_client
-def status(client: Client, check: bool) -> Report:
+def status(client: Client, check: bool, servers_only: bool) -> Report:
     """Show the cluster as this server sees it."""
-    view: StatusView = client.get("/v1/status")
+    view: StatusView = client.get("/v1/status", {"servers_only": "true"} if servers_only else None)
     fields = CLUSTER_FIELDS | ({"signed": "signed"} if view["signed"] else {})
     paragraphs = (
         format_health(view["health"]["state"], view["health"]["text"], view["problems"]),

@@ -27,7 +27,7 @@ FIRST_PORT = 20_000
 PORTS_PER_SLOT = 3
 LAST_PORT = FIRST_PORT + PORTS_PER_SLOT * SLOTS - 1
 LINK_NETWORK = "198.18.0.0/15"  # of the links between a machine and its tenants
-REPORT_INTERVAL_S = 30.0  # A machine also reports soon after its problems have changed.
+REPORT_INTERVAL_S = 30.0  # A machine also reports soon after each change.
 SILENCE_S = 120.0  # without a report; then the machine counts as gone
 SIGNED_GROUP = "shared-gateway"  # its name in a signed tenant, where no server chooses names
 MAX_PROBLEM = 120  # characters; the servers cut off the rest
@@ -155,6 +155,7 @@ class SeatReport(Struct, frozen=True, forbid_unknown_fields=True):
     problems: Annotated[dict[str, str], Meta(max_length=SLOTS)] = {}  # why one is not served
     counters: Annotated[dict[str, TenantBytes], Meta(max_length=2 * SLOTS)] = {}
     slots: OccupiedSlots = ()  # of the tenants that it has; it has disconnected all others
+    has_address: bool = False  # the floating one, which makes it the active machine
 
 
 def tenants_path(gateway: str, seat: int) -> str:

@@ -74,12 +74,16 @@ class FleetSummary:
         await self._fleet.settle(caller.select_tenant(self._machine.state, tenant))
         return self.summarize(caller.select_tenant(self._machine.state, tenant))
 
-    def group_problems(self) -> list[Problem]:
-        """Describe the groups that nobody holds. Tenants' and empty ones are only warnings."""
+    def outages(self) -> list[Problem]:
+        """Describe the shared gateways without an active machine, and the groups that nobody holds.
+
+        Tenants' groups and empty ones are only warnings.
+        """
+        gateways = filter(None, (health.outage() for health in self._gateways().values()))
         self._fleet.step(0)
         groups = self._fleet.first(UNHELD, 0, MAX_WARNINGS)
         used = (group for group in groups if self._fleet.count(group_facet(group.number)))
-        return [unheld_problem(self._machine.state, group) for group in used]
+        return [*gateways, *(unheld_problem(self._machine.state, group) for group in used)]
 
     def summarize(self, tenant: int | None = None) -> FleetView:
         """Return the figures without waiting. Just after a start they may be incomplete."""
@@ -128,7 +132,7 @@ class FleetSummary:
 
     def _gateway_warnings(self) -> Iterator[WarningView]:
         for health in self._gateways().values():
-            for what, fix in health.seat_problems():
+            for what, fix in filter(None, (health.outage(), *health.seat_problems())):
                 yield {"tenant": DEFAULT_TENANT.name, "what": what, "fix": fix}
             for tenant, (what, fix) in health.tenant_problems():
                 yield {"tenant": tenant, "what": what, "fix": fix}

@@ -97,10 +97,16 @@ class Status:
         """Report a problem for as long as another program has this port."""
         self._ports.append(port)
 
-    def show_status(self) -> StatusView:
-        """Show the cluster as this server sees it."""
+    def show_status(self, servers_only: bool = False) -> StatusView:
+        """Show the cluster as this server sees it.
+
+        With ``servers_only``, the outage of a shared gateway or a group is a warning, no problem.
+        """
         facts = self._collect_facts()
         problems = self.health.find_problems(facts)
+        if servers_only:
+            outages = {what for what, _ in facts.outages}
+            problems = [problem for problem in problems if problem["what"] not in outages]
         log_status = self._log.status()
         state = self._machine.state
         counts = state.counts()
@@ -180,7 +186,7 @@ class Status:
             has_votes=self._voters is not None,
             log_problems=log_status.problems,
             port_problems=[port.problem for port in self._ports if port.problem],
-            group_problems=self._fleet.group_problems(),
+            outages=self._fleet.outages(),
             unix_time=self._time.unix_time(),
         )
 

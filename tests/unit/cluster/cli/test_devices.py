@@ -171,6 +171,22 @@ async def test_a_group_that_nobody_holds_is_a_problem(cluster: Cluster) -> None:
     assert await problems() == unheld
 
 
+async def test_a_group_is_unheld_while_its_holder_is_offline(cluster: Cluster) -> None:
+    async def readings(*, is_online: bool) -> tuple[int, str | None, float]:
+        await cluster.apply(SetPresence((Presence(2, is_online, 1),)))
+        holder = (await json_of(cluster, "group show access"))["holder"]
+        await cluster.api.fleet.settle()
+        unheld = metrics._unheld_groups(cluster.machine.state, cluster.api.fleet)
+        return (await wgmap(cluster, "status", "--check")).code, holder, unheld["default"]
+
+    await hold(cluster)
+    assert await readings(is_online=True) == (0, "gw1", 0)
+    assert await readings(is_online=False) == (1, None, 1)
+    [warning] = (await json_of(cluster, "status --check --servers-only"))["warnings"]
+    assert "group access, so it gets no traffic: its last holder gw1 is offline" in warning["what"]
+    assert await readings(is_online=True) == (0, "gw1", 0)
+
+
 @pytest.mark.parametrize("change", ["delete", "revoke", "suspend", "set --no-group"])
 async def test_the_loss_of_a_gateways_last_member_is_named(cluster: Cluster, change: str) -> None:
     what = "the group access has no active member, so its devices get no traffic"

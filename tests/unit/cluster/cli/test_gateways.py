@@ -34,10 +34,10 @@ from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.http import auth
-from wgmap_cluster.state.commands import Hold
+from wgmap_cluster.state.commands import Expire, Hold, SetPresence
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.rows import Audit, Event
+from wgmap_cluster.state.rows import Audit, Event, Presence
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.notes import ClusterTime
 
@@ -46,6 +46,7 @@ KEY = PublicKey(state_machine.key(77))
 INIT = f"trust init --tenant acme --gateway-key {SECRET.public}"
 DELETE_ACME = "tenant delete acme --with-peers --yes --json"
 FOR_EDGE = "--role gateway --gateway edge"
+HEALTHY = (ExitCode.OK, "healthy: all 3 servers answer authoritatively")
 ADD_WEST = f"gateway add west --address 192.0.2.101 --key {KEY}"
 
 
@@ -55,6 +56,7 @@ class Isp:
 
     opened: Opened
     tokens: dict[int, str]
+    active_seat: int | None = 1  # whose machine has the floating address
 
     @property
     def state(self) -> State:
@@ -96,7 +98,8 @@ class Isp:
     async def report(self, seat: int, **problems: str) -> tuple[int, Any]:
         listed = await self.listed()
         by_id = {listed[name].id: problem for name, problem in problems.items()}
-        body = {"problems": by_id, "slots": [tenant.slot for tenant in listed.values()]}
+        slots = [tenant.slot for tenant in listed.values()]
+        body = {"problems": by_id, "slots": slots, "has_address": seat == self.active_seat}
         return await self.opened.ask("POST", seat_path("edge", seat), self.tokens[seat], json=body)
 
     async def hold(self, tenant: int) -> None:
@@ -110,6 +113,11 @@ class Isp:
     async def warnings(self) -> list[str]:
         status = json.loads(await self.run("status --json"))
         return [row["what"] for row in (*status["problems"], *status["warnings"])]
+
+    async def verdict(self, *options: str) -> tuple[int, str]:
+        """Return the exit code of ``status --check``, and its first line."""
+        ended = await wgmap(self.opened.cluster, "status", "--check", *options)
+        return ended.code, ended.out.splitlines()[0]
 
     def series(self, name: str) -> list[dict[str, str]]:
         """Return the labels of a metric's samples that are not 0."""
@@ -412,6 +420,60 @@ async def test_status_and_metrics_name_a_tenant_that_is_not_served(
     await expect("revoked", "the gateway's peers in it are suspended or revoked")
     isp.opened.cluster.fresh = False  # No report can reach a server without a quorum.
     assert isp.series("machine_silent") == []
+
+
+async def test_a_gateway_with_tenants_and_no_active_machine_fails_the_check(
+    isp: Isp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def expect_outage(reasons: str) -> None:
+        what = f"gateway edge has no active machine for its tenants: {reasons}"
+        code, line = await isp.verdict()
+        assert code == ExitCode.FAILED
+        assert line.startswith(f"degraded: {what}. Next:")
+        assert await isp.verdict("--servers-only") == HEALTHY
+        status = json.loads(await isp.run("status --servers-only --json"))
+        assert (status["problems"], status["warnings"][0]["what"]) == ([], what)
+
+    assert await isp.verdict() == HEALTHY  # Nobody needs the gateway yet.
+    await isp.add_customer("acme")
+    await expect_outage("seat 1 has no machine; seat 2 has no machine")
+    await isp.report(1)
+    await isp.hold(1)
+    assert await isp.verdict() == HEALTHY
+    let_machines_fall_silent(monkeypatch)
+    await isp.report(2)
+    standby = "the machine in seat 2 lacks the address 192.0.2.100"
+    await expect_outage(f"the machine in seat 1 is silent; {standby}")
+    isp.active_seat = 2
+    await isp.report(2)
+    assert await isp.verdict() == HEALTHY
+    let_machines_fall_silent(monkeypatch)
+    await expect_outage("the machine in seat 1 is silent; the machine in seat 2 is silent")
+    await isp.run("tenant suspend acme")
+    assert await isp.verdict() == HEALTHY
+
+
+async def test_no_fault_of_a_gateways_only_tenant_fails_the_check(isp: Isp) -> None:
+    async def expect_only_a_warning() -> None:
+        assert any("does not serve tenant acme" in each for each in await isp.warnings())
+        assert await isp.verdict() == HEALTHY
+
+    for seat in SEATS:
+        await isp.report(seat)
+    await isp.add_signed_customer()
+    await expect_only_a_warning()  # Its agents have not started yet.
+    await isp.hold(1)
+    _, member, _ = isp.state.managed_peers(1)
+    for is_online in (True, False):
+        await isp.opened.cluster.apply(SetPresence((Presence(member.number, is_online, 1),)))
+    await expect_only_a_warning()
+    await isp.opened.cluster.apply(Expire(1e6, (member.number,)))
+    await expect_only_a_warning()
+    for seat in SEATS:
+        await isp.report(seat, acme="its certificate is damaged")
+    await expect_only_a_warning()
+    await isp.sign("peer delete phone")
+    await expect_only_a_warning()
 
 
 async def test_a_tenant_learns_of_its_outage_but_nothing_of_the_machines(isp: Isp) -> None:
