@@ -212,7 +212,7 @@ def test_only_a_dropped_answer_to_a_handshake_names_its_client(site: Site) -> No
         site.send_as(ACME, 20000, OUTSIDE[name], RESPONSE)
     site.fit(TENANTS[:2])  # New rules keep the record.
     assert clients() == ["10.1.0.1", "192.0.2.2"]
-    site.table.remove()
+    site.machine.run("nft", "flush ruleset")
     assert clients() == []
 
 
