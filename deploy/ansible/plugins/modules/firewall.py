@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_network
 from itertools import groupby, product
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from ansible.module_utils.basic import AnsibleModule
 
@@ -32,7 +32,7 @@ options:
     type: str
     required: true
   rules:
-    description: All rules of the owner. Each has either O(rules[].protocol) or O(rules[].interface).
+    description: All rules of the owner. Each has either a protocol or an interface.
     type: list
     elements: dict
     required: true
@@ -335,9 +335,13 @@ class Firewalld:
     name = "firewalld"
     INACTIVE = 36, 252  # DBUS_ERROR and NOT_RUNNING
     # An interface has only one zone, so there is one for each combination of (input, forwarding).
-    ZONES = {(True, False): "trusted", (False, True): "wgmap-forward", (True, True): "wgmap-router"}
+    ZONES: ClassVar = {
+        (True, False): "trusted",
+        (False, True): "wgmap-forward",
+        (True, True): "wgmap-router",
+    }
     # Only a policy admits forwarding into a zone.
-    FORWARDING = {
+    FORWARDING: ClassVar = {
         "policies/wgmap-from": '<policy target="ACCEPT"><ingress-zone name="wgmap-forward"/>'
         '<ingress-zone name="wgmap-router"/><egress-zone name="ANY"/></policy>',
         "policies/wgmap-to": '<policy target="ACCEPT"><ingress-zone name="ANY"/>'
@@ -423,7 +427,8 @@ class Firewalld:
             )
 
     def _rich_rules(self, rules: set[Rule], zones: dict[str, Section]) -> set[Entry]:
-        names = {self._default_zone} | {name for name, zone in zones.items() if zone.filters_input}
+        names = {name for name, zone in zones.items() if zone.filters_input}
+        names = (names - set(self.ZONES.values())) | {self._default_zone}
         texts = set()
         for rule in rules:
             if rule.interface:
