@@ -340,12 +340,13 @@ class Firewalld:
         (False, True): "wgmap-forward",
         (True, True): "wgmap-router",
     }
-    # Only a policy admits forwarding into a zone.
+    # Only a policy admits forwarding into a zone. The two zones share no policy, because
+    # firewalld 1.3 stops applying a policy when any of its zones loses its last interface.
+    _POLICY = '<policy target="ACCEPT"><ingress-zone name="{}"/><egress-zone name="{}"/></policy>'
     FORWARDING: ClassVar = {
-        "policies/wgmap-from": '<policy target="ACCEPT"><ingress-zone name="wgmap-forward"/>'
-        '<ingress-zone name="wgmap-router"/><egress-zone name="ANY"/></policy>',
-        "policies/wgmap-to": '<policy target="ACCEPT"><ingress-zone name="ANY"/>'
-        '<egress-zone name="wgmap-forward"/><egress-zone name="wgmap-router"/></policy>',
+        "policies/wgmap-fwd-from": _POLICY.format("wgmap-forward", "ANY"),
+        "policies/wgmap-fwd-to": _POLICY.format("ANY", "wgmap-forward"),
+        "policies/wgmap-router-to": _POLICY.format("ANY", "wgmap-router"),
         "zones/wgmap-forward": "<zone></zone>",
         "zones/wgmap-router": '<zone target="ACCEPT"></zone>',
     }
