@@ -119,7 +119,6 @@ alerts)
     ;;
 rollout)
     scripts/setup.sh rollout machines
-    link_collection
     WGMAP_ROLLOUT=1 pytest_verbosely "${@:-tests/rollout}"
     ;;
 release)

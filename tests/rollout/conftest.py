@@ -1,7 +1,8 @@
 """The machines that all rollout tests share, from the first deployment to the removal.
 
 The tests run in the order of their files, and each starts from the state that the previous test
-left. ``make test-long SUITE=rollout`` runs them; ``make test`` does not.
+left. Each of the files 2 to 8 needs only the first deployment, and those with 9 have machines of
+their own. ``make test-long SUITE=rollout`` runs them; ``make test`` does not.
 """
 
 import logging
@@ -15,7 +16,6 @@ import pytest
 from rollout import releases
 from rollout.fleet import Fleet
 from rollout.site import Site
-from wgmap import __version__
 
 FAILED = pytest.StashKey[bool]()
 LOG = logging.getLogger(__name__)
@@ -23,19 +23,17 @@ collect_ignore_glob = [] if os.environ.get("WGMAP_ROLLOUT") else ["test_*.py"]
 
 
 @pytest.fixture(scope="session")
-def wheelhouses(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """Return the wheelhouses of two consecutive releases."""
-    directory = tmp_path_factory.mktemp("releases")
-    now, after = (releases.build(version, directory) for version in (__version__, releases.NEXT))
-    return now, after
+def packages() -> Path:
+    """Return the directory with the packages of two consecutive releases. Do not write to it."""
+    return releases.packages()
 
 
 @pytest.fixture(scope="session")
-def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
+def fleet(packages: Path) -> Iterator[Fleet]:
     """Boot the machines, and print the durations of the playbooks at the end."""
     began = time.monotonic()
     with Site() as site:
-        fleet = Fleet(site, wheelhouses[0])
+        fleet = Fleet(site, packages)
         LOG.info("machines booted after %.1f s", time.monotonic() - began)
         yield fleet
         for recap in fleet.recaps:

@@ -13,7 +13,9 @@ from rollout.commands import SiteError
 from rollout.plays import Play, Recap
 from rollout.site import Site
 from rollout.watching import Watching, watching
+from wgmap import __version__
 from wgmap.errors import WgmapError
+from wgmap.wg.keys import PrivateKey
 from wgmap_agent.host.control_client import request
 
 SERVERS = ("ms1", "ms2", "ms3")
@@ -42,19 +44,24 @@ class Fleet:
     def __init__(
         self,
         site: Site,
-        wheelhouse: Path,
+        packages: Path,
         servers: Sequence[str] = (*SERVERS, SPARE),
         agents: Sequence[str] = AGENTS,
     ) -> None:
         """Boot the machines of ``site``, which is open."""
         self.site = site
-        self.wheelhouse = wheelhouse
+        self.packages = packages
+        self.release = __version__  # the one that the inventory names
         self.servers = [name for name in servers if name != SPARE]
         self.agents = list(agents)  # the enrolled agents
         self._listed_agents = agents  # those of the inventory
+        self.monitors: list[str] = []  # the group monitoring
         self.variables: dict[str, Any] = {}  # further ones, for all hosts
         self.agent_variables = dict(VARIABLES)
         self.recaps: list[Recap] = []
+        backup_key = site.directory / "backup.key"
+        backup_key.touch(mode=0o600)
+        backup_key.write_text(f"{PrivateKey.generate().encode()}\n")
         for number, name in enumerate(servers, FIRST_SERVER):
             site.add(name, number)
         for number, name in enumerate(agents, FIRST_AGENT):
@@ -65,15 +72,15 @@ class Fleet:
 
     def inventory(self) -> dict[str, Any]:
         """Return the inventory as it is now."""
-        spare = {SPARE: self._host(SPARE)} if SPARE in self.site.machines else {}
         return {
             "all": {
                 "vars": {
                     "ansible_user": "root",
                     "ansible_python_interpreter": "/usr/bin/python3",
-                    "common_wheelhouse": str(self.wheelhouse),
+                    "common_packages": str(self.packages),
+                    "common_version": self.release,
                     "common_overlay": OVERLAY,
-                    "agent_jitter_s": 2,
+                    "agent_jitter_s": 1,
                     **self.variables,
                 },
                 "children": {
@@ -81,7 +88,7 @@ class Fleet:
                         "hosts": {name: self._host(name) for name in self.servers},
                         "vars": {"map_server_metrics": "{{ ansible_host }}:9342"},
                     },
-                    "monitoring": {"hosts": spare},
+                    "monitoring": {"hosts": {name: self._host(name) for name in self.monitors}},
                     "agents": {
                         "hosts": {
                             name: self._host(name) | self.agent_variables[name]

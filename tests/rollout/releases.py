@@ -1,36 +1,88 @@
-"""Releases to roll out: wheelhouses built from the source tree, each with its own version."""
+"""The Debian packages of two consecutive releases: this source tree's, and ``NEXT``.
 
+They are cached by a hash of their sources, so all runs and checkouts on a machine share a build.
+``NEXT`` is the same code with another version.
+"""
+
+import fcntl
+import hashlib
 import shutil
+import tempfile
+import time
 from pathlib import Path
 
 from rollout import suites
+from rollout.commands import run
 from rollout.site import REPOSITORY
 from wgmap import __version__
 
-PARTS = (
+NEXT = f"{__version__}.post1"
+SOURCES = (
     "agent",
-    "chaos",
     "cluster",
     "common",
-    "deploy",
-    "scripts",
+    "deploy/ansible/roles/monitoring/files",  # the server's package has the alerts
+    "deploy/debian",
+    "deploy/requirements.lock",
+    "deploy/requirements-build.lock",
+    "scripts/package.py",
+    "scripts/wheelhouse.sh",
+    "tests/rollout/releases.py",
     "pyproject.toml",
-    "README.md",
     "LICENSE",
 )
-NEXT = f"{__version__}.post1"
+UNUSED_S = 7 * 24 * 3600  # after which a build is deleted
 
 
-def build(version: str, directory: Path) -> Path:
-    """Build the wheelhouse of a version from a copy of the tree; raises SiteError."""
-    tree = directory / f"tree-{version}"
-    tree.mkdir()
-    for part in PARTS:
-        source = REPOSITORY / part
-        copy = shutil.copytree if source.is_dir() else shutil.copy
-        copy(source, tree / part)
-    module = tree / "common/wgmap/__init__.py"
-    module.write_text(module.read_text().replace(__version__, version))
-    built = suites.CHOSEN.build(tree, directory)
-    shutil.rmtree(tree)
-    return built
+def packages() -> Path:
+    """Return the directory with both releases, which others share; raises SiteError."""
+    cache = Path(suites.CACHE, "packages")
+    cache.mkdir(parents=True, exist_ok=True)
+    directory = cache / f"{suites.CHOSEN.name}-{_digest()}"
+    with (cache / f"{suites.CHOSEN.name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not directory.exists():
+            with tempfile.TemporaryDirectory(dir=cache) as work:
+                _build(Path(work)).rename(directory)
+        directory.touch()
+        for other in cache.glob(f"{suites.CHOSEN.name}-*"):
+            if other.stat().st_mtime < time.time() - UNUSED_S:
+                shutil.rmtree(other)
+    return directory
+
+
+def _digest() -> str:
+    digest = hashlib.sha256()
+    for source in (REPOSITORY / name for name in SOURCES):
+        for file in sorted(source.rglob("*")) if source.is_dir() else [source]:
+            if file.is_file() and "__pycache__" not in file.parts:
+                digest.update(bytes(file.relative_to(REPOSITORY)))
+                digest.update(hashlib.sha256(file.read_bytes()).digest())
+    return digest.hexdigest()[:12]
+
+
+def _build(work: Path) -> Path:
+    """Build all packages into a new directory below ``work``, and return it."""
+    directory = work / "packages"
+    directory.mkdir()
+    shared = [REPOSITORY, work]
+    wheelhouse = suites.CHOSEN.run(shared, "scripts/wheelhouse.sh", work).splitlines()[-1]
+    suites.CHOSEN.run(shared, "python3", "scripts/package.py", wheelhouse, directory)
+    for package in sorted(directory.glob("*.deb")):
+        _repack_as_next(package, work / package.stem)
+    return directory
+
+
+def _repack_as_next(package: Path, tree: Path) -> None:
+    """Write a copy of a package with the version NEXT beside it; ``tree`` is scratch space."""
+    run("dpkg-deb", "--raw-extract", package, tree)
+    [module] = tree.glob("usr/lib/**/wgmap/__init__.py")
+    for file in (module, tree / "DEBIAN/control"):
+        file.write_text(file.read_text().replace(__version__, NEXT))
+    # Python never compares the packaged bytecode with its source.
+    compile_module = "python3", "-Im", "compileall", "-f", "--invalidation-mode=unchecked-hash"
+    suites.CHOSEN.run([tree], *compile_module, module)
+    checksums = "find usr -type f -exec md5sum {} + > DEBIAN/md5sums"
+    run("env", f"--chdir={tree}", "sh", "-c", checksums)
+    target = package.with_name(package.name.replace(__version__, NEXT))
+    run("dpkg-deb", "-Zzstd", "-z1", "--root-owner-group", "--build", tree, target)

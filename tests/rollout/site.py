@@ -49,7 +49,7 @@ class Site:
 
     def __init__(self) -> None:
         """Create nothing yet; see ``open``."""
-        self.directory = Path(tempfile.mkdtemp(prefix="wgmap-rollout-"))
+        self.directory = Path(tempfile.mkdtemp(prefix="wgmap-rollout-"))  # has the inventory
         self.prefix = f"wr{secrets.token_hex(3)}"
         self.machines: dict[str, Machine] = {}
         self.key = self.directory / "id_ed25519"
@@ -169,7 +169,7 @@ class Site:
 
     def _environment(self) -> dict[str, str]:
         return {
-            "ANSIBLE_COLLECTIONS_PATH": str(REPOSITORY / "build/ansible"),
+            "ANSIBLE_COLLECTIONS_PATH": str(self.directory / "collections"),
             "ANSIBLE_CONFIG": str(REPOSITORY / "deploy/ansible/ansible.example.cfg"),
             "ANSIBLE_PRIVATE_KEY_FILE": str(self.key),
             "ANSIBLE_SSH_ARGS": " ".join((*self._ssh_options(), "-o", "ControlPersist=600s")),
@@ -194,6 +194,9 @@ class Site:
         # Create the device as udev does, because the host's may be accessible only to root.
         os.mknod(self.directory / "tun", 0o666 | stat.S_IFCHR, os.makedev(10, 200))
         (self.directory / "tun").chmod(0o666)
+        collection = self.directory / "collections/ansible_collections/wgmap/rollout"
+        collection.parent.mkdir(parents=True)
+        collection.symlink_to(REPOSITORY / "deploy/ansible")
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key)
         run("ip", "netns", "add", self.bridge)
         inside = ("ip", "-n", self.bridge)
@@ -207,6 +210,8 @@ class Site:
         layers = f"lowerdir={suites.CHOSEN.base},upperdir={folder}/upper,workdir={folder}/work"
         run("mount", "-t", "overlay", "overlay", "-o", layers, machine.root)
         (machine.root / "etc/hostname").write_text(f"{machine.name}\n")
+        # The machines lose their processes but never their page cache, so fsync only costs time.
+        (machine.root / "etc/dpkg/dpkg.cfg.d/unsafe-io").write_text("force-unsafe-io\n")
         ssh = machine.root / "root/.ssh"
         ssh.mkdir(mode=0o700, exist_ok=True)
         (ssh / "authorized_keys").write_text(self.key.with_suffix(".pub").read_text())

@@ -59,17 +59,8 @@ class Suite:
         command = "env", f"WGMAP_ROOTS={CACHE}", SCRIPT, "root", self.name, *options
         return Path(run(*command, timeout_s=BUILD_S).strip())
 
-    def build(self, tree: Path, directory: Path) -> Path:
-        """Build the wheelhouse of a source tree into ``directory``, and return its path."""
-        printed = self._run([tree, directory], "scripts/wheelhouse.sh", directory)
-        return Path(printed.splitlines()[-1])
-
-    def package(self, tree: Path, wheelhouse: Path, directory: Path) -> None:
-        """Build the packages of a wheelhouse into ``directory``."""
-        shared = [tree, wheelhouse.parent, directory]
-        self._run(shared, "python3", "scripts/package.py", wheelhouse, directory)
-
-    def _run(self, shared: list[Path], *command: object) -> str:
+    def run(self, shared: list[Path], *command: object) -> str:
+        """Run a build command on this release, in the first of the ``shared`` directories."""
         return run(SCRIPT, "build", self.name, *shared, "--", *command, timeout_s=BUILD_S)
 
 
