@@ -1,7 +1,7 @@
 """The machines that all rollout tests share, from the first deployment to the removal.
 
 The tests run in the order of their files, and each starts from the state that the previous test
-left. Each of the files 2 to 8 needs only the first deployment, and those with 9 have machines of
+left. Each of the files 2 to 8 needs only the first deployment; 6 and 9 have machines of
 their own. ``make test-long SUITE=rollout`` runs them; ``make test`` does not.
 """
 

@@ -3,11 +3,15 @@
 import contextlib
 import json
 import shlex
+import shutil
 import time
-from collections.abc import Callable, Iterable, Sequence
+import tomllib
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
+
+import tomlkit
 
 from rollout.commands import SiteError
 from rollout.plays import Play, Recap
@@ -24,7 +28,8 @@ AGENTS = ("a1", "a2", "a3")
 # The last bytes of the addresses.
 FIRST_SERVER = 11
 FIRST_AGENT = 21
-PROGRAMS = ("wgmap", "wgmap-agent", "wgmap-server")
+AGENT_CONFIG = "etc/wgmap/agent.toml"  # below a machine's root
+SERVER_CONFIG = "etc/wgmap/server.toml"
 OVERLAY = ["10.66.0.0/16", "fd66::/32"]
 # a1 has no prefixes in the inventory, so it gets the first address of the overlay.
 EIDS = {"a1": "10.66.0.1", "a2": "10.66.2.1", "a3": "10.66.3.1"}
@@ -33,6 +38,12 @@ VARIABLES: dict[str, dict[str, Any]] = {
     "a2": {"agent_prefixes": ["10.66.2.1/32"]},
     "a3": {"agent_prefixes": ["10.66.3.1/32"], "agent_allowed_endpoints": ["10.77.0.0/24"]},
 }
+# A purge leaves the users, as is usual in Debian, and forwarding, on which others may rely by now.
+REMAINS = (
+    "find /etc /opt /usr /var/cache /var/lib -name '*wgmap*' -not -path '/etc/sysctl.d/*';"
+    " ip -br link | grep wgm; ip route show table all | grep wgm; ip rule | grep 'lookup 4342';"
+    " ip netns; nft list tables | grep wgmap; pgrep -l 'wireguard|dnsmasq|wgmap|keepalived'"
+)
 SETTLED_S = 120.0
 POLL_S = 0.25
 T = TypeVar("T")
@@ -51,6 +62,7 @@ class Fleet:
         """Boot the machines of ``site``, which is open."""
         self.site = site
         self.packages = packages
+        self.source = {"common_packages": str(packages)}  # where Ansible finds them
         self.release = __version__  # the one that the inventory names
         self.servers = [name for name in servers if name != SPARE]
         self.agents = list(agents)  # the enrolled agents
@@ -77,7 +89,7 @@ class Fleet:
                 "vars": {
                     "ansible_user": "root",
                     "ansible_python_interpreter": "/usr/bin/python3",
-                    "common_packages": str(self.packages),
+                    **self.source,
                     "common_version": self.release,
                     "common_overlay": OVERLAY,
                     "agent_jitter_s": 1,
@@ -117,6 +129,20 @@ class Fleet:
         self.site.write_inventory(self.inventory())
         return self.site.play(name, *arguments)
 
+    def install(self, name: str, package: str, release: str = __version__) -> str:
+        """Install a package by hand, and return what dpkg prints."""
+        [file] = self.packages.glob(f"{package}_{release}-*.deb")
+        shutil.copy(file, self.site.machines[name].root / "mnt")
+        return self.on(name, f"dpkg --install /mnt/{file.name}")
+
+    @contextlib.contextmanager
+    def editing(self, name: str, file: str) -> Iterator[dict[str, Any]]:
+        """Yield a TOML file of a machine, and write it back as an editor would."""
+        path = self.site.machines[name].root / file
+        document = tomlkit.parse(path.read_text())
+        yield document
+        path.write_text(tomlkit.dumps(document))
+
     # -- machine status ----------------------------------------------------------------------
 
     def on(self, name: str, command: str, *, check: bool = True) -> str:
@@ -153,7 +179,16 @@ class Fleet:
 
     def version(self, name: str) -> str:
         """Return the release that is installed on a machine."""
-        return self.on(name, "wgmap-agent --version").split()[-1]
+        program = "wgmap-server" if name in self.servers else "wgmap-agent"
+        return self.on(name, f"{program} --version").split()[-1]
+
+    def settings(self, name: str, file: str) -> dict[str, Any]:
+        """Return the content of a TOML file of a machine."""
+        return tomllib.loads((self.site.machines[name].root / file).read_text())
+
+    def remains(self, name: str) -> str:
+        """Return the files, interfaces, rules and processes of wgmap on a machine, one a line."""
+        return self.on(name, REMAINS, check=False)
 
     def watch(self, source: str = "a1", target: str = "a2", asker: str = "a3") -> Watching:
         """Watch a flow between two agents, and lookups by a third; a context manager."""

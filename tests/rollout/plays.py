@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 PLAY_S = 1800.0
+OVERWRITE = "-e", "common_overwrite=true"
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,11 @@ class Recap:
             if title.rpartition(" : ")[2] == task:
                 found += re.findall(r"^changed: \[(\S+)\]", lines, re.MULTILINE)
         return found
+
+    def error(self, host: str) -> str:
+        """Return the lines that report a host's failed tasks."""
+        pattern = rf"^(?:fatal|failed): \[{re.escape(host)}[] ].*"
+        return "\n".join(re.findall(pattern, self.output, re.MULTILINE))
 
     def _count(self, what: str) -> dict[str, int]:
         _, _, recap = self.output.rpartition("PLAY RECAP")

@@ -8,7 +8,6 @@ import fcntl
 import hashlib
 import shutil
 import tempfile
-import time
 from pathlib import Path
 
 from rollout import suites
@@ -46,7 +45,7 @@ def packages() -> Path:
                 _build(Path(work)).rename(directory)
         directory.touch()
         for other in cache.glob(f"{suites.CHOSEN.name}-*"):
-            if other.stat().st_mtime < time.time() - UNUSED_S:
+            if other.stat().st_mtime < directory.stat().st_mtime - UNUSED_S:
                 shutil.rmtree(other)
     return directory
 

@@ -3,26 +3,37 @@
 import itertools
 import json
 import re
+import sys
+from pathlib import Path
 
 import pytest
 
-from rollout.fleet import AGENTS, PROGRAMS, Fleet, eid
+from rollout.commands import run
+from rollout.fleet import AGENTS, Fleet, eid
 from wgmap.protocol.joining import START
 from wgmap_chaos.lab.ping import first_reply_ms
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
 REPLY_S = 5.0
+HANDSHAKE = """
+import socket, ssl, sys
+_, host, certificates = sys.argv
+connection = socket.create_connection((host, 8443))
+ssl.create_default_context(cafile=certificates).wrap_socket(connection, server_hostname=host)
+"""
 
 
 def test_looking_at_empty_machines_changes_nothing(fleet: Fleet) -> None:
     recap = fleet.play("deploy", "--check")
     assert set(recap.changed) >= {*fleet.servers, *AGENTS}
     for name in (*fleet.servers, *AGENTS):
-        assert fleet.on(name, "ls -d /opt/wgmap /etc/wgmap /var/lib/wgmap*", check=False) == ""
+        assert fleet.remains(name) == ""
 
 
 def test_a_deployment_leaves_agents_that_are_registered(fleet: Fleet) -> None:
-    assert "fatal:" not in fleet.play("deploy").output
+    output = fleet.play("deploy").output
+    assert "fatal:" not in output
+    assert f"https://{fleet.site.machines['ms1'].address}:8443" in output
     fleet.settle()
     peers = fleet.peers()
     assert sorted(peers) == sorted(AGENTS)
@@ -39,15 +50,21 @@ def test_hosts_join_with_invitations_that_appear_in_no_log(fleet: Fleet) -> None
 
 
 @pytest.mark.parametrize("machine", ["ms1", "a1"])
-def test_shells_complete_the_programs(fleet: Fleet, machine: str) -> None:
-    assert fleet.completed(machine, "wgmap", "peer", "rev") == ["revoke"]
-    assert fleet.completed(machine, "wgmap-agent", "ro") == ["rotate-key"]
-    assert fleet.completed(machine, "wgmap-server", "che") == ["check-state"]
-    assert fleet.known_to_zsh(machine) == {name: f"_{name}" for name in PROGRAMS}
+def test_the_installed_packages_have_no_test_harness(fleet: Fleet, machine: str) -> None:
+    modules = fleet.on(machine, "find /usr/lib/wgmap-* -type d -printf '%f\\n'").split()
+    assert "wgmap" in modules
+    assert "wgmap_chaos" not in modules
+
+
+def test_the_certificates_beside_the_inventory_verify_every_server(fleet: Fleet) -> None:
+    site = fleet.site
+    client = "ip", "netns", "exec", site.bridge, sys.executable, "-c", HANDSHAKE
+    for name in fleet.servers:
+        run(*client, site.machines[name].address, site.directory / "api.crt")
 
 
 def test_the_same_again_changes_nothing(fleet: Fleet) -> None:
-    for arguments in ((), ("--check",), ("--limit", "a1")):
+    for arguments in ((), ("--check", "--limit", "ms2,a1")):
         recap = fleet.play("deploy", *arguments)
         assert set(recap.changed.values()) == {0}, (arguments, recap.changed, recap.output[-8000:])
 
@@ -76,7 +93,9 @@ def test_private_keys_stay_where_they_were_made(fleet: Fleet) -> None:
             mode, user, path = line.split()
             assert (mode, user[:6]) == ("600", "wgmap-"), line
             secrets[name, path] = fleet.on(name, f"cat {path}")
+    for name in fleet.servers:
+        secrets[name, "api"] = fleet.on(name, "sed -n 2p /etc/wgmap/api.key")
     assert len(set(secrets.values())) == len(secrets)
-    written = (fleet.site.directory / "inventory.yml", fleet.site.log)  # on the control host
+    written = [fleet.site.log, *filter(Path.is_file, fleet.site.directory.iterdir())]
     for text in (path.read_text() for path in written):
         assert not any(secret in text for secret in secrets.values())

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from rollout.fleet import Fleet, eid
-from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab.ping import first_reply_ms
 
 LOG = logging.getLogger(__name__)
@@ -16,54 +15,51 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
 
 
 @pytest.fixture(scope="module")
-def backup(fleet: Fleet, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """Take a backup; return its directory and the file with its decryption key."""
-    folder = tmp_path_factory.mktemp("backup")
-    key = PrivateKey.generate()
-    secret = folder / "operator.key"
-    secret.touch(mode=0o600)
-    secret.write_text(f"{key.encode()}\n")
-    files = folder / "files"
-    fleet.play("backup", "-e", f"backup_dir={files}", "-e", f"backup_encrypt_to={key.public}")
-    return files, secret
+def backups(fleet: Fleet) -> Path:
+    """Take a backup, encrypted to the key beside the inventory; return its directory."""
+    fleet.play("backup")
+    return fleet.site.directory / "backups"
 
 
-def test_a_backup_is_one_file_of_each_server(fleet: Fleet, backup: tuple[Path, Path]) -> None:
-    found = {path.name: path.stat().st_mode & 0o777 for path in backup[0].iterdir()}
+def test_a_backup_is_one_file_of_each_server(fleet: Fleet, backups: Path) -> None:
+    found = {path.name: path.stat().st_mode & 0o777 for path in backups.iterdir()}
     assert found == {f"{name}.wgmap": 0o600 for name in fleet.servers}
 
 
-def test_a_forgotten_option_does_not_replace_the_keys(
-    fleet: Fleet, backup: tuple[Path, Path]
-) -> None:
-    before = {path: path.read_bytes() for path in backup[0].iterdir()}
-    recap = fleet.try_play("backup", "-e", f"backup_dir={backup[0]}")
+def test_a_missing_key_does_not_replace_the_backups(fleet: Fleet, backups: Path) -> None:
+    before = {path: path.read_bytes() for path in backups.iterdir()}
+    key = fleet.site.directory / "backup.key"
+    hidden = key.rename(key.with_suffix(".hidden"))
+    try:
+        recap = fleet.try_play("backup")
+    finally:
+        hidden.rename(key)
     assert recap.code == 2
-    assert "backup_without_keys=true" in recap.output
-    assert {path: path.read_bytes() for path in backup[0].iterdir()} == before
+    assert "backup.key" in recap.output
+    assert {path: path.read_bytes() for path in backups.iterdir()} == before
 
 
-def test_a_restore_refuses_servers_that_live(fleet: Fleet, backup: tuple[Path, Path]) -> None:
-    recap = fleet.try_play("restore", "-e", f"backup_dir={backup[0]}")
+@pytest.mark.usefixtures("backups")
+def test_a_restore_refuses_servers_that_live(fleet: Fleet) -> None:
+    recap = fleet.try_play("restore")
     assert recap.code == 2
     assert "has the state of a cluster" in recap.output
     fleet.settle()
 
 
-def test_all_servers_are_lost_and_agents_come_back(fleet: Fleet, backup: tuple[Path, Path]) -> None:
-    files, secret = backup
+def test_all_servers_are_lost_and_agents_come_back(fleet: Fleet, backups: Path) -> None:
     before = fleet.peers()
-    restore = "restore", "-e", f"backup_dir={files}", "-e", f"backup_key={secret}"
-    os.utime(files / "ms1.wgmap", (0, 0))  # it was down when the last backups were taken
+    os.utime(backups / "ms1.wgmap", (0, 0))  # it was down when the last backups were taken
     with fleet.watch() as watched:
         for name in fleet.servers:
             fleet.site.kill(name)
             fleet.site.wipe(name)
         fleet.site.boot(fleet.servers)
         fleet.play("servers")  # by mistake: they get new keys
-        assert "runs with other keys than those of its backup" in fleet.try_play(*restore).output
-        fleet.play("uninstall", "--limit", "map_servers", "-e", "confirm=yes")
-        assert re.search(r"Restore the newest, ms[23]", fleet.play(*restore).output)
+        assert "runs with other keys than those of its backup" in fleet.try_play("restore").output
+        for name in fleet.servers:
+            fleet.on(name, "dpkg --purge wgmap-server")
+        assert re.search(r"Restore the newest, ms[23]", fleet.play("restore").output)
         fleet.settle()
     LOG.info("%s", watched)
     assert not watched.lost, watched

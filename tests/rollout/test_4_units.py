@@ -6,11 +6,11 @@ import re
 
 import pytest
 
-from rollout.fleet import AGENTS, Fleet, eid
+from rollout.fleet import AGENTS, SERVER_CONFIG, Fleet, eid
 from rollout.watching import Watched
 
 LOG = logging.getLogger(__name__)
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 SERVER = "wgmap-server.service"
 AGENT = "wgmap-agent.service"
 DAEMONS = [("ms1", SERVER), ("a1", AGENT)]
@@ -145,18 +145,14 @@ def test_a_reload_drops_nothing(fleet: Fleet) -> None:
     noticed_nothing(watched)
 
 
-def test_a_changed_unit_comes_into_use_by_a_restart_that_nobody_notices(fleet: Fleet) -> None:
-    leader = fleet.status()["leader"]
-    changed = next(name for name in fleet.servers if name != leader)
-    before = {name: fleet.property(name, SERVER, "InvocationID") for name in fleet.servers}
-    for name in (leader, changed):
-        fleet.on(name, f"echo '# by hand' >> /etc/systemd/system/{SERVER}")
+def test_a_changed_variable_comes_into_use_and_nobody_notices(fleet: Fleet) -> None:
+    before = {name: pids(fleet, name)["replica"] for name in fleet.servers}
+    fleet.variables["map_server_backups_keep"] = 5
     with fleet.watch() as watched:
-        recap = fleet.play("deploy", "--tags", "servers")
-    assert set(recap.changed_in("Restart the service")) == {leader, changed}
-    assert len(recap.changed_in("Transfer leadership")) in (1, 2)  # leadership may move twice
-    after = {name: fleet.property(name, SERVER, "InvocationID") for name in fleet.servers}
-    assert {name for name in fleet.servers if before[name] != after[name]} == {leader, changed}
+        fleet.play("servers")
+    for name in fleet.servers:
+        assert fleet.settings(name, SERVER_CONFIG)["backup"]["keep"] == 5
+        assert pids(fleet, name)["replica"] != before[name]
     fleet.settle()
     noticed_nothing(watched)
 
@@ -233,15 +229,18 @@ def test_the_responder_comes_first_and_the_admin_process_last(fleet: Fleet) -> N
 
 
 def test_the_processes_that_strangers_reach_have_no_capability(fleet: Fleet) -> None:
-    restart = f"/etc/wgmap/server.toml && systemctl restart {SERVER}"
-    fleet.on("ms1", rf"sed -i '/^\[control]$/a tls_port = 443' {restart}")
+    with fleet.editing("ms1", SERVER_CONFIG) as settings:
+        settings.setdefault("control", {})["tls_port"] = 443
     try:
+        fleet.on("ms1", f"systemctl restart {SERVER}")
         fleet.on("ms1", "openssl s_client -connect 127.0.0.1:443 </dev/null")
         for role in ("admin", "tls"):
             status = fleet.on("ms1", f"cat /proc/{pids(fleet, 'ms1')[role]}/status")
             assert re.search(r"CapPrm:\s0{16}", status), role
     finally:
-        fleet.on("ms1", f"sed -i '/^tls_port = 443$/d' {restart}")
+        with fleet.editing("ms1", SERVER_CONFIG) as settings:
+            del settings["control"]["tls_port"]
+        fleet.on("ms1", f"systemctl restart {SERVER}")
     fleet.settle()
 
 

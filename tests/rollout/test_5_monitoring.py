@@ -3,6 +3,7 @@
 import json
 import shutil
 import urllib.parse
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from rollout.fleet import AGENTS, SPARE, Fleet
 from rollout.site import REPOSITORY
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 UNIT = """[Service]
 ExecStart=/usr/bin/prometheus --config.file=/etc/prometheus/prometheus.yml \
 --storage.tsdb.path=/run/prometheus --web.listen-address=127.0.0.1:9090
@@ -23,14 +24,18 @@ ASK = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).rea
 
 
 @pytest.fixture(scope="module", autouse=True)
-def prometheus(fleet: Fleet) -> None:
+def prometheus(fleet: Fleet) -> Iterator[None]:
     """Install Debian's Prometheus and our files on the machine."""
     root = fleet.site.machines[SPARE].root
     for program in ("prometheus", "promtool"):
         shutil.copy(REPOSITORY / ".venv-rollout/bin" / program, root / "usr/bin" / program)
     (root / "etc/systemd/system/prometheus.service").write_text(UNIT)
     fleet.on(SPARE, "systemctl daemon-reload")
+    fleet.monitors.append(SPARE)
     fleet.play("monitoring", "-e", WRITTEN, "-e", "monitoring_interval_s=1")
+    yield
+    fleet.monitors.clear()
+    fleet.on(SPARE, "systemctl disable --now prometheus")
 
 
 def ask(fleet: Fleet, path: str, **query: str) -> Any:
@@ -81,4 +86,3 @@ def test_every_panel_shows_something(fleet: Fleet) -> None:
 def test_the_same_again_changes_nothing(fleet: Fleet) -> None:
     recap = fleet.play("monitoring", "-e", WRITTEN, "-e", "monitoring_interval_s=1")
     assert set(recap.changed.values()) == {0}
-    fleet.on(SPARE, "systemctl disable --now prometheus")

@@ -12,10 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from rollout import releases, suites
+from rollout import releases
 from rollout.fleet import OVERLAY, Fleet, eid
 from rollout.site import REPOSITORY, Site
-from wgmap import __version__
 
 LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
@@ -24,23 +23,12 @@ SERVER = "wgmap-server"
 
 
 @pytest.fixture(scope="module")
-def fleet(
-    wheelhouses: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Fleet]:
-    """Boot ms1 and a1 to a3, with the packages of two releases in /mnt."""
-    packages = tmp_path_factory.mktemp("packages")
-    for wheelhouse in wheelhouses:
-        suites.CHOSEN.package(REPOSITORY, wheelhouse, packages)
+def fleet(packages: Path) -> Iterator[Fleet]:
+    """Boot ms1 and a1 to a3."""
     with Site() as site:
-        fleet = Fleet(site, wheelhouses[0], ["ms1"])
+        fleet = Fleet(site, packages, ["ms1"])
         fleet.agents.clear()
-        for machine in site.machines.values():
-            shutil.copytree(packages, machine.root / "mnt", dirs_exist_ok=True)
         yield fleet
-
-
-def install(fleet: Fleet, machine: str, package: str, version: str = __version__) -> str:
-    return fleet.on(machine, f"dpkg --install /mnt/{package}_{version}-*.deb")
 
 
 def write(fleet: Fleet, machine: str, path: str, text: str) -> None:
@@ -58,7 +46,7 @@ def addresses(fleet: Fleet, machine: str, name: str) -> set[str]:
 
 
 def test_a_map_server_starts_from_its_package(fleet: Fleet) -> None:
-    assert "sudo wgmap-server init" in install(fleet, "ms1", SERVER)
+    assert "sudo wgmap-server init" in fleet.install("ms1", SERVER)
     assert fleet.on("ms1", "stat -c '%U %a' /var/lib/wgmap") == "wgmap-server 700"
     overlay = " ".join(f"--overlay {prefix}" for prefix in OVERLAY)
     fleet.on("ms1", f"wgmap-server init {overlay}")
@@ -67,7 +55,7 @@ def test_a_map_server_starts_from_its_package(fleet: Fleet) -> None:
 
 
 def test_a_host_joins_at_its_first_boot_with_cloud_init(fleet: Fleet) -> None:
-    install(fleet, "a2", AGENT)
+    fleet.install("a2", AGENT)
     assert fleet.on("a2", "find /var/lib /etc -path '*wgmap*' -name '*.key'") == ""
     invitation = fleet.on("ms1", f"wgmap invite --prefix {eid('a2')}/32")
     user_data = (REPOSITORY / "deploy/cloud-init.yml").read_text().replace("INVITATION", invitation)
@@ -86,7 +74,7 @@ def test_a_host_joins_at_its_first_boot_with_cloud_init(fleet: Fleet) -> None:
 def test_a_host_with_a_package_joins_with_one_command(fleet: Fleet) -> None:
     began = time.monotonic()
     invitation = fleet.on("ms1", "wgmap invite")
-    assert "sudo wgmap-agent join" in install(fleet, "a1", AGENT)
+    assert "sudo wgmap-agent join" in fleet.install("a1", AGENT)
     joined = fleet.on("a1", f"echo {invitation} | wgmap-agent join")
     fleet.on("a1", f"ping -nc1 -W10 {eid('a2')}")
     LOG.info("invite, install, join and first ping: %.1f s", time.monotonic() - began)
@@ -122,7 +110,7 @@ def test_short_names_stay_with_the_search_domain_of_the_host(fleet: Fleet) -> No
 
 
 def test_a_clone_joins_as_a_new_host(fleet: Fleet) -> None:
-    install(fleet, "a3", AGENT)
+    fleet.install("a3", AGENT)
     original, clone = (fleet.site.machines[name].root for name in ("a1", "a3"))
     shutil.copytree(original / "var/lib/wgmap-agent", clone / "var/lib/wgmap-agent")
     fleet.on("a3", "systemctl enable --now --no-block wgmap-agent")
@@ -143,7 +131,7 @@ def test_packages_have_completions_and_manual_pages(fleet: Fleet) -> None:
 
 
 def test_a_machine_has_both_packages_and_keeps_one_without_the_other(fleet: Fleet) -> None:
-    install(fleet, "a3", SERVER)
+    fleet.install("a3", SERVER)
     invitation = fleet.on("ms1", "wgmap server invite a3")
     fleet.on("a3", f"echo {invitation} | wgmap-server join")
     fleet.servers.append("a3")
@@ -153,7 +141,7 @@ def test_a_machine_has_both_packages_and_keeps_one_without_the_other(fleet: Flee
     # The cluster is not "healthy", because it reports the earlier clone for a quarter of an hour.
     assert [entry["authoritative"] for entry in fleet.status("a3")["servers"]] == [True, True]
     assert "skuid" in fleet.on("a3", "nft list table inet wgmap_ports")
-    install(fleet, "a3", AGENT)
+    fleet.install("a3", AGENT)
     invitation = fleet.on("a3", "wgmap invite a3 --replace")
     fleet.on("a3", f"echo {invitation} | wgmap-agent join")
     fleet.site.kill("a3")
@@ -170,9 +158,9 @@ def test_a_machine_has_both_packages_and_keeps_one_without_the_other(fleet: Flee
 
 def test_an_upgrade_of_the_packages_loses_no_packet(fleet: Fleet) -> None:
     with fleet.watch() as watched:
-        install(fleet, "a2", AGENT, releases.NEXT)
+        fleet.install("a2", AGENT, releases.NEXT)
         fleet.until(lambda: fleet.agent("a2")["version"] == releases.NEXT, "the agent restarts")
-        install(fleet, "ms1", SERVER, releases.NEXT)
+        fleet.install("ms1", SERVER, releases.NEXT)
         fleet.until(lambda: fleet.running() == {"ms1": releases.NEXT}, "the server restarts")
         fleet.settle()
     LOG.info("%s", watched)
@@ -186,7 +174,7 @@ def test_remove_keeps_the_identity_and_purge_leaves_nothing(
     running = "ip -br link; ip route show table all; nft list tables; ps -eo user:20"
     fleet.on(machine, f"dpkg --remove {package}")
     assert "wgm" not in fleet.on(machine, running)
-    install(fleet, machine, package, releases.NEXT)
+    fleet.install(machine, package, releases.NEXT)
     fleet.until(lambda: fleet.property(machine, package, "ActiveState") == "active", "it starts")
     fleet.until(lambda: fleet.peers()["a1"]["registered"], "a1 is registered")
     fleet.on(machine, f"dpkg --purge {package}")

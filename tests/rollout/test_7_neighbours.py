@@ -9,7 +9,7 @@ from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab.ping import first_reply_ms
 
 LOG = logging.getLogger(__name__)
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 # The commands that enable and disable each firewall. None is configured for wgmap, but the tests
 # need ssh.
 NEIGHBOURS = {

@@ -3,6 +3,7 @@
 import pytest
 
 from rollout.fleet import AGENTS, Fleet, eid
+from rollout.plays import OVERWRITE
 from wgmap_chaos.lab.ping import first_reply_ms
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
@@ -21,9 +22,10 @@ def test_a_stolen_agent_is_revoked_though_a_server_is_off(fleet: Fleet) -> None:
 
 
 def test_an_agent_that_was_revoked_is_not_enrolled_again(fleet: Fleet) -> None:
-    recap = fleet.try_play("deploy")
+    recap = fleet.try_play("agents", "--limit", "a3", *OVERWRITE)
     assert recap.code == 2
-    assert "a3: was revoked" in recap.output
+    assert "was revoked" in recap.error("a3")
+    assert fleet.peers()["a3"]["revoked"]
 
 
 def test_nothing_is_removed_unless_it_is_meant(fleet: Fleet) -> None:
@@ -36,15 +38,4 @@ def test_nothing_is_removed_unless_it_is_meant(fleet: Fleet) -> None:
 def test_nothing_is_left(fleet: Fleet) -> None:
     fleet.play("uninstall", "-e", "confirm=yes")
     for name in (*fleet.servers, *AGENTS):
-        left = fleet.on(
-            name,
-            "ls -d /opt/wgmap /etc/wgmap /var/lib/wgmap* /etc/systemd/system/wgmap*"
-            " /usr/local/bin/wgmap* /usr/local/share/*/*/*wgmap*"
-            " /usr/share/polkit-1/rules.d/*wgmap* /etc/systemd/networkd.conf.d/wgmap*;"
-            " ip -br link | grep wgm; ip route show table all | grep wgm;"
-            " ip rule | grep 'lookup 4342';"
-            " getent passwd | grep wgmap; getent group | grep wgmap; nft list tables | grep wgmap;"
-            " ls /etc/systemd/system/*.wants | grep wgmap",
-            check=False,
-        )
-        assert left == "", f"{name}: {left}"
+        assert fleet.remains(name) == "", name

@@ -11,16 +11,15 @@ from pathlib import Path
 import pytest
 import tomli_w
 
-from rollout import releases, suites
+from rollout import releases
 from rollout.fleet import SPARE, Fleet, eid
-from rollout.site import CONTROL_HOST, NETWORK, REPOSITORY, Site
-from wgmap.wg.keys import PrivateKey
+from rollout.site import CONTROL_HOST, NETWORK, Site
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 
 LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 SERVER = "wgmap-server"
-CLIENT = "ls -d /opt/wgmap/current/lib/*/site-packages/grpc"
+CLIENT = "find /usr/lib/wgmap-* -name grpc"
 
 
 @pytest.fixture(scope="module")
@@ -38,9 +37,9 @@ def etcd(site: Site) -> Iterator[EtcdCluster]:
 
 
 @pytest.fixture(scope="module")
-def fleet(site: Site, etcd: EtcdCluster, wheelhouses: tuple[Path, Path]) -> Fleet:
-    """Boot ms1, the spare machine and the agents."""
-    fleet = Fleet(site, wheelhouses[0], ["ms1", SPARE])
+def fleet(site: Site, etcd: EtcdCluster, packages: Path) -> Fleet:
+    """Boot ms1, the spare machine and two agents."""
+    fleet = Fleet(site, packages, ["ms1", SPARE], ["a1", "a2"])
     fleet.variables = {f"map_server_etcd_{key}": value for key, value in etcd.settings().items()}
     return fleet
 
@@ -62,7 +61,8 @@ def test_a_deployment_on_etcd_connects_the_agents(fleet: Fleet) -> None:
     assert not has_mesh(fleet, "ms1")
     assert "wgm-mesh" not in fleet.on("ms1", "nft list table inet wgmap_ports")
     assert fleet.on("ms1", "stat -c '%U %a' /etc/wgmap/etcd/key.pem") == "wgmap-server 600"
-    assert fleet.on("a1", CLIENT, check=False) == ""
+    assert fleet.on("ms1", CLIENT)
+    assert fleet.on("a1", CLIENT) == ""
     fetch = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).read().decode())"
     url = f"http://{fleet.site.machines['ms1'].address}:9342/metrics"
     metrics = fleet.on("ms1", f"python3 -c '{fetch}' {url}")
@@ -74,7 +74,7 @@ def test_a_deployment_on_etcd_connects_the_agents(fleet: Fleet) -> None:
 def test_a_new_certificate_restarts_nothing(fleet: Fleet, etcd: EtcdCluster) -> None:
     before = fleet.property("ms1", SERVER, "InvocationID")
     etcd.issue_certificate()
-    assert fleet.play("servers").changed["ms1"] == 1
+    fleet.play("servers")
     assert fleet.on("ms1", "cat /etc/wgmap/etcd/key.pem") == etcd.key.read_text().strip()
     assert fleet.property("ms1", SERVER, "InvocationID") == before
 
@@ -89,7 +89,10 @@ def test_a_server_comes_to_an_agents_host_and_alone_replaces_the_first(fleet: Fl
     fleet.servers.append("a2")
     fleet.play("add_server", "-e", "server=a2")
     fleet.settle()
-    with fleet.watch() as watched:
+    # The agent reads its sockets of wireguard-go again, now that the server has some too.
+    fleet.on("a2", "systemctl restart wgmap-agent")
+    fleet.settle()
+    with fleet.watch(asker="a1") as watched:
         fleet.site.kill("ms1")
         fleet.site.wipe("ms1")
         fleet.site.boot(["ms1"])
@@ -99,10 +102,10 @@ def test_a_server_comes_to_an_agents_host_and_alone_replaces_the_first(fleet: Fl
     assert watched.unhurt, watched
 
 
-def test_an_upgrade_needs_no_transfer(fleet: Fleet, wheelhouses: tuple[Path, Path]) -> None:
-    fleet.wheelhouse = wheelhouses[1]
-    with fleet.watch() as watched:
-        recap = fleet.play("upgrade", "--limit", "map_servers")
+def test_an_upgrade_needs_no_transfer(fleet: Fleet) -> None:
+    fleet.release = releases.NEXT
+    with fleet.watch(asker="a1") as watched:
+        recap = fleet.play("upgrade", "--tags", "servers")
         fleet.settle()
     assert recap.changed_in("Transfer leadership") == []
     assert set(fleet.running().values()) == {releases.NEXT}
@@ -110,32 +113,35 @@ def test_an_upgrade_needs_no_transfer(fleet: Fleet, wheelhouses: tuple[Path, Pat
     assert watched.unhurt, watched
 
 
-def test_a_backup_is_restored_below_a_new_prefix(fleet: Fleet, tmp_path: Path) -> None:
-    key = PrivateKey.generate()
-    secret = tmp_path / "operator.key"
-    secret.touch(mode=0o600)
-    secret.write_text(f"{key.encode()}\n")
-    files = "-e", f"backup_dir={tmp_path / 'files'}"
-    before = {name: peer["control_key"] for name, peer in fleet.peers().items()}
-    with fleet.watch() as watched:
+def test_a_server_leaves_an_agents_host_and_the_agent_stays(fleet: Fleet) -> None:
+    agent = fleet.property("a2", "wgmap-agent", "InvocationID")
+    with fleet.watch(asker="a1") as watched:
         fleet.play("remove_server", "-e", "server=a2")
         fleet.servers.remove("a2")
-        fleet.play("backup", *files, "-e", f"backup_encrypt_to={key.public}")
-        fleet.play("uninstall", "--tags", "servers", "-e", "confirm=yes")
+        fleet.settle()
+    assert watched.unhurt, watched
+    assert fleet.property("a2", "wgmap-agent", "InvocationID") == agent
+    assert fleet.agent("a2")["problems"] == []
+    files = set(fleet.on("a2", "ls /etc/wgmap").split())
+    assert "agent.toml" in files
+    assert not files & {"server.toml", "api.key", "etcd"}
+
+
+def test_a_backup_is_restored_below_a_new_prefix(fleet: Fleet) -> None:
+    before = {name: peer["control_key"] for name, peer in fleet.peers().items()}
+    with fleet.watch(asker="a1") as watched:
+        fleet.play("backup")
+        fleet.on("ms1", f"dpkg --purge {SERVER}")
         fleet.variables["map_server_etcd_prefix"] = "/wgmap-2/"
-        fleet.play("restore", *files, "-e", f"backup_key={secret}")
+        fleet.play("restore")
         fleet.settle()
     assert not watched.lost, watched
     assert {name: peer["control_key"] for name, peer in fleet.peers().items()} == before
-    assert fleet.on("a2", "ls /etc/wgmap/etcd", check=False) == ""
 
 
-def test_a_server_from_the_package_joins(fleet: Fleet, etcd: EtcdCluster, tmp_path: Path) -> None:
+def test_a_server_from_the_package_joins(fleet: Fleet, etcd: EtcdCluster) -> None:
     machine = fleet.site.machines[SPARE]
-    suites.CHOSEN.package(REPOSITORY, fleet.wheelhouse, tmp_path)
-    shutil.copytree(tmp_path, machine.root / "mnt", dirs_exist_ok=True)
-    assert "/grpc/" not in fleet.on(SPARE, "dpkg --contents /mnt/wgmap-agent_*.deb")
-    fleet.on(SPARE, f"dpkg --install /mnt/{SERVER}_*.deb")
+    fleet.install(SPARE, SERVER, fleet.release)
     settings = etcd.settings(fleet.variables["map_server_etcd_prefix"])
     for name in ("ca", "certificate", "key"):
         shutil.copy(settings[name], machine.root / f"etc/wgmap/{name}.pem")

@@ -25,9 +25,9 @@ ASK = (  # dnsmasq answers, and tells a host no name of ours.
 
 
 @pytest.fixture(scope="module")
-def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
+def fleet(packages: Path) -> Iterator[Fleet]:
     with Site() as site:
-        fleet = Fleet(site, wheelhouses[0], ["ms1", SPARE])
+        fleet = Fleet(site, packages, ["ms1", SPARE])
         fleet.variables = {
             "agent_group": f"{{{{ 'access' if inventory_hostname in {list(MEMBERS)} else '' }}}}",
             "agent_group_prefixes": ["10.66.128.0/18"],
@@ -44,7 +44,7 @@ def owners(fleet: Fleet) -> list[str]:
 
 def check_device(fleet: Fleet) -> None:
     fleet.until(lambda: fleet.on(SPARE, f"ping -nc1 -W2 {eid('a1')}"), "the device reaches a1")
-    ask = f"/opt/wgmap/current/bin/python -c {shlex.quote(ASK)}"
+    ask = f"/usr/lib/wgmap-agent/bin/python -c {shlex.quote(ASK)}"
     assert fleet.until(lambda: fleet.on("a1", ask), "the resolver answers") == "NXDOMAIN"
 
 
@@ -63,7 +63,7 @@ def test_a_device_connects_to_a_deployed_group(fleet: Fleet) -> None:
 
 
 def test_a_second_deployment_changes_nothing(fleet: Fleet) -> None:
-    assert not any(fleet.play("deploy").changed.values())
+    assert not any(fleet.play("agents").changed.values())
     check_device(fleet)
 
 
@@ -80,5 +80,4 @@ def test_nothing_of_a_member_is_left(fleet: Fleet) -> None:
     fleet.play("uninstall", "--tags", "agents", "-e", "confirm=yes")
     assert owners(fleet) == []
     for name in MEMBERS:
-        left = "ls -d /etc/wgmap /etc/systemd/system/wgmap*; pgrep -l 'keepalived|dnsmasq'"
-        assert fleet.on(name, left, check=False) == ""
+        assert fleet.remains(name) == ""

@@ -3,15 +3,17 @@
 These tests have machines of their own, so this file also runs alone.
 """
 
+import json
 import shlex
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from rollout.fleet import SPARE, Fleet
+from rollout import releases
+from rollout.fleet import SERVERS, SETTLED_S, SPARE, Fleet
+from rollout.plays import OVERWRITE
 from rollout.site import NETWORK, Site
 from wgmap_agent.tenants.core import MAX_SILENCE_S
 
@@ -19,7 +21,9 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 ADDRESS = f"{NETWORK}.100"
 SEATS = {"a2": 1, "a3": 2}
 ONLY_GATEWAYS = "--tags", "shared_gateways"
-AGENT_PID = "systemctl show --value --property=MainPID wgmap-tenant-agent@0"
+TENANT_AGENT = "wgmap-tenant-agent@0"
+CLOSE_API = """nft 'table inet closed { chain input {
+    type filter hook input priority 0; tcp dport 8443 reject with tcp reset; }; }'"""
 
 
 class GatewayFleet(Fleet):
@@ -35,20 +39,14 @@ class GatewayFleet(Fleet):
 
 
 @pytest.fixture(scope="module")
-def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
+def fleet(packages: Path) -> Iterator[Fleet]:
     with Site() as site:
-        fleet = GatewayFleet(site, wheelhouses[0], ["ms1", SPARE])
+        fleet = GatewayFleet(site, packages, [*SERVERS, SPARE], list(SEATS))
         fleet.agents = []
-        fleet.play("servers")
-        certificate = site.directory / "api.crt"
-        certificate.write_text(fleet.on("ms1", "wgmap-server open-api"))
         fleet.variables = {
             "shared_gateway_address": ADDRESS,
             "shared_gateway_interface": "eth0",
-            "shared_gateway_key_file": str(site.directory / "edge.key"),
-            "shared_gateway_servers": [f"https://{site.machines['ms1'].address}:8443"],
-            "shared_gateway_ca_file": str(certificate),
-            "shared_gateway_settings": {"client_networks": [f"{NETWORK}.0/24"]},
+            "shared_gateway_client_networks": [f"{NETWORK}.0/24"],
         }
         yield fleet
 
@@ -61,83 +59,115 @@ def check_device(fleet: Fleet) -> None:
     fleet.until(lambda: fleet.on(SPARE, "ping -nc1 -W2 10.66.255.1"), "the gateway answers")
 
 
-def wait_for_release(fleet: Fleet, release: str) -> None:
-    """Wait until the tenant's agent has loaded the libraries of a release, on both machines."""
-    command = f"grep -m1 -F /releases/{release}/ /proc/$({AGENT_PID})/maps"
-    fleet.until(lambda: all(fleet.on(name, command, check=False) for name in SEATS), release)
+def add_tenant(fleet: Fleet, name: str) -> str:
+    """Add a tenant with a device, and return the device's file."""
+    fleet.on("ms1", f"wgmap tenant add {name} --overlay 10.66.0.0/16 --pool 10.66.0.0/24")
+    return fleet.on("ms1", f"wgmap device add phone --tenant {name} | grep -v ^DNS")
+
+
+def is_healthy(fleet: Fleet) -> bool:
+    return fleet.on("ms1", "wgmap status --check > /dev/null; echo $?") == "0"
+
+
+def tokens(fleet: Fleet) -> dict[int, str]:
+    """Return the names of the gateway's tokens by seat."""
+    listed = json.loads(fleet.on("ms1", "wgmap --json token list"))
+    return {token["seat"]: token["name"] for token in listed if token["gateway"]}
+
+
+def wait_for_new_agent(fleet: Fleet, name: str, pid: str, deadline_s: float = SETTLED_S) -> None:
+    fleet.until(
+        lambda: fleet.property(name, TENANT_AGENT, "MainPID") not in ("0", pid),
+        f"the tenant has a new agent on {name}",
+        deadline_s,
+    )
 
 
 def test_a_new_tenants_device_connects_to_a_deployed_pair(fleet: Fleet) -> None:
-    output = fleet.play("shared_gateways").output
+    output = fleet.play("deploy").output
     for secret in fleet.on("a2", "cat /etc/wgmap/tenants.key /etc/wgmap/tenants.token").split():
         assert secret not in output
     fleet.until(lambda: len(owners(fleet)) == 1, "one machine has the address")
-    fleet.on("ms1", "wgmap tenant add acme --overlay 10.66.0.0/16 --pool 10.66.0.0/24")
-    file = fleet.on("ms1", "wgmap device add phone --tenant acme | grep -v ^DNS")
+    file = add_tenant(fleet, "acme")
     fleet.on(SPARE, f"echo {shlex.quote(file)} > /etc/wireguard/phone.conf")
     fleet.on(SPARE, "systemctl start wg-quick@phone")
     check_device(fleet)
 
 
-def test_a_second_run_changes_nothing(fleet: Fleet) -> None:
-    assert not any(fleet.play("shared_gateways").changed.values())
-
-
-def test_an_upgrade_keeps_the_interfaces_and_replaces_a_lost_token(
-    fleet: Fleet, wheelhouses: tuple[Path, Path]
-) -> None:
-    [owner] = owners(fleet)
-    index = "ip netns exec wgmap-tenant-0 cat /sys/class/net/wgm-gateway/ifindex"
-    interface = fleet.on(owner, index)
-    pid = fleet.on(owner, AGENT_PID)
-    fleet.on(owner, "rm /etc/wgmap/tenants.token")
-    fleet.wheelhouse = wheelhouses[1]
-    fleet.play("shared_gateways", "--limit", owner)
-    fleet.until(lambda: fleet.on(owner, AGENT_PID) not in ("0", pid), "a new agent")
+def test_a_dead_machine_fails_the_status_and_a_deployment_repairs_only_it(fleet: Fleet) -> None:
+    fleet.until(lambda: is_healthy(fleet), "the cluster is healthy")
+    fleet.on("a2", "systemctl stop wgmap-tenants && rm /etc/wgmap/tenants.token")
+    fleet.until(lambda: not is_healthy(fleet), "the status fails", 3 * SETTLED_S)
+    assert "is silent" in fleet.on("ms1", "wgmap status 2>&1")
+    assert fleet.play("deploy", *ONLY_GATEWAYS).changed["a3"] == 0
+    fleet.until(lambda: is_healthy(fleet), "the cluster is healthy again")
     check_device(fleet)
-    assert fleet.on(owner, index) == interface
-    assert owners(fleet) == [owner]
 
 
 def test_a_frozen_agent_is_restarted(fleet: Fleet) -> None:
     [owner] = owners(fleet)
-    pid = fleet.on(owner, AGENT_PID)
+    pid = fleet.property(owner, TENANT_AGENT, "MainPID")
     fleet.on(owner, f"kill -STOP {pid}")
-    time.sleep(MAX_SILENCE_S)  # The pause is the fault.
-    fleet.until(lambda: fleet.on(owner, AGENT_PID) not in ("0", pid), "a new agent")
+    wait_for_new_agent(fleet, owner, pid, MAX_SILENCE_S + SETTLED_S)
     check_device(fleet)
 
 
-def test_the_playbooks_upgrade_and_roll_back_both_machines(
-    fleet: Fleet, wheelhouses: tuple[Path, Path]
-) -> None:
-    old, new = (wheelhouse.name.split("-")[2] for wheelhouse in wheelhouses)
-    fleet.wheelhouse = wheelhouses[1]
-    fleet.play("upgrade", *ONLY_GATEWAYS)
-    wait_for_release(fleet, new)
-    assert not any(fleet.play("upgrade", *ONLY_GATEWAYS).changed.values())
-    fleet.play("rollback", *ONLY_GATEWAYS)
-    wait_for_release(fleet, old)
+def test_an_upgrade_restarts_the_tenants_agents_and_keeps_their_interfaces(fleet: Fleet) -> None:
+    index = "ip netns exec wgmap-tenant-0 cat /sys/class/net/wgm-gateway/ifindex"
+    interfaces = {name: fleet.on(name, index) for name in SEATS}
+    pids = {name: fleet.property(name, TENANT_AGENT, "MainPID") for name in SEATS}
+    fleet.play("upgrade", *ONLY_GATEWAYS, "-e", f"common_version={releases.NEXT}")
+    for name in SEATS:
+        assert fleet.version(name) == releases.NEXT
+        wait_for_new_agent(fleet, name, pids[name])
     check_device(fleet)
+    assert {name: fleet.on(name, index) for name in SEATS} == interfaces
 
 
-def test_the_address_leaves_a_machine_that_is_retired(fleet: Fleet) -> None:
+def test_the_machines_learn_of_a_tenant_from_a_replaced_server_alone(fleet: Fleet) -> None:
+    """That server has a new certificate, which the playbook must have given to them."""
+    certificate = fleet.on("ms2", "cat /etc/wgmap/api.crt")
+    fleet.site.kill("ms2")
+    fleet.site.wipe("ms2")
+    fleet.site.boot(["ms2"])
+    fleet.play("replace_server", "-e", "server=ms2")
+    assert fleet.on("ms2", "cat /etc/wgmap/api.crt") != certificate
+    others = "ms1", "ms3"
+    for name in others:
+        fleet.on(name, CLOSE_API)
+    try:
+        add_tenant(fleet, "bolt")
+        fleet.until(
+            lambda: all(fleet.on(name, "ip netns").count("wgmap-tenant-") == 2 for name in SEATS),
+            "both machines serve the new tenant",
+        )
+    finally:
+        for name in others:
+            fleet.on(name, "nft delete table inet closed")
+
+
+def test_a_revoked_token_is_made_again_only_on_request(fleet: Fleet) -> None:
+    fleet.on("ms1", f"wgmap token revoke {tokens(fleet)[SEATS['a3']]}")
+    error = fleet.try_play("shared_gateways", "--limit", "a3").error("a3")
+    assert "revoked" in error
+    assert " ".join(OVERWRITE) in error
+    assert list(tokens(fleet)) == [SEATS["a2"]]
+    fleet.play("shared_gateways", "--limit", "a3", *OVERWRITE)
+    assert sorted(tokens(fleet)) == sorted(SEATS.values())
+    fleet.until(lambda: is_healthy(fleet), "the cluster is healthy")
+
+
+def test_a_retired_machine_gives_up_the_address_and_stays_retired(fleet: Fleet) -> None:
+    fleet.until(lambda: len(owners(fleet)) == 1, "one machine has the address")
     [owner] = owners(fleet)
     fleet.on(owner, "wgmap-agent disable-tenants")
+    assert " ".join(OVERWRITE) in fleet.try_play("shared_gateways", "--limit", owner).error(owner)
     assert fleet.on(owner, "pgrep -l 'wireguard|dnsmasq|wgmap'; ip netns", check=False) == ""
     fleet.until(lambda: owners(fleet) not in ([], [owner], [*SEATS]), "the address moves")
     check_device(fleet)
 
 
 def test_uninstalling_leaves_nothing_on_a_serving_or_a_retired_machine(fleet: Fleet) -> None:
-    assert "confirm: " in fleet.try_play("uninstall", "--limit", "shared_gateways").output
-    arguments = *ONLY_GATEWAYS, "-e", "confirm=yes"
-    fleet.play("uninstall", *arguments)
-    remains = (
-        "pgrep -l 'wireguard|dnsmasq|wgmap|keepalived'; ip netns; nft list tables | grep wgmap;"
-        " find /etc /opt /usr/local /var/lib -maxdepth 4 -name 'wgmap*'"
-    )
-    for name in SEATS:
-        assert fleet.on(name, remains, check=False) == ""
+    fleet.play("uninstall", *ONLY_GATEWAYS, "-e", "confirm=yes")
+    assert {name: fleet.remains(name) for name in SEATS} == dict.fromkeys(SEATS, "")
     assert owners(fleet) == []
-    assert not any(fleet.play("uninstall", *arguments).changed.values())

@@ -20,14 +20,12 @@ SERVICE = "10.66.9.1"
 
 
 @pytest.fixture(scope="module")
-def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
+def fleet(packages: Path) -> Iterator[Fleet]:
     with Site() as site, pytest.MonkeyPatch.context() as patch:
-        fleet = Fleet(site, wheelhouses[0], ["ms1"], ["a1", "a2"])
+        fleet = Fleet(site, packages, ["ms1"], ["a1", "a2"])
         fleet.play("servers")
-        certificate = site.directory / "api.crt"
-        certificate.write_text(fleet.on("ms1", "wgmap-server open-api"))
         patch.setenv("WGMAP_SERVER", f"https://{site.machines['ms1'].address}:8443")
-        patch.setenv("WGMAP_CA", str(certificate))
+        patch.setenv("WGMAP_CA", str(site.directory / "api.crt"))
         patch.setenv("WGMAP_TOKEN", fleet.on("ms1", "wgmap token create ansible --role operate"))
         sign(fleet, "trust", "init")
         fleet.variables = {
