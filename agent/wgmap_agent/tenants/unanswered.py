@@ -19,7 +19,7 @@ from wgmap_agent.tenants.machine_table import NAME
 MAX_NAMED = 3  # addresses in one sentence
 FIX = (
     "if customers are there, add their network to client_networks on both machines: with"
-    " enable-tenants --client-network, or in Ansible's shared_gateway_settings"
+    " enable-tenants --client-network, or in Ansible's shared_gateway_client_networks"
 )
 
 
