@@ -174,6 +174,7 @@ class Site:
             "ANSIBLE_PRIVATE_KEY_FILE": str(self.key),
             "ANSIBLE_SSH_ARGS": " ".join((*self._ssh_options(), "-o", "ControlPersist=600s")),
             "ANSIBLE_HOST_KEY_CHECKING": "false",
+            "ANSIBLE_CALLBACK_RESULT_FORMAT": "json",  # one line for each result
             "ANSIBLE_NOCOLOR": "1",
             "ANSIBLE_PIPELINING": "true",
             "ANSIBLE_FORKS": "10",

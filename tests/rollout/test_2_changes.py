@@ -19,7 +19,17 @@ RENUMBERED = 31  # the last byte of the first new address
 SERVER = "wgmap-server"
 BROKEN = Path("/etc/systemd/system/wgmap-server.service.d/99-broken.conf")
 SYSUSERS = "/usr/bin/systemd-sysusers"  # the first command of postinst
-HANG = "#!/bin/sh\necho $$ $PPID > /run/hanging\nexec sleep infinity\n"
+# It lists itself and its ancestors in the ssh session, the oldest first: Ansible's module would
+# otherwise see dpkg fail, and repair the damage.
+HANG = """#!/bin/sh
+pid=$$
+until [ $pid = 1 ] || grep -q ^sshd /proc/$pid/comm; do
+    pids="$pid $pids"
+    pid=$(ps -o ppid= -p $pid | tr -d ' ')
+done
+echo $pids > /run/hanging
+exec sleep infinity
+"""
 PACKAGE_STATE = f"dpkg-query --show --showformat='${{db:Status-Status}}' {SERVER}"
 TARGETS = "/etc/prometheus/wgmap/servers.json"
 NO_PROMETHEUS = (
@@ -31,7 +41,7 @@ NO_PROMETHEUS = (
 def test_an_unhealthy_cluster_is_not_touched(fleet: Fleet) -> None:
     fleet.on("ms2", f"systemctl stop {SERVER}")
     fleet.release = releases.NEXT
-    recap = fleet.try_play("upgrade", "--tags", "servers", "-e", "map_server_ready_timeout_s=10")
+    recap = fleet.try_play("upgrade", "--tags", "servers")
     assert recap.code != 0
     assert "ms2 is unreachable" in recap.output
     assert {fleet.version(name) for name in fleet.servers} == {__version__}
@@ -58,6 +68,7 @@ def test_an_upgrade_stops_at_the_first_doubt(fleet: Fleet) -> None:
             fleet.on(bad, f"systemctl reset-failed && systemctl restart {SERVER}")
         fleet.settle()
     assert recap.code == 2
+    assert f"{bad} says that" in recap.error(bad)
     assert "the same command continues from here" in recap.error(bad)
     assert after == before | {bad: None}
     LOG.info("%s", watched)
@@ -95,8 +106,7 @@ def kill_upgrade_in_postinst(fleet: Fleet, server: str) -> None:
     finally:
         play.kill()
         fleet.on(server, f"umount --lazy {SYSUSERS}")
-    dpkg = fleet.on(server, f"ps -o ppid= -p {pids.split()[-1]}")
-    fleet.on(server, f"kill -KILL {dpkg} {pids}")
+    fleet.on(server, f"kill -KILL {pids}", check=False)  # The session's shell may have ended.
 
 
 def test_an_upgrade_skips_what_is_done_and_passes_an_agent_that_is_off(fleet: Fleet) -> None:

@@ -26,16 +26,11 @@ def test_a_backup_is_one_file_of_each_server(fleet: Fleet, backups: Path) -> Non
     assert found == {f"{name}.wgmap": 0o600 for name in fleet.servers}
 
 
-def test_a_missing_key_does_not_replace_the_backups(fleet: Fleet, backups: Path) -> None:
+def test_a_backup_without_the_keys_must_be_asked_for(fleet: Fleet, backups: Path) -> None:
     before = {path: path.read_bytes() for path in backups.iterdir()}
-    key = fleet.site.directory / "backup.key"
-    hidden = key.rename(key.with_suffix(".hidden"))
-    try:
-        recap = fleet.try_play("backup")
-    finally:
-        hidden.rename(key)
+    recap = fleet.try_play("backup", "-e", "backup_encrypt_to=")
     assert recap.code == 2
-    assert "backup.key" in recap.output
+    assert "backup_without_keys=true" in recap.output
     assert {path: path.read_bytes() for path in backups.iterdir()} == before
 
 
@@ -49,13 +44,16 @@ def test_a_restore_refuses_servers_that_live(fleet: Fleet) -> None:
 
 def test_all_servers_are_lost_and_agents_come_back(fleet: Fleet, backups: Path) -> None:
     before = fleet.peers()
+    record = fleet.site.directory / "deployed.json"
     os.utime(backups / "ms1.wgmap", (0, 0))  # it was down when the last backups were taken
     with fleet.watch() as watched:
         for name in fleet.servers:
             fleet.site.kill(name)
             fleet.site.wipe(name)
         fleet.site.boot(fleet.servers)
+        deployed = record.read_bytes()
         fleet.play("servers")  # by mistake: they get new keys
+        record.write_bytes(deployed)  # A new cluster deletes it.
         assert "runs with other keys than those of its backup" in fleet.try_play("restore").output
         for name in fleet.servers:
             fleet.on(name, "dpkg --purge wgmap-server")

@@ -24,6 +24,7 @@ LISTEN = "0.0.0.0:9443"
 def fleet(packages: Path) -> Iterator[Fleet]:
     with Site() as site:
         fleet = Fleet(site, packages, ["ms1"], HOSTS)
+        fleet.variables = {"map_server_admin": {}}
         fleet.agent_variables = {
             "a1": {"agent_idle_timeout_s": 600},
             "a2": {"agent_tags": ["web"]},
@@ -42,9 +43,6 @@ def test_a_repository_installs_the_named_release_though_it_has_a_newer_one(fleet
 
 def test_a_deployment_keeps_what_the_inventory_does_not_name(fleet: Fleet) -> None:
     """The same run applies a changed inventory, starts a stopped agent, and meets a suspension."""
-    with fleet.editing("ms1", SERVER_CONFIG) as settings:
-        del settings["admin"]
-    fleet.on("ms1", "rm /etc/wgmap/api.crt /etc/wgmap/api.key && systemctl restart wgmap-server")
     certificate = fleet.on("ms1", f"wgmap-server open-api --listen {LISTEN}")
     with fleet.editing("a1", AGENT_CONFIG) as settings:
         settings.setdefault("cache", {})["max_peers"] = 512
@@ -56,7 +54,7 @@ def test_a_deployment_keeps_what_the_inventory_does_not_name(fleet: Fleet) -> No
 
     assert fleet.settings("ms1", SERVER_CONFIG)["admin"]["listen"] == LISTEN
     assert fleet.on("ms1", "cat /etc/wgmap/api.crt") == certificate
-    assert certificate in (fleet.site.directory / "api.crt").read_text()
+    fleet.on("ms1", ": < /dev/tcp/127.0.0.1/9443")
     assert fleet.settings("a1", AGENT_CONFIG)["cache"]["max_peers"] == 512
     peers = fleet.peers()
     assert (peers["a1"]["tags"], peers["a2"]["tags"]) == (["db"], ["mail"])
