@@ -44,16 +44,13 @@ def test_a_restore_refuses_servers_that_live(fleet: Fleet) -> None:
 
 def test_all_servers_are_lost_and_agents_come_back(fleet: Fleet, backups: Path) -> None:
     before = fleet.peers()
-    record = fleet.site.directory / "deployed.json"
     os.utime(backups / "ms1.wgmap", (0, 0))  # it was down when the last backups were taken
     with fleet.watch() as watched:
         for name in fleet.servers:
             fleet.site.kill(name)
             fleet.site.wipe(name)
         fleet.site.boot(fleet.servers)
-        deployed = record.read_bytes()
         fleet.play("servers")  # by mistake: they get new keys
-        record.write_bytes(deployed)  # A new cluster deletes it.
         assert "runs with other keys than those of its backup" in fleet.try_play("restore").output
         for name in fleet.servers:
             fleet.on(name, "dpkg --purge wgmap-server")
