@@ -1,4 +1,4 @@
-.PHONY: help demo lab-down setup check format test test-all test-long chaos bench figures docs wheelhouse packages clean
+.PHONY: help demo lab-down ansible setup check format test test-all test-long chaos bench figures docs wheelhouse packages clean
 
 # Programs start twice as fast from bytecode. It must lie next to the sources, because sudo and a
 # tenant's sandbox pass no variable on.
@@ -19,6 +19,8 @@ demo: ## Show three servers and four agents over real WireGuard; KEEP=1 leaves a
 	@scripts/as-root .venv/bin/python -m wgmap_chaos.demo $(ENGINE:%=--engine %) $(if $(filter-out 0,$(KEEP)),--keep)
 lab-down: ## End the lab that `make demo KEEP=1` has left
 	@scripts/as-root .venv/bin/wgmap-chaos lab down
+ansible: ## Prepare a deployment: packages, Ansible, ansible.cfg, inventory.yml and backup.key; SUITES
+	@scripts/ansible.sh $(SUITES)
 setup: ## Install missing Debian packages (with sudo) and the development tools into .venv
 	@scripts/setup.sh dev
 check: setup ## Check format, lint, types and import rules

@@ -20,3 +20,4 @@ compile pyproject.toml --extra chaos --extra etcd -c requirements/dev.lock -o re
 compile --group fuzz -c requirements/dev.lock -c deploy/requirements-build.lock \
     -o requirements/fuzz.lock
 compile --group rollout -o requirements/rollout.lock
+compile --group ansible -c requirements/rollout.lock -o requirements/ansible.lock

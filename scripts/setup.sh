@@ -4,7 +4,7 @@
 # Without apt, it names the missing programs, and goes on if there are none.
 #
 #   scripts/setup.sh PROFILE...     demo, dev, etcd, browser, resolved, rollout, machines, packages,
-#                                   firewalls, roots, guest, qemu, linux, image, fuzz or bench
+#                                   firewalls, roots, guest, qemu, linux, image, fuzz, bench or ansible
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -27,6 +27,7 @@ declare -A PROGRAMS=(
     [libc6-dev]="" # Other distributions install it with gcc.
     [netbase]="" # Other distributions always have /etc/protocols, which nft reads.
     [nftables]=nft
+    [openssh-client]=ssh
     [procps]=sysctl
     [wireguard-tools]="wg wg-quick"
     [zbar-tools]=zbarimg
@@ -197,6 +198,10 @@ for profile in "$@"; do
     firewalls)
         apt_install dbus-daemon python3-dbus python3-gi python3-nftables libnetfilter-conntrack3
         unpack .venv/firewalls ufw iptables firewalld python3-firewall
+        ;;
+    ansible)
+        apt_install ca-certificates python3-venv openssh-client wireguard-tools
+        install_lock .venv-ansible requirements/ansible.lock
         ;;
     rollout)
         apt_install keepalived  # Without a configuration file its service does not start.

@@ -1,31 +1,42 @@
 ---
-# Three map servers, and two agents. Everything else has a default:
-# see docs/reference/ansible.md.
+# An ISP's first day. Only the group map_servers is required: delete what you do not need.
 all:
   vars:
     # ansible_user: admin
-    common_wheelhouse: /path/to/dist/wgmap-wheelhouse-0.3.0-cp311-linux_x86_64.tar
-    common_overlay: [10.66.0.0/16, "fd66::/64"]
+    common_overlay: [10.66.0.0/16, "fd66::/64"]  # private ranges that you do not use elsewhere
   children:
     map_servers:
-      # To keep the log in an existing etcd, see docs/ansible.md:
-      # vars:
-      #   map_server_etcd_endpoints: [etcd1.example.net, etcd2.example.net, etcd3.example.net]
-      #   map_server_etcd_ca: /path/to/etcd-ca.pem
-      #   map_server_etcd_certificate: /path/to/wgmap.pem
-      #   map_server_etcd_key: /path/to/wgmap.key
+      vars:
+        map_server_api_networks: [198.51.100.0/24]  # from where your staff use the web UI
+        map_server_oidc:  # single sign-on
+          issuer: https://id.example.net
+          client_id: wgmap
+          scopes: [email, profile]
+          roles: [{value: network-admins, role: admin}]
       hosts:
-        ms1: {ansible_host: 198.51.100.1}
-        ms2: {ansible_host: 198.51.100.2}
-        ms3:
-          ansible_host: 198.51.100.3
-          map_server_endpoints: [ms3.example.net, "2001:db8::3"]  # instead of ansible_host
+        ms1: {ansible_host: 192.0.2.1}
+        ms2: {ansible_host: 192.0.2.2}
+        ms3: {ansible_host: 192.0.2.3}
+    shared_gateways:  # where phones and stock routers connect
+      vars:
+        shared_gateway_address: 192.0.2.100  # a floating IP address, which VRRP moves
+        shared_gateway_interface: eth0
+        shared_gateway_resolvers: [192.0.2.53]  # DNS servers for the Internet's names
+        # Customers at private addresses, as behind CGNAT, or on the gateway's own link, as in a
+        # lab, get no answer unless you list their networks. Delete this if there are none.
+        shared_gateway_client_networks: [192.0.2.0/24]
+      hosts:
+        gw1: {ansible_host: 192.0.2.11, shared_gateway_seat: 1}
+        gw2: {ansible_host: 192.0.2.12, shared_gateway_seat: 2}
+    monitoring:  # gets Prometheus
+      vars:
+        monitoring_alertmanagers: ["192.0.2.21:9093"]  # your own Alertmanager
+      hosts:
+        mon: {ansible_host: 192.0.2.20}
     agents:
-      # For access rules, see docs/ansible.md:
-      # vars:
-      #   agent_policy: /path/to/policy.toml
       hosts:
-        web1: {ansible_host: 203.0.113.11}  # gets the next free addresses
-        web2:
-          ansible_host: 203.0.113.12
-          agent_prefixes: [10.66.2.1/32, "fd66::2:1/128"]
+        cpe1:  # the router of the customer acme
+          ansible_host: 203.0.113.11
+          agent_tenant: acme
+          agent_overlay: [10.20.0.0/16]
+          agent_prefixes: [10.20.0.1/32, 10.20.50.0/24]  # its own address, and its LAN

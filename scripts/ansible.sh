@@ -1,0 +1,70 @@
+#!/usr/bin/env bash
+# Makes this checkout Ansible's control host: packages, Ansible, the collection, and the operator's
+# three files. It never overwrites one of those, so run it again after each update of the checkout.
+#
+#   scripts/ansible.sh [SUITE...]     the machines' releases (default: that of this machine)
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+SOURCES=(agent cluster common deploy scripts pyproject.toml)
+
+own_suite() {
+    local suite supported
+    suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
+    supported=$(scripts/suite.sh list)
+    if [[ " $supported " != *" $suite "* ]]; then
+        echo "$0: wgmap has no packages for this machine's release;" \
+            "name those of your machines in SUITES, from: $supported" >&2
+        exit 2
+    fi
+    echo "$suite"
+}
+
+# Directories count too, because their time tells of a deleted file.
+is_current() { # SUITE
+    local package
+    for package in "dist/$1"/wgmap-{agent,server}_*.deb; do
+        [[ -f $package ]] || return 1
+        [[ -z $(find "${SOURCES[@]}" \( -name __pycache__ -o -path deploy/ansible \) -prune \
+            -o -newer "$package" -print -quit) ]] || return 1
+    done
+}
+
+# A link, so that the playbooks are always those of the checkout.
+link_collection() {
+    local namespace
+    namespace=$(echo .venv-ansible/lib/python3*/site-packages)/ansible_collections/wgmap
+    mkdir -p "$namespace"
+    ln -sfnr deploy/ansible "$namespace/rollout"
+}
+
+# The file gets its name when it is complete, because a later run would keep half a file.
+write_once() { # FILE COMMAND...
+    if [[ -e $1 || -L $1 ]]; then
+        echo "keeping: $1"
+        return
+    fi
+    echo "writing: $1"
+    "${@:2}" >".venv-ansible/$1"
+    mv --no-clobber ".venv-ansible/$1" "$1"
+}
+
+suites=${*:-$(own_suite)}
+for suite in $suites; do
+    is_current "$suite" || scripts/packages.sh dist "$suite"
+done
+scripts/setup.sh ansible
+link_collection
+write_once ansible.cfg cat deploy/ansible/ansible.example.cfg
+write_once inventory.yml cat deploy/ansible/inventory.example.yml
+(umask 077 && write_once backup.key wg genkey)
+
+cat <<END
+
+The packages for $suites are in dist. Keep a safe copy of backup.key: no backup can be restored without it.
+Next, as docs/first-day.md explains:
+
+    . .venv-ansible/bin/activate
+    \$EDITOR inventory.yml
+    ansible-playbook wgmap.rollout.deploy
+END
