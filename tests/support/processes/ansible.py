@@ -64,6 +64,7 @@ class ControlHost:
                 "ANSIBLE_HOME": str(self.directory / "home"),
                 "PATH": f"{os.environ['PATH']}:{PROGRAMS}",
                 "ANSIBLE_NOCOLOR": "1",
+                "ANSIBLE_DISPLAY_SKIPPED_HOSTS": "true",
                 "ANSIBLE_LOCALHOST_WARNING": "false",
             },
             cwd=self.directory,
