@@ -33,7 +33,7 @@ not_in_nav: adr/*  # architecture.md lists them
 nav:
   - Start: [README.md, quickstart.md, concepts.md, glossary.md]
   - Evaluate: [comparison.md, limits.md, benchmarks.md, failure-modes.md, security.md, attacks.md, packet-filter.md]
-  - Deploy: [requirements.md, firewalls.md, install.md, first-day.md, containers.md, packages.md, ansible.md, etcd.md]
+  - Deploy: [requirements.md, firewalls.md, first-day.md, ansible.md, install.md, containers.md, packages.md, etcd.md]
   - Operate:
       - peers.md
       - enrolment.md
