@@ -31,11 +31,14 @@ is_current() { # SUITE
 }
 
 # A link, so that the playbooks are always those of the checkout.
-link_collection() {
-    local namespace
-    namespace=$(echo .venv-ansible/lib/python3*/site-packages)/ansible_collections/wgmap
-    mkdir -p "$namespace"
-    ln -sfnr deploy/ansible "$namespace/rollout"
+link_collection() { # SITE_PACKAGES
+    mkdir -p "$1/ansible_collections/wgmap"
+    ln -sfnr deploy/ansible "$1/ansible_collections/wgmap/rollout"
+}
+
+# Ansible 2.19 imports cryptography's DSA, so each of its commands would begin with a warning.
+hide_dsa_warning() { # SITE_PACKAGES
+    echo 'import warnings; warnings.filterwarnings("ignore", "DSA is deprecated")' >"$1/wgmap.pth"
 }
 
 # The file gets its name when it is complete, because a later run would keep half a file.
@@ -54,7 +57,9 @@ for suite in $suites; do
     is_current "$suite" || scripts/packages.sh dist "$suite"
 done
 scripts/setup.sh ansible
-link_collection
+site_packages=$(.venv-ansible/bin/python -c 'import site; print(site.getsitepackages()[0])')
+link_collection "$site_packages"
+hide_dsa_warning "$site_packages"
 write_once ansible.cfg cat deploy/ansible/ansible.example.cfg
 write_once inventory.yml cat deploy/ansible/inventory.example.yml
 (umask 077 && write_once backup.key wg genkey)

@@ -56,7 +56,7 @@ class Day(Fleet):
         if name in ("ms1", "mon"):
             mirror.provide(self.site.machines[name].root)
         if name == "ms1":
-            self.on(name, f"dpkg --install /{mirror.MIRROR}/sudo_*.deb")
+            self.on(name, "apt-get update && apt-get install --yes sudo")
         self.on(name, FIREWALLS[name])
 
     def make_ansible(self) -> None:
