@@ -22,7 +22,6 @@ COPY LICENSE README.md pyproject.toml ./
 COPY deploy/requirements.lock deploy/requirements-build.lock deploy/
 COPY scripts/wheelhouse.sh scripts/
 COPY agent agent
-COPY chaos chaos
 COPY cluster cluster
 COPY common common
 # Only this step downloads Python packages, and it checks them against the hashes of the locks.

@@ -1,4 +1,4 @@
-.PHONY: help demo lab-down setup check format test test-all test-long chaos bench figures docs wheelhouse packages clean
+.PHONY: help demo lab-down setup check format test test-all test-long chaos bench figures docs packages clean
 
 # Programs start twice as fast from bytecode. It must lie next to the sources, because sudo and a
 # tenant's sandbox pass no variable on.
@@ -49,8 +49,6 @@ figures: setup ## Measure every benchmark on an idle machine, and update the doc
 		code=$$?; .venv/bin/python scripts/reference.py && exit $$code
 docs: setup ## Build the documentation into build/site; a warning is an error
 	NO_MKDOCS_2_WARNING=1 .venv/bin/mkdocs build --strict
-wheelhouse: ## Build the archive that Ansible installs, into dist
-	scripts/wheelhouse.sh dist
 packages: ## Build the packages and a signed apt repository, into dist: SUITES, SIGNING_KEY
 	@scripts/packages.sh dist $(SUITES)
 clean: ## End this checkout's test runs and lab; remove environments, build output and caches

@@ -122,9 +122,11 @@ install_wgmap() { # LOCK [PACKAGE...]
     install_lock .venv deploy/requirements-build.lock
     install_lock .venv "$1"
     compile_bytecode .venv common agent cluster chaos
-    cmp -s pyproject.toml .venv/pyproject.toml && return 0
+    cat pyproject.toml chaos/pyproject.toml | cmp -s - .venv/pyproject.toml && return 0
+    # In two steps: removing an earlier wgmap may also remove the program wgmap-chaos.
     pip_install .venv --editable .
-    cp pyproject.toml .venv/pyproject.toml
+    pip_install .venv --editable ./chaos
+    cat pyproject.toml chaos/pyproject.toml >.venv/pyproject.toml
 }
 
 # Installing a resolver, a proxy or a firewall would start it on this machine, so these are only unpacked.

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from wgmap.addresses import Endpoint, HostPort, literal_address
 from wgmap.config import load, parse, to_toml
@@ -33,6 +34,7 @@ class Opened(NamedTuple):
     listen: Endpoint
     certificate: str  # in PEM format
     hosts: list[str]  # the addresses and DNS names in the certificate
+    is_changed: bool  # whether a file was written
 
     def urls(self) -> list[str]:
         """Return the URLs for clients. The listener has only one IP version."""
@@ -51,19 +53,23 @@ class Opened(NamedTuple):
         return served == self.certificate
 
 
-def prepare(path: Path, listen: Endpoint | None, hosts: Sequence[str]) -> Opened:
+def prepare(
+    path: Path, listen: Endpoint | None, hosts: Sequence[str], *, extend: bool = False
+) -> Opened:
     """Write the certificate, its key and the section of the file at ``path``, if they are missing.
 
-    Otherwise ``listen`` and ``hosts`` must be empty or agree with them. Raises ConfigError.
+    Otherwise ``listen`` and ``hosts`` must be empty or agree with them. With ``extend``, missing
+    hosts are added to a certificate that was made here, and ignored in any other.
+    Raises ConfigError.
     """
     try:
-        return _prepare(path, listen, hosts)
+        return _prepare(path, listen, hosts, extend=extend)
     except OSError as error:
         advice = "run this as root, after wgmap-server init or join"
         raise ConfigError(f"{error.filename or path}: {error.strerror}; {advice}") from error
 
 
-def _prepare(path: Path, listen: Endpoint | None, hosts: Sequence[str]) -> Opened:
+def _prepare(path: Path, listen: Endpoint | None, hosts: Sequence[str], *, extend: bool) -> Opened:
     config = load(path, ServerConfig)
     wanted = hosts or [endpoint.host for endpoint in config.server.endpoints]
     section = b""
@@ -74,7 +80,8 @@ def _prepare(path: Path, listen: Endpoint | None, hosts: Sequence[str]) -> Opene
     assert admin.listen and admin.certificate and admin.key, "they go together"  # noqa: PT018
     if listen not in (None, admin.listen):
         raise ConfigError(f"{path} sets admin.listen to {admin.listen}; change it there")
-    if not admin.certificate.exists() and not admin.key.exists():
+    is_new = not admin.certificate.exists() and not admin.key.exists()
+    if is_new:
         _write_certificate(config, wanted, admin.certificate, admin.key)
     remedy = f"for a new certificate, delete {admin.certificate} and {admin.key}, and repeat this"
     try:
@@ -82,13 +89,19 @@ def _prepare(path: Path, listen: Endpoint | None, hosts: Sequence[str]) -> Opene
         certificate = x509.load_pem_x509_certificate(admin.certificate.read_bytes())
     except (ConfigError, ValueError) as error:
         raise ConfigError(f"{error}; {remedy}") from error
-    certified = _hosts_in(certificate)
-    if missing := [host for host in hosts if host not in certified]:
+    missing = [host for host in hosts if host not in _hosts_in(certificate)]
+    if missing and not extend:
         raise ConfigError(f"the certificate is not for {missing[0]}; {remedy}")
+    is_extended = bool(missing) and self_signed.is_made_for(certificate, _common_name(config))
+    if is_extended:
+        all_hosts = [*_hosts_in(certificate), *missing]
+        certificate = _replace_certificate(config, all_hosts, admin.certificate, admin.key)
     if section:
         with path.open("ab") as file:  # Appending keeps the operator's comments.
             file.write(section)
-    return Opened(config, admin.listen, certificate.public_bytes(Encoding.PEM).decode(), certified)
+    pem = certificate.public_bytes(Encoding.PEM).decode()
+    is_changed = bool(section) or is_new or is_extended
+    return Opened(config, admin.listen, pem, _hosts_in(certificate), is_changed)
 
 
 def _ip_version(host: str) -> int | None:
@@ -110,10 +123,28 @@ def _write_certificate(config: ServerConfig, hosts: Sequence[str], path: Path, k
     if not hosts:
         raise ConfigError("server.endpoints is empty; give this server's address with --host")
     service_user = config.server.state_dir.stat().st_uid
-    # Some clients accept the common name as a host's name, unless it cannot be one.
-    made = self_signed.make(f"wgmap {config.server.name:.58}", list(dict.fromkeys(hosts)))
+    made = self_signed.make(_common_name(config), list(dict.fromkeys(hosts)))
     _create(key, made.key, 0o600, service_user)
     _create(path, made.certificate, 0o644, os.geteuid())
+
+
+def _replace_certificate(
+    config: ServerConfig, hosts: Sequence[str], path: Path, key: Path
+) -> x509.Certificate:
+    """Write and return a new certificate. The key stays, so one rename makes the whole change."""
+    private = load_pem_private_key(key.read_bytes(), None)
+    assert isinstance(private, ec.EllipticCurvePrivateKey), "it fits a certificate of ours"
+    made = self_signed.make(_common_name(config), list(dict.fromkeys(hosts)), private)
+    temporary = path.with_name(f"{path.name}.new")
+    temporary.unlink(missing_ok=True)
+    _create(temporary, made.certificate, 0o644, os.geteuid())
+    temporary.replace(path)
+    return x509.load_pem_x509_certificate(made.certificate)
+
+
+def _common_name(config: ServerConfig) -> str:
+    # Some clients accept the common name as a host's name, unless it cannot be one.
+    return f"wgmap {config.server.name:.58}"
 
 
 def _create(path: Path, content: bytes, mode: int, owner: int) -> None:

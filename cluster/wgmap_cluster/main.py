@@ -256,8 +256,21 @@ def _find_obstacle(client: Client, config: "ServerConfig") -> str | None:
     metavar="HOST",
     help="Address or DNS name in the certificate. May be repeated. Default: server.endpoints.",
 )
+@click.option(
+    "--extend",
+    is_flag=True,
+    help="Add missing hosts to a certificate that this command has made; clients then need the new"
+    " one. Any other certificate stays as it is.",
+)
+@click.option("--no-reload", is_flag=True, help="Only write the files; do not reload the server.")
 @config_option
-def open_api(listen: Endpoint | None, hosts: tuple[HostPort, ...], config: Path) -> None:
+def open_api(
+    listen: Endpoint | None,
+    hosts: tuple[HostPort, ...],
+    extend: bool,
+    no_reload: bool,
+    config: Path,
+) -> None:
     """Serve the API and the web UI over TLS, and print the certificate for clients.
 
     A key, a self-signed certificate and the section [admin] are written if they are missing, and a
@@ -265,15 +278,25 @@ def open_api(listen: Endpoint | None, hosts: tuple[HostPort, ...], config: Path)
     """
     from wgmap_cluster import api_setup, state_dir  # noqa: PLC0415  # slow to import
 
-    opened = api_setup.prepare(config, listen, [given.host for given in hosts])
+    opened = api_setup.prepare(config, listen, [given.host for given in hosts], extend=extend)
     server = opened.config.server
     is_running = state_dir.is_locked(server.state_dir)
-    if is_running and not opened.is_served():
+    is_served = is_running and opened.is_served()
+    reloads = is_running and not is_served and not no_reload
+    if reloads:
         _start_api(config, opened)
+        is_served = True
     urls = opened.urls()
-    verb = "serves" if is_running else "is not running, but will serve"
+    verb = "serves" if is_served else "is not running, but will serve"
+    if is_running and not is_served:
+        verb = "needs a reload to serve"
     click.echo(f"{server.name} {verb} the API at {' and '.join(urls) or opened.listen}", err=True)
-    value = {"urls": urls, "certificate": opened.certificate, "serving": is_running}
+    value = {
+        "urls": urls,
+        "certificate": opened.certificate,
+        "serving": is_served,
+        "changed": opened.is_changed or reloads,
+    }
     print_result(value, opened.certificate.rstrip())
 
 
@@ -305,6 +328,20 @@ def reload_server(config: Path) -> None:
         has_changed = reload(config)
     outcome = "reloaded" if has_changed else "nothing has changed, so nothing was restarted"
     click.echo(f"wgmap-server: {outcome}", err=True)
+
+
+@program.command("check-config")
+@click.argument("file", type=PATH, help="The file to check.")
+def check_config(file: Path) -> None:
+    """Check a configuration file, and change nothing. The exit code is 2 if it is invalid.
+
+    The files that it names need not exist.
+    """
+    from wgmap.config import load  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.config import ServerConfig  # noqa: PLC0415  # slow to import
+
+    load(file, ServerConfig)
+    print_result({"valid": True}, f"{file} is valid")
 
 
 @program.command("check-state")

@@ -27,17 +27,13 @@ class SelfSigned(NamedTuple):
     certificate: bytes
 
 
-def make(common_name: str, hosts: Sequence[str]) -> SelfSigned:
-    """Return a new key with a certificate for ``hosts``, which are addresses or DNS names."""
-    key = ec.generate_private_key(ec.SECP256R1())
+def make(
+    common_name: str, hosts: Sequence[str], key: ec.EllipticCurvePrivateKey | None = None
+) -> SelfSigned:
+    """Return a certificate for ``hosts`` (addresses or DNS names), with ``key`` or a new key."""
+    key = key or ec.generate_private_key(ec.SECP256R1())
     serial_number = x509.random_serial_number()
-    # Clients look a certificate up by its subject, and may also have its predecessor.
-    subject = x509.Name(
-        [
-            x509.NameAttribute(NameOID.COMMON_NAME, common_name),
-            x509.NameAttribute(NameOID.SERIAL_NUMBER, f"{serial_number:x}"),
-        ]
-    )
+    subject = _subject(common_name, serial_number)
     today = datetime.now(UTC)
     certificate = (
         x509.CertificateBuilder()
@@ -54,6 +50,22 @@ def make(common_name: str, hosts: Sequence[str]) -> SelfSigned:
     )
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return SelfSigned(private, certificate.public_bytes(Encoding.PEM))
+
+
+def is_made_for(certificate: x509.Certificate, common_name: str) -> bool:
+    """Return whether a certificate has the subject and issuer that ``make`` gives it."""
+    subject = _subject(common_name, certificate.serial_number)
+    return certificate.subject == certificate.issuer == subject
+
+
+def _subject(common_name: str, serial_number: int) -> x509.Name:
+    # Clients look a certificate up by its subject, and may also have its predecessor.
+    return x509.Name(
+        [
+            x509.NameAttribute(NameOID.COMMON_NAME, common_name),
+            x509.NameAttribute(NameOID.SERIAL_NUMBER, f"{serial_number:x}"),
+        ]
+    )
 
 
 def _general_name(host: str) -> x509.GeneralName:

@@ -73,19 +73,25 @@ def set_flags(path: Path, **flags: bool) -> None:
             set_option(path, key, is_set)
 
 
-def set_option(path: Path, key: str, value: int | str | list[str], section: str = "agent") -> None:
-    """Write a key into a configuration file, and keep the file's comments. Raises ConfigError."""
+def set_option(path: Path, key: str, value: int | str | list[str], section: str = "agent") -> bool:
+    """Write a key into a configuration file, and keep the file's comments. Raises ConfigError.
+
+    Returns whether the file had another value.
+    """
     try:
         document = tomlkit.parse(path.read_text() if path.exists() else "")
         table = document.setdefault(section, {})
         if not isinstance(table, dict):
             raise ConfigError(f"{path}: {section}: expected a section")
+        if table.get(key) == value:
+            return False
         table[key] = value
         _save(path.resolve(), document.as_string())
     except (TOMLKitError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path}: {error}; correct the file, and repeat the command") from error
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from error
+    return True
 
 
 def _save(path: Path, text: str) -> None:

@@ -1,25 +1,28 @@
 """``wgmap-agent enable-gateway``: makes a member of a group serve the group's devices.
 
 The package's units for the interface, the resolver and the sysctl follow the files that are written
-here. Running the command again is safe, and adapts the resolver to a new pool, overlay or domain.
+here. Running the command again adapts the resolver to a new pool, overlay or domain. It writes only
+the files that differ, and restarts only the programs that read those, or that do not run.
 """
 
 import shutil
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from ipaddress import ip_network
 from pathlib import Path
 
+from wgmap.addresses import IPAddress
 from wgmap.cli import unit
 from wgmap.clock import now
+from wgmap.config import check
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.files import replace_file
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config, paths
 from wgmap_agent.cli.config_file import set_option
 from wgmap_agent.cli.join import POLL_INTERVAL_S, REGISTRATION_TIMEOUT_S, UNIT
-from wgmap_agent.config import AgentConfig
+from wgmap_agent.config import AgentConfig, GatewaySection
 from wgmap_agent.gateway import dnsmasq
 from wgmap_agent.host import control_client, forwarding
 from wgmap_agent.host.control_client import Json
@@ -36,11 +39,15 @@ SystemCallFilter=pidfd_getfd
 """
 
 
-def enable(path: Path, key_text: str) -> Json:
-    """Set the gateway and its resolver up, and return the gateway's status. Raises WgmapError.
+def enable(path: Path, key_text: str, resolvers: Sequence[IPAddress] = ()) -> Json:
+    """Set the gateway and its resolver up. Raises WgmapError.
 
     ``path`` is the agent's configuration file, and ``key_text`` the group's private key.
+    ``resolvers``, if any, are saved as ``gateway.resolvers``. Returns the ``gateway`` of the
+    agent's status, with the further key ``changed``.
     """
+    given = [str(address) for address in resolvers]
+    check({"resolvers": given}, GatewaySection, "--resolver")
     try:
         key = PrivateKey.parse(key_text)
     except ValueError as error:
@@ -51,21 +58,26 @@ def enable(path: Path, key_text: str) -> Json:
     _check_key(key, status["group"])
 
     key_file = settings.gateway.key_file or path.with_name(KEY_FILE)
-    try:
-        owner = settings.agent.state_dir.stat()
-        replace_file(key_file, f"{key.encode()}\n".encode(), owner=(owner.st_uid, owner.st_gid))
-    except OSError as error:
-        raise ConfigError(f"{key_file}: {error.strerror}") from error
-    set_option(path, "key_file", str(key_file), section="gateway")
-    forwarding.enable({prefix.version for prefix in settings.agent.overlay}, paths.SYSCTL)
-    _write_public(DROP_IN_FILE, DROP_IN)
-    unit.systemctl("daemon-reload")
-    unit.restart(UNIT)
-
+    agent_changes = [
+        _write_key(key_file, key, settings.agent.state_dir),
+        set_option(path, "key_file", str(key_file), section="gateway"),
+        _write_public(DROP_IN_FILE, DROP_IN),
+        forwarding.enable({prefix.version for prefix in settings.agent.overlay}, paths.SYSCTL),
+    ]
+    restarts_agent = any(agent_changes) or not _is_running(status)
+    if restarts_agent:
+        unit.systemctl("daemon-reload")
+        unit.restart(UNIT)
     gateway = _wait_for_gateway(settings)
-    _write_public(path.with_name(RESOLVER_FILE), resolver_settings(settings, gateway["pools"]))
-    unit.systemctl("restart", RESOLVER_UNIT)
-    return gateway
+
+    if given:
+        set_option(path, "resolvers", given, section="gateway")
+    text = resolver_settings(config.load(path), gateway["pools"])
+    is_rewritten = _write_public(path.with_name(RESOLVER_FILE), text)
+    restarts_resolver = is_rewritten or not unit.is_running(RESOLVER_UNIT)
+    if restarts_resolver:
+        unit.systemctl("restart", RESOLVER_UNIT)
+    return {**gateway, "changed": restarts_agent or restarts_resolver}
 
 
 def _check_host(path: Path, status: Json) -> None:
@@ -99,14 +111,42 @@ def _check_key(key: PrivateKey, group: Json) -> None:
     )
 
 
-def _write_public(path: Path, text: str) -> None:
-    """Write a file that all users, such as dnsmasq's, may read. Raises ConfigError."""
+def _write_key(path: Path, key: PrivateKey, state_dir: Path) -> bool:
+    """Save the key for the owner of ``state_dir``; return whether that changed the file.
+
+    Raises ConfigError.
+    """
+    content = key.encode().encode()
     try:
+        owner = state_dir.stat()
+        if path.exists() and path.read_bytes().strip() == content:
+            saved = path.stat()
+            if saved.st_uid == owner.st_uid and not saved.st_mode & 0o077:
+                return False
+        replace_file(path, content + b"\n", owner=(owner.st_uid, owner.st_gid))
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from error
+    return True
+
+
+def _write_public(path: Path, text: str) -> bool:
+    """Write a file that all users, such as dnsmasq's, may read; return whether it differed.
+
+    Raises ConfigError.
+    """
+    try:
+        if path.exists() and path.read_bytes() == text.encode():
+            return False
         path.parent.mkdir(exist_ok=True)
         path.write_text(text)
         path.chmod(0o644)
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from error
+    return True
+
+
+def _is_running(status: Json) -> bool:
+    return status["gateway"] is not None and bool(status["gateway"]["is_running"])
 
 
 def _status(settings: AgentConfig) -> Json:
@@ -123,9 +163,8 @@ def _wait_for_gateway(settings: AgentConfig) -> Json:
     while now() < deadline:
         with suppress(WgmapError):  # The agent is starting.
             status = _status(settings)
-            gateway: Json | None = status["gateway"]
-            if status["registered"] and gateway is not None and gateway["is_running"]:
-                return gateway
+            if status["registered"] and _is_running(status):
+                return dict(status["gateway"])
             problems = status["problems"]
         time.sleep(POLL_INTERVAL_S)
     reason = "; ".join(problem["what"] for problem in problems)

@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from wgmap.addresses import IPAddress, parse_address
 from wgmap.cli import checks
 from wgmap.cli.output import echo
 from wgmap.cli.program import (
@@ -98,6 +99,25 @@ def run_agent(config: Path, verbose: bool, max_log_bytes: int, invitation: Path 
 
         join.join_once(config, invitation)
     asyncio.run(process.run(config))
+
+
+@program.command("check-config")
+@click.argument("file", type=PATH, help="The file to check.")
+@click.option("--tenants", is_flag=True, help="The file is a shared gateway's tenants.toml.")
+def check_config(file: Path, tenants: bool) -> None:
+    """Check a configuration file, and change nothing. The exit code is 2 if it is invalid.
+
+    The host need not have joined, and the files that it names need not exist.
+    """
+    from wgmap.config import load  # noqa: PLC0415  # slow to import
+    from wgmap_agent.config import validate  # noqa: PLC0415
+    from wgmap_agent.tenants.config import TenantsConfig  # noqa: PLC0415
+
+    if tenants:
+        load(file, TenantsConfig)
+    else:
+        validate(file)
+    print_result({"valid": True}, f"{file} is valid")
 
 
 @program.command("join")
@@ -237,18 +257,28 @@ def enable_forwarding(versions: tuple[str, ...], directory: Path) -> None:
 
 
 @program.command("enable-gateway")
+@click.option(
+    "--resolver",
+    "resolvers",
+    type=parse_address,
+    multiple=True,
+    metavar="ADDRESS",
+    help="A DNS server for the Internet's names. Repeatable. It is saved as gateway.resolvers."
+    " Default: those of this host.",
+)
 @config_option
-def enable_gateway(config: Path) -> None:
+def enable_gateway(resolvers: tuple[IPAddress, ...], config: Path) -> None:
     """Serve the devices of this host's group, with the group's private key from standard input.
 
-    This saves the key, switches IP forwarding on, restarts the agent, and starts a resolver.
+    This saves the key, switches IP forwarding on, restarts the agent, and starts a resolver. A
+    repetition restarts nothing unless something differs.
     """
     from wgmap_agent.cli import gateway  # noqa: PLC0415  # slow to import
 
     key = _read_secret("The private key of the group")
     with Progress("wgmap-agent") as progress:
         progress.say("waiting until the gateway runs")
-        status = gateway.enable(config, key)
+        status = gateway.enable(config, key, resolvers)
     description = formatting.describe_gateway(status)
     print_result(status, f"The gateway runs, also after a reboot: {description}.")
 

@@ -6,6 +6,7 @@ command again is safe, and keeps the settings for which it has no option.
 
 import shutil
 import time
+import tomllib
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -36,8 +37,8 @@ def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
         key = PrivateKey.parse(key_text)
     except ValueError as error:
         raise ConfigError(f"standard input must be the gateway's private key: {error}") from None
-    values = read(path) if path.exists() else {}
-    values |= options
+    saved = read(path) if path.exists() else {}
+    values = saved | options
     if not values.keys() >= {"gateway", "seat", "servers", "token_file"}:
         raise ConfigError("the first run needs --gateway, --seat, --server and --token-file")
     values["key_file"] = str(path.with_suffix(".key"))
@@ -53,7 +54,10 @@ def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
     values["token_file"] = _save(path.with_suffix(".token"), read_text(config.token_file))
     if config.ca_file is not None:
         values["ca_file"] = _save(path.with_suffix(".crt"), read_text(config.ca_file))
-    _save(path, to_toml(values).strip())
+    text = to_toml(values)
+    if tomllib.loads(text) != saved:  # Rewriting the file drops its comments.
+        _save(path, text.strip())
+    _mark_disabled(path, is_disabled=False)
     if config.launcher == "systemd":
         unit.restart(status.UNIT)
         _wait_for_supervisor(config.directory)
@@ -63,9 +67,22 @@ def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
 def disable(path: Path) -> None:
     """Stop the supervisor for good, and remove its tenants. Raises WgmapError."""
     config = load(path, TenantsConfig)
+    _mark_disabled(path, is_disabled=True)
     if config.launcher == "systemd":
         unit.systemctl("disable", "--now", status.UNIT)
     supervisor.remove_all(config)
+
+
+def _mark_disabled(path: Path, *, is_disabled: bool) -> None:
+    """Create or delete the file that tells Ansible that this machine was retired on purpose."""
+    marker = path.with_suffix(".disabled")
+    try:
+        if is_disabled:
+            marker.write_text("Written by wgmap-agent disable-tenants; enable-tenants undoes it.\n")
+        else:
+            marker.unlink(missing_ok=True)
+    except OSError as error:
+        raise ConfigError(f"{marker}: {error.strerror}") from error
 
 
 def _check_machine(path: Path, config: TenantsConfig) -> None:
@@ -85,7 +102,10 @@ def _save(path: Path, text: str) -> str:
     """Write a file for root alone, and return its path. Raises ConfigError."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(path, f"{text}\n".encode())
+        if path.exists() and path.read_bytes().strip() == text.encode():
+            path.chmod(0o600)
+        else:
+            replace_file(path, f"{text}\n".encode())
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from error
     return str(path)

@@ -1,7 +1,8 @@
 """The configuration of dnsmasq on a gateway."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from wgmap.addresses import IPAddress
 from wgmap_agent.config import PRIVATE_RANGES, AgentConfig
 
 # Unanswered queries of all devices. Each counts for 10 s, in which the gateway's table admits 700
@@ -22,8 +23,14 @@ def make_config(settings: AgentConfig, addresses: Iterable[str]) -> str:
         f"dns-forward-max={MAX_QUERIES}",
         "no-hosts",
         "domain-needed",
-        # The host's resolvers may know the operator's private zones.
-        *(f"rev-server={prefix}" for prefix in PRIVATE_RANGES),
-        "local=/internal/home.arpa/local/",
+        *_upstream(settings.gateway.resolvers),
     )
     return "".join(f"{line}\n" for line in lines)
+
+
+def _upstream(resolvers: Sequence[IPAddress]) -> list[str]:
+    if resolvers:
+        return ["no-resolv", *(f"server={address}" for address in resolvers)]
+    # The host's resolvers may know the operator's private zones.
+    private = [f"rev-server={prefix}" for prefix in PRIVATE_RANGES]
+    return [*private, "local=/internal/home.arpa/local/"]

@@ -13,6 +13,11 @@ def is_installed(unit: str, config: Path) -> bool:
     return str(config) in systemctl("show", "--property=ExecStart", unit).split()
 
 
+def is_running(unit: str) -> bool:
+    """Return whether a unit is active, and its program is not waiting for a restart."""
+    return "SubState=running" in systemctl("show", "--property=SubState", unit).split()
+
+
 def restart(unit: str) -> None:
     """Enable a unit and start it afresh, without waiting until it is ready. Raises WgmapError."""
     systemctl("enable", unit)
