@@ -37,6 +37,8 @@ PACKAGES = (
     "dnsmasq-base",
     "cloud-init",
 )
+LEFT_OUT = {"trixie": ("cloud-init",)}  # There it conflicts with firewalld.
+NO_CLOUD_INIT = '--customize-hook=touch "$1/etc/cloud/cloud-init.disabled"'
 OFF = ("firewalld", "ufw", "docker", "docker.socket", "containerd")  # until a test needs them
 STUB_RESOLVER = "/run/systemd/resolve/stub-resolv.conf"
 
@@ -50,10 +52,11 @@ class Suite:
     @cached_property
     def base(self) -> Path:
         """The root file system that all machines share. It is made if it is missing."""
+        packages = [name for name in PACKAGES if name not in LEFT_OUT.get(self.name, ())]
         options = (
-            f"--include={','.join(PACKAGES)}",
+            f"--include={','.join(packages)}",
             f'--customize-hook=chroot "$1" systemctl disable {" ".join(OFF)}',
-            '--customize-hook=touch "$1/etc/cloud/cloud-init.disabled"',
+            *([] if "cloud-init" not in packages else [NO_CLOUD_INIT]),
             f'--customize-hook=ln -sf {STUB_RESOLVER} "$1/etc/resolv.conf"',
         )
         command = "env", f"WGMAP_ROOTS={CACHE}", SCRIPT, "root", self.name, *options

@@ -58,7 +58,7 @@ def test_hosts_join_with_certificates_and_no_machine_gets_the_key(fleet: Fleet) 
 
 
 def test_a_second_run_changes_nothing(fleet: Fleet) -> None:
-    assert not any(fleet.play("enrol").changed.values())
+    assert not any(fleet.play("agents").changed.values())
 
 
 def test_a_revocation_marks_the_ledger(fleet: Fleet) -> None:
