@@ -1,8 +1,4 @@
-<<<<<<< HEAD
-.PHONY: help demo lab-down ansible setup check format test test-all test-long chaos bench figures docs wheelhouse packages clean
-=======
-.PHONY: help demo lab-down setup check format test test-all test-long chaos bench figures docs packages clean
->>>>>>> pkg
+.PHONY: help demo lab-down ansible setup check format test test-all test-long chaos bench figures docs packages clean
 
 # Programs start twice as fast from bytecode. It must lie next to the sources, because sudo and a
 # tenant's sandbox pass no variable on.
