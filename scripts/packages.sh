@@ -3,7 +3,7 @@
 #
 #   scripts/packages.sh DIRECTORY [SUITE...]
 #
-# It writes DIRECTORY/SUITE/*.deb, DIRECTORY/apt, and each suite's wheelhouse for Ansible.
+# It writes DIRECTORY/SUITE/*.deb and DIRECTORY/apt.
 set -euo pipefail
 out=$(realpath -m "$1")
 cd "$(dirname "$0")/.."
@@ -19,6 +19,7 @@ for suite in "${suites[@]}"; do
     mkdir -p "$out/$suite" "$out/apt/pool/$suite"
     rm -f "$out/$suite"/*.deb # Only the pool keeps earlier versions.
     "${build[@]}" python3 scripts/package.py "$wheelhouse" "$out/$suite"
+    rm -f "$wheelhouse"
     cp "$out/$suite"/*.deb "$out/apt/pool/$suite"
 done
 scripts/repository.sh "$out/apt"

@@ -209,8 +209,7 @@ for profile in "$@"; do
         apt_install systemd-container openssh-client
         ;;
     packages)
-        apt_install ca-certificates python3-venv python3-dev gcc libc6-dev python3-yaml \
-            python3-jinja2 apt-utils gpg gpg-agent
+        apt_install ca-certificates python3-venv python3-dev gcc libc6-dev apt-utils gpg gpg-agent
         ;;
     roots)
         apt_install mmdebstrap debian-archive-keyring

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the wheelhouse for hosts that reach no package index: one tar with the wheels of
+# Builds the wheelhouse from which the packages and the image are made: one tar with the wheels of
 # wgmap and of its dependencies. Downloads must have the hashes of the lock file;
 # packages that have no wheels are compiled here, so build it on the hosts' kind of machine.
 # The wheels that only the extra `etcd` needs are in the directory etcd, so that agents can omit them.

@@ -1,49 +1,109 @@
-"""The units and scripts of the Debian packages, rendered without building a package."""
+"""The units and scripts of the Debian packages, without building a package."""
 
+import os
 import re
-import runpy
+import subprocess
+import tomllib
 from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[2] / "scripts/package.py"
+REPOSITORY = Path(__file__).parents[2]
+DEBIAN = REPOSITORY / "deploy/debian"
+AGENT = "wgmap-agent"
+SERVER = "wgmap-server"
+UNITS = "usr/lib/systemd/system"
 
 
-def render(directory: Path, package: str, template: str, **values: object) -> str:
-    script = runpy.run_path(str(SCRIPT))
-    [chosen] = (each for each in script["PACKAGES"] if each.name == package)
-    tree = script["PackageTree"](chosen, directory)
-    return str(tree._render(template, "file", **values).read_text())
+def read(package: str, path: str) -> str:
+    return (DEBIAN / package / path).read_text()
 
 
-@pytest.mark.parametrize("package", ["wgmap-agent", "wgmap-server"])
-def test_only_removing_the_agent_stops_the_gateways_interface(tmp_path: Path, package: str) -> None:
-    assert ("wgm-gateway" in render(tmp_path, package, "prerm.j2")) == (package == "wgmap-agent")
+def installed(package: str) -> set[Path]:
+    root = DEBIAN / package
+    return {path.relative_to(root) for path in root.glob("usr/**/*") if path.is_file()}
+
+
+def test_no_file_is_in_both_packages() -> None:
+    assert installed(AGENT)
+    assert installed(AGENT).isdisjoint(installed(SERVER))
+
+
+def test_the_wheel_has_no_attack_tools() -> None:
+    settings = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())
+    modules = settings["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+    programs = settings["project"]["scripts"]
+    assert [name for name in (*modules, *programs) if "chaos" in name] == []
+
+
+@pytest.mark.parametrize("package", [AGENT, SERVER])
+def test_the_scripts_are_executable(package: str) -> None:
+    files = (path for path in (DEBIAN / package).rglob("*") if path.is_file())
+    scripts = [path for path in files if path.read_text().startswith("#!")]
+    assert {"postinst", "prerm", "postrm"} < {path.name for path in scripts}
+    assert [path for path in scripts if not os.access(path, os.X_OK)] == []
+
+
+def test_only_removing_the_agent_stops_the_gateways_interface() -> None:
+    assert "wgm-gateway" in read(AGENT, "DEBIAN/prerm")
+    assert "wgm-gateway" not in read(SERVER, "DEBIAN/prerm")
+
+
+@pytest.mark.parametrize("daemon", [AGENT, "wgmap-tenants"])
+def test_a_removal_stops_vrrp_first_and_a_purge_deletes_its_file(daemon: str) -> None:
+    stopped = " ".join(re.findall(r"^systemctl stop (.*)", read(AGENT, "DEBIAN/prerm"), re.M))
+    assert stopped.split().index(f"{daemon}-vrrp") < stopped.split().index(daemon)
+    unit = read(AGENT, f"{UNITS}/{daemon}-vrrp.service")
+    [file] = re.findall(r"^ConditionPathExists=(.*)", unit, re.M)
+    assert f"--use-file={file} " in unit
+    assert file in read(AGENT, "DEBIAN/postrm").split()
 
 
 @pytest.mark.parametrize(
     ("package", "folders"),
-    [("wgmap-agent", ["net/ipv6/conf", "net/netfilter"]), ("wgmap-server", ["net/ipv6/conf"])],
+    [(AGENT, ["net/ipv6/conf", "net/netfilter"]), (SERVER, ["net/ipv6/conf"])],
 )
 def test_a_daemon_may_write_only_the_sysctls_that_it_needs(
-    tmp_path: Path, package: str, folders: list[str]
+    package: str, folders: list[str]
 ) -> None:
-    sandbox = render(tmp_path, package, "hardening.conf.j2")
-    assert re.findall(r"^ReadWritePaths=-/proc/sys/(.*)", sandbox, re.M) == folders
+    unit = read(package, f"{UNITS}/{package}.service")
+    assert re.findall(r"^ReadWritePaths=-/proc/sys/(.*)", unit, re.M) == folders
 
 
-def test_a_servers_processes_may_give_up_their_rights(tmp_path: Path) -> None:
-    unit = render(tmp_path, "wgmap-server", "hardening.conf.j2")
+def test_a_servers_processes_may_give_up_their_rights() -> None:
+    unit = read(SERVER, f"{UNITS}/{SERVER}.service")
     assert "\nSystemCallFilter=capset seccomp\n" in unit.partition("~@privileged")[2]
 
 
-def test_only_a_gateway_may_take_the_descriptors_of_another_process(tmp_path: Path) -> None:
-    sandbox = tmp_path, "wgmap-agent", "hardening.conf.j2"
-    assert "pidfd_getfd" not in render(*sandbox)
-    assert "pidfd_getfd" in render(*sandbox, agent_has_devices=True)
+def test_a_plain_host_may_not_take_the_descriptors_of_another_process() -> None:
+    assert "pidfd_getfd" not in read(AGENT, f"{UNITS}/{AGENT}.service")
 
 
-def test_wireguard_go_may_bind_the_spare_control_port(tmp_path: Path) -> None:
-    unit = render(tmp_path, "wgmap-agent", "wg@.service.j2")
+def test_wireguard_go_may_bind_the_spare_control_port() -> None:
+    unit = read(AGENT, f"{UNITS}/{AGENT}-wg@.service")
     settings = re.findall(r"^(\w+)=.*CAP_NET_BIND_SERVICE", unit, re.M)
     assert settings == ["AmbientCapabilities", "CapabilityBoundingSet"]
+
+
+@pytest.mark.parametrize(
+    "path", [f"{UNITS}/{AGENT}-wg@.service", f"usr/lib/{AGENT}/raise-socket-buffers"]
+)
+def test_both_packages_run_wireguard_go_in_the_same_way(path: str) -> None:
+    servers = read(SERVER, path.replace(AGENT, SERVER))
+    as_server = read(AGENT, path).replace(AGENT, SERVER)
+    assert as_server == servers
+
+
+@pytest.mark.parametrize(("has_module", "default"), [(False, 4 << 20), (True, 212992)])
+def test_socket_buffers_are_raised_only_for_wireguard_go_and_never_lowered(
+    tmp_path: Path, has_module: bool, default: int
+) -> None:
+    (tmp_path / "rmem_default").write_text("212992\n")
+    (tmp_path / "rmem_max").write_text(f"{16 << 20}\n")
+    if has_module:
+        (tmp_path / "wireguard").mkdir()
+    script = read(AGENT, f"usr/lib/{AGENT}/raise-socket-buffers")
+    script = re.sub("/proc/sys/net/core|/sys/module", ".", script)
+    subprocess.run(["sh", "-c", script], cwd=tmp_path, check=True)
+    assert int((tmp_path / "rmem_default").read_text()) == default
+    assert int((tmp_path / "rmem_max").read_text()) == 16 << 20

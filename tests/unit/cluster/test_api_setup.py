@@ -97,6 +97,51 @@ def test_a_repetition_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixt
     assert (capsys.readouterr().out, config.read_text()) == (first.out, settings)
 
 
+async def test_an_extended_certificate_is_valid_for_the_old_and_the_new_hosts(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config = stopped_server(tmp_path, "192.0.2.1")
+    results = []
+    for host in ("192.0.2.1", "ms1.example.net", "ms1.example.net"):
+        assert open_api(config, "--json", "--extend", "--host", host) == 0
+        results.append(json.loads(capsys.readouterr().out))
+    assert [result["changed"] for result in results] == [True, True, False]
+    for host in ("192.0.2.1", "ms1.example.net"):
+        assert await is_accepted(config, host, results[-1]["certificate"])
+
+
+def test_the_operators_certificate_is_not_extended(tmp_path: Path) -> None:
+    config = stopped_server(tmp_path, "192.0.2.1")
+    operators = tls.make(tmp_path)
+    (tmp_path / "api.key").write_bytes(operators.key.read_bytes())
+    (tmp_path / "api.crt").write_bytes(operators.certificate.read_bytes())
+    assert open_api(config, "--extend", "--host", "other.example.net") == 0
+    assert (tmp_path / "api.crt").read_bytes() == operators.certificate.read_bytes()
+
+
+def test_no_reload_leaves_a_running_server_alone(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.state_dir.is_locked", lambda _: True)
+    monkeypatch.setattr("wgmap_cluster.main._start_api", lambda *_: pytest.fail("reloaded"))
+    config = stopped_server(tmp_path, "192.0.2.1")
+    assert open_api(config, "--json", "--no-reload", "--listen", f"127.0.0.1:{free_port()}") == 0
+    result = json.loads(capsys.readouterr().out)
+    assert (result["changed"], result["serving"]) == (True, False)
+
+
+def test_check_config_needs_no_certificate_and_names_an_invalid_key(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config = stopped_server(tmp_path)
+    start = f'{config.read_text()}\n[admin]\ncertificate = "/absent"\nkey = "/absent"\n'
+    config.write_text(f'{start}listen = "0.0.0.0:8443"')
+    assert main(["check-config", str(config)]) == 0
+    config.write_text(f'{start}listen = "8443"')
+    assert main(["check-config", str(config)]) == 2
+    assert "admin.listen" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_a_running_server_serves_its_own_certificate_and_then_the_operators(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

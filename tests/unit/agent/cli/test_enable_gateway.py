@@ -1,6 +1,7 @@
 """``enable-gateway`` on a host whose systemd and agent are fakes; tests/rollout has real ones."""
 
 import errno
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -26,8 +27,15 @@ class Host:
         self.path = write_files(directory, IDENTITY, names={"domain": "acme.internal"})
         self.status: dict[str, Any] = {"name": "gw1", "group": GROUP, "gateway": None}
         self.status["registered"] = True
+        self.restarted: list[str] = []
 
-    def restart(self, _: str) -> None:
+    def systemctl(self, verb: str, *arguments: str) -> str:
+        if verb == "restart":
+            self.restarted += arguments
+        return "SubState=running" if verb == "show" and arguments[-1] in self.restarted else ""
+
+    def restart(self, unit: str) -> None:
+        self.restarted.append(unit)
         key_file = config.load(self.path).gateway.key_file
         assert key_file is not None
         is_running = keyfile.load(key_file).public == KEY.public
@@ -42,9 +50,9 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
         "DROP_IN_FILE": tmp_path / "unit.d/gateway.conf",
         "unit.is_installed": lambda *_: True,
         "unit.restart": made.restart,
-        "unit.systemctl": lambda *_: "",
+        "unit.systemctl": made.systemctl,
         "shutil.which": lambda name: name,
-        "forwarding.enable": lambda *_: True,
+        "forwarding.enable": lambda *_: False,
         "control_client.request": lambda *_: made.status,
     }
     for name, fake in fakes.items():
@@ -75,9 +83,11 @@ def test_a_wrong_key_does_not_replace_the_right_one(host: Host) -> None:
 
 def test_a_failed_write_leaves_the_saved_key(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     gateway.enable(host.path, KEY.encode())
+    later = PrivateKey.generate()
+    host.status["group"] = {**GROUP, "gateway_key": str(later.public)}
     monkeypatch.setattr("os.fsync", Mock(side_effect=OSError(errno.ENOSPC, "disk full")))
     with pytest.raises(ConfigError, match="disk full"):
-        gateway.enable(host.path, KEY.encode())
+        gateway.enable(host.path, later.encode())
     assert keyfile.load(host.path.with_name(gateway.KEY_FILE)).public == KEY.public
 
 
@@ -120,3 +130,29 @@ def test_a_refusal_changes_nothing(host: Host, key: str, group: object, error: s
     assert [file.read_text() for file in host.path.parent.iterdir() if file.name != "state"] == [
         before
     ]
+
+
+def test_a_repetition_rewrites_and_restarts_nothing(host: Host) -> None:
+    files = host.path, host.path.with_name(gateway.KEY_FILE), host.path.with_name("dnsmasq.conf")
+    assert gateway.enable(host.path, KEY.encode())["changed"]
+    before = [(file.stat().st_ino, file.stat().st_mtime_ns) for file in files]
+    assert not gateway.enable(host.path, KEY.encode())["changed"]
+    assert [(file.stat().st_ino, file.stat().st_mtime_ns) for file in files] == before
+    assert host.restarted == ["wgmap-agent.service", gateway.RESOLVER_UNIT]
+
+
+def test_a_repetition_starts_a_stopped_resolver(host: Host) -> None:
+    gateway.enable(host.path, KEY.encode())
+    host.restarted.clear()
+    assert gateway.enable(host.path, KEY.encode())["changed"]
+    assert host.restarted == [gateway.RESOLVER_UNIT]
+
+
+def test_given_resolvers_are_saved_and_restart_only_dnsmasq(host: Host) -> None:
+    gateway.enable(host.path, KEY.encode())
+    assert gateway.enable(host.path, KEY.encode(), [ip_address("192.0.2.53")])["changed"]
+    assert not gateway.enable(host.path, KEY.encode())["changed"]
+    assert host.restarted[2:] == [gateway.RESOLVER_UNIT]
+    lines = set(host.path.with_name("dnsmasq.conf").read_text().splitlines())
+    assert {"no-resolv", "server=192.0.2.53", "local=/acme.internal/"} <= lines
+    assert "rev-server=10.0.0.0/8" not in lines

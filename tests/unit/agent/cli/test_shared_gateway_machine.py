@@ -71,3 +71,23 @@ def test_doctor_warns_that_exits_forward_nothing_with_only_an_ipv6_default_route
     monkeypatch.setattr(reach, "routes_to_internet", lambda: [default_route])
     findings = doctor.check(config.with_name("agent.toml"))
     assert "exit" in [each.check for each in findings if each.verdict != "ok"]
+
+
+def test_a_run_without_options_keeps_the_files_as_they_were_written(config: Path) -> None:
+    set_up(config)
+    text = f"# a comment\n{config.read_text()}"
+    config.write_text(text)
+    config.with_suffix(".token").write_text("no newline")
+    assert enable(config) == 0
+    assert (config.read_text(), config.with_suffix(".token").read_text()) == (text, "no newline")
+
+
+def test_a_disabled_machine_is_marked_until_it_is_enabled(
+    config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_agent.tenants.supervisor.remove_all", Mock())
+    set_up(config)
+    assert main.main(["disable-tenants", f"--config={config}"]) == 0
+    assert config.with_name("tenants.disabled").exists()
+    assert enable(config) == 0
+    assert not config.with_name("tenants.disabled").exists()

@@ -178,7 +178,7 @@ def test_a_reload_without_a_server_says_so(server: Server) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 def test_a_server_starts_where_its_unit_forbids_privileged_calls(tmp_path: Path) -> None:
-    """SystemCallFilter causes this (deploy/ansible/roles/common/templates/hardening.conf.j2)."""
+    """SystemCallFilter in wgmap-server.service causes this."""
     calls = "setpriority,setrlimit,sched_setscheduler,chown,setuid,mount"
     forbidden = (
         "strace",
