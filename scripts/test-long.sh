@@ -63,7 +63,7 @@ shift
 
 case $suite in
 drills)
-    scripts/setup.sh browser rollout
+    scripts/setup.sh browser firewalls rollout
     pytest_verbosely -m drill "$@"
     ;;
 guarantees)
