@@ -16,8 +16,8 @@ from wgmap_cluster.log.raft import node
 from wgmap_cluster.log.raft.settings import Settings as RaftSettings
 
 pytestmark = [pytest.mark.slow, needs_ansible, needs_root]
-SERVERS = {"ms1": "192.0.2.1:9342"}
-AGENTS = {"a1": "192.0.2.11:9343", "a2": "/run/metrics.sock"}
+SERVERS = {"ms1": "192.0.2.1:9342", "ms3": None}
+AGENTS = {"a1": None, "a2": "/run/metrics.sock"}
 S = "wgmap_server_"
 A = "wgmap_agent_"
 EXPIRY = S + "etcd_certificate_expiry_timestamp_seconds"
@@ -129,8 +129,16 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> ControlHost:
     control.make()
     done = play(control, SERVERS, AGENTS)
     assert done.code == 0, done.output
-    assert "not monitored: a2" in done.output
     return control
+
+
+def test_servers_are_scraped_by_default_and_agents_are_not(written: ControlHost) -> None:
+    def targets(file: str) -> list[list[str]]:
+        entries = json.loads((written.directory / "wgmap" / file).read_text())
+        return [entry["targets"] for entry in entries]
+
+    assert targets("servers.json") == [["192.0.2.1:9342"], ["ms3:9342"]]
+    assert targets("agents.json") == []
 
 
 def test_the_play_stops_if_nobody_would_be_alerted(tmp_path: Path) -> None:
@@ -138,8 +146,8 @@ def test_the_play_stops_if_nobody_would_be_alerted(tmp_path: Path) -> None:
     control.make()
     done = play(control, SERVERS | {"ms2": ""}, {"a1": ""}, monitoring_alertmanagers=[])
     assert done.code != 0
-    for variable in ("monitoring_alertmanagers", "map_server_metrics", "agent_metrics"):
-        assert re.search(f'"msg": "[^"]*set {variable}', done.output)
+    for advice in ("set monitoring_alertmanagers", "scrape ms2: set map_server_metrics"):
+        assert re.search(f'"msg": "[^"]*{advice}', done.output)
 
 
 def test_an_edited_configuration_of_prometheus_is_kept(tmp_path: Path) -> None:

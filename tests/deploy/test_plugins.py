@@ -414,6 +414,26 @@ def test_hosts_with_a_page_on_an_address_are_asked() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("variables", "target"),
+    [
+        ({}, "ms1:9342"),
+        ({"ansible_host": "192.0.2.1"}, "192.0.2.1:9342"),
+        ({"ansible_host": "a", "common_addresses": ["2001:db8::1", "10.0.0.1"]}, "10.0.0.1:9342"),
+        ({"metrics": "[::]:9", "common_addresses": ["10.0.0.1", "fd00::1"]}, "[fd00::1]:9"),
+    ],
+)
+def test_a_wildcard_is_scraped_at_the_hosts_address(variables: dict[str, Any], target: str) -> None:
+    [entry] = MONITORING.scrape_targets(["ms1"], {"ms1": variables}, "metrics", "0.0.0.0:9342")
+    assert entry["targets"] == [target]
+
+
+def test_a_removed_server_is_neither_scraped_nor_missed() -> None:
+    hostvars = {"ms1": {"map_server_is_removed": True}, "ms2": {"metrics": ""}}
+    assert MONITORING.scrape_targets(list(hostvars), hostvars, "metrics", "0.0.0.0:9342") == []
+    assert MONITORING.unscraped(list(hostvars), hostvars, []) == ["ms2"]
+
+
 GOOD = {
     "common_wheelhouse": "dist/wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar",
     "common_overlay": ["10.66.0.0/16", "fd66::/32"],

@@ -19,9 +19,16 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="the role's files belo
 
 
 def play(
-    control: ControlHost, servers: Mapping[str, str], agents: Mapping[str, str], **variables: Any
+    control: ControlHost,
+    servers: Mapping[str, str | None],
+    agents: Mapping[str, str | None],
+    **variables: Any,
 ) -> Done:
-    """Write the role's files for hosts that have their metrics at these addresses."""
+    """Write the role's files for hosts that have their metrics at these addresses (None: unset)."""
+
+    def hosts(variable: str, addresses: Mapping[str, str | None]) -> dict[str, Any]:
+        return {name: {} if at is None else {variable: at} for name, at in addresses.items()}
+
     here = {
         "ansible_connection": "local",
         "ansible_become": False,
@@ -33,8 +40,8 @@ def play(
     }
     groups = {
         "monitoring": {"here": here | variables},
-        "map_servers": {name: {"map_server_metrics": at} for name, at in servers.items()},
-        "agents": {name: {"agent_metrics": at} for name, at in agents.items()},
+        "map_servers": hosts("map_server_metrics", servers),
+        "agents": hosts("agent_metrics", agents),
     }
-    inventory = {group: {"hosts": hosts} for group, hosts in groups.items()}
+    inventory = {group: {"hosts": members} for group, members in groups.items()}
     return control.play(inventory, "monitoring", "--skip-tags", "monitoring_service")

@@ -1,4 +1,4 @@
-"""A filter that derives Prometheus' scrape targets from an inventory."""
+"""Filters that derive Prometheus' scrape targets from an inventory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ name: scrape_targets
 short_description: List the scrape targets of Prometheus
 description:
   - Hosts whose variable holds ADDRESS:PORT; those with a socket's path, or nothing, are left out.
-positional: hostvars, variable
+  - A wildcard address is replaced by the first of the host's C(common_addresses) that it covers.
+  - Hosts with the fact C(map_server_is_removed) are left out.
+positional: hostvars, variable, default
 options:
   _input:
     description: Names of hosts.
@@ -27,6 +29,10 @@ options:
     description: The variable that holds a host's metrics address.
     type: str
     required: true
+  default:
+    description: The address of a host that does not set the variable.
+    type: str
+    default: ""
 """
 
 EXAMPLES = """
@@ -42,15 +48,40 @@ _value:
 
 
 def scrape_targets(
-    hosts: list[str], hostvars: Mapping[str, Mapping[str, Any]], variable: str
+    hosts: list[str], hostvars: Mapping[str, Mapping[str, Any]], variable: str, default: str = ""
 ) -> list[dict[str, Any]]:
     """Return a target for each host that serves metrics on a TCP address."""
-    listening = {host: hostvars[host].get(variable) or "" for host in hosts}
-    return [
-        {"targets": [address], "labels": {"instance": host}}
-        for host, address in listening.items()
-        if address and not address.startswith("/")
-    ]
+    targets = []
+    for host in _remaining(hosts, hostvars):
+        listen = hostvars[host].get(variable, default)
+        if listen and not listen.startswith("/"):
+            target = _reachable(listen, host, hostvars[host])
+            targets.append({"targets": [target], "labels": {"instance": host}})
+    return targets
+
+
+def unscraped(
+    hosts: list[str], hostvars: Mapping[str, Mapping[str, Any]], targets: list[dict[str, Any]]
+) -> list[str]:
+    """Return the hosts that have none of the targets, and are not being removed."""
+    scraped = {target["labels"]["instance"] for target in targets}
+    return [host for host in _remaining(hosts, hostvars) if host not in scraped]
+
+
+def _remaining(hosts: list[str], hostvars: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    return [host for host in hosts if not hostvars[host].get("map_server_is_removed")]
+
+
+def _reachable(listen: str, host: str, variables: Mapping[str, Any]) -> str:
+    """Return the ADDRESS:PORT at which another machine reaches a listening socket."""
+    wildcard, _, port = listen.rpartition(":")
+    if wildcard not in ("0.0.0.0", "[::]"):
+        return listen
+    # The defaults of roles are not in hostvars, so that of common_addresses is repeated here.
+    addresses = variables.get("common_addresses") or [variables.get("ansible_host", host)]
+    covered = [address for address in addresses if (":" in address) == (":" in wildcard)]
+    address = (covered or addresses)[0]
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
 class FilterModule:
@@ -58,4 +89,4 @@ class FilterModule:
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"scrape_targets": scrape_targets}
+        return {"scrape_targets": scrape_targets, "unscraped": unscraped}

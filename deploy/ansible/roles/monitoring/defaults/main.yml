@@ -1,5 +1,6 @@
 ---
 # Prometheus scrapes the hosts of these groups whose map_server_metrics or agent_metrics is ADDRESS:PORT.
+# Map servers have such an address by default, and agents do not.
 monitoring_map_server_group: map_servers
 monitoring_agent_group: agents
 

@@ -39,7 +39,7 @@ argument_specs:
       monitoring_alerting:
         type: bool
         default: true
-        description: Fail if no Alertmanager is set, a map server is not scraped, or no agent is.
+        description: Fail if no Alertmanager is set, or a map server is not scraped.
       monitoring_dashboards:
         type: str
         default: ""

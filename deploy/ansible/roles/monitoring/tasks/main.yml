@@ -15,18 +15,12 @@
       otherwise: "Alerts would reach nobody: set monitoring_alertmanagers."
     - name: map servers
       holds: "{{ monitoring_server_targets | length > 0 and monitoring_unscraped_servers | length == 0 }}"
-      otherwise: "Prometheus would not scrape every map server: set map_server_metrics to ADDRESS:PORT."
-    - name: agents
-      holds: "{{ monitoring_agent_targets | length > 0 or monitoring_unscraped_agents | length == 0 }}"
-      otherwise: "Prometheus would scrape no agent: set agent_metrics to ADDRESS:PORT."
+      otherwise: >-
+        Prometheus would not scrape {{ monitoring_unscraped_servers | join(', ') or 'any map server' }}:
+        set map_server_metrics to ADDRESS:PORT, or leave it at its default.
   loop_control:
     label: "{{ item.name }}"
   when: monitoring_alerting | bool
-
-- name: Warn of hosts that are not scraped
-  ansible.builtin.debug:
-    msg: "No metrics on ADDRESS:PORT, so not monitored: {{ (monitoring_unscraped_servers + monitoring_unscraped_agents) | sort | join(', ') }}"
-  when: (monitoring_unscraped_servers + monitoring_unscraped_agents) | length > 0
 
 - name: Check that prometheus.yml is absent, from this role, or as the package installed it
   ansible.builtin.shell: |
@@ -41,21 +35,20 @@
   when: monitoring_prometheus | bool
 
 - name: Install Prometheus
-  ansible.builtin.apt:
-    name: prometheus
-    state: present
-    install_recommends: false
-    update_cache: true
-    cache_valid_time: 3600
+  wgmap.rollout.packages:
+    names: [prometheus]
   when: monitoring_install | bool
 
-- name: Create the directory for wgmap's files
-  ansible.builtin.file:
-    path: "{{ monitoring_directory }}/wgmap"
-    state: directory
+# The final slash makes the task create the directory.
+- name: Copy the alerts
+  ansible.builtin.copy:
+    src: alerts.yml
+    dest: "{{ monitoring_directory }}/wgmap/"
     owner: root
     group: root
-    mode: "0755"
+    mode: "0644"
+    directory_mode: "0755"
+  register: monitoring_alerts
 
 # Prometheus reads these by itself when they change.
 - name: Write the scrape targets
@@ -70,15 +63,6 @@
     - {file: agents.json, targets: "{{ monitoring_agent_targets }}"}
   loop_control:
     label: "{{ item.file }}"
-
-- name: Copy the alerts
-  ansible.builtin.copy:
-    src: alerts.yml
-    dest: "{{ monitoring_directory }}/wgmap/alerts.yml"
-    owner: root
-    group: root
-    mode: "0644"
-  register: monitoring_alerts
 
 - name: Write the configuration of Prometheus
   ansible.builtin.template:
