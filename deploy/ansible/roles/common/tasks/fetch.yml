@@ -32,7 +32,7 @@
         mode: "0644"
       loop:
         - path: /etc/apt/keyrings/wgmap.asc
-          text: "{{ lookup('ansible.builtin.file', common_repository_key | expanduser) }}"
+          text: "{{ common_repository and lookup('ansible.builtin.file', common_repository_key | expanduser) }}"
         - path: /etc/apt/sources.list.d/wgmap.list
           text: "deb [signed-by=/etc/apt/keyrings/wgmap.asc] {{ common_repository }} {{ common_machine.codename }} main"
       loop_control:
