@@ -68,6 +68,7 @@ class Day(Fleet):
     def edit_inventory(self) -> None:
         """Let the editor save the page's inventory, with the site's addresses."""
         text = INVENTORY.replace("198.51.100.0/24", f"{NETWORK}.{CONTROL_HOST}/32")
+        text = text.replace("# ansible_user: admin", "ansible_user: root")
         text = re.sub(
             r"(\w+):[^:]*ansible_host: ([\d.]+)",
             lambda host: host[0].replace(host[2], self.site.machines[host[1]].address),

@@ -51,7 +51,8 @@ PREFIX_FORM = "a prefix (ADDRESS/LENGTH without host bits)"
 def wrong_settings(settings: dict[str, Any]) -> list[str]:
     """Return a sentence for each variable that is wrong."""
     if settings.get("map_server_etcd_endpoints"):
-        settings = {name: value for name, value in settings.items() if name != "map_server_mesh_port"}
+        settings = dict(settings)
+        settings.pop("map_server_mesh_port", None)  # Servers on etcd have no mesh.
     problems = []
     for name, value in settings.items():
         reason = CHECKS[name](value) if name in CHECKS else None

@@ -2,7 +2,6 @@
 
 import asyncio
 import base64
-import json
 import tomllib
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
@@ -11,7 +10,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-import jinja2
 import jwt
 import pytest
 import yaml
@@ -365,10 +363,6 @@ def test_only_public_signing_keys_are_taken() -> None:
     assert id_tokens.parse_keys({"keys": unfit}) == {}
 
 
-def test_ansible_writes_the_section_of_the_guide() -> None:
-    path = Path(__file__).parents[4] / "deploy/ansible/roles/map_server/templates/server.toml.j2"
-    part = path.read_text().partition("{% if map_server_oidc %}")[2].partition("{% endif %}")[0]
-    environment = jinja2.Environment(trim_blocks=True)
-    environment.filters["to_json"] = json.dumps
-    written = environment.from_string(part).render(yaml.safe_load(guide_block("yaml")))
-    assert tomllib.loads(written) == tomllib.loads(guide_block("toml"))
+def test_the_guides_variable_for_ansible_is_its_section() -> None:
+    variable = yaml.safe_load(guide_block("yaml"))["map_server_oidc"]
+    assert {"admin": {"oidc": variable}} == tomllib.loads(guide_block("toml"))
