@@ -110,7 +110,8 @@ def _value(value: Any) -> str:
         return f"{{{', '.join(f'{_key(key)} = {_value(item)}' for key, item in value.items())}}}"
     if isinstance(value, list):
         return f"[{', '.join(map(_value, value))}]"
-    return json.dumps(value, ensure_ascii=False)  # For these types, JSON is also TOML.
+    # For these types JSON is also TOML, except that TOML forbids the control character DEL.
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def read(module: AnsibleModule, path: Path) -> Values:
