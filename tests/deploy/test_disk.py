@@ -1,32 +1,27 @@
-"""An upgrade checks the free space of the state directory. The hosts are this machine."""
+"""An upgrade checks the free space of the state directory."""
 
 import json
 from pathlib import Path
 
 import pytest
 
-from support.processes.ansible import ControlHost, needs_ansible
+from support.processes.ansible import ControlHost, fake_host, needs_ansible, role_tasks
 
 pytestmark = [pytest.mark.slow, needs_ansible]
-HERE = {"ansible_connection": "local", "ansible_python_interpreter": "/usr/bin/python3"}
+SERVER = {"name": "full", "state": "leader", "applied_index": 1, "authoritative": True}
+STATUS = json.dumps({"leader": "full", "servers": [SERVER | {"version": "1"}]})
 
 
-def test_only_a_server_with_a_full_state_directory_is_refused(tmp_path: Path) -> None:
+def test_only_a_server_with_a_full_state_directory_is_refused(
+    tmp_path: Path, control: ControlHost
+) -> None:
+    host = fake_host(tmp_path / "host", programs={"wgmap": f"echo '{STATUS}'"})
     hosts = {
-        "roomy": HERE | {"map_server_state_dir": str(tmp_path), "map_server_disk_mb": 1},
-        "full": HERE | {"map_server_state_dir": "/proc"},  # It has no free blocks.
+        name: host | {"common_machine": {"server": {"free_mb": free_mb}}}
+        for name, free_mb in (("roomy", 512), ("full", 511))
     }
-    role = {"name": "wgmap.rollout.map_server", "tasks_from": "disk"}
-    book = {
-        "hosts": "all",
-        "gather_facts": False,
-        "vars": {"common_release_dir": ""},
-        "tasks": [{"ansible.builtin.include_role": role}],
-    }
-    (tmp_path / "book.yml").write_text(json.dumps([book]))
-    (tmp_path / "hosts.yml").write_text(json.dumps({"map_servers": {"hosts": hosts}}))
-    control = ControlHost(tmp_path)
-    control.make()
-    played = control.run("ansible-playbook", "-i", "hosts.yml", "book.yml")
-    assert "full has 0 MiB left for /proc, less than map_server_disk_mb (512)" in played.output
+    tasks = role_tasks("map_server", "check_upgrade")
+    played = control.play_tasks({"map_servers": {"hosts": hosts}}, "map_servers", tasks)
+    says = "full has 511 MiB left for /var/lib/wgmap, less than map_server_disk_mb (512)"
+    assert says in played.output
     assert played.output.count("failed=1") == 1, played.output

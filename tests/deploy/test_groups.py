@@ -1,10 +1,9 @@
 """A group from the inventory: its enrolment, and the real keepalived and dnsmasq with its files.
 
-All hosts are this machine. The server's ``wgmap`` is the real one, in front of an in-memory
-cluster. The agents' Python is a script that runs no module.
+The server's ``wgmap`` is the real one, in front of an in-memory cluster. The agents run no module.
+dnsmasq has the file that ``wgmap-agent enable-gateway`` writes.
 """
 
-import json
 import socket
 import subprocess
 import sys
@@ -21,24 +20,30 @@ import dns.rrset
 import pytest
 
 from support.lab import bare_underlay
-from support.processes.ansible import REPOSITORY, ControlHost, Done, needs_ansible, write_script
+from support.processes.ansible import (
+    REPOSITORY,
+    ControlHost,
+    Done,
+    fake_host,
+    joined,
+    needs_ansible,
+    role_tasks,
+)
 from support.processes.ui_cluster import ui_server
 from support.waiting import wait_until
 from wgmap.cli.api_client import Client
 from wgmap.wg.keys import PrivateKey
+from wgmap_agent.config import AgentConfig, AgentSection, GatewaySection
+from wgmap_agent.gateway import dnsmasq
 from wgmap_chaos.lab import gateways, shell, topology
 from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.lab.topology import FLOATING, LAN_ROUTER, RESOLVERS, Agent, GroupOptions
 
 pytestmark = [pytest.mark.slow, needs_ansible]
-ROLES = REPOSITORY / "deploy/ansible/roles"
+KEEPALIVED = REPOSITORY / "deploy/ansible/roles/agent/templates/keepalived.conf.j2"
 MEMBERS = ("cpe-berlin-01", "cpe-hamburg-02")  # peers of the in-memory cluster
 UPSTREAM = "127.0.0.99"
 VARIABLES = {
-    "ansible_connection": "local",
-    "ansible_become": False,
-    "ansible_python_interpreter": "/usr/bin/python3",
-    "common_release_dir": "",
     "common_overlay": ["10.66.0.0/16", "fd66::/64"],
     "agent_group": "edge",
     "agent_group_prefixes": ["10.66.128.0/18", "fd66::1:0:0/96", "10.66.200.0/24"],
@@ -46,42 +51,32 @@ VARIABLES = {
 }
 
 
-def play(directory: Path, inventory: dict[str, Any], tasks: list[Any], **book: Any) -> Done:
-    control = ControlHost(directory)
-    if not (directory / "ansible.cfg").exists():
-        control.make()
-    book |= {"hosts": "agents", "gather_facts": False, "tasks": tasks}
-    (directory / "book.yml").write_text(json.dumps([book]))
-    (directory / "hosts.yml").write_text(json.dumps(inventory))
-    return control.run("ansible-playbook", "-i", "hosts.yml", "book.yml", "-vvv", "--diff")
-
-
-def enrol(directory: Path) -> Done:
-    """Run only those tasks of the playbook ``enrol`` that make the key and change the cluster."""
+def enrol(control: ControlHost, *arguments: str) -> Done:
+    """Run only those tasks of the playbook ``agents`` that make the key and change the cluster."""
+    directory = control.directory
     wgmap = Path(sys.executable).with_name("wgmap")
     socket_path = directory / "admin.sock"
-    write_script(directory / "bin/wgmap", f'#!/bin/sh\nexec {wgmap} --socket {socket_path} "$@"\n')
+    programs = {"wgmap": f'exec {wgmap} --socket {socket_path} "$@"'}
     hosts = {}
     for name in MEMBERS:
         key = Client(socket_path).get(f"/v1/peers/{name}")["control_key"]
-        result = json.dumps({"rc": 0, "stdout": key, "stat": {"exists": True}})  # of every module
-        python = write_script(directory / name, f"#!/bin/sh\necho '{result}'\n")
-        hosts[name] = {"ansible_python_interpreter": python}
-    files = {"common_bin": f"{directory}/bin", "agent_group_key_file": f"{directory}/edge.key"}
+        hosts[name] = fake_host(directory / name, modules=(), result=joined(key))
     inventory = {
-        "all": {"vars": VARIABLES | files},
-        "map_servers": {"hosts": {"ms1": {}}},
+        "all": {"vars": VARIABLES | {"agent_group_key_file": f"{directory}/edge.key"}},
+        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs=programs)}},
         "agents": {"hosts": hosts},
     }
-    roles = [{"name": "wgmap.rollout.agent", "tasks_from": name} for name in ("main", "enrol")]
-    return play(directory, inventory, [{"ansible.builtin.include_role": role} for role in roles])
+    tasks = role_tasks("agent", "main", "servers", "compare", "enrol")
+    return control.play_tasks(inventory, "agents", tasks, "-vvv", "--diff", *arguments)
 
 
-def test_a_group_is_made_once_and_keeps_its_key_and_devices(tmp_path: Path) -> None:
+def test_a_group_is_made_once_and_keeps_its_key_and_devices(
+    tmp_path: Path, control: ControlHost
+) -> None:
     key_file = tmp_path / "edge.key"
     client = Client(tmp_path / "admin.sock")
     with ui_server(tmp_path / "admin.sock", 5):
-        played = enrol(tmp_path)
+        played = enrol(control, "-e", "common_overwrite=true")  # The peers have joined by hand.
         assert played.code == 0, played.output
         key = PrivateKey.parse(key_file.read_text())
         assert key.encode() not in played.output
@@ -92,17 +87,17 @@ def test_a_group_is_made_once_and_keeps_its_key_and_devices(tmp_path: Path) -> N
         phone = {"name": "phone", "group": "edge", "key": str(PrivateKey.generate().public)}
         client.change("POST", "/v1/devices", phone)
         audit = client.get("/v1/audit")
-        assert enrol(tmp_path).output.count("changed=0") == len(MEMBERS)
+        assert enrol(control).output.count("changed=0") == len(MEMBERS)
 
         key_file.unlink()
-        played = enrol(tmp_path)
+        played = enrol(control)
         assert played.code == 2
         assert f"devices know the key {key.public}" in played.output
         assert client.get("/v1/audit") == audit
 
 
 class Members:
-    """Two hosts on an underlay and a LAN, with the files that Ansible writes for them."""
+    """Two hosts on an underlay and a LAN, with the files of keepalived and dnsmasq."""
 
     def __init__(self, plan: topology.Topology) -> None:
         assert plan.group is not None
@@ -113,28 +108,43 @@ class Members:
     def file(self, host: Agent, name: str) -> Path:
         return self.directory / f"{host.name}-{name}"
 
-    def render(self) -> None:
+    def render_keepalived(self) -> None:
         hosts = {
             host.name: {
-                "agent_group_key_file": "/edge.key",
                 "agent_group_interface": host.port.host,
                 "agent_group_lans": {host.lan_interface: str(LAN_ROUTER)},
                 "agent_group_check": f"/usr/bin/test ! -e {self.file(host, 'down')}",
-                "agent_group_dns": [UPSTREAM] if host is self.hosts[0] else [],
+                "agent_vrrp": {"failed_checks": 2},
             }
             for host in self.hosts
         }
         template = {
-            "src": f"{ROLES}/{{{{ item }}}}.j2",
-            "dest": f"{self.directory}/{{{{ inventory_hostname }}}}-{{{{ item | basename }}}}",
+            "src": str(KEEPALIVED),
+            "dest": f"{self.directory}/{{{{ inventory_hostname }}}}-keepalived.conf",
         }
-        names = ["agent/templates/keepalived.conf", "agent/templates/dnsmasq.conf"]
-        task = {"ansible.builtin.template": template, "loop": names}
-        role = {"name": "wgmap.rollout.agent", "tasks_from": "check_policies", "public": True}
-        variables = {"ansible.builtin.import_role": role, "when": False}
-        inventory = {"all": {"vars": VARIABLES}, "agents": {"hosts": hosts}}
-        played = play(self.directory, inventory, [variables, task])
+        tasks: list[dict[str, Any]] = [
+            role_tasks("agent", "apply")[0] | {"when": False},  # for the role's variables
+            {"ansible.builtin.template": template, "delegate_to": "localhost"},
+        ]
+        control = ControlHost(self.directory)
+        control.make()
+        played = control.play_tasks({"agents": {"hosts": hosts, "vars": VARIABLES}}, "all", tasks)
         assert played.code == 0, played.output
+
+    def write_dnsmasq(self, host: Agent, *resolvers: str) -> Path:
+        agent = {
+            "name": host.name,
+            "prefixes": ["10.66.1.1/32"],
+            "overlay": VARIABLES["common_overlay"],
+        }
+        settings = AgentConfig.model_construct(
+            agent=AgentSection.model_validate(agent),
+            gateway=GatewaySection.model_validate({"resolvers": resolvers}),
+            server=(),
+        )
+        path = self.file(host, "dnsmasq.conf")
+        path.write_text(dnsmasq.make_config(settings, map(str, RESOLVERS)))
+        return path
 
     @contextmanager
     def running(self, host: Agent, *argv: str) -> Iterator[None]:
@@ -152,9 +162,7 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Members]:
     with bare_underlay(plan):
         assert plan.group is not None
         gateways.make_lan(plan.group)
-        made = Members(plan)
-        made.render()
-        yield made
+        yield Members(plan)
 
 
 @pytest.mark.netns
@@ -169,6 +177,7 @@ def test_the_address_follows_the_agent_and_the_lan(members: Members) -> None:
         options += [f"--{name}={members.file(host, name)}" for name in ("pid", "vrrp_pid")]
         stack.enter_context(members.running(host, "keepalived", "-nlGP", *options))
 
+    members.render_keepalived()
     first, second = members.hosts
     with ExitStack() as stack:
         start(first)
@@ -219,7 +228,7 @@ def answerer(netns: str, resolver: object, name: str = "www.example") -> str | N
 def test_the_resolver_forwards_no_name_of_ours(members: Members) -> None:
     host = members.hosts[0]
     namespace = Namespace(host.netns)
-    config = f"--conf-file={members.file(host, 'dnsmasq.conf')}"
+    config = f"--conf-file={members.write_dnsmasq(host, UPSTREAM)}"
     with (
         answering(host.netns, UPSTREAM),
         members.running(host, "dnsmasq", "--keep-in-foreground", "--pid-file", config),
@@ -240,7 +249,7 @@ def test_the_hosts_own_resolver_is_asked_for_no_private_zone(members: Members) -
     host = members.hosts[1]
     resolv_conf = members.file(host, "resolv.conf")
     resolv_conf.write_text(f"nameserver {UPSTREAM}\n")
-    files = f"--conf-file={members.file(host, 'dnsmasq.conf')}", f"--resolv-file={resolv_conf}"
+    files = f"--conf-file={members.write_dnsmasq(host)}", f"--resolv-file={resolv_conf}"
     Namespace(host.netns).ip("address", "add", str(RESOLVERS[0]), "dev", host.lan_interface)
     options = "--keep-in-foreground", "--pid-file", "--user=root"  # Only root may read the files.
     with answering(host.netns, UPSTREAM), members.running(host, "dnsmasq", *options, *files):

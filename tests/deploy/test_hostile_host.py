@@ -1,30 +1,42 @@
 """A managed host that forges module results gets nothing that belongs to another host.
 
-Both hosts are this machine. The server's ``wgmap`` is a script that records its arguments. The
-agent's Python is a script that runs no module and returns forged facts.
+The server's ``wgmap`` is a script that records its arguments. The agent runs no module, and returns
+forged facts.
 """
 
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from support.processes.ansible import REPOSITORY, ControlHost, Done, needs_ansible, write_script
+from support.processes.ansible import (
+    MACHINE,
+    REPOSITORY,
+    UNREACHABLE,
+    ControlHost,
+    Done,
+    fake_host,
+    needs_ansible,
+)
 
 pytestmark = [pytest.mark.slow, needs_ansible]
 PLAYBOOKS = REPOSITORY / "deploy/ansible/playbooks"
-WHEELHOUSE = "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar"
 REFUSAL = "inject_facts_as_vars = false"
-WGMAP = """#!/bin/sh
-echo "$*" >> {asked}
+WGMAP = """echo "$*" >> {asked}
 case "$*" in
 *"server list") echo '{{"servers": []}}' ;;
 *"peer list"*) echo '{peers}' ;;
 *"tenant list") echo '{tenants}' ;;
 esac
 """
-TENANT = {"name": "default", "instance_id": 0, "overlay": ["10.66.0.0/16"], "domain": None}
+TENANT = {
+    "name": "default",
+    "instance_id": 0,
+    "overlay": ["10.66.0.0/16"],
+    "own_overlay": False,
+    "domain": None,
+    "suspended": False,
+}
 
 
 def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]:
@@ -40,49 +52,30 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
         "allowed_endpoints": [],
         "tags": [],
     }
-    peer |= {"group": None, "exit": False}
+    peer |= {"group": None, "exit": False, "suspended": False}
     peers = json.dumps([peer | {"name": "liar"}, peer | {"name": "victim"}])
     script = WGMAP.format(asked=asked, peers=peers, tenants=json.dumps([TENANT]))
-    write_script(directory / "root/current/bin/wgmap", script)
+    server = fake_host(directory / "ms1", programs={"wgmap": script})
     facts = {
         "agent_name": "victim",
         "agent_prefixes": ["10.66.0.0/16"],
         "agent_allowed_endpoints": ["0.0.0.0/0"],
         "discovered_interpreter_python": "/bin/false",
     }
-    result = {
+    result = MACHINE | {
         "rc": 0,
         "stdout": json.dumps({"name": "liar", "registered": True}),
-        "stat": {"exists": False},
+        "is_outdated": False,
         "ansible_facts": facts,
     }
-    python = write_script(directory / "liar", f"#!/bin/sh\necho '{json.dumps(result)}'\n")
+    liar = fake_host(directory / "liar", modules=(), result=result)
     inventory = {
-        "all": {
-            "vars": {
-                "ansible_connection": "local",
-                "ansible_become": False,
-                "ansible_interpreter_python_fallback": ["/usr/bin/python3"],
-                "common_root": str(directory / "root"),
-                "common_wheelhouse": WHEELHOUSE,
-                "common_overlay": ["10.66.0.0/16"],
-            },
-            "children": {
-                "map_servers": {"hosts": {"ms1": {}}},
-                "agents": {"hosts": {"liar": {"ansible_python_interpreter": python, **variables}}},
-            },
-        }
+        "all": {"vars": {"common_overlay": ["10.66.0.0/16"], "common_firewall": False}},
+        "map_servers": {"hosts": {"ms1": server}},
+        "agents": {"hosts": {"liar": liar | variables}},
     }
-    played = control.play(inventory, "enrol")
+    played = control.play(inventory, "agents")
     return played, [line for line in asked.read_text().splitlines() if " list" not in line]
-
-
-@pytest.fixture
-def control(tmp_path: Path) -> ControlHost:
-    """Return a control host that is configured as the guide says."""
-    made = ControlHost(tmp_path)
-    made.make()
-    return made
 
 
 def test_a_host_gets_its_own_invitation_whatever_facts_it_returns(control: ControlHost) -> None:
@@ -109,18 +102,14 @@ def test_no_playbook_contacts_a_host_while_facts_override_variables(
     control: ControlHost, playbook: str
 ) -> None:
     (control.directory / "ansible.cfg").unlink()
-    wheelhouse = control.directory / WHEELHOUSE
-    wheelhouse.touch()
-    groups = {"map_servers": "ms1", "agents": "a1", "monitoring": "prometheus"}
-    inventory: dict[str, Any] = {group: {"hosts": {host: {}}} for group, host in groups.items()}
-    inventory["all"] = {
-        "vars": {
-            "ansible_host": "127.0.0.1",
-            "ansible_port": 1,
-            "common_wheelhouse": str(wheelhouse),
-            "common_overlay": ["10.66.0.0/16"],
-        }
+    groups = {
+        "map_servers": "ms1",
+        "agents": "a1",
+        "shared_gateways": "gw1",
+        "monitoring": "prometheus",
     }
+    inventory: dict[str, Any] = {group: {"hosts": {host: {}}} for group, host in groups.items()}
+    inventory["all"] = {"vars": UNREACHABLE | {"common_overlay": ["10.66.0.0/16"]}}
     played = control.play(inventory, playbook, "-e", "server=ms1")
     assert REFUSAL in played.output
     assert played.code == 2, played.output

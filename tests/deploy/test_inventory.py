@@ -3,7 +3,6 @@
 The hosts of these inventories are unreachable, so a playbook that contacted one would report it.
 """
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,20 +10,18 @@ import pytest
 from support.lanes import drill
 from support.processes.ansible import ControlHost, needs_ansible
 
-WHEELHOUSE = "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar"
 NOWHERE = {"ansible_port": 1, "ansible_ssh_common_args": "-o ConnectTimeout=5"}  # of 127.0.0.1
 
 pytestmark = [pytest.mark.slow, needs_ansible]
 
 
-def good(control: ControlHost) -> dict[str, Any]:
+def good() -> dict[str, Any]:
     """Return a valid inventory in which every address belongs to this machine."""
     agents = {f"a{n}": {"agent_prefixes": [f"10.66.{n}.1/32"]} for n in (1, 2)}
     return {
         "all": {
             "vars": {
                 "ansible_host": "127.0.0.1",
-                "common_wheelhouse": str(control.directory / WHEELHOUSE),
                 "common_overlay": ["10.66.0.0/16"],
                 **NOWHERE,
             },
@@ -36,23 +33,14 @@ def good(control: ControlHost) -> dict[str, Any]:
     }
 
 
-@pytest.fixture
-def control(tmp_path: Path) -> ControlHost:
-    """Return a control host with a wheelhouse."""
-    made = ControlHost(tmp_path)
-    made.make()
-    (tmp_path / WHEELHOUSE).touch()
-    return made
-
-
 def test_a_good_inventory_continues_to_the_hosts(control: ControlHost) -> None:
-    played = control.play(good(control), "deploy")
+    played = control.play(good(), "deploy")
     assert played.code == 4, played.output  # unreachable
     assert "UNREACHABLE" in played.output
 
 
 def test_virtual_networks_may_have_the_same_prefixes(control: ControlHost) -> None:
-    inventory = good(control)
+    inventory = good()
     agents = inventory["all"]["children"]["agents"]["hosts"]
     agents["a3"] = agents["a1"] | {"agent_tenant": "blue"}
     agents["a5"] = agents["a1"] | {"agent_tenant": "acme"}
@@ -74,14 +62,13 @@ def wrong(path: str, value: Any) -> Any:
 @pytest.mark.parametrize(
     ("path", "value"),
     [
-        wrong("all.vars.common_wheelhouse", None),
-        wrong("all.vars.common_wheelhouse", f"gone/{WHEELHOUSE}"),
-        wrong("all.vars.common_wireguard", "both"),
+        wrong("all.vars.common_overlay", None),
+        wrong("all.vars.common_repository", "https://apt.example"),  # without its key
         wrong("map_servers.ms2.map_server_raft_port", "many"),
         wrong("agents.a2.agent_prefixes", ["10.67.2.1/32"]),
         wrong("agents.a2.agent_prefixes", ["10.66.1.1/32"]),  # a1's, which is outside the limit
         pytest.param("agents.a2.agent_prefixes", [f"10.66.{n}.0/24" for n in range(17)], id="17"),
-        wrong("agents.a2.agent_data_port", 70000),
+        wrong("agents.a2.agent_data_port", "many"),
         wrong("agents.a2.agent_map_server_group", "servers"),
     ],
 )
@@ -92,7 +79,7 @@ def test_a_wrong_variable_is_named(control: ControlHost, path: str, value: Any) 
     """
     group, host, name = path.split(".")
     limit = "ms1" if group == "all" else host
-    stops(control, changed(control, path, value), name, "deploy", "--limit", limit)
+    stops(control, changed(path, value), name, "deploy", "--limit", limit)
 
 
 @pytest.mark.parametrize(
@@ -103,13 +90,13 @@ def test_a_wrong_variable_is_named(control: ControlHost, path: str, value: Any) 
     ],
 )
 def test_one_wrong_host_stops_all(control: ControlHost, path: str, value: Any) -> None:
-    stops(control, changed(control, path, value), path.rpartition(".")[2])
+    stops(control, changed(path, value), path.rpartition(".")[2])
 
 
-def changed(control: ControlHost, path: str, value: Any) -> dict[str, Any]:
+def changed(path: str, value: Any) -> dict[str, Any]:
     """Return the valid inventory with one change, as ``wrong`` names it."""
     group, host, name = path.split(".")
-    inventory = good(control)
+    inventory = good()
     everyone = inventory["all"]
     place = everyone["vars"] if group == "all" else everyone["children"][group]["hosts"][host]
     if value is None:
@@ -120,7 +107,7 @@ def changed(control: ControlHost, path: str, value: Any) -> dict[str, Any]:
 
 
 def test_a_server_and_an_agent_on_one_host_share_no_port(control: ControlHost) -> None:
-    inventory = good(control)
+    inventory = good()
     agents = inventory["all"]["children"]["agents"]["hosts"]
     agents["ms1"] = {}
     played = control.play(inventory, "validate")
@@ -136,15 +123,14 @@ def test_a_server_and_an_agent_on_one_host_share_no_port(control: ControlHost) -
         *drill(("remove_server", "server: say -e server=NAME, one of ms1, ms2, ms3")),
         *drill(("replace_server", "server: say -e server=NAME, one of ms1, ms2, ms3")),
         ("revoke", "peer: say -e peer=NAME"),
-        ("backup", "backup_dir: say where"),
-        *drill(("restore", "backup_dir: say where")),
+        *drill(("restore", "backup_dir: there is no backup in")),
         ("uninstall", "confirm: "),
     ],
 )
 def test_a_playbook_says_which_variables_it_needs(
     control: ControlHost, name: str, says: str
 ) -> None:
-    stops(control, good(control), says, name)
+    stops(control, good(), says, name)
 
 
 def stops(

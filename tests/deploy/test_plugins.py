@@ -1,33 +1,17 @@
 """The Ansible collection's filter and test plugins, called as plain functions."""
 
-import importlib.util
 import json
-from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
 
-PLUGINS = Path(__file__).parents[2] / "deploy/ansible/plugins"
-
-
-def load(kind: str, name: str) -> ModuleType:
-    spec = importlib.util.spec_from_file_location(
-        f"rollout_{kind}_{name}", PLUGINS / kind / f"{name}.py"
-    )
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
+from support.ansible_plugins import load
 
 CLUSTER = load("filter", "cluster")
 ENROLMENT = load("filter", "enrolment")
 MONITORING = load("filter", "monitoring")
 CONTACT = load("filter", "contact")
 GROUPS = load("filter", "groups")
-MESH = load("filter", "mesh")
 SETTINGS = load("filter", "settings")
 
 
@@ -387,19 +371,14 @@ def test_the_contact_is_a_server_that_has_a_leader() -> None:
     assert found == {"host": "b", "servers": ["ms3", "ms4"]}
 
 
-def test_a_mesh_peer_is_the_first_endpoint_with_the_port_of_the_mesh() -> None:
-    hostvars = {
-        "ms1.example": {},
-        "ms2": {"ansible_host": "2001:db8::2", "map_server_mesh_port": 7},
-        "ms3": {"ansible_host": "10.0.0.3", "map_server_endpoints": ["192.0.2.3:443", "other"]},
-        "host4": {"map_server_name": "ms4", "map_server_endpoints": ["[2001:db8::4]:443"]},
-    }
-    assert MESH.mesh_peers(hostvars, hostvars) == {
-        "ms1.example": "ms1.example:51821",
-        "ms2": "[2001:db8::2]:7",
-        "ms3": "192.0.2.3:51821",
-        "ms4": "[2001:db8::4]:51821",
-    }
+def test_an_agent_gets_only_the_known_keys_of_servers_that_have_joined() -> None:
+    entry = {"name": "ms2", "control_key": "KEY", "endpoint": "ms2:1", "control_address": "fd77::2"}
+    first = entry | {"name": "ms1", "other_endpoints": ["ms1:443"]}
+    invited = {"name": "ms3", "control_key": None}
+    servers = [entry | {"leader": True, "other_endpoints": []}, invited, first]
+    answers = [{"stdout": json.dumps({"servers": servers})}, {"stdout": "is not read"}]
+    assert CONTACT.server_entries(answers) == [first, entry]
+    assert CONTACT.server_entries([]) == []
 
 
 def test_hosts_with_a_page_on_an_address_are_asked() -> None:
@@ -415,107 +394,49 @@ def test_hosts_with_a_page_on_an_address_are_asked() -> None:
 
 
 GOOD = {
-    "common_wheelhouse": "dist/wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar",
     "common_overlay": ["10.66.0.0/16", "fd66::/32"],
-    "common_control_prefix": "fd77:676d:6170::/64",
-    "map_server_name": "ms1.example",
-    "map_server_endpoints": ["2001:db8::1", "[2001:db8::1]:443", "192.0.2.1", "ms1.example:443"],
-    "map_server_metrics": "",
-    "agent_name": "a1",
+    "common_repository_key": __file__,
+    "common_metrics_networks": [],
+    "map_server_api_networks": ["192.0.2.0/24"],
+    "map_server_mesh_port": 51821,
+    "map_server_control_port": 51822,
     "agent_prefixes": ["10.66.1.1/32", "fd66::1/128"],
     "agent_overlay": ["10.66.0.0/16", "fd66::/32"],
     "agent_allowed_endpoints": [],
     "agent_local_networks": ["10.66.50.0/24"],
-    "agent_tags": ["web", "env=prod"],
     "agent_policy": "",
-    "agent_domain": "vpn.example",
-    "agent_metrics": "192.0.2.1:9343",
-    "common_keep_releases": 3,
-    "map_server_staleness_s": 1.0,
-    "map_server_ready_timeout_s": "15",  # as `-e` gives it
-    "map_server_raft_port": 4343,
-    "map_server_mesh_port": 51821,
-    "map_server_control_port": 51822,
-    "map_server_mesh_interface": "wgm-mesh",
-    "map_server_control_interface": "wgm-ctl",
-    "agent_tenant": "default",
-    "agent_instance_id": 0,
-    "agent_tun_mtu": 1420,
-    "agent_idle_timeout_s": 900,
-    "agent_enforced_max_age_hours": 0,
-    "agent_ready_timeout_s": 120,
-    "agent_jitter_s": 0,
     "agent_batch": "20%",
     "agent_control_port": 51823,
     "agent_data_port": 51820,
-    "agent_tun_interface": "wgm-tun",
-    "agent_control_interface": "wgm-agent",
-    "agent_data_interface": "wgm-data",
     "agent_group": "edge",
     "agent_group_prefixes": ["10.66.128.0/18"],
     "agent_group_address": "192.0.2.100",
     "agent_group_key_file": "/gateway.key",
     "agent_group_interface": "eth0",
     "agent_group_lans": {"eth1": "10.66.200.1/24"},
-    "agent_group_dns": ["192.0.2.53", "2001:db8::53"],
+    "shared_gateway_address": "192.0.2.101",
+    "shared_gateway_key_file": "/edge.key",
 }
-PORTS: list[Any] = [0, 65536, "many", -1, 1.5]
-INTERFACES: list[Any] = ["", "a name", "wgm-data-of-agent", "a/b", ".."]
 WRONG: dict[str, list[Any]] = {
-    "common_wheelhouse": ["wgmap.tar", "wgmap-wheelhouse-x-cp311-linux_x86_64.tar"],
     "common_overlay": [[], "10.66.0.0/16", ["10.66.0.1/16"], [7]],
-    "common_control_prefix": ["fd77::/48", "10.0.0.0/24", None],
-    "map_server_name": ["", "ms 1", "x" * 64],
-    "map_server_endpoints": ["ms1", [], ["a"] * 5, [""], ["192.0.2"], ["a b"], ["ms1:70000"]],
-    "map_server_metrics": ["9342", "192.0.2.1"],
-    "map_server_etcd_endpoints": ["", "etcd1", ["https://etcd1:2379"]],
-    "map_server_etcd_prefix": ["", "/", "/wgmap", '/a"b/'],
+    "common_repository_key": ["gone.asc"],
+    "common_metrics_networks": [["192.0.2.1"]],
+    "map_server_api_networks": ["192.0.2.0/24"],
     "map_server_etcd_ca": ["gone.pem"],
     "map_server_etcd_certificate": ["gone.pem"],
     "map_server_etcd_key": ["gone.pem", "/"],
-    "agent_name": ["-a"],
     "agent_prefixes": ["10.66.1.1/32", ["10.66.1.1"], ["10.67.0.1/32"], ["fd67::/64"]],
     "agent_overlay": [["10.66.0.0/33"]],
     "agent_local_networks": ["10.66.50.0/24", ["10.66.50.1/24"]],
     "agent_allowed_endpoints": ["192.0.2.0/24", ["192.0.2.1/24"]],
     "agent_policy": ["/no/such/policy.toml", "pyproject.toml"],
-    "agent_tags": ["web", ["a b"], [7], ["env=a", "env=b"], [f"t{n}" for n in range(33)]],
-    "agent_domain": ["", "Wgmap", "wgmap.", "-a"],
-    "agent_metrics": ["no"],
-    "common_keep_releases": [0, "all"],
-    "map_server_staleness_s": [0.1, 61, "soon", None],
-    "map_server_ready_timeout_s": [0],
-    "map_server_raft_port": PORTS,
-    "agent_tenant": [0, "7", "Acme", "a/b", ""],
-    "agent_instance_id": [-1, 1 << 32, "acme"],
-    "agent_tun_mtu": [1279, 65536],
-    "agent_idle_timeout_s": [179, "never"],
-    "agent_enforced_max_age_hours": [1, 2.5, 8761, "a day"],
-    "agent_ready_timeout_s": [0],
-    "agent_jitter_s": [-1, "some"],
     "agent_batch": [0, "0%", "half", [], ["20%", 0]],
-    "map_server_mesh_port": PORTS,
-    "map_server_control_port": PORTS,
-    "map_server_mesh_interface": INTERFACES,
-    "map_server_control_interface": INTERFACES,
-    "agent_control_port": PORTS,
-    "agent_data_port": PORTS,
-    "agent_tun_interface": INTERFACES,
-    "agent_control_interface": INTERFACES,
-    "agent_data_interface": INTERFACES,
-    "agent_gateway_interface": INTERFACES,
-    "agent_group": ["a b"],
     "agent_group_prefixes": ["10.66.128.0/18", ["10.67.0.0/24"], []],
     "agent_group_address": ["192.0.2.100/24", "gw.example", 7],
     "agent_group_key_file": ["gateway.key", "/no/such/gateway.key", "/"],
-    "agent_group_port": [*PORTS, 51823],
-    "agent_group_tags": [["a b"]],
-    "agent_group_interface": ["a name", ""],
-    "agent_connections_per_prefix": [255, "many"],
-    "agent_group_carrier_nats": [["a NAT"]],
-    "agent_group_vrrp_id": [0, 256],
-    "agent_group_lans": [["eth1"], {"eth1": "10.66.200.1"}, {"a b": "10.66.200.1/24"}],
-    "agent_group_dns": ["192.0.2.53", ["dns.example"]],
+    "agent_group_lans": [["eth1"], {"eth1": "10.66.200.1"}],
+    "shared_gateway_address": ["", "gw.example"],
+    "shared_gateway_key_file": ["", "edge.key"],
 }
 
 
@@ -544,9 +465,8 @@ def test_a_wrong_setting_is_named_and_is_the_only_one(name: str, value: Any) -> 
     ("name", "other"),
     [
         ("map_server_control_port", "map_server_mesh_port"),
-        ("map_server_control_interface", "map_server_mesh_interface"),
         ("agent_data_port", "agent_control_port"),
-        ("agent_data_interface", "agent_tun_interface"),
+        ("agent_group_port", "agent_data_port"),
     ],
 )
 def test_what_no_two_may_share_is_named(name: str, other: str) -> None:
@@ -554,8 +474,13 @@ def test_what_no_two_may_share_is_named(name: str, other: str) -> None:
     assert found == [f"{name}: {GOOD[other]} is {other} too"]
 
 
+def test_the_addresses_in_lans_need_an_interface_for_vrrp() -> None:
+    found = SETTINGS.wrong_settings(GOOD | {"agent_group_interface": ""})
+    assert found == ["agent_group_interface: agent_group_lans needs it"]
+
+
 def test_on_etcd_the_mesh_is_not_validated() -> None:
-    mesh = {"map_server_mesh_port": GOOD["map_server_control_port"], "map_server_raft_port": 0}
+    mesh = {"map_server_mesh_port": GOOD["map_server_control_port"]}
     etcd = {"map_server_etcd_endpoints": ["::1"], **dict.fromkeys(SETTINGS.ETCD_FILES, __file__)}
     assert SETTINGS.wrong_settings(GOOD | mesh | etcd) == []
 

@@ -1,10 +1,9 @@
 """``agent_policy`` is checked first, shown with --check, and applied once, after the tags.
 
-All hosts are this machine. The server's ``wgmap`` is the real one, in front of an in-memory
-cluster. The agents' Python is a script that runs no module.
+The server's ``wgmap`` is the real one, in front of an in-memory cluster. The agents run no module.
 """
 
-import json
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,103 +11,84 @@ from typing import Any
 
 import pytest
 
-from support.processes.ansible import ControlHost, Done, needs_ansible
+from support.processes.ansible import (
+    ControlHost,
+    Done,
+    fake_host,
+    joined,
+    needs_ansible,
+    role_tasks,
+)
 from support.processes.ui_cluster import UiServer, ui_server
 from wgmap.cli.api_client import Client
 
 pytestmark = [pytest.mark.slow, needs_ansible]
 # Ansible must neither expand the comment nor strip the empty line.
 POLICY = '# {{ 1 + 1 }} $HOME\n[rules.office]\nfrom = ["cpe"]\nto = ["*"]\nports = ["tcp/22"]\n\n'
-JOINED = json.dumps({"rc": 0, "stat": {"exists": True}})
+FIRST_RUN = ("-e", "common_overwrite=true")  # The peer has joined without a deployment.
 
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[UiServer]:
+    (tmp_path / "policy.toml").write_text(POLICY)
     with ui_server(tmp_path / "admin.sock", 5) as server:
         yield server
 
 
-@pytest.fixture
-def control(tmp_path: Path) -> ControlHost:
-    """Return a control host with ``policy.toml``, and the programs of the other hosts."""
+def enrol(control: ControlHost, *arguments: str, code: int = 0, **agents: dict[str, Any]) -> Done:
+    """Run the tasks that change the cluster, for these agents and for one that needs a tag."""
+    directory = control.directory
     wgmap = Path(sys.executable).with_name("wgmap")
-    (tmp_path / "current/bin").mkdir(parents=True)
-    for name, script in (
-        ("current/bin/wgmap", f'exec {wgmap} --socket {tmp_path}/admin.sock "$@"'),
-        ("python", f"echo '{JOINED}'"),
-    ):
-        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
-        (tmp_path / name).chmod(0o755)
-    (tmp_path / "policy.toml").write_text(POLICY)
-    made = ControlHost(tmp_path)
-    made.make()
-    return made
-
-
-def inventory(directory: Path, **agents: dict[str, Any]) -> dict[str, Any]:
-    """Return an inventory with these agents, and with one that has joined and needs a tag."""
-    variables = {
-        "ansible_connection": "local",
-        "ansible_become": False,
-        "ansible_python_interpreter": "/usr/bin/python3",
-        "common_root": str(directory),
-        "common_bin": str(directory / "current/bin"),
-        "common_release_dir": "",
-        "common_userspace": True,
-        "common_wheelhouse": "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar",
-        "common_overlay": ["10.66.0.0/16", "fd66::/64"],  # as in the cluster
+    programs = {"wgmap": f'exec {wgmap} --socket {directory}/admin.sock "$@"'}
+    peer = Client(directory / "admin.sock").get("/v1/peers/cpe-berlin-01")
+    shared = fake_host(directory / "agent", modules=(), result=joined(peer["control_key"]))
+    inventory = {
+        "all": {"vars": {"common_overlay": ["10.66.0.0/16", "fd66::/64"]}},  # as in the cluster
+        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs=programs)}},
+        "agents": {
+            "vars": shared | {"agent_policy": str(directory / "policy.toml")},
+            "hosts": {"cpe-berlin-01": {"agent_tags": ["cpe"]}, **agents},
+        },
     }
-    shared = {
-        "ansible_python_interpreter": str(directory / "python"),
-        "agent_policy": str(directory / "policy.toml"),
-    }
-    hosts = {"cpe-berlin-01": {"agent_tags": ["cpe"]}, **agents}
-    return {
-        "all": {"vars": variables},
-        "map_servers": {"hosts": {"ms1": {}}},
-        "agents": {"vars": shared, "hosts": hosts},
-    }
-
-
-def enrol(control: ControlHost, *arguments: str, **agents: dict[str, Any]) -> Done:
-    """Run only those tasks of the playbook ``enrol`` that change the cluster."""
-    roles = [{"name": "wgmap.rollout.agent", "tasks_from": name} for name in ("main", "enrol")]
-    tasks = [{"ansible.builtin.include_role": role} for role in roles]
-    book = {"hosts": "agents", "gather_facts": False, "tasks": tasks}
-    peer = Client(control.directory / "admin.sock").get("/v1/peers/cpe-berlin-01")
-    arguments += ("-e", json.dumps({"agent_public_key": {"stdout": peer["control_key"]}}))
-    (control.directory / "book.yml").write_text(json.dumps([book]))
-    (control.directory / "hosts.yml").write_text(json.dumps(inventory(control.directory, **agents)))
-    played = control.run("ansible-playbook", "-i", "hosts.yml", "book.yml", *arguments)
-    assert played.code == 0, played.output
+    tasks = role_tasks("agent", "main", "servers", "compare", "enrol")
+    played = control.play_tasks(inventory, "agents", tasks, *arguments)
+    assert played.code == code, played.output
     return played
 
 
 @pytest.mark.usefixtures("server")
 def test_a_bad_file_ends_the_run_before_a_change(control: ControlHost, tmp_path: Path) -> None:
     (tmp_path / "policy.toml").write_text(POLICY.replace("tcp/22", "tcp/0"))
-    played = control.play(inventory(tmp_path), "enrol")
-    assert played.code == 2, played.output
+    client = Client(tmp_path / "admin.sock")
+    audit = client.get("/v1/audit")
+    played = enrol(control, code=2)
     assert "rule office (line 5)" in played.output, played.output
-    assert "Write the configuration" not in played.output
+    assert client.get("/v1/audit") == audit
 
 
 @pytest.mark.usefixtures("server")
 def test_check_mode_only_shows_the_differences(control: ControlHost, tmp_path: Path) -> None:
     client = Client(tmp_path / "admin.sock")
     audit = client.get("/v1/audit")
-    played = enrol(control, "--check", cpe1={"agent_tenant": "acme"})
+    played = enrol(control, "--check", *FIRST_RUN, cpe1={"agent_tenant": "acme"})
     assert "added: office" in played.output, played.output
     assert "the tenant is new" in played.output
     assert client.get("/v1/audit") == audit
+    assert not (tmp_path / "deployed.json").exists()
 
 
-def test_a_policy_is_applied_once(control: ControlHost, server: UiServer, tmp_path: Path) -> None:
+def test_a_policy_is_applied_once_and_its_removal_by_command_stays(
+    control: ControlHost, server: UiServer, tmp_path: Path
+) -> None:
     client = Client(tmp_path / "admin.sock")
     known = len(client.get("/v1/audit"))
     server.do("lose ms3")
-    assert "not yet confirmed by ms3" in enrol(control).output
+    assert "not yet confirmed by ms3" in enrol(control, *FIRST_RUN).output
     assert client.get("/v1/policy")["text"] == POLICY
     subjects = [row["subject"] for row in client.get("/v1/audit")[known:]]
     assert subjects == ["cpe-berlin-01", "default"], "first the tags, and then the policy"
     assert "changed=0" in enrol(control).output
+
+    remove = [tmp_path / "ms1/bin/wgmap", "policy", "remove", "--yes"]
+    assert subprocess.run(remove, check=False).returncode in {0, 3}  # 3: without ms3
+    assert "agent_policy: the policy of tenant default has none" in enrol(control, code=2).output

@@ -1,7 +1,6 @@
 """In a signed tenant the control host signs, and a lying server chooses nothing.
 
-All hosts are this machine. Each ``wgmap`` is a script that records its arguments, and the agents'
-Python is a script that runs no module.
+Each ``wgmap`` is a script that records its arguments, and the agent runs no module.
 """
 
 import json
@@ -11,13 +10,20 @@ from typing import Any
 
 import pytest
 
-from support.processes.ansible import REPOSITORY, ControlHost, needs_ansible, write_script
+from support.processes.ansible import (
+    MACHINE,
+    ControlHost,
+    fake_host,
+    joined,
+    needs_ansible,
+    role_tasks,
+    write_script,
+)
 from wgmap_agent.config import ASSIGNED_KEYS
 
 pytestmark = [pytest.mark.slow, needs_ansible]
 TEMPLATE = '{{ lookup("pipe", "touch $WGMAP_CA") }}'
-SERVER = """#!/bin/sh
-case "$*" in
+SERVER = """case "$*" in
 *"server list") echo '{{"servers": []}}' ;;
 *"peer list"*) echo '[{peer}]' ;;
 *"group list") echo '[]' ;;
@@ -39,13 +45,16 @@ TENANT = {
     "instance_id": 1,
     "overlay": ["10.66.0.0/16"],
     "domain": None,
+    "own_overlay": True,
     "signed": False,
+    "suspended": False,
 }
 PEER = {
     "name": "a1",
     "tenant": "acme",
     "control_key": "key of a1",
     "revoked": False,
+    "suspended": False,
     "prefixes": ["10.66.0.0/16"],
     "allowed_endpoints": [],
     "tags": [TEMPLATE],
@@ -54,48 +63,41 @@ PEER = {
 }
 
 
-@pytest.fixture
-def control(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ControlHost:
+@pytest.fixture(autouse=True)
+def signing_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WGMAP_SERVER", "https://192.0.2.1:8443")
     monkeypatch.setenv("WGMAP_CA", str(tmp_path / "templated"))
     (tmp_path / "trust").mkdir()
-    made = ControlHost(tmp_path)
-    made.make()
-    return made
 
 
 def play(
-    control: ControlHost, *arguments: str, peer: dict[str, Any] = PEER
+    control: ControlHost,
+    *arguments: str,
+    peer: dict[str, Any] = PEER,
+    machine: dict[str, Any] = MACHINE,
 ) -> tuple[str, list[str]]:
     """Run a playbook, and return its output and the commands that changed something."""
     directory = control.directory
     asked = directory / "asked"
     asked.write_text("")
     server = SERVER.format(asked=asked, peer=json.dumps(peer), tenant=json.dumps(TENANT))
-    write_script(directory / "root/current/bin/wgmap", server)
     signer = SIGNER.format(asked=asked, answer=TEMPLATE)
     status = json.dumps({"name": "a1", "registered": True, "changed": False})
-    result = json.dumps({"rc": 0, "stdout": status, "stat": {"exists": False}})
-    python = write_script(directory / "python", f"#!/bin/sh\necho '{result}'\n")
-    agent = {
-        "ansible_python_interpreter": python,
+    result = machine | {"rc": 0, "stdout": status, "is_outdated": False}
+    agent = fake_host(directory / "a1", modules=(), result=result) | {
         "agent_tenant": "acme",
         "agent_trust_dir": str(directory / "trust"),
         "agent_group": "pair",
         "agent_group_prefixes": ["10.66.9.1/32"],
     }
     variables = {
-        "ansible_connection": "local",
-        "ansible_become": False,
-        "ansible_interpreter_python_fallback": ["/usr/bin/python3"],
-        "common_root": str(directory / "root"),
-        "common_wheelhouse": "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar",
+        "common_firewall": False,
         "common_overlay": TENANT["overlay"],
         "agent_trust_command": write_script(directory / "wgmap", signer),
     }
     inventory: dict[str, Any] = {
         "all": {"vars": variables},
-        "map_servers": {"hosts": {"ms1": {}}},
+        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs={"wgmap": server})}},
         "agents": {"hosts": {"a1": agent}},
     }
     output = control.play(inventory, *arguments).output
@@ -104,35 +106,39 @@ def play(
 
 
 def test_the_control_host_signs_the_values_of_the_inventory(control: ControlHost) -> None:
-    exists = {"stat": {"exists": True}}
-    key = {"stdout": PEER["control_key"]}
-    joined = {"agent_identity": exists, "agent_credentials": exists, "agent_public_key": key}
-    output, changes = play(control, "enrol", "-e", json.dumps(joined))
+    machine = joined("key of a1", has_certificate=True)
+    output, changes = play(control, "agents", "-e", "common_overwrite=true", machine=machine)
     assert changes == [
         "trust: group add pair --tenant acme --prefix=10.66.9.1/32 --port=51824",
-        "trust: peer set a1 --yes --tenant acme --no-tags --group pair",
+        "trust: peer set a1 --yes --tenant acme --group pair",
     ], output
     assert output.count("changed: [a1 -> localhost]") == len(changes)
     assert "failed=1" not in output
 
 
+def test_a_value_of_the_server_stops_the_host_and_is_no_template(control: ControlHost) -> None:
+    output, changes = play(control, "agents", machine=joined("key of a1", has_certificate=True))
+    assert changes == []
+    assert "agent_group: peer acme/a1 has {{ lookup(" in output
+    assert "-e common_overwrite=true" in output
+
+
 def test_the_control_host_signs_an_invitation(control: ControlHost) -> None:
-    output, changes = play(control, "enrol", peer=PEER | {"tags": [], "group": "pair"})
+    output, changes = play(control, "agents", peer=PEER | {"tags": [], "group": "pair"})
     assert changes[-1] == "trust: invite a1 --tenant acme --replace", output
     assert "failed=1" not in output
 
 
 def test_a_host_whose_join_has_failed_is_invited_again(control: ControlHost) -> None:
     (control.directory / "trust/invited").touch()
-    output, changes = play(control, "enrol", peer=PEER | {"name": "other"})
+    output, changes = play(control, "agents", peer=PEER | {"name": "other"})
     invite = "trust: invite a1 --tenant acme --group pair"
     assert changes[-3:] == [invite, "trust: peer delete a1 --yes --tenant=acme", invite], output
     assert "failed=1" not in output
 
 
 def test_a_host_that_has_joined_unsigned_is_refused(control: ControlHost) -> None:
-    joined = json.dumps({"agent_identity": {"stat": {"exists": True}}})
-    output, changes = play(control, "enrol", "-e", joined)
+    output, changes = play(control, "agents", machine=joined("key of a1"))
     assert changes == []
     assert "a1 has joined without a certificate" in output
 
@@ -164,33 +170,32 @@ def test_a_configuration_has_the_inventorys_consent_and_no_setting_from_a_server
     answer.write_text(json.dumps({"servers": [server]}))
     variables = {
         "common_overlay": ["10.66.0.0/16"],
-        "common_control_prefix": "fd77:676d:6170::/64",
+        "agent_answers": ["{{ got }}"],
         "agent_prefixes": ["10.66.1.1/32", "10.66.50.0/24"],
         "agent_group": "routers",
         "agent_group_prefixes": ["10.66.60.0/24"],
         "agent_enforced_max_age_hours": 12,
     }
-    role = REPOSITORY / "deploy/ansible/roles/agent"
-    config = control.directory / "agent.toml"
-    template = {"src": str(role / "templates/agent.toml.j2"), "dest": str(config)}
-    rendering = {
-        "hosts": "localhost",
-        "gather_facts": False,
-        "vars_files": [str(role / "defaults/main.yml"), str(role / "vars/main.yml")],
-        "vars": {"agent_answers": ["{{ got }}"]},
-        "tasks": [{"command": f"cat {answer}", "register": "got"}, {"template": template}],
+    module = {
+        "path": "{{ inventory_dir }}/{{ inventory_hostname }}.toml",
+        "settings": "{{ agent_settings }}",
+        "validate": ["/bin/true"],
     }
-    (control.directory / "render.yml").write_text(json.dumps([rendering]))
-    played = control.run("ansible-playbook", "render.yml", "-e", json.dumps(variables))
+    tasks: list[dict[str, Any]] = [
+        role_tasks("agent", "apply")[0] | {"when": False},  # for the role's variables
+        {"ansible.builtin.command": f"/bin/cat {answer}", "register": "got"},
+        {"wgmap.rollout.settings": module},
+    ]
+    host = fake_host(control.directory / "host", modules=("command", "settings"))
+    hosts = {"silent": host, "chosen": host | {"agent_local_networks": []}}
+    played = control.play_tasks({"agents": {"hosts": hosts, "vars": variables}}, "agents", tasks)
     assert played.code == 0, played.output
-    settings = tomllib.loads(config.read_text())
+    settings, chosen = (
+        tomllib.loads((control.directory / f"{name}.toml").read_text()) for name in hosts
+    )
     assert settings["agent"]["routes"] == ["10.66.50.0/24", "10.66.60.0/24"]
     assert settings["agent"].keys().isdisjoint(ASSIGNED_KEYS)
     assert settings["server"] == [server]
     assert settings["cache"] == {"max_age_hours": 12.0, "enforce_max_age": True}
     assert "underlay" not in settings, "a default must not choose between a network and the overlay"
-
-    chosen = json.dumps(variables | {"agent_local_networks": []})
-    played = control.run("ansible-playbook", "render.yml", "-e", chosen)
-    assert played.code == 0, played.output
-    assert tomllib.loads(config.read_text())["underlay"] == {"local_networks": []}
+    assert chosen["underlay"] == {"local_networks": []}

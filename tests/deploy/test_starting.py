@@ -1,77 +1,65 @@
-"""Starting an agent: the report if it does not become ready, and whether it uses its files.
-
-The host is this machine, with scripts for ``systemctl`` and ``wgmap-agent``.
-"""
+"""Starting an agent: the report if it does not become ready, and whether it uses its files."""
 
 import json
 import os
-from pathlib import Path
 
 import pytest
 
-from support.processes.ansible import ControlHost, Done, needs_ansible
+from support.processes.ansible import ControlHost, fake_host, needs_ansible, role_tasks
 
 pytestmark = [pytest.mark.slow, needs_ansible]
-STARTED = 1_700_000_000
-# Like systemctl with an agent that cannot start, the script waits unless --no-block is given.
-SYSTEMCTL = f"""#!/bin/sh
-case "$*" in
-*ExecMainStartTimestamp*) echo @{STARTED} ;;
-*show*) printf 'LoadState=loaded\nActiveState=inactive\nUnitFileState=enabled\n' ;;
+STARTED = 4_000_000_000  # later than any file that this machine may have in /etc/wgmap
+# Like systemctl with an agent that cannot start, it fails unless --no-block is given.
+SYSTEMCTL = """case "$*" in
+show*) printf 'ActiveState={state}\\nUnitFileState=enabled\\nExecMainStartTimestamp=@{started}' ;;
 *--no-block*) ;;
-*start*) sleep 100 ;;
+*) exit 1 ;;
 esac
 """
+SUSPENDED = {"registered": False, "problems": [{"what": "this host is suspended"}]}
+# The state of the unit, the agent's status, and the time of a file that it reads.
+AGENTS = {
+    "unheard": ("inactive", {"registered": False}, STARTED),
+    "suspended": ("active", SUSPENDED, STARTED),
+    "current": ("active", {"registered": True}, STARTED),
+    "outdated": ("active", {"registered": False}, STARTED + 1),
+}
 
 
-def start(directory: Path, *, registered: bool, written: int) -> Done:
-    """Start an agent whose configuration was written at that time."""
-    programs = directory / "current/bin"
-    programs.mkdir(parents=True)
-    text = json.dumps({"registered": registered, "version": "1"})
-    for name, script in (
-        ("systemctl", SYSTEMCTL),
-        ("wgmap-agent", f"#!/bin/sh\necho '{text}'\n"),
-    ):
-        (programs / name).write_text(script)
-        (programs / name).chmod(0o755)
-    config = directory / "agent.toml"
-    config.touch()
-    os.utime(config, (written, written))
-    role = {"name": "wgmap.rollout.agent", "tasks_from": "start"}
-    book = {
-        "hosts": "all",
-        "gather_facts": False,
-        "environment": {"PATH": f"{programs}:/usr/bin:/bin"},
-        "vars": {
-            "common_bin": str(programs),
-            "common_release_dir": "",
-            "agent_config": str(config),
-            "agent_prefixes": ["10.66.1.1/32"],
-            "agent_overlay": ["10.66.0.0/16"],
-            "agent_ready_timeout_s": 1,
-        },
-        "tasks": [
-            {"ansible.builtin.include_role": role},
-            {"ansible.builtin.debug": {"msg": "outdated: {{ common_outdated }}"}},
-        ],
-    }
-    (directory / "book.yml").write_text(json.dumps([book]))
-    here = {"ansible_connection": "local", "ansible_python_interpreter": "/usr/bin/python3"}
-    (directory / "hosts.yml").write_text(json.dumps({"all": {"hosts": {"a1": here}}}))
+@pytest.fixture(scope="module")
+def output(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Start all agents, and return the output of the play."""
+    directory = tmp_path_factory.mktemp("starting")
     control = ControlHost(directory)
     control.make()
-    return control.run("ansible-playbook", "-i", "hosts.yml", "book.yml")
+    hosts = {}
+    for name, (state, status, written) in AGENTS.items():
+        programs = {
+            "systemctl": SYSTEMCTL.format(state=state, started=STARTED),
+            "wgmap-agent": f"echo '{json.dumps(status)}'",
+        }
+        hosts[name] = fake_host(directory / name, programs=programs, modules=("command", "unit"))
+        (directory / name / "key").touch()
+        os.utime(directory / name / "key", (written, written))
+    variables = {
+        "agent_gateway_key": "{{ inventory_dir }}/{{ inventory_hostname }}/key",
+        "agent_ready_timeout_s": 1,
+    }
+    message = "{{ inventory_hostname }} must restart: {{ agent_unit.is_outdated }}"
+    tasks = [*role_tasks("agent", "start"), {"ansible.builtin.debug": {"msg": message}}]
+    inventory = {"agents": {"hosts": hosts}}
+    return control.play_tasks(inventory, "agents", tasks, "-e", json.dumps(variables)).output
 
 
-def test_an_agent_that_no_server_hears_does_not_hold_the_play(tmp_path: Path) -> None:
-    played = start(tmp_path, registered=False, written=STARTED)
-    assert played.code == 2, played.output
-    assert "a1 is not registered" in played.output
+def test_an_agent_that_no_server_hears_does_not_hold_the_play(output: str) -> None:
+    assert "unheard is not registered" in output
+    assert "unheard must restart" not in output
 
 
-@pytest.mark.parametrize("after_s", [0, 1])
-def test_a_change_that_an_earlier_run_wrote_is_known(tmp_path: Path, after_s: int) -> None:
-    played = start(tmp_path, registered=True, written=STARTED + after_s)
-    assert played.code == 0, played.output
-    assert f"outdated: {after_s > 0}" in played.output
+def test_a_suspended_agent_fails_nothing(output: str) -> None:
+    assert "suspended must restart: False" in output
+
+
+def test_a_change_that_an_earlier_run_wrote_is_known(output: str) -> None:
+    assert "current must restart: False" in output
+    assert "outdated must restart: True" in output

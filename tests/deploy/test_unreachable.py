@@ -1,7 +1,6 @@
 """Playbooks use another map server when one is unreachable.
 
-All servers except the first are this machine, and their ``wgmap`` is a script that records its
-arguments.
+All servers except the first are fake hosts, and their ``wgmap`` records its arguments.
 """
 
 import os
@@ -10,41 +9,33 @@ from typing import Any
 
 import pytest
 
-from support.processes.ansible import ControlHost, needs_ansible
+from support.processes.ansible import MACHINE, UNREACHABLE, ControlHost, fake_host, needs_ansible
 
 pytestmark = [pytest.mark.slow, needs_ansible]
-SCRIPT = """#!/bin/sh
-echo "$*" >> {asked}
+WGMAP = """echo "$*" >> {asked}
 [ "$1" != backup ] || echo whole > "$2"
 echo '{{"servers": []}}'
 """
 
 
-@pytest.fixture
-def inventory(tmp_path: Path) -> dict[str, Any]:
-    """Return three servers, the first of which is off."""
-    program = tmp_path / "root/current/bin/wgmap"
-    program.parent.mkdir(parents=True)
-    program.write_text(SCRIPT.format(asked=tmp_path / "asked"))
-    program.chmod(0o755)
-    here = {"ansible_connection": "local", "ansible_python_interpreter": "/usr/bin/python3"}
-    off = {"ansible_host": "127.0.0.1", "ansible_port": 1}
+def inventory(directory: Path, *modules: str) -> dict[str, Any]:
+    """Return two servers: ms1 is off, and the machine of ms2 has the settings of ms3."""
+    programs = {
+        "wgmap": WGMAP.format(asked=directory / "asked"),
+        "install": 'exec /usr/bin/install "$@"',
+    }
+    machine = MACHINE | {"server": {"settings": {"server": {"name": "ms3"}}}}
+    alive = fake_host(
+        directory / "ms2", programs=programs, modules=("command", *modules), result=machine
+    )
     return {
-        "all": {
-            "vars": {
-                "ansible_become": False,
-                "common_root": str(tmp_path / "root"),
-                "common_overlay": ["10.66.0.0/16"],
-            },
-            "children": {"map_servers": {"hosts": {"ms1": off, "ms2": here, "ms3": here}}},
-        }
+        "all": {"vars": {"common_overlay": ["10.66.0.0/16"]}},
+        "map_servers": {"hosts": {"ms1": UNREACHABLE, "ms2": alive}},
     }
 
 
-def test_a_revocation_asks_a_server_that_lives(tmp_path: Path, inventory: dict[str, Any]) -> None:
-    control = ControlHost(tmp_path)
-    control.make()
-    played = control.play(inventory, "revoke", "-e", "peer=a3 tenant=acme")
+def test_a_revocation_asks_a_server_that_lives(tmp_path: Path, control: ControlHost) -> None:
+    played = control.play(inventory(tmp_path), "revoke", "-e", "peer=a3 tenant=acme")
     assert played.code == 0, played.output
     assert "peer revoke a3 --yes --tenant=acme" in (tmp_path / "asked").read_text().splitlines()
 
@@ -57,22 +48,18 @@ def test_a_revocation_asks_a_server_that_lives(tmp_path: Path, inventory: dict[s
     ],
 )
 def test_a_removal_uninstalls_only_a_machine_that_has_passed_the_check(
-    tmp_path: Path, inventory: dict[str, Any], server: str, message: str
+    tmp_path: Path, control: ControlHost, server: str, message: str
 ) -> None:
-    config = tmp_path / "server.toml"
-    config.write_text('[server]\nname = "ms3"\n')
-    control = ControlHost(tmp_path)
-    control.make()
-    variables = f"server={server} map_server_config={config}"
-    played = control.play(inventory, "remove_server", "--check", "-e", variables)
+    played = control.play(inventory(tmp_path), "remove_server", "--check", "-e", f"server={server}")
     assert message in played.output
-    assert "Uninstall the service" not in played.output
+    assert "Purge the package" not in played.output
+    assert ("failed=1" in played.output) == (server == "ms2"), played.output
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="it writes to /run, as root")
-def test_a_backup_is_where_it_was_to_be(tmp_path: Path, inventory: dict[str, Any]) -> None:
-    control = ControlHost(tmp_path)
-    control.make()
-    played = control.play(inventory, "backup", "-e", "backup_dir=backups backup_without_keys=true")
+def test_a_backup_is_where_it_was_to_be(tmp_path: Path, control: ControlHost) -> None:
+    servers = inventory(tmp_path, "stat", "slurp", "file")
+    played = control.play(servers, "backup", "-e", "backup_dir=kept backup_without_keys=true")
     assert played.code == 4, played.output  # ms1
-    assert {path.name for path in (tmp_path / "backups").iterdir()} == {"ms2.wgmap", "ms3.wgmap"}
+    files = {path.name: path.read_text() for path in (tmp_path / "kept").iterdir()}
+    assert files == {"ms2.wgmap": "whole\n"}

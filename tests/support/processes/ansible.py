@@ -1,9 +1,14 @@
-"""Run Ansible from .venv-rollout with this checkout's collection."""
+"""Run Ansible from .venv-rollout with this checkout's collection, against fake hosts.
+
+The roles write to fixed paths, and call systemctl and apt-get. So a managed host of a test is always
+a ``fake_host``, which runs only the modules and the programs that the test has given it.
+"""
 
 import json
 import os
 import shutil
 import subprocess
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,6 +18,20 @@ import pytest
 REPOSITORY = Path(__file__).parents[3]
 PROGRAMS = REPOSITORY / ".venv-rollout/bin"
 ANSIBLE_CONFIG = REPOSITORY / "deploy/ansible/ansible.example.cfg"
+UNREACHABLE = {"ansible_host": "127.0.0.1", "ansible_port": 1}  # a host's variables
+# The result of the module ``machine`` where both packages are installed, and nothing has joined.
+MACHINE: dict[str, Any] = {
+    "distribution": "debian12",
+    "codename": "bookworm",
+    "architecture": "amd64",
+    "packages": dict.fromkeys(
+        ("wgmap-agent", "wgmap-server", "wireguard-tools", "ca-certificates", "dnsmasq-base"), "1"
+    ),
+    "has_wireguard": True,
+    "server": {"settings": {}, "is_member": False, "free_mb": 1024},
+    "agent": {"control_key": "", "has_certificate": False},
+    "files": [],
+}
 
 needs_ansible = pytest.mark.skipif(
     not (PROGRAMS / "promtool").exists(), reason="`scripts/setup.sh rollout` makes its programs"
@@ -25,6 +44,47 @@ def write_script(path: Path, text: str) -> str:
     path.write_text(text)
     path.chmod(0o755)
     return str(path)
+
+
+def fake_host(
+    directory: Path,
+    *,
+    programs: Mapping[str, str] | None = None,
+    modules: Sequence[str] = ("command",),
+    result: Mapping[str, Any] | None = None,
+) -> dict[str, Any]:
+    """Make a host in a directory, and return its variables for an inventory.
+
+    Its Python runs only ``modules``, and their PATH has only ``programs``, which are shell scripts
+    by name. Every other module does nothing and returns ``result``, or fails if there is none.
+    """
+    for name, script in (programs or {}).items():
+        write_script(directory / "bin" / name, f"#!/bin/sh\n{script}\n")
+    run = f'printf %s "$module" | PATH={directory}/bin /usr/bin/python3'
+    cases = "".join(f"*.modules.{name}\\'*) {run} ;;\n" for name in modules)
+    script = f'#!/bin/sh\nmodule=$(cat)\ncase "$module" in\n{cases}*) cat "$0.json" ;;\nesac\n'
+    python = write_script(directory / "python", script)
+    refusal = {"failed": True, "msg": "the fake host lacks this module"}
+    Path(f"{python}.json").write_text(json.dumps(result or refusal))
+    return {
+        "ansible_connection": "local",
+        "ansible_become": False,
+        "ansible_pipelining": True,  # The module comes on standard input.
+        "ansible_python_interpreter": python,
+    }
+
+
+def joined(control_key: str, *, has_certificate: bool = False) -> dict[str, Any]:
+    """Return the result of the module ``machine`` on a host whose agent has joined."""
+    return MACHINE | {"agent": {"control_key": control_key, "has_certificate": has_certificate}}
+
+
+def role_tasks(role: str, *files: str) -> list[dict[str, Any]]:
+    """Return tasks that run these task files of a role, and keep its variables visible."""
+    return [
+        {"ansible.builtin.import_role": {"name": f"wgmap.rollout.{role}", "tasks_from": file}}
+        for file in files
+    ]
 
 
 @dataclass(frozen=True)
@@ -53,6 +113,16 @@ class ControlHost:
         path = self.directory / "inventory.yml"
         path.write_text(json.dumps(inventory))
         return self.run("ansible-playbook", "-i", str(path), f"wgmap.rollout.{name}", *arguments)
+
+    def play_tasks(
+        self, inventory: dict[str, Any], hosts: str, tasks: list[dict[str, Any]], *arguments: str
+    ) -> Done:
+        """Run tasks on a group, with the facts that each playbook sets first."""
+        tasks = role_tasks("common", "facts") + tasks
+        book = [{"hosts": hosts, "gather_facts": False, "tasks": tasks}]
+        (self.directory / "book.yml").write_text(json.dumps(book))
+        (self.directory / "inventory.yml").write_text(json.dumps(inventory))
+        return self.run("ansible-playbook", "-i", "inventory.yml", "book.yml", *arguments)
 
     def run(self, program: str, *arguments: str) -> Done:
         """Run a program of the Ansible environment."""

@@ -1,0 +1,117 @@
+"""The filters that say where machines are reached, and which package each gets."""
+
+import re
+import runpy
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import wgmap
+from support.ansible_plugins import COLLECTION, load
+
+INVENTORY = load("filter", "inventory")
+PACKAGES = load("filter", "packages")
+SERVERS: dict[str, dict[str, Any]] = {
+    "ms1.example": {},
+    "ms2": {"ansible_host": "2001:db8::2", "map_server_mesh_port": 7},
+    "ms3": {"ansible_host": "10.0.0.3", "map_server_endpoints": ["192.0.2.3:443", "other"]},
+    "host4": {"map_server_name": "ms4", "map_server_endpoints": ["[2001:db8::4]:443"]},
+    "removed": {"map_server_is_removed": True},
+}
+
+
+def value_in(file: str, name: str) -> str:
+    """Return the text of a value at the top level of one of the collection's YAML files."""
+    [value] = re.findall(rf"^{name}: (.*)", (COLLECTION / file).read_text(), re.MULTILINE)
+    return str(value)
+
+
+def test_a_mesh_peer_is_the_first_endpoint_with_the_port_of_the_mesh() -> None:
+    assert INVENTORY.mesh_peers(SERVERS, SERVERS) == {
+        "ms1.example": "ms1.example:51821",
+        "ms2": "[2001:db8::2]:7",
+        "ms3": "192.0.2.3:51821",
+        "ms4": "[2001:db8::4]:51821",
+    }
+
+
+@pytest.mark.parametrize(
+    ("variables", "urls"),
+    [
+        ({}, ["https://192.0.2.3:8443"]),
+        ({"map_server_admin": {}}, []),
+        ({"map_server_admin": {"certificate": "/etc/api.pem"}}, ["https://192.0.2.3:8443"]),
+        ({"map_server_admin": {"listen": "[::]:443"}}, ["https://192.0.2.3:443"]),
+        ({"map_server_admin": {"listen": "[fd00::3]:443"}}, ["https://[fd00::3]:443"]),
+        ({"map_server_is_removed": True}, []),
+    ],
+)
+def test_the_api_is_at_its_own_address_or_else_at_the_first_endpoint(
+    variables: dict[str, Any], urls: list[str]
+) -> None:
+    assert INVENTORY.api_urls(["ms3"], {"ms3": SERVERS["ms3"] | variables}) == urls
+
+
+def test_the_filters_repeat_the_defaults_of_the_role() -> None:
+    defaults = "roles/map_server/defaults/main.yml"
+    assert value_in(defaults, "map_server_mesh_port") == str(INVENTORY.MESH_PORT)
+    assert value_in(defaults, "map_server_admin") == f'{{listen: "{INVENTORY.API_LISTEN}"}}'
+
+
+def test_a_machine_sends_from_its_addresses_or_else_from_that_of_ansible() -> None:
+    hostvars = SERVERS | {"ms2": SERVERS["ms2"] | {"common_addresses": ["192.0.2.2", "fd00::2"]}}
+    found = INVENTORY.addresses(["ms1.example", "ms2", "ms3", "removed"], hostvars)
+    assert found == ["ms1.example", "192.0.2.2", "fd00::2", "10.0.0.3"]
+
+
+def pem(body: str) -> str:
+    return f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n"
+
+
+def test_only_a_server_that_was_not_asked_keeps_its_former_certificate() -> None:
+    hostvars = {
+        "asked": {"map_server_certificate": pem("new")},
+        "off": {},
+        "empty": {},
+        "removed": {"map_server_is_removed": True},
+    }
+    former = "".join(f"# {host}\n{pem(host)}" for host in ("asked", "off", "removed", "gone"))
+    found = INVENTORY.certificates(hostvars, hostvars, former.rstrip())
+    assert found == f"# asked\n{pem('new')}# off\n{pem('off')}"
+
+
+def test_a_server_cannot_add_a_certificate_under_another_name() -> None:
+    hostvars = {"ms1": {"map_server_certificate": f"{pem('own')}# ms2\n{pem('forged')}"}}
+    assert INVENTORY.certificates(hostvars, hostvars, "") == f"# ms1\n{pem('own')}"
+
+
+@pytest.mark.parametrize(
+    ("listen", "port"), [("0.0.0.0:9342", 9342), ("[::]:443", 443), ("/run/a:1", 0), ("", 0)]
+)
+def test_only_a_listener_on_an_address_has_a_port(listen: str, port: int) -> None:
+    assert INVENTORY.listen_port(listen) == port
+
+
+def test_the_roles_ask_for_the_versions_that_the_packages_are_built_with() -> None:
+    built = runpy.run_path(str(COLLECTION.parents[1] / "scripts/package.py"))["debian_version"]
+    system = {"ID": "ubuntu", "VERSION_ID": "24.04"}
+    for release in ("0.3.0", "1.0a1", "1.0b2", "1.0rc1", "1.0.dev3", "1.0rc1.dev3", "1.0.post1"):
+        assert PACKAGES.package_version(release, "ubuntu24.04") == built(release, system)
+
+
+def test_the_collection_has_and_installs_the_release_of_this_checkout() -> None:
+    assert value_in("galaxy.yml", "version") == wgmap.__version__
+    assert value_in("roles/common/defaults/main.yml", "common_version") == wgmap.__version__
+
+
+def test_a_host_can_only_choose_among_the_packages_in_the_directory(tmp_path: Path) -> None:
+    dist = tmp_path / "dist"
+    (dist / "bookworm").mkdir(parents=True)
+    package = dist / "bookworm/wgmap-agent_1_amd64.deb"
+    for file in (package, dist / "backup.key", tmp_path / "wgmap-outside.deb"):
+        file.touch()
+    assert PACKAGES.package_file(package.name, str(dist)) == str(package)
+    for name in ("wgmap-agent_1_arm64.deb", "wgmap-*.deb", "../wgmap-outside.deb", "backup.key"):
+        assert PACKAGES.package_file(name, str(dist)) == ""
+    assert PACKAGES.package_file(package.name, str(tmp_path / "missing")) == ""

@@ -1,0 +1,237 @@
+"""A deployment undoes nothing that a command has set in the cluster: the filter ``keep_changes``."""
+
+import json
+from typing import Any
+
+import pytest
+
+from support.ansible_plugins import load
+
+DEPLOYED = load("filter", "deployed")
+Row = dict[str, Any]
+AGENT: Row = {
+    "name": "a1",
+    "control_key": "key of a1",
+    "tenant": "acme",
+    "overlay": ["10.66.0.0/16"],
+    "domain": "wgmap",
+    "prefixes": [],
+    "allowed_endpoints": [],
+    "tags": [],
+    "exit": False,
+    "policy": "",
+    "policy_text": "",
+    "group": {"name": ""},
+}
+NEW = AGENT | {"control_key": ""}
+PEER = AGENT | {"prefixes": ["10.66.0.1/32"], "group": None, "revoked": False, "suspended": False}
+TENANT = {
+    "name": "acme",
+    "overlay": ["10.66.0.0/16"],
+    "own_overlay": True,
+    "domain": None,
+    "suspended": False,
+}
+GROUP = {
+    "name": "edge",
+    "prefixes": ["10.66.128.0/18"],
+    "address": "2001:DB8::1",
+    "key": "KEY",
+    "port": "51824",
+    "exit": False,
+    "tags": [],
+}
+GROUP_ROW = GROUP | {
+    "tenant": "acme",
+    "state": "active",
+    "prefixes": ["10.66.128.0/18", "10.66.128.1/32"],  # with the gateway's address
+    "address": "2001:db8::1",
+    "gateway_key": "KEY",
+    "port": 51824,
+}
+EMPTY: Row = {"tenants": [], "peers": [], "groups": [], "policies": {}}
+CLUSTER = EMPTY | {"tenants": [TENANT], "peers": [PEER]}
+# By key of a peer: two values of the inventory, and one that a command sets.
+VALUES = {
+    "prefixes": (["10.66.1.1/32"], ["10.66.1.2/32"], ["10.66.50.0/24"]),
+    "allowed_endpoints": (["192.0.2.0/24"], ["198.51.100.0/24"], ["203.0.113.0/24"]),
+    "tags": (["old"], ["new"], ["manual"]),
+}
+
+
+def deploy(agent: Row, *, last: Row | None, overwrite: bool = False, **cluster: Any) -> Any:
+    """Deploy a host after a deployment of ``last``. With None, the record is lost."""
+    record = {}
+    if last is not None:
+        record = DEPLOYED.keep_changes([last | {"control_key": ""}], EMPTY, {})["deployed"]
+    record = json.loads(json.dumps(record))
+    return DEPLOYED.keep_changes([agent], CLUSTER | cluster, record, overwrite=overwrite)
+
+
+def conflict(agent: Row, *, last: Row | None, **cluster: Any) -> str:
+    """Return why a host stops, and check that it goes on with ``common_overwrite``."""
+    assert deploy(agent, last=last, overwrite=True, **cluster)["agents"] == [agent]
+    kept = deploy(agent, last=last, **cluster)
+    assert kept["agents"] == kept["members"] == []
+    message: str = kept["conflicts"]["acme/a1"]
+    assert message.endswith("-e common_overwrite=true")
+    return message
+
+
+@pytest.mark.parametrize("key", VALUES)
+def test_a_value_of_the_last_deployment_follows_the_inventory(key: str) -> None:
+    old, new, _ = VALUES[key]
+    for agent in (AGENT | {key: new}, AGENT):
+        kept = deploy(agent, last=AGENT | {key: old}, peers=[PEER | {key: old}])
+        assert kept["agents"] == [agent]
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+@pytest.mark.parametrize(
+    ("key", "value"), [(key, VALUES[key][2]) for key in VALUES] + [("exit", True)]
+)
+def test_a_commands_value_stays_while_the_inventory_is_silent(
+    key: str, value: Any, overwrite: bool
+) -> None:
+    peers = [PEER | {key: value}]
+    first = deploy(AGENT, last=AGENT, overwrite=overwrite, peers=peers)
+    second = DEPLOYED.keep_changes([AGENT], CLUSTER | {"peers": peers}, first["deployed"])
+    assert first["agents"] == second["agents"] == [AGENT | {key: value}]
+
+
+@pytest.mark.parametrize("key", VALUES)
+def test_a_commands_value_stops_a_host_whose_inventory_has_another(key: str) -> None:
+    old, _, manual = VALUES[key]
+    agent = AGENT | {key: old}
+    message = conflict(agent, last=agent, peers=[PEER | {key: manual}])
+    assert message.startswith(f"agent_{key}: peer acme/a1 has {manual}")
+
+
+def test_a_value_that_a_command_has_removed_does_not_come_back() -> None:
+    agent = AGENT | {"exit": True}
+    assert conflict(agent, last=agent).startswith("agent_exit: peer acme/a1 has none")
+
+
+def test_a_commands_value_that_the_inventory_adopts_is_no_conflict_in_any_spelling() -> None:
+    agent = AGENT | {"prefixes": ["FD66::1/128", "10.66.1.1/32"], "tags": ["b", "a"]}
+    peer = PEER | {"prefixes": ["10.66.1.1/32", "fd66::1/128"], "tags": ["a", "b"]}
+    assert deploy(agent, last=AGENT | {"prefixes": ["10.66.9.9/32"]}, peers=[peer])["agents"] == [
+        agent
+    ]
+
+
+def test_addresses_from_the_pool_give_way_to_the_inventory() -> None:
+    agent = AGENT | {"prefixes": ["10.66.1.1/32"]}
+    assert deploy(agent, last=AGENT)["agents"] == [agent]
+
+
+def test_without_the_record_only_a_host_that_differs_stops() -> None:
+    agent = AGENT | {"prefixes": PEER["prefixes"], "tags": ["web"]}
+    assert deploy(agent, last=None, peers=[PEER | {"tags": ["web"]}])["agents"] == [agent]
+    assert conflict(agent, last=None, peers=[PEER | {"tags": ["old"]}]).startswith("agent_tags: ")
+
+
+def test_a_conflict_stops_no_other_host_and_keeps_the_hosts_record() -> None:
+    old, other = NEW | {"tags": ["old"]}, NEW | {"name": "a2"}
+    record = DEPLOYED.keep_changes([old], EMPTY, {})["deployed"]
+    cluster = CLUSTER | {"peers": [PEER | {"tags": ["manual"]}]}
+    kept = DEPLOYED.keep_changes([AGENT | {"tags": ["new"]}, other], cluster, record)
+    assert kept["agents"] == [other]
+    assert kept["deployed"]["peer acme/a1"] == record["peer acme/a1"]
+    assert "peer acme/a2" in kept["deployed"]
+
+
+def test_a_host_takes_no_value_from_a_namesake() -> None:
+    assert deploy(NEW, last=None, peers=[PEER | {"tags": ["admin"]}])["agents"] == [NEW]
+
+
+def test_a_host_whose_peer_was_deleted_stops() -> None:
+    assert conflict(AGENT, last=AGENT, peers=[]).startswith("agent_name: a1 had joined")
+
+
+@pytest.mark.parametrize(
+    "cluster",
+    [{"tenants": [TENANT | {"suspended": True}]}, {"peers": [PEER | {"suspended": True}]}],
+    ids=["tenant", "peer"],
+)
+def test_a_suspension_only_postpones_a_join(cluster: Row) -> None:
+    assert deploy(AGENT, last=AGENT, **cluster)["agents"] == [AGENT]
+    kept = deploy(NEW, last=AGENT, **cluster)
+    assert (kept["agents"], kept["conflicts"], kept["suspended"]) == ([], {}, ["acme/a1"])
+
+
+@pytest.mark.parametrize("change", [{"overlay": ["10.0.0.0/8"]}, {"domain": "corp"}], ids=str)
+def test_a_tenant_that_a_command_has_changed_stops_its_hosts(change: Row) -> None:
+    message = conflict(AGENT, last=AGENT, tenants=[TENANT | change])
+    assert message.startswith(f"agent_{next(iter(change))}: tenant acme has ")
+    assert deploy(AGENT, last=AGENT | change, tenants=[TENANT | change])["agents"] == [AGENT]
+
+
+def test_an_inherited_overlay_gives_way_to_the_inventory() -> None:
+    tenant = TENANT | {"overlay": ["10.0.0.0/8"], "own_overlay": False}
+    assert deploy(AGENT, last=None, tenants=[tenant])["conflicts"] == {}
+
+
+def with_policy(text: str) -> Row:
+    return AGENT | {"policy": "/policy.toml", "policy_text": text}
+
+
+@pytest.mark.parametrize(
+    ("agent", "last", "in_force"),
+    [
+        pytest.param(with_policy("new"), AGENT, "", id="the first policy"),
+        pytest.param(with_policy("new"), with_policy("old"), "old\n", id="a changed file"),
+        pytest.param(with_policy("new"), None, "new", id="a lost record"),
+        pytest.param(with_policy(""), with_policy(""), " ", id="an empty file"),
+        pytest.param(AGENT, with_policy("old"), "manual", id="no file"),
+    ],
+)
+def test_a_policy_that_undoes_no_command_goes_on(
+    agent: Row, last: Row | None, in_force: str
+) -> None:
+    assert deploy(agent, last=last, policies={"acme": in_force})["conflicts"] == {}
+
+
+@pytest.mark.parametrize(("in_force", "found"), [("manual", "another policy"), ("", "none")])
+def test_a_policy_that_a_command_has_changed_or_removed_stays(in_force: str, found: str) -> None:
+    agent = with_policy("old")
+    message = conflict(agent, last=agent, policies={"acme": in_force})
+    assert message.startswith(f"agent_policy: the policy of tenant acme has {found},")
+
+
+MEMBER = AGENT | {"group": GROUP}
+IN_GROUP = [PEER | {"group": "Edge"}]
+
+
+def test_a_group_as_the_cluster_spells_it_is_no_conflict() -> None:
+    kept = deploy(MEMBER, last=None, peers=IN_GROUP, groups=[GROUP_ROW])
+    assert kept["members"] == [MEMBER]
+
+
+def test_a_group_keeps_what_a_command_has_added() -> None:
+    added = {"tags": ["manual"], "exit": True}
+    kept = deploy(MEMBER, last=MEMBER, peers=IN_GROUP, groups=[GROUP_ROW | added])
+    assert kept["members"] == [AGENT | {"group": GROUP | added}]
+
+
+@pytest.mark.parametrize(
+    ("change", "variable"),
+    [
+        ({"port": 443}, "agent_group_port"),
+        ({"address": None}, "agent_group_address"),
+        ({"gateway_key": "OTHER"}, "agent_group_key_file"),
+        ({"prefixes": [*GROUP_ROW["prefixes"], "10.66.9.0/24"]}, "agent_group_prefixes"),
+    ],
+)
+def test_a_group_that_a_command_has_changed_stops_its_members(change: Row, variable: str) -> None:
+    message = conflict(MEMBER, last=MEMBER, peers=IN_GROUP, groups=[GROUP_ROW | change])
+    assert message.startswith(f"{variable}: group acme/edge has ")
+
+
+def test_a_membership_by_command_stays_and_its_group_is_left_alone() -> None:
+    kept = deploy(AGENT, last=AGENT, peers=IN_GROUP, groups=[GROUP_ROW])
+    assert (kept["agents"], kept["members"]) == ([AGENT | {"group": {"name": "Edge"}}], [])
+
+
+def test_a_host_that_a_command_took_out_of_its_group_stops() -> None:
+    assert conflict(MEMBER, last=MEMBER, groups=[GROUP_ROW]).startswith("agent_group: ")
