@@ -55,5 +55,5 @@ def pytest_runtest_makereport(
 def left_in_order(request: pytest.FixtureRequest, fleet: Fleet) -> Iterator[None]:
     """Restart anything that a failed test left stopped, so that later tests stay meaningful."""
     yield
-    if request.node.stash.get(FAILED, False):
+    if request.node.stash.get(FAILED, False) and not request.session.shouldfail:
         fleet.mend()
