@@ -1,4 +1,4 @@
-"""A deployment undoes nothing that a command has set in the cluster: the filter ``keep_changes``."""
+"""The filter ``keep_changes``: a deployment undoes nothing that a command has set."""
 
 import json
 from typing import Any

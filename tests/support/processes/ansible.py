@@ -1,7 +1,7 @@
 """Run Ansible from .venv-rollout with this checkout's collection, against fake hosts.
 
-The roles write to fixed paths, and call systemctl and apt-get. So a managed host of a test is always
-a ``fake_host``, which runs only the modules and the programs that the test has given it.
+The roles write to fixed paths, and call systemctl and apt-get. So a managed host of a test is
+always a ``fake_host``, which runs only the modules and the programs that the test has given it.
 """
 
 import json
