@@ -41,7 +41,7 @@ GROUP = {
     "exit": False,
     "tags": [],
 }
-GROUP_ROW = GROUP | {
+GROUP_ROW: Row = GROUP | {
     "tenant": "acme",
     "state": "active",
     "prefixes": ["10.66.128.0/18", "10.66.128.1/32"],  # with the gateway's address

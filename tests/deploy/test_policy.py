@@ -89,6 +89,6 @@ def test_a_policy_is_applied_once_and_its_removal_by_command_stays(
     assert subjects == ["cpe-berlin-01", "default"], "first the tags, and then the policy"
     assert "changed=0" in enrol(control).output
 
-    remove = [tmp_path / "ms1/bin/wgmap", "policy", "remove", "--yes"]
+    remove = [f"{tmp_path}/ms1/bin/wgmap", "policy", "remove", "--yes"]
     assert subprocess.run(remove, check=False).returncode in {0, 3}  # 3: without ms3
     assert "agent_policy: the policy of tenant default has none" in enrol(control, code=2).output
