@@ -46,6 +46,7 @@ def fleet(packages: Path) -> Iterator[Fleet]:
         fleet.variables = {
             "shared_gateway_address": ADDRESS,
             "shared_gateway_interface": "eth0",
+            "shared_gateway_resolvers": [f"{NETWORK}.53"],
             "shared_gateway_client_networks": [f"{NETWORK}.0/24"],
         }
         yield fleet

@@ -1,6 +1,6 @@
 ---
-# Brings all machines to common_version: one map server at a time, the leader last, then the agents
-# in batches, then the shared gateways. Stops at the first problem; the same command resumes from there.
+# Brings all machines to common_version: one map server at a time, the leader last, then the shared
+# gateways, then the agents in batches. Stops at the first problem; the same command resumes from there.
 - name: Validate the inventory
   import_playbook: validate.yml
 
@@ -47,6 +47,33 @@
         tasks_from: upgrade
       when: common_needs_package or map_server_runs != common_version
 
+- name: Fetch the release for the shared gateways
+  hosts: shared_gateways
+  become: true
+  gather_facts: false
+  tags: [shared_gateways]
+  tasks:
+    - name: Fetch the release
+      ansible.builtin.include_role:
+        name: wgmap.rollout.common
+        tasks_from: prepare_upgrade
+      vars:
+        common_package: wgmap-agent
+
+- name: Upgrade the shared gateways, one machine at a time
+  hosts: shared_gateways
+  become: true
+  gather_facts: false
+  serial: 1
+  any_errors_fatal: true
+  tags: [shared_gateways]
+  tasks:
+    - name: Upgrade this host
+      ansible.builtin.include_role:
+        name: wgmap.rollout.shared_gateway
+        tasks_from: upgrade
+
+# Customers' machines come last, so that none can keep a release from the operator's.
 # An unreachable agent drops out here, and does not stop the upgrade of the others.
 - name: Fetch the release for the agents
   hosts: agents
@@ -75,6 +102,7 @@
         agent_runs: >-
           {{ common_version if common_machine.agent.control_key == ''
              else (agent_status.stdout | from_json).version if agent_status.rc == 0 else '' }}
+        agent_is_registered: "{{ agent_status.rc == 0 and (agent_status.stdout | from_json).registered }}"
 
 - name: Upgrade the agents in batches
   hosts: agents
@@ -88,31 +116,5 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         tasks_from: upgrade
-      when: common_needs_package or agent_runs != common_version
-
-- name: Fetch the release for the shared gateways
-  hosts: shared_gateways
-  become: true
-  gather_facts: false
-  tags: [shared_gateways]
-  tasks:
-    - name: Fetch the release
-      ansible.builtin.include_role:
-        name: wgmap.rollout.common
-        tasks_from: prepare_upgrade
-      vars:
-        common_package: wgmap-agent
-
-- name: Upgrade the shared gateways, one machine at a time
-  hosts: shared_gateways
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  tags: [shared_gateways]
-  tasks:
-    - name: Upgrade this host
-      ansible.builtin.include_role:
-        name: wgmap.rollout.shared_gateway
-        tasks_from: upgrade
-      when: common_needs_package
+      # A host at which an earlier run has stopped must stop this one too.
+      when: common_needs_package or agent_runs != common_version or not agent_is_registered

@@ -48,7 +48,8 @@ _value:
   description:
     - C(agents) are those that may go on, with the values that stay, and C(members) those of them
       that the inventory puts into a group. C(conflicts) has a sentence by TENANT/NAME of each host
-      that must stop, C(suspended) lists the same for hosts that cannot join now, and
+      that must stop, C(kept) sentences on the values that stay, by the same key, C(suspended)
+      lists the hosts that cannot join now, and
       C(deployed) is what the next deployment must know.
   type: dict
 """
@@ -68,6 +69,7 @@ class _Merge:
         self._deployed = deployed
         self._overwrite = overwrite
         self.conflicts: list[str] = []
+        self.kept: list[str] = []
         self.record: dict[str, Row] = {}
 
     def settle(self, subject: str, prefix: str, wanted: Row, current: Row | None) -> Row:
@@ -75,21 +77,32 @@ class _Merge:
 
         An empty or false value says nothing. ``prefix`` and a key make the name of a variable.
         """
-        self.record[subject] = {key: _canonical(key, value) for key, value in wanted.items()}
         last = self._deployed.get(subject, {})
+        canonical = {key: _canonical(key, value) for key, value in wanted.items()}
+        withdrawn = [pair for pair in last.get("withdrawn", []) if canonical[pair[0]] != pair[1]]
+        withdrawn += [[key, last[key]] for key in wanted if last.get(key) and not wanted[key]]
+        self.record[subject] = last | canonical | {"withdrawn": withdrawn}
         result = dict(wanted)
         for key, value in (current or {}).items():
-            if _canonical(key, value) in (self.record[subject][key], last.get(key)):
+            found = _canonical(key, value)
+            if found in (canonical[key], last.get(key)):
                 continue
-            if not wanted[key]:
+            variable = VARIABLES.get(prefix + key, prefix + key)
+            shown = "another policy" if key == "policy" and value else value or "none"
+            # A restore brings back what a deployment has withdrawn, and that must not pass for a
+            # command's work. Without a record, any value may be such a one.
+            if not wanted[key] and last and [key, found] not in withdrawn:
                 result[key] = value
+                self.kept.append(f"{variable} is not set, so {subject} keeps {shown}")
             elif not self._overwrite:
-                variable = VARIABLES.get(prefix + key, prefix + key)
-                found = "another policy" if key == "policy" and value else value or "none"
                 self.conflicts.append(
-                    f"{variable}: {subject} has {found}, which the last deployment has not set"
+                    f"{variable}: {subject} has {shown}, which the last deployment has not set"
                 )
         return result
+
+    def has_joined(self, subject: str) -> bool:
+        """Return whether a deployment has seen this peer in the cluster."""
+        return bool(self._deployed.get(subject, {}).get("has_joined"))
 
     def knows(self, subject: str) -> bool:
         """Return whether a deployment has set values of ``subject``."""
@@ -113,13 +126,15 @@ def keep_changes(
     peers = {(row["tenant"], row["name"].lower()): row for row in cluster["peers"]}
     groups = {(row["tenant"], row["name"].lower()): row for row in cluster["groups"]}
     keys = {row["control_key"] for row in cluster["peers"]}
-    result: Row = {"agents": [], "members": [], "conflicts": {}, "suspended": []}
+    result: Row = {"agents": [], "members": [], "conflicts": {}, "kept": {}, "suspended": []}
     record = dict(deployed)
     for agent in agents:
         name, tenant = agent["name"], agent["tenant"]
         peer = peers.get((tenant, name.lower()))
         merge = _Merge(deployed, overwrite=overwrite)
-        if peer is None and agent["control_key"] and agent["control_key"] not in keys:
+        # The host's own word is not enough: its root could hide that it has joined.
+        has_joined = agent["control_key"] or merge.has_joined(f"peer {tenant}/{name}")
+        if peer is None and has_joined and agent["control_key"] not in keys:
             merge.refuse(
                 f"agent_name: {name} had joined, but its peer was deleted, or a restore has lost it"
             )
@@ -132,6 +147,7 @@ def keep_changes(
             result["suspended"].append(f"{tenant}/{name}")
         else:
             record |= merge.record
+            result["kept"] |= {f"{tenant}/{name}": merge.kept} if merge.kept else {}
             result["agents"].append(settled)
             result["members"] += [agent | {"group": group}] if group else []
     return result | {"deployed": record}
@@ -161,9 +177,15 @@ def _settle_peer(merge: _Merge, agent: Row, peer: Row | None) -> Row:
     # A host can join under any free name, so only its key shows that the values are its own.
     if peer is not None and not peer["revoked"] and peer["control_key"] == agent["control_key"]:
         current = {key: peer[key] for key in PEER_KEYS} | {"group": peer["group"] or ""}
-        if merge.was_silent(subject, "prefixes") and all(map(_is_address, peer["prefixes"])):
-            del current["prefixes"]  # They are from the pool.
+        is_from_pool = merge.was_silent(subject, "prefixes") and all(
+            map(_is_address, peer["prefixes"])
+        )
+        if is_from_pool or not agent["prefixes"]:  # A peer cannot be without prefixes.
+            del current["prefixes"]
     values = merge.settle(subject, "agent_", wanted, current)
+    merge.record[subject]["has_joined"] = current is not None or (
+        peer is not None and merge.has_joined(subject)
+    )
     return agent | values | {"group": agent["group"] | {"name": values["group"]}}
 
 

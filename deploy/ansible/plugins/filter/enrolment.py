@@ -41,8 +41,9 @@ _value:
       C(invitations) maps TENANT/NAME of each host that must join to the options of
       C(wgmap invite), C(changed) lists the options of C(wgmap peer set) for peers that differ
       from the inventory, C(policies) has C(tenant), C(file) and C(is_new) for each tenant with
-      a policy file, C(trust_dirs) maps each signed tenant to its signing directory, and
-      C(refused) has a sentence for each host that cannot join.
+      a policy file, C(trust_dirs) maps each signed tenant to its signing directory,
+      C(stopped) has a sentence by TENANT/NAME of each host that cannot be enrolled, and
+      C(refused) one for each contradiction in the inventory.
   type: dict
 """
 
@@ -63,7 +64,7 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
     trust_dirs = {agent["tenant"]: agent["trust_dir"] for agent in agents if agent["trust_dir"]}
     invitations = {}
     changed = []
-    refused = []
+    stopped = {}
     for agent in agents:
         name = agent["name"]
         tenant = agent["tenant"]
@@ -73,7 +74,7 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
         reason = _tenant_refusal(agent, rows.get(tenant))
         reason = reason or _signing_refusal(agent, trust_dirs.get(tenant, ""), rows.get(tenant))
         if reason := reason or _refusal(agent, peer, list(peers)):
-            refused.append(f"{name}: {reason}")
+            stopped[f"{tenant}/{name}"] = f"{name}: {reason}"
         elif peer is None:
             prefixes = _repeat_option("--prefix", agent["prefixes"])
             tags = _repeat_option("--tag", agent["tags"])
@@ -85,15 +86,18 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
                 invitations[f"{tenant}/{name}"] = [*selection, "--replace"]
             if arguments := _changes(agent, peer):
                 changed.append({"name": name, "arguments": [*selection, *arguments]})
-    commands, disagreements = _tenants(agents, rows)
-    policies, conflicts = _policies(agents, rows)
+    # A tenant can cause these refusals, so they must stop no other host.
+    others = [agent for agent in agents if f"{agent['tenant']}/{agent['name']}" not in stopped]
+    commands, disagreements = _tenants(others, rows)
+    policies, conflicts = _policies(others, rows)
     return {
         "tenants": commands,
         "invitations": invitations,
         "changed": changed,
         "policies": policies,
         "trust_dirs": trust_dirs,
-        "refused": refused + disagreements + conflicts,
+        "stopped": stopped,
+        "refused": disagreements + conflicts,
     }
 
 
@@ -164,7 +168,10 @@ def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str
         return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"
     if peer is not None and peer["control_key"] != agent["control_key"] and _changes(agent, peer):
         # A joining host can choose any free name, so only the key shows who gets the settings.
-        return "another machine has this name, with other settings; run wgmap peer delete"
+        return (
+            "another machine has this name, with other settings; put them into the inventory if"
+            " this host replaces it, or else run wgmap peer delete"
+        )
     if peer is None and agent["control_key"] and homes:
         advice = "move it with wgmap peer set --move-to"
         if agent["trust_dir"]:

@@ -36,14 +36,15 @@ RETURN = """
 _value:
   description:
     - C(commands) lists the arguments of C(wgmap group) for each group that is missing or differs,
-      and C(refused) has a sentence for each group that must not be changed.
+      C(stopped) has a sentence by TENANT/NAME of each member of a group that must not be changed,
+      and C(refused) one for each contradiction in the inventory.
   type: dict
 """
 
 KEY_BYTES = 32
 
 
-def group_changes(agents: list[dict[str, Any]], known: str) -> dict[str, list[Any]]:
+def group_changes(agents: list[dict[str, Any]], known: str) -> dict[str, Any]:
     """Return the commands that add or change groups, and the reasons for refusing others.
 
     ``known`` is the output of ``wgmap --json group list``.
@@ -60,14 +61,19 @@ def group_changes(agents: list[dict[str, Any]], known: str) -> dict[str, list[An
             refused.append(f"{agent['name']}: agent_group: {reason}")
     present = {(row["tenant"], row["name"].lower()): row for row in json.loads(known)}
     commands = []
+    stopped = {}
     for (tenant, name), group in wanted.items():
         row = present.get((tenant, name))
         if reason := _refusal(group, row):
-            refused.append(f"group {group['name']}: {reason}")
+            stopped |= {
+                f"{tenant}/{agent['name']}": f"group {group['name']}: {reason}"
+                for agent in agents
+                if (agent["tenant"], agent["group"]["name"].lower()) == (tenant, name)
+            }
         elif options := _options(group, row or _ABSENT):
             action = ["set", "--yes"] if row else ["add"]
             commands.append([*action, group["name"], "--tenant", tenant, *options])
-    return {"commands": commands, "refused": refused}
+    return {"commands": commands, "stopped": stopped, "refused": refused}
 
 
 _ABSENT = {

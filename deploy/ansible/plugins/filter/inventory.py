@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
+from cryptography import x509
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -76,6 +78,16 @@ def addresses(hosts: Iterable[str], hostvars: HostVars) -> list[str]:
     ]
 
 
+def members(hosts: Iterable[str], hostvars: HostVars, tenant: str, group: str) -> list[str]:
+    """Return the members of a group. Several tenants may have one of that name."""
+    return [
+        host
+        for host in hosts
+        if hostvars[host].get("agent_tenant", "default") == tenant
+        and hostvars[host].get("agent_group", "").lower() == group.lower()
+    ]
+
+
 def certificates(hosts: Iterable[str], hostvars: HostVars, former: str) -> str:
     """Return the text of api.crt, with one certificate for each server, below its name.
 
@@ -88,6 +100,12 @@ def certificates(hosts: Iterable[str], hostvars: HostVars, former: str) -> str:
         if found:
             text += f"# {host}\n{found[0]}\n"
     return text
+
+
+def are_self_signed(text: str) -> bool:
+    """Return whether a client can trust each of these certificates without its issuer."""
+    found = (x509.load_pem_x509_certificate(pem.encode()) for pem in re.findall(CERTIFICATE, text))
+    return all(certificate.issuer == certificate.subject for certificate in found)
 
 
 def listen_port(listen: str) -> int:
@@ -120,6 +138,8 @@ class FilterModule:
             "mesh_peers": mesh_peers,
             "api_urls": api_urls,
             "addresses": addresses,
+            "members": members,
             "certificates": certificates,
+            "are_self_signed": are_self_signed,
             "listen_port": listen_port,
         }

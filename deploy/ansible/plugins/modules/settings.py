@@ -86,10 +86,11 @@ def flatten(table: dict[str, Any], sections: Key = ()) -> Iterator[tuple[Key, An
 
 
 def merge(current: Values, deployed: Values, wanted: Values) -> tuple[Values, list[Key]]:
-    """Return the values of the new file, and the keys at which they replace somebody else's."""
+    """Return the values of the new file, and the keys at which they undo somebody's change."""
     foreign = {key: value for key, value in current.items() if value != deployed.get(key)}
     conflicts = [key for key, value in foreign.items() if wanted.get(key, value) != value]
-    return foreign | wanted, conflicts
+    deleted = [key for key in wanted if current and key in deployed and key not in current]
+    return foreign | wanted, conflicts + deleted
 
 
 def to_toml(values: Values) -> str:
@@ -151,6 +152,10 @@ def _is_named(key: Key, errors: str) -> bool:
     return re.search(rf"(?<![\w.]){re.escape('.'.join(key))}\b", errors) is not None
 
 
+def _fate(current: Values, key: Key) -> str:
+    return f"set to {_value(current[key])}" if key in current else "deleted"
+
+
 def main() -> None:
     """Write the file if it differs."""
     module = AnsibleModule(
@@ -177,8 +182,8 @@ def main() -> None:
     merged, conflicts = merge(current, deployed, wanted)
     if conflicts and not module.params["overwrite"]:
         reasons = "; ".join(
-            f"{variables[key]}: {'.'.join(key)} in {path} was set to {_value(current[key])} on the"
-            f" machine, but the inventory has {_value(wanted[key])}"
+            f"{variables[key]}: {'.'.join(key)} in {path} was {_fate(current, key)} on the machine,"
+            f" but the inventory has {_value(wanted[key])}"
             for key in conflicts
         )
         advice = "Change the inventory, or let it win with -e common_overwrite=true"

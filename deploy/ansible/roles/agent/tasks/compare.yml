@@ -41,9 +41,15 @@
 - name: Compare the cluster with the inventory
   ansible.builtin.set_fact:
     agent_kept: "{{ agent_merged | dict2items | rejectattr('key', 'in', ['agents', 'members']) | items2dict }}"
-    agent_todo: "{{ agent_merged.agents | wgmap.rollout.enrolment(agent_peers, agent_tenants) }}"
-    agent_group_todo: "{{ agent_merged.members | wgmap.rollout.group_changes(agent_groups) }}"
+    agent_todo: "{{ agent_enrolment }}"
+    agent_group_todo: >-
+      {{ agent_merged.members | rejectattr('path', 'in', agent_enrolment.stopped) | list
+         | wgmap.rollout.group_changes(agent_groups) }}
   vars:
+    agent_stopped_members: "{{ (agent_merged.members | wgmap.rollout.group_changes(agent_groups)).stopped }}"
+    agent_enrolment: >-
+      {{ agent_merged.agents | rejectattr('path', 'in', agent_stopped_members) | list
+         | wgmap.rollout.enrolment(agent_peers, agent_tenants) }}
     agent_tenants: "{{ agent_listed.results[0].stdout | default('[]') }}"
     agent_peers: "{{ agent_listed.results[1].stdout | default('[]') }}"
     agent_groups: "{{ agent_listed.results[2].stdout | default('[]') }}"
@@ -53,23 +59,29 @@
       groups: "{{ agent_groups | from_json }}"
       policies: >-
         {{ dict(agent_in_force.results | map(attribute='item') | zip(agent_in_force.results | map(attribute='stdout'))) }}
-    agent_deployed: >-
-      {{ lookup('ansible.builtin.file', agent_deployed_file) | from_json if agent_deployed_file is file else {} }}
     agent_merged: >-
       {{ agent_records | wgmap.rollout.keep_changes(agent_cluster, agent_deployed, overwrite=common_overwrite | bool) }}
   run_once: true
 
-- name: Fail if a host or a group cannot be enrolled
+- name: Fail if the inventory contradicts itself
   ansible.builtin.assert:
     that: agent_todo.refused + agent_group_todo.refused == []
     fail_msg: "{{ (agent_todo.refused + agent_group_todo.refused) | join('; ') }}"
     quiet: true
   run_once: true
 
-- name: Stop where the inventory would undo a command
+- name: Stop a host that cannot be enrolled, or where the inventory would undo a command
   ansible.builtin.fail:
-    msg: "{{ agent_kept.conflicts[agent_path] }}"
-  when: agent_path in agent_kept.conflicts
+    msg: "{{ agent_stops[agent_path] }}"
+  vars:
+    agent_stops: "{{ agent_kept.conflicts | combine(agent_todo.stopped, agent_group_todo.stopped) }}"
+  when: agent_path in agent_stops
+
+- name: Report the values that commands have set, and that stay
+  ansible.builtin.debug:
+    msg: "{{ agent_kept.kept.values() | flatten | unique }}"
+  run_once: true
+  when: agent_kept.kept | length > 0
 
 - name: Check the control host of the signed tenants
   ansible.builtin.include_tasks: signer.yml

@@ -32,6 +32,15 @@
       ansible.builtin.include_tasks: join.yml
       when: agent_must_join and agent_prefixes | length == 0
 
-    - name: Start
-      ansible.builtin.import_tasks: start.yml
-      when: not ansible_check_mode
+- name: Record which hosts have joined
+  ansible.builtin.include_tasks: record.yml
+  vars:
+    agent_recorded: >-
+      {{ dict(ansible_play_hosts | map('extract', hostvars) | selectattr('agent_joined.rc', 'defined')
+              | map(attribute='agent_record.path') | map('regex_replace', '^', 'peer ')
+              | product([{'has_joined': true}])) }}
+  when: agent_todo.invitations | length > 0
+
+- name: Start
+  ansible.builtin.import_tasks: start.yml
+  when: agent_path not in agent_kept.suspended and not ansible_check_mode

@@ -44,12 +44,6 @@
     label: "{{ agent_wanted.tenant }}"
 
 - name: Record what this deployment has set
-  ansible.builtin.copy:
-    dest: "{{ agent_deployed_file }}"
-    content: "{{ agent_kept.deployed | to_nice_json }}\n"
-    mode: "0644"
-  delegate_to: localhost
-  become: false
-  run_once: true
-  changed_when: false  # The tasks above have reported the changes.
-  diff: false
+  ansible.builtin.import_tasks: record.yml
+  vars:
+    agent_recorded: "{{ agent_kept.deployed }}"

@@ -51,8 +51,9 @@
 - name: Describe the peer that the inventory defines
   ansible.builtin.set_fact:
     agent_record:
-      name: "{{ agent_name }}"
-      control_key: "{{ common_machine.agent.control_key }}"
+      name: "{{ agent_name | string }}"
+      path: "{{ agent_path }}"
+      control_key: "{{ common_machine.agent.control_key | string }}"
       trust_dir: "{{ agent_trust_dir }}"
       tenant: "{{ agent_tenant }}"
       instance_id: "{{ agent_instance_id }}"

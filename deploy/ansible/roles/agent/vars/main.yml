@@ -4,7 +4,9 @@ agent_records: >-
      | map(attribute='agent_record') | list }}
 agent_path: "{{ agent_tenant }}/{{ agent_name }}"
 agent_must_join: "{{ agent_path in agent_todo.invitations and not ansible_check_mode }}"
-agent_deployed_file: "{{ inventory_dir }}/deployed.json"
+agent_deployed: >-
+  {{ lookup('ansible.builtin.file', inventory_dir ~ '/deployed.json') | from_json
+     if (inventory_dir ~ '/deployed.json') is file else {} }}
 
 # With --check on empty machines no server answers, and the tasks that need one are skipped.
 agent_enroller: "{{ agent_answers | map(attribute='item') | first | default(inventory_hostname) }}"
@@ -61,9 +63,7 @@ agent_is_gateway: "{{ agent_in_file.gateway.key_file is defined }}"
 agent_forwards: >-
   {{ agent_is_gateway or agent_in_file.agent.keys() | intersect(['routes', 'managed_routes', 'offer_exit']) != [] }}
 agent_other_members: >-
-  {{ groups.agents | difference([inventory_hostname]) | sort | map('extract', hostvars)
-     | selectattr('agent_group', 'defined') | selectattr('agent_group', 'equalto', agent_group)
-     | map(attribute='inventory_hostname') }}
+  {{ groups.agents | difference([inventory_hostname]) | sort | wgmap.rollout.members(hostvars, agent_tenant, agent_group) }}
 agent_metrics_port: "{{ agent_in_file.metrics.listen | default('') | wgmap.rollout.listen_port }}"
 agent_firewall_rules: >-
   {{ [{'protocol': 'udp', 'port': agent_in_file.data.port}, {'interface': 'wgm-agent'}, {'interface': 'wgm-data'}]

@@ -17,6 +17,37 @@
          if 'etcd' in common_machine.server.settings else '' }}
   when: common_machine.server.is_member and common_machine.server.settings | length > 0
 
+# `make ansible` in another clone makes another key, which the operator's safe copy is not.
+- name: Refuse another key for the backups
+  ansible.builtin.fail:
+    msg: >-
+      map_server_backups_encrypt_to: {{ inventory_hostname }} encrypts its backups to another key than
+      {{ map_server_backup_key_file }}. Put the right file there, or change the key with -e common_overwrite=true
+  when:
+    - map_server_backups_encrypt_to == '' and not common_overwrite | bool
+    - common_machine.server.settings.backup.encrypt_to | default('') not in ['', map_server_backup_public_key]
+
+# The metrics have no authentication, and name every tenant.
+- name: Keep the default of the metrics from exposing them
+  when: map_server_metrics != '' and 'map_server_metrics' not in hostvars[inventory_hostname]
+  block:
+    - name: Look for an active firewall
+      wgmap.rollout.firewall:
+        owner: wgmap-server
+        rules: []
+      register: map_server_firewall
+      check_mode: true
+      changed_when: false
+
+    - name: Validate that a firewall guards the metrics
+      ansible.builtin.assert:
+        that: map_server_firewall.firewalls | length > 0
+        fail_msg: >-
+          map_server_metrics: {{ inventory_hostname }} has no active ufw or firewalld, so anybody could read the
+          tenants' names and usage. Set it to ADDRESS:9342 in a management network, or to 0.0.0.0:9342 if
+          another firewall admits only Prometheus.
+        quiet: true
+
 - name: Install the package
   ansible.builtin.include_role:
     name: wgmap.rollout.common

@@ -6,6 +6,10 @@
   vars:
     agent_map_server_group: "{{ shared_gateway_map_server_group }}"
 
+- name: Name the seat in deployed.json
+  ansible.builtin.set_fact:
+    shared_gateway_subject: seat {{ shared_gateway_name }}/{{ shared_gateway_seat }}
+
 - name: List the gateways and the tokens
   ansible.builtin.command:
     argv: [wgmap, --json, "{{ item }}", list]
@@ -29,7 +33,10 @@
         msg: >-
           shared_gateway_seat: the token of {{ inventory_hostname }} was revoked, or a restore has lost it. Take the
           machine out of the inventory, or give it a new token with -e common_overwrite=true
-      when: shared_gateway_has_token and shared_gateway_seat_tokens == [] and not common_overwrite | bool
+      # The machine's own word is not enough: a thief could delete the file.
+      when:
+        - shared_gateway_seat_tokens == [] and not common_overwrite | bool
+        - shared_gateway_has_token or shared_gateway_subject in shared_gateway_deployed
 
     # The servers refuse another address or key for an existing gateway, and accept the same again.
     - name: Add the gateway
@@ -51,3 +58,11 @@
     - name: Make a token, unless both the servers and this machine have one
       ansible.builtin.include_tasks: token.yml
       when: not (shared_gateway_has_token and shared_gateway_seat_tokens != [])
+
+- name: Record that the seats have a token
+  ansible.builtin.include_role:
+    name: wgmap.rollout.agent
+    tasks_from: record
+  vars:
+    agent_recorded: >-
+      {{ dict(ansible_play_hosts | map('extract', hostvars, 'shared_gateway_subject') | product([{'has_joined': true}])) }}

@@ -11,6 +11,15 @@
       the inventory, or let it serve again with -e common_overwrite=true
   when: "'tenants.disabled' in common_machine.files and not common_overwrite | bool"
 
+- name: Validate that the machine can verify the servers
+  ansible.builtin.assert:
+    that: lookup('ansible.builtin.file', shared_gateway_ca_file) | wgmap.rollout.are_self_signed
+    fail_msg: >-
+      shared_gateway_ca_file: a server has a certificate that a CA has issued. Name a file with that CA, or
+      give an empty string for the system's CAs.
+    quiet: true
+  when: shared_gateway_ca_file == inventory_dir ~ '/api.crt' and shared_gateway_ca_file is file
+
 - name: Install the package
   ansible.builtin.include_role:
     name: wgmap.rollout.common

@@ -9,8 +9,9 @@
     common_unit: wgmap-tenants
     common_runs: "{{ common_version }}"
 
+# Also a machine that an earlier run has upgraded must work before the other one is touched.
 - name: Wait for the new supervisor
-  when: common_upgraded is changed and not ansible_check_mode and 'tenants.disabled' not in common_machine.files
+  when: not ansible_check_mode and common_machine.files | intersect(['tenants.key', 'tenants.disabled']) == ['tenants.key']
   block:
     # The package has only asked for the restart, and the old supervisor's status would still be read.
     - name: Wait until the supervisor has restarted  # noqa: command-instead-of-module
