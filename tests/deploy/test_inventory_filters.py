@@ -6,9 +6,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding
 
 import wgmap
 from support.ansible_plugins import COLLECTION, load
+from wgmap_cluster import self_signed
 
 INVENTORY = load("filter", "inventory")
 PACKAGES = load("filter", "packages")
@@ -115,3 +119,27 @@ def test_a_host_can_only_choose_among_the_packages_in_the_directory(tmp_path: Pa
     for name in ("wgmap-agent_1_arm64.deb", "wgmap-*.deb", "../wgmap-outside.deb", "backup.key"):
         assert PACKAGES.package_file(name, str(dist)) == ""
     assert PACKAGES.package_file(package.name, str(tmp_path / "missing")) == ""
+
+
+def test_a_group_of_the_same_name_in_another_tenant_has_other_members() -> None:
+    hosts = {
+        "r1": {"agent_group": "lan"},
+        "r2": {"agent_group": "lan", "agent_tenant": "acme"},
+        "web": {},
+    }
+    assert INVENTORY.members(hosts, hosts, "default", "LAN") == ["r1"]
+
+
+def test_a_certificate_that_a_ca_has_issued_is_not_self_signed() -> None:
+    own = self_signed.make("ms1", ["192.0.2.1"]).certificate
+    template = x509.load_pem_x509_certificate(own)
+    issued = x509.CertificateBuilder(
+        issuer_name=x509.Name.from_rfc4514_string("CN=CA"),
+        subject_name=template.subject,
+        public_key=template.public_key(),
+        serial_number=1,
+        not_valid_before=template.not_valid_before_utc,
+        not_valid_after=template.not_valid_after_utc,
+    ).sign(Ed25519PrivateKey.generate(), None)
+    assert INVENTORY.are_self_signed(own.decode())
+    assert not INVENTORY.are_self_signed((own + issued.public_bytes(Encoding.PEM)).decode())

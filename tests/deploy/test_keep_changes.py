@@ -88,7 +88,7 @@ def test_a_value_of_the_last_deployment_follows_the_inventory(key: str) -> None:
 
 @pytest.mark.parametrize("overwrite", [False, True])
 @pytest.mark.parametrize(
-    ("key", "value"), [(key, VALUES[key][2]) for key in VALUES] + [("exit", True)]
+    ("key", "value"), [("allowed_endpoints", ["203.0.113.0/24"]), ("tags", ["db"]), ("exit", True)]
 )
 def test_a_commands_value_stays_while_the_inventory_is_silent(
     key: str, value: Any, overwrite: bool
@@ -97,6 +97,28 @@ def test_a_commands_value_stays_while_the_inventory_is_silent(
     first = deploy(AGENT, last=AGENT, overwrite=overwrite, peers=peers)
     second = DEPLOYED.keep_changes([AGENT], CLUSTER | {"peers": peers}, first["deployed"])
     assert first["agents"] == second["agents"] == [AGENT | {key: value}]
+    assert first["kept"]["acme/a1"][0].startswith(f"agent_{key} is not set, so peer acme/a1 keeps")
+
+
+def test_a_withdrawn_tag_that_a_restore_has_brought_back_stops_its_host() -> None:
+    tagged = CLUSTER | {"peers": [PEER | {"tags": ["admin"]}]}
+    record: Row = {}
+    for agent, cluster in ((NEW | {"tags": ["admin"]}, EMPTY), (AGENT, tagged), (AGENT, CLUSTER)):
+        record = DEPLOYED.keep_changes([agent], cluster, record)["deployed"]
+    assert "agent_tags: " in DEPLOYED.keep_changes([AGENT], tagged, record)["conflicts"]["acme/a1"]
+    assert DEPLOYED.keep_changes([AGENT], tagged, record, overwrite=True)["agents"] == [AGENT]
+
+
+def test_without_the_record_a_tag_that_the_inventory_lacks_stops_its_host() -> None:
+    assert conflict(AGENT, last=None, peers=[PEER | {"tags": ["admin"]}]).startswith("agent_tags: ")
+
+
+@pytest.mark.parametrize("key", ["", "key of a2"])
+def test_a_deleted_host_that_lies_about_its_key_stays_deleted(key: str) -> None:
+    record = DEPLOYED.keep_changes([AGENT], CLUSTER, {})["deployed"]
+    cluster = CLUSTER | {"peers": [PEER | {"name": "a2", "control_key": "key of a2"}]}
+    kept = DEPLOYED.keep_changes([AGENT | {"control_key": key}], cluster, record)
+    assert "was deleted" in kept["conflicts"]["acme/a1"]
 
 
 @pytest.mark.parametrize("key", VALUES)

@@ -126,8 +126,8 @@ def test_who_is_enrolled_and_how(known: list[dict[str, Any]], todo: dict[str, An
     assert [entry["arguments"] for entry in found["changed"]] == (
         [["--tenant", "default", *todo["changed"]]] if "changed" in todo else []
     )
-    assert len(found["refused"]) == ("refused" in todo)
-    assert all(todo["refused"] in text for text in found["refused"])
+    assert len(found["stopped"].values()) == ("refused" in todo)
+    assert all(todo["refused"] in text for text in found["stopped"].values())
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,7 @@ def group_changes(row: dict[str, Any], *members: dict[str, Any]) -> Any:
 )
 def test_a_group_follows_the_inventory(wanted: dict[str, Any], options: list[str]) -> None:
     commands = [["set", "--yes", "edge", "--tenant", "acme", *options]] if options else []
-    assert group_changes({}, wanted, wanted) == {"commands": commands, "refused": []}
+    assert group_changes({}, wanted, wanted) == {"commands": commands, "stopped": {}, "refused": []}
 
 
 def test_a_group_of_another_tenant_is_another_group() -> None:
@@ -217,7 +217,7 @@ def test_a_harmful_change_of_a_group_is_refused(
 ) -> None:
     found = group_changes(row, *members)
     assert found["commands"] == []
-    assert says in found["refused"][0]
+    assert says in [*found["stopped"].values(), *found["refused"]][0]
 
 
 def test_members_offer_the_networks_that_are_no_pools() -> None:
@@ -247,7 +247,7 @@ SIGNED = {"trust_dir": "/srv/trust"}
 def test_a_host_must_fit_the_signing_directory(changes: list[dict[str, Any]], reason: str) -> None:
     agents = [AGENT | change for change in changes]
     tenants = json.dumps([row | {"signed": True} for row in json.loads(TENANTS)])
-    [refusal] = ENROLMENT.enrolment(agents, json.dumps([PEER]), tenants)["refused"]
+    [refusal] = ENROLMENT.enrolment(agents, json.dumps([PEER]), tenants)["stopped"].values()
     assert reason in refusal
 
 
@@ -256,6 +256,7 @@ def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:
     found = ENROLMENT.enrolment([agent], json.dumps([PEER]), TENANTS)
     assert found["invitations"] == {"default/a1": ["--tenant", "default", "--replace"]}
     assert found["tenants"] == found["changed"] == found["refused"] == []
+    assert found["stopped"] == {}
 
 
 @pytest.mark.parametrize("key", ["", "key of a deleted peer"])
@@ -263,7 +264,7 @@ def test_the_namesake_of_a_host_does_not_get_its_settings(key: str) -> None:
     agent = AGENT | {"control_key": key, "tags": ["admin"]}
     found = ENROLMENT.enrolment([agent], json.dumps([PEER]), TENANTS)
     assert found["changed"] == []
-    assert "wgmap peer delete" in found["refused"][0]
+    assert "wgmap peer delete" in next(iter(found["stopped"].values()))
 
 
 def test_a_host_does_not_join_a_later_tenant_of_the_same_name() -> None:
@@ -277,7 +278,7 @@ def test_a_host_does_not_join_a_later_tenant_of_the_same_name() -> None:
 
     found = ENROLMENT.enrolment([agent], "[]", json.dumps([own | {"instance_id": 8}]))
     assert not found["invitations"]
-    assert "another tenant of that name" in found["refused"][0]
+    assert "another tenant of that name" in next(iter(found["stopped"].values()))
 
 
 def test_a_host_is_compared_with_the_peer_of_its_own_tenant() -> None:
@@ -522,3 +523,10 @@ def test_etcd_needs_all_three_files_even_on_loopback(
 def test_all_that_is_wrong_is_said_at_once() -> None:
     found = SETTINGS.wrong_settings({name: values[0] for name, values in WRONG.items()})
     assert [entry.partition(":")[0] for entry in found] == list(WRONG)
+
+
+def test_a_host_that_its_tenant_has_revoked_stops_no_other_host() -> None:
+    agents = [AGENT, {**AGENT, "name": "a2", "control_key": "", "prefixes": []}]
+    found = ENROLMENT.enrolment(agents, json.dumps([{**PEER, "revoked": True}]), TENANTS)
+    assert (list(found["stopped"]), found["refused"]) == (["default/a1"], [])
+    assert list(found["invitations"]) == ["default/a2"]

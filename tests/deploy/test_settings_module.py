@@ -117,3 +117,8 @@ def test_a_file_that_is_no_toml_is_named_and_kept(path: Path) -> None:
     path.write_text("[tun")
     assert write(path, 1400)["msg"].startswith(f"{path}: ")
     assert path.read_text() == "[tun"
+
+
+def test_a_value_that_was_deleted_by_hand_does_not_come_back(path: Path) -> None:
+    path.write_text(path.read_text().replace("mtu = 1400", ""))
+    assert write(path, 1400)["msg"].startswith(f"agent_tun_mtu: tun.mtu in {path} was deleted")

@@ -149,6 +149,7 @@ def test_the_machines_learn_of_a_tenant_from_a_replaced_server_alone(fleet: Flee
 
 def test_a_revoked_token_is_made_again_only_on_request(fleet: Fleet) -> None:
     fleet.on("ms1", f"wgmap token revoke {tokens(fleet)[SEATS['a3']]}")
+    fleet.on("a3", "rm /etc/wgmap/tenants.token")  # A thief would pass for a new machine.
     error = fleet.try_play("shared_gateways", "--limit", "a3").error("a3")
     assert "revoked" in error
     assert " ".join(OVERWRITE) in error

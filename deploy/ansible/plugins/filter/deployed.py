@@ -125,7 +125,7 @@ def keep_changes(
     tenants = {row["name"]: row for row in cluster["tenants"]}
     peers = {(row["tenant"], row["name"].lower()): row for row in cluster["peers"]}
     groups = {(row["tenant"], row["name"].lower()): row for row in cluster["groups"]}
-    keys = {row["control_key"] for row in cluster["peers"]}
+    identities = {(row["name"].lower(), row["control_key"]) for row in cluster["peers"]}
     result: Row = {"agents": [], "members": [], "conflicts": {}, "kept": {}, "suspended": []}
     record = dict(deployed)
     for agent in agents:
@@ -134,7 +134,8 @@ def keep_changes(
         merge = _Merge(deployed, overwrite=overwrite)
         # The host's own word is not enough: its root could hide that it has joined.
         has_joined = agent["control_key"] or merge.has_joined(f"peer {tenant}/{name}")
-        if peer is None and has_joined and agent["control_key"] not in keys:
+        was_moved = (name.lower(), agent["control_key"]) in identities  # `enrolment` says so.
+        if peer is None and has_joined and not was_moved:
             merge.refuse(
                 f"agent_name: {name} had joined, but its peer was deleted, or a restore has lost it"
             )
