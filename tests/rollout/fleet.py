@@ -46,6 +46,7 @@ REMAINS = (
 )
 SETTLED_S = 120.0
 POLL_S = 0.25
+MAX_POLL_S = 4.0
 T = TypeVar("T")
 
 
@@ -226,6 +227,7 @@ class Fleet:
         The condition counts as false while a machine or daemon does not answer.
         """
         end = time.monotonic() + deadline_s
+        pause_s = POLL_S
         while True:
             try:
                 if found := condition():
@@ -233,7 +235,9 @@ class Fleet:
             except (SiteError, WgmapError, ValueError):
                 pass
             assert time.monotonic() < end, f"not within {deadline_s} s: {what}"
-            time.sleep(POLL_S)
+            # A probe costs a second of CPU time, which the machines need.
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, MAX_POLL_S)
 
     def settle(self) -> None:
         """Wait until every server has caught up and every agent is connected to all servers."""

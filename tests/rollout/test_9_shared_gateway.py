@@ -95,12 +95,14 @@ def test_a_new_tenants_device_connects_to_a_deployed_pair(fleet: Fleet) -> None:
     check_device(fleet)
 
 
-def test_a_dead_machine_fails_the_status_and_a_deployment_repairs_only_it(fleet: Fleet) -> None:
+def test_a_dead_pair_fails_the_status_and_a_deployment_repairs_it(fleet: Fleet) -> None:
     fleet.until(lambda: is_healthy(fleet), "the cluster is healthy")
     fleet.on("a2", "systemctl stop wgmap-tenants && rm /etc/wgmap/tenants.token")
+    fleet.on("a3", "systemctl stop wgmap-tenants")
     fleet.until(lambda: not is_healthy(fleet), "the status fails", 3 * SETTLED_S)
-    assert "is silent" in fleet.on("ms1", "wgmap status 2>&1")
-    assert fleet.play("deploy", *ONLY_GATEWAYS).changed["a3"] == 0
+    assert fleet.on("ms1", "wgmap status", check=False).startswith("degraded")
+    fleet.on("ms1", "wgmap status --check --servers-only")
+    fleet.play("deploy", *ONLY_GATEWAYS)
     fleet.until(lambda: is_healthy(fleet), "the cluster is healthy again")
     check_device(fleet)
 

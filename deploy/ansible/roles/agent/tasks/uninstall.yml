@@ -6,4 +6,3 @@
   vars:
     common_package: wgmap-agent
     common_unit: wgmap-agent
-    common_files: [agent.toml.deployed]

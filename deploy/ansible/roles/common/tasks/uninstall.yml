@@ -1,17 +1,10 @@
 ---
-# Purges common_package with its state and keys, and removes common_files and the rules of
-# common_unit in the firewall.
+# Purges common_package with its state and keys, and removes the firewall's rules for common_unit.
 - name: Close the firewall
   wgmap.rollout.firewall:
     owner: "{{ common_unit }}"
     rules: []
   when: common_firewall | bool
-
-- name: Remove the files of the deployment
-  ansible.builtin.file:
-    path: /etc/wgmap/{{ item }}
-    state: absent
-  loop: "{{ common_files }}"
 
 - name: Purge the package
   wgmap.rollout.packages:

@@ -1,4 +1,9 @@
 ---
+- name: Remove the credentials for etcd
+  ansible.builtin.file:
+    path: "{{ map_server_etcd_dir }}"
+    state: absent
+
 - name: Uninstall the server
   ansible.builtin.include_role:
     name: wgmap.rollout.common
@@ -6,4 +11,3 @@
   vars:
     common_package: wgmap-server
     common_unit: wgmap-server
-    common_files: [etcd, server.toml.deployed]

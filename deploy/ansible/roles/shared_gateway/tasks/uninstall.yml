@@ -6,4 +6,3 @@
   vars:
     common_package: wgmap-agent
     common_unit: wgmap-tenants
-    common_files: [tenants.toml.deployed]
