@@ -44,7 +44,9 @@ argument_specs:
       shared_gateway_client_networks:
         type: list
         elements: str
-        description: Private or directly connected networks from which customers connect, as in a lab or behind CGNAT. The gateway answers no other such networks.
+        description: >-
+          Private or directly connected networks from which customers connect, as in a lab or behind CGNAT.
+          The gateway answers no other such networks.
       shared_gateway_resolvers:
         type: list
         elements: str
