@@ -100,7 +100,7 @@ build() { # SUITE DIRECTORY... -- COMMAND...
         while [[ $1 != -- ]]; do shift; done
         PATH=/usr/sbin:/usr/bin PYTHON=python3 "${@:2}"
     else
-        base=$(root "$1" --include=python3-venv,python3-dev,gcc,libc6-dev,python3-yaml,python3-jinja2)
+        base=$(root "$1" --include=python3-venv,python3-dev,gcc,libc6-dev)
         enter "$base" "${@:2}"
     fi
 }

@@ -110,7 +110,7 @@ def test_the_control_host_signs_the_values_of_the_inventory(control: ControlHost
     output, changes = play(control, "agents", "-e", "common_overwrite=true", machine=machine)
     assert changes == [
         "trust: group add pair --tenant acme --prefix=10.66.9.1/32 --port=51824",
-        "trust: peer set a1 --yes --tenant acme --group pair",
+        "trust: peer set a1 --yes --tenant acme --no-tags --group pair",
     ], output
     assert output.count("changed: [a1 -> localhost]") == len(changes)
     assert "failed=1" not in output
