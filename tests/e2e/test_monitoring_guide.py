@@ -19,8 +19,8 @@ API = "http://127.0.0.1:9090/api/v1"
 
 def test_the_packages_alerts_fire_for_a_server_after_init(tmp_path: Path) -> None:
     script = runpy.run_path(str(pages.ROOT / "scripts/package.py"))
-    for package in script["PACKAGES"]:
-        script["PackageTree"](package, tmp_path).add_monitoring()
+    [package] = (each for each in script["PACKAGES"] if each.name == "wgmap-server")
+    script["PackageTree"](package, tmp_path).add_files()
     guide = pages.read("monitoring")
     for path in re.findall(r"/(usr/share/[\w/.-]+)", guide):
         assert (tmp_path / path).is_file()
