@@ -37,7 +37,7 @@ def output(*argv: str | Path, cwd: Path) -> str:
     [
         ("wgmap peer rev", "revoke"),
         ("wgmap-agent run --verb", "--verbose"),
-        ("wgmap-server che", "check-state"),
+        ("wgmap-server check-s", "check-state"),
     ],
 )
 def test_completion(shell: str, line: str, expected: str, tmp_path: Path) -> None:
