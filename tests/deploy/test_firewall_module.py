@@ -91,7 +91,8 @@ class Router:
 
     def module(self, owner: str, rules: list[dict[str, Any]], **options: bool) -> dict[str, Any]:
         """Run the module as Ansible does, and return its result."""
-        arguments, result = self._directory / "arguments", self._directory / "result"
+        arguments = self._directory / "arguments"
+        result = self._directory / "result"
         values = {"owner": owner, "rules": rules} | options
         arguments.write_text(json.dumps({"ANSIBLE_MODULE_ARGS": values}))
         self.shell(f"{PROGRAMS}/python {MODULE} {arguments} > {result} || test -s {result}")

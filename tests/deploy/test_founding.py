@@ -14,7 +14,8 @@ pytestmark = [pytest.mark.slow, needs_ansible]
 def test_only_empty_servers_found_a_cluster(
     tmp_path: Path, control: ControlHost, third: str, limit: str
 ) -> None:
-    calls, record = tmp_path / "calls", tmp_path / "deployed.json"
+    calls = tmp_path / "calls"
+    record = tmp_path / "deployed.json"
     calls.touch()
     record.touch()
     hosts = {

@@ -154,7 +154,8 @@ def test_without_the_record_only_a_host_that_differs_stops() -> None:
 
 
 def test_a_conflict_stops_no_other_host_and_keeps_the_hosts_record() -> None:
-    old, other = NEW | {"tags": ["old"]}, NEW | {"name": "a2"}
+    old = NEW | {"tags": ["old"]}
+    other = NEW | {"name": "a2"}
     record = DEPLOYED.keep_changes([old], EMPTY, {})["deployed"]
     cluster = CLUSTER | {"peers": [PEER | {"tags": ["manual"]}]}
     kept = DEPLOYED.keep_changes([AGENT | {"tags": ["new"]}, other], cluster, record)

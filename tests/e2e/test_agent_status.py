@@ -215,6 +215,10 @@ def measured(lab: Lab, tmp_path: Path) -> Iterator[Path]:
 def test_metrics_show_a_contact_and_what_status_counts(lab: Lab, measured: Path) -> None:
     source, target = lab.file.agents[:2]
     histogram = "wgmap_agent_tunnel_setup_seconds"
+    # The restarted agent adopts the tunnel of an earlier test, and may set it up once more.
+    lab.settle()
+    lab.forget(source, target)
+    lab.settle()
     before = scraped(measured)[f"{histogram}_count"][()]
     contact(lab, source, target)
     page = scraped(measured)

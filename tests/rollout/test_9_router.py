@@ -127,7 +127,8 @@ def test_a_second_deployment_adds_a_policy_and_a_range(fleet: Fleet) -> None:
 
 def test_an_overlay_that_would_strand_a_host_changes_nothing(fleet: Fleet) -> None:
     refused = fleet.try_play("agents", "--limit", "a1", "-e", '{"agent_overlay": ["10.9.0.0/16"]}')
-    assert "would be outside the overlay" in refused.output, refused.output
+    assert re.search("agent_overlay: .* does not cover this host's prefix", refused.output), refused
+    assert "10.9.0.0" not in fleet.on("ms1", "wgmap tenant list")
     assert "10.9.0.0" not in fleet.on("a1", "cat /etc/wgmap/agent.toml")
 
 

@@ -1,4 +1,4 @@
-"""Load the plugins of the Ansible collection as plain Python, without Ansible."""
+"""A loader that imports the plugins of the Ansible collection as plain Python, without Ansible."""
 
 import importlib.util
 import shutil

@@ -1,6 +1,6 @@
-"""Decides who gets the addresses that both the overlay and a link of this host use.
+"""Assigns the addresses that both the overlay and a local link of this host use.
 
-The overlay does, unless the host's own file names them. DHCP and router advertisements have no say:
+The overlay wins, unless `agent.toml` names them. DHCP and router advertisements have no say:
 any neighbour can send those, and would then get the packets for a peer in the clear. A host
 that loses a network in this way has a problem until its owner has chosen, and a note afterwards.
 """

@@ -129,7 +129,8 @@ def keep_changes(
     result: Row = {"agents": [], "members": [], "conflicts": {}, "kept": {}, "suspended": []}
     record = dict(deployed)
     for agent in agents:
-        name, tenant = agent["name"], agent["tenant"]
+        name = agent["name"]
+        tenant = agent["tenant"]
         peer = peers.get((tenant, name.lower()))
         merge = _Merge(deployed, overwrite=overwrite)
         # The host's own word is not enough: its root could hide that it has joined.

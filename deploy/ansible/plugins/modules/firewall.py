@@ -151,7 +151,9 @@ def networks(source: str) -> set[str]:
 
 def expand(option: dict[str, Any]) -> set[Rule]:
     """Check an element of the option ``rules``, and return a rule for each of its sources."""
-    protocol, port, sources = option["protocol"], option["port"], option["sources"]
+    protocol = option["protocol"]
+    port = option["port"]
+    sources = option["sources"]
     if option["interface"] is not None:
         is_name = re.fullmatch(r"\w[\w.-]{0,13}[\w.+-]?", option["interface"], re.ASCII)
         if is_name and protocol is port is sources is None:
@@ -268,7 +270,8 @@ class Ufw:
     def apply(self, rules: set[Rule]) -> None:
         """Make this module's rules equal to ``rules``."""
         wanted = self._matches(rules)
-        actions, ours = {}, set()
+        actions = {}
+        ours = set()
         text = "".join(file.read_text() for file in self.FILES if file.exists())
         for route, action, protocol, port, source, direction, comment in self.RULE.findall(text):
             match = UfwMatch(bool(route), protocol, port, source, direction)
@@ -378,7 +381,8 @@ class Firewalld:
         }
         ours = present & {Entry(*entry) for entry in self._machine.ledger["firewalld"]}
         wanted = self._rich_rules(rules, zones[False]) | self._interfaces(rules, present - ours)
-        missing, stale = wanted - present, ours - wanted
+        missing = wanted - present
+        stale = ours - wanted
         # The ledger is written first, so that an interrupted run leaves no rule without an owner.
         self._machine.record(firewalld=sorted(ours | missing))
         # An interface must leave its zone before it joins another.

@@ -178,7 +178,8 @@ def main() -> None:
                 wanted[key] = value
                 variables[key] = variable
 
-    current, deployed = read(module, path), read(module, record)
+    current = read(module, path)
+    deployed = read(module, record)
     merged, conflicts = merge(current, deployed, wanted)
     if conflicts and not module.params["overwrite"]:
         reasons = "; ".join(

@@ -48,7 +48,7 @@ def test_a_joined_hosts_file_must_fit_its_identity(
     joined = identity(prefixes=["172.16.1.1/32"], overlay=["172.16.0.0/12"])
     assert main(["check-config", str(write_files(tmp_path, joined))]) == 0
     assert main(["check-config", unjoined(tmp_path, 'overlay = ["10.0.0.0/8"]')]) == 2
-    assert "not inside the overlay" in capsys.readouterr().err
+    assert "agent.overlay does not cover" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("seat", "code"), [(2, 0), (3, 2)])
