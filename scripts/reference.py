@@ -31,7 +31,7 @@ from wgmap_agent.cli import main as agent_main
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.types import GatewayStatus, Status
 from wgmap_agent.host import metrics as agent_metrics
-from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_cluster import main as server_main
 from wgmap_cluster.admin import metrics as server_metrics
 from wgmap_cluster.admin.api.alerts import TestAlert

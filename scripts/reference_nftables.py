@@ -11,6 +11,7 @@ from sections import table
 
 from wgmap.addresses import Endpoint, control_address
 from wgmap.wg.keys import PrivateKey
+from wgmap_agent.assignment.membership import Role
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.types import ExitChoice, Group, Kind, Saved
 from wgmap_agent.gateway import pair_tables
@@ -19,8 +20,7 @@ from wgmap_agent.gateway.settings import make_settings
 from wgmap_agent.host import desired
 from wgmap_agent.host.firewall import access_filter, connections
 from wgmap_agent.host.firewall.table import HOST_SETS
-from wgmap_agent.host.membership import Role
-from wgmap_agent.tenants import machine_rules, machine_table
+from wgmap_agent.shared_gateway import machine_rules, machine_table
 from wgmap_cluster.config import ControlSection, MeshSection
 from wgmap_cluster.interfaces import firewall
 from wgmap_cluster.interfaces.setup import TunnelSpec

@@ -15,7 +15,7 @@ from wgmap_agent.config import DataSection
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.gateway.core import MAX_DEVICES
 from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection
-from wgmap_cluster.rate_limit import TENANT_SHARE
+from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
 from wgmap_cluster.state.commands import MAX_SERVERS
 from wgmap_cluster.state.events import MAX_EVENTS
 from wgmap_cluster.state.invitations import MAX_KEYS

@@ -20,7 +20,7 @@ from support import contained, diagnostics, lanes
 from wgmap.daemon import collector
 from wgmap.net.nftables import text_rules
 from wgmap_chaos.lab.waiting import time_scale
-from wgmap_cluster import rate_limit
+from wgmap_cluster.runtime import rate_limit
 
 OBJECTS_PER_COLLECTION = 20_000  # Simulations make many objects; the interpreter's default is 700.
 
@@ -65,7 +65,7 @@ def _restore_logging() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def _stop_processor_clock() -> Iterator[None]:
-    """Make work free for every ``ProcessorBudget`` in this process, unless a test sets a price.
+    """Make work free for every ``CpuBudget`` in this process, unless a test sets a price.
 
     A budget refills by the clock that a test simulates. With real charges, the outcome would depend
     on the machine's speed and on pauses of the garbage collector.

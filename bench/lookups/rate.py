@@ -33,7 +33,7 @@ from bench.support.usage import Meter
 from wgmap.lisp.codec import acknowledgement
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.udp import open_socket
-from wgmap_cluster import watchdog
+from wgmap_cluster.runtime import watchdog
 from wgmap_cluster.state.state import State
 
 ADDRESS = IPv4Address("127.0.0.1")

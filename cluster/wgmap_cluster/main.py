@@ -21,8 +21,8 @@ from wgmap_cluster.cli.backup import decrypt_option, revoke_option, send_restore
 from wgmap_cluster.cli.command import confirm, yes_option
 
 if TYPE_CHECKING:
-    from wgmap_cluster.api_setup import Opened
     from wgmap_cluster.config import ServerConfig
+    from wgmap_cluster.setup.api_setup import Opened
 
 UNIT = "wgmap-server.service"
 JOURNAL = "journalctl -u wgmap-server"
@@ -92,7 +92,7 @@ def init_cluster(
 
     The configuration file is written if it is missing. Keys in the state directory are kept.
     """
-    from wgmap_cluster import founding  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.setup import founding  # noqa: PLC0415  # slow to import
 
     settings = founding.init(config, name, endpoints, overlay)
     prefixes = " and ".join(map(str, settings.overlay.prefixes))
@@ -110,7 +110,7 @@ def join_cluster(endpoints: tuple[HostPort, ...], config: Path, no_start: bool) 
     missing. Keys in the state directory are kept.
     """
     from wgmap.cli import join_client  # noqa: PLC0415  # slow to import
-    from wgmap_cluster import founding  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.setup import founding  # noqa: PLC0415  # slow to import
 
     invitation = join_client.read_invitation("wgmap server invite")
     with Progress("wgmap-server") as progress:
@@ -139,8 +139,8 @@ def restore_cluster(
     A server that runs here is stopped, and its state is kept aside. The configuration file is
     written if it is missing. Open invitations are not restored.
     """
-    from wgmap_cluster import founding  # noqa: PLC0415  # slow to import
     from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.setup import founding  # noqa: PLC0415  # slow to import
 
     source = source.resolve()
     revoked = [] if revoke is None else backup_file.read_peer_names(revoke)
@@ -276,7 +276,8 @@ def open_api(
     A key, a self-signed certificate and the section [admin] are written if they are missing, and a
     running server is reloaded. Put the output of all servers into one file for `wgmap --ca`.
     """
-    from wgmap_cluster import api_setup, state_dir  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.runtime import state_dir  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.setup import api_setup  # noqa: PLC0415  # slow to import
 
     opened = api_setup.prepare(config, listen, [given.host for given in hosts], extend=extend)
     server = opened.config.server

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 import wgmap
 from support.ansible_plugins import COLLECTION, load
-from wgmap_cluster import self_signed
+from wgmap_cluster.listeners import self_signed
 
 INVENTORY = load("filter", "inventory")
 PACKAGES = load("filter", "packages")

@@ -17,11 +17,11 @@ from support.fragments import no_room_for_fragments
 from support.lab import COMMAND_S, program, settling_lab
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
+from wgmap_agent.assignment.assignments import SUSPENDED
 from wgmap_agent.cli.join import LOG
 from wgmap_agent.config import place
 from wgmap_agent.core.control.servers import SHUT_OUT
 from wgmap_agent.host import control_client
-from wgmap_agent.host.assignments import SUSPENDED
 from wgmap_chaos.lab.observation import agent_status
 from wgmap_chaos.lab.ping import first_reply_ms, ping
 from wgmap_cluster.state.prefixes import MAX_PREFIXES

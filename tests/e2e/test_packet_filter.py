@@ -29,7 +29,7 @@ from wgmap.checksum import internet_checksum
 from wgmap.net.rawport import build_packet
 from wgmap_agent.config import load
 from wgmap_agent.host.desired import MAX_LINK_ROUTES
-from wgmap_agent.host.upkeep import CROWDED
+from wgmap_agent.host.kernel_sync import CROWDED
 from wgmap_chaos.lab.inventory import BareHost
 from wgmap_chaos.lab.observation import agent_status
 

@@ -32,11 +32,11 @@ from wgmap.clock import now
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import derive_keys
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_agent.tenants import neighbours
-from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
-from wgmap_agent.tenants.health import SPLIT_BRAIN
-from wgmap_agent.tenants.machine_rules import COUNTERS
-from wgmap_agent.tenants.supervisor import LIST_FILE
+from wgmap_agent.shared_gateway import neighbours
+from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
+from wgmap_agent.shared_gateway.health import SPLIT_BRAIN
+from wgmap_agent.shared_gateway.machine_rules import COUNTERS
+from wgmap_agent.shared_gateway.supervisor import LIST_FILE
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.gateways import PUBLIC_NAME

@@ -6,10 +6,10 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from wgmap_cluster import membership_file
 from wgmap_cluster.log.raft.directory import WAL_NAME
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.wal import LogImage
+from wgmap_cluster.membership import membership_file
 from wgmap_cluster.state.state import State
 
 

@@ -27,14 +27,15 @@ from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import ExitChoice
 from wgmap_agent.host import store
 from wgmap_chaos.lab.etcd.cluster import PREFIX
-from wgmap_cluster import membership_file, state_dir
 from wgmap_cluster.admin import backup, tokens
 from wgmap_cluster.cli import backup_file, stopped_server
 from wgmap_cluster.log.etcd import position
-from wgmap_cluster.log.etcd.follower import Follower
 from wgmap_cluster.log.etcd.keys import Keys
+from wgmap_cluster.log.etcd.watcher import Watcher
 from wgmap_cluster.log.raft.directory import check_state, replay
+from wgmap_cluster.membership import membership_file
 from wgmap_cluster.policy.rules import Document
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.signing import directory
 from wgmap_cluster.state import commands, policies, rows, rules
 from wgmap_cluster.state.machine import Machine
@@ -189,7 +190,7 @@ def test_the_entries_in_etcd_give_the_same_state(release: Path) -> None:
     client: Any = RecordedEtcd(release / "etcd/keys.jsonl")
     machine = Machine()
     listener = Mock(is_removed=lambda: True)  # The follower then ends before it watches.
-    follower = Follower(client, Keys(PREFIX, stored.cluster_id(release)), machine, listener)
+    follower = Watcher(client, Keys(PREFIX, stored.cluster_id(release)), machine, listener)
     saved = position.load(release / "etcd")
     asyncio.run(follower.run(saved))
     assert follower.counters["snapshots_installed"] == 1

@@ -15,9 +15,9 @@ from wgmap.config import load, to_toml
 from wgmap.errors import ConfigError
 from wgmap.protocol.joining import Invitation, InvitedServer
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
-from wgmap_cluster import membership_file
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.main import main
+from wgmap_cluster.membership import membership_file
 
 pytestmark = pytest.mark.slow
 

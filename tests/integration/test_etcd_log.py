@@ -17,9 +17,9 @@ from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_cluster.log.etcd import diagnosis, keys, position
 from wgmap_cluster.log.etcd.client import Client, Connection, EtcdError, Status
-from wgmap_cluster.log.etcd.follower import Follower
 from wgmap_cluster.log.etcd.keys import Keys
 from wgmap_cluster.log.etcd.position import Position
+from wgmap_cluster.log.etcd.watcher import Watcher
 from wgmap_cluster.log.interface import Outcome
 
 LOST = "etcd was restored, emptied or edited"
@@ -145,7 +145,7 @@ async def test_a_write_whose_answer_is_lost_is_applied_once(
         is_the_entry = b"precious" in request.SerializeToString()
         if is_the_entry and not attempts:
             # Without its watch, the server cannot learn the outcome before it repeats the write.
-            monkeypatch.setattr(Follower, "_on_events", ignore_events)
+            monkeypatch.setattr(Watcher, "_on_events", ignore_events)
         response = await transact(connection, request, timeout_s)
         if is_the_entry:
             attempts.append(response.succeeded)
@@ -162,7 +162,7 @@ async def test_a_write_whose_answer_is_lost_is_applied_once(
         raise EtcdError(two.settings.members[0], Status.UNAVAILABLE, "not yet")
 
     monkeypatch.setattr(Connection, "transact", lose_first_answer)
-    monkeypatch.setattr(Follower, "_list", no_listing)
+    monkeypatch.setattr(Watcher, "_list", no_listing)
     await two.commit("ms1", b"precious")
     await two.settled()
     assert attempts == [True, False]
@@ -190,16 +190,16 @@ async def test_a_delayed_write_is_refused_once_its_first_copy_is_deleted(
 async def test_an_event_that_the_watch_drops_is_noticed(
     two: Cluster, monkeypatch: pytest.MonkeyPatch, dropped: str
 ) -> None:
-    on_events = Follower._on_events
+    on_events = Watcher._on_events
     victim = two.machines["ms2"]
 
-    async def drop(follower: Follower, events: Sequence[rpc.Event]) -> None:
+    async def drop(follower: Watcher, events: Sequence[rpc.Event]) -> None:
         if follower._machine is victim:
             prefix = (two.prefix + dropped).encode()
             events = [e for e in events if b"/note/" in e.kv.key or not e.kv.key.startswith(prefix)]
         await on_events(follower, events)
 
-    monkeypatch.setattr(Follower, "_on_events", drop)
+    monkeypatch.setattr(Watcher, "_on_events", drop)
     await two.commit("ms1", b"one")
     assert await two.logs["ms2"].read_barrier() == 1
     assert victim.commands == [b"one"]
@@ -208,16 +208,16 @@ async def test_an_event_that_the_watch_drops_is_noticed(
 async def test_a_watch_that_is_too_slow_is_replaced_by_a_listing(
     two: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    on_events = Follower._on_events
+    on_events = Watcher._on_events
     victim = two.machines["ms2"]
 
-    async def lag(follower: Follower, events: Sequence[rpc.Event]) -> None:
+    async def lag(follower: Watcher, events: Sequence[rpc.Event]) -> None:
         if follower._machine is victim:
             await asyncio.Event().wait()
         await on_events(follower, events)
 
     assert await two.logs["ms2"].read_barrier(10.0) == 0
-    monkeypatch.setattr(Follower, "_on_events", lag)
+    monkeypatch.setattr(Watcher, "_on_events", lag)
     await two.commit("ms1", b"one")
     # Only a barrier that follows one that has timed out notices the lag.
     await eventually(lambda: two.logs["ms2"].read_barrier(1.0))
@@ -239,7 +239,7 @@ async def test_a_watch_that_falls_behind_a_compaction_lists_again(
         async for events in watch(request):
             yield events
 
-    monkeypatch.setattr("wgmap_cluster.log.etcd.follower.SILENCE_S", 60.0)
+    monkeypatch.setattr("wgmap_cluster.log.etcd.watcher.SILENCE_S", 60.0)
     monkeypatch.setattr(follower._client, "watch", delayed_watch)
     listings = late.stats()["etcd_listings"]
     follower.list_again()

@@ -16,7 +16,7 @@ from support.processes.replica import ReplicaProcess
 from support.waiting import TIMEOUT_S
 from wgmap.errors import ExitCode
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.state_dir import make_keys
+from wgmap_cluster.runtime.state_dir import make_keys
 
 PEER = "127.0.0.7"
 

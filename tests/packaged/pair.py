@@ -18,7 +18,7 @@ from packaged.site import Host, Machine, Site
 from support.waiting import wait_until
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import paths
-from wgmap_agent.tenants.launcher import PROGRAMS
+from wgmap_agent.shared_gateway.launcher import PROGRAMS
 
 FLOATING = "192.0.2.101"
 PUBLIC = "203.0.113.53"

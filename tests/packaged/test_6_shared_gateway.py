@@ -28,8 +28,8 @@ from support.connections import Outcome, attempt, drain, listening, open_socket
 from support.flows import flow
 from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap_agent import paths
-from wgmap_agent.tenants.addresses import link_of
-from wgmap_agent.tenants.files import SOCKET
+from wgmap_agent.shared_gateway.addresses import link_of
+from wgmap_agent.shared_gateway.files import SOCKET
 from wgmap_chaos.lab import observation, shell
 
 pytestmark = pytest.mark.netns

@@ -15,7 +15,7 @@ from rollout import releases
 from rollout.fleet import SERVERS, SETTLED_S, SPARE, Fleet
 from rollout.plays import OVERWRITE
 from rollout.site import NETWORK, Site
-from wgmap_agent.tenants.core import MAX_SILENCE_S
+from wgmap_agent.shared_gateway.core import MAX_SILENCE_S
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 ADDRESS = f"{NETWORK}.100"

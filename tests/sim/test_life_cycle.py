@@ -7,7 +7,7 @@ import pytest
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab
-from wgmap_agent.host.assignments import SUSPENDED
+from wgmap_agent.assignment.assignments import SUSPENDED
 from wgmap_cluster.state.commands import DeletePeer, Done, SetSuspended
 
 RENEWAL_S = 330.0  # An agent repeats its registration within this time.

@@ -9,8 +9,8 @@ from support.sim.agents.cluster import Responder
 from support.sim.agents.lab import Lab
 from support.sim.agents.network import ALWAYS, Fault
 from support.sim.agents.wireguard import Payload
+from wgmap.protocol.assignments import Report
 from wgmap.protocol.devices import DeviceQuery
-from wgmap.protocol.following import Report
 
 UNUSED = bytes((10, 66, 99, 1))  # an overlay address
 

@@ -12,7 +12,7 @@ from wgmap.addresses import parse_network
 from wgmap.config import to_toml
 from wgmap.errors import ConfigError
 from wgmap.files import create_file, replace_file
-from wgmap.protocol.following import MAX_ROUTES
+from wgmap.protocol.assignments import MAX_ROUTES
 from wgmap_agent import config
 
 

@@ -5,9 +5,10 @@ import asyncio
 from wgmap.addresses import IPNetwork
 from wgmap.errors import ConflictError
 from wgmap.net.iproute import Network
+from wgmap_agent.assignment import overlaps
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.problems import Note
-from wgmap_agent.host import desired, overlaps
+from wgmap_agent.host import desired
 
 
 def read_notes(config: AgentConfig) -> list[Note]:

@@ -30,7 +30,7 @@ from wgmap_agent import paths
 from wgmap_agent.cli import formatting
 from wgmap_agent.host import control_client
 from wgmap_agent.host.control_client import Json
-from wgmap_agent.tenants.launcher import PROGRAMS
+from wgmap_agent.shared_gateway.launcher import PROGRAMS
 
 SOCKET_OPTION = global_option(
     "--socket", type=PATH, help=f"Control socket of the agent. Default: {paths.SOCKET}."
@@ -111,7 +111,7 @@ def check_config(file: Path, tenants: bool) -> None:
     """
     from wgmap.config import load  # noqa: PLC0415  # slow to import
     from wgmap_agent.config import validate  # noqa: PLC0415
-    from wgmap_agent.tenants.config import TenantsConfig  # noqa: PLC0415
+    from wgmap_agent.shared_gateway.config import TenantsConfig  # noqa: PLC0415
 
     if tenants:
         load(file, TenantsConfig)
@@ -356,8 +356,8 @@ def supervise_tenants(config: Path) -> None:
 
     from wgmap.config import load  # noqa: PLC0415
     from wgmap.daemon import log  # noqa: PLC0415
-    from wgmap_agent.tenants import supervisor  # noqa: PLC0415
-    from wgmap_agent.tenants.config import TenantsConfig  # noqa: PLC0415
+    from wgmap_agent.shared_gateway import supervisor  # noqa: PLC0415
+    from wgmap_agent.shared_gateway.config import TenantsConfig  # noqa: PLC0415
 
     log.setup("wgmap-agent", verbose=False)
     asyncio.run(supervisor.run(load(config, TenantsConfig)))
@@ -374,7 +374,7 @@ def show_tenants(check: bool, directory: Path) -> ExitCode:
 def _show_tenants(directory: Path, *, check: bool) -> ExitCode:
     import msgspec  # noqa: PLC0415
 
-    from wgmap_agent.tenants import status  # noqa: PLC0415
+    from wgmap_agent.shared_gateway import status  # noqa: PLC0415
 
     machine = status.read(directory)
     result = msgspec.to_builtins(machine)
@@ -391,7 +391,7 @@ def run_tenant(slot: int, name: str, directory: Path) -> None:
 
     The supervisor, `wgmap-agent supervise`, has this run for each tenant.
     """
-    from wgmap_agent.tenants import sandbox  # noqa: PLC0415
+    from wgmap_agent.shared_gateway import sandbox  # noqa: PLC0415
 
     sandbox.run(directory / str(slot), sandbox.command(name), is_agent=name == "agent")
 

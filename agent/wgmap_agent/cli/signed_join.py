@@ -12,8 +12,9 @@ from wgmap.errors import ConfigError
 from wgmap.protocol.joining import Invitation
 from wgmap.protocol.trust import Certificate, Credentials, verify
 from wgmap_agent import config, paths
+from wgmap_agent.assignment import certified
 from wgmap_agent.core.prefixes import overlaps
-from wgmap_agent.host import certified, store
+from wgmap_agent.host import store
 
 JOIN_ANEW = "wgmap-agent join --new, with an invitation from `wgmap invite NAME --replace`"
 

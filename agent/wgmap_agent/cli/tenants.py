@@ -18,10 +18,10 @@ from wgmap.errors import ConfigError, UnavailableError
 from wgmap.files import replace_file
 from wgmap.protocol.shared_gateways import SeatReport
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.tenants import status, supervisor
-from wgmap_agent.tenants.api import Api, read_text
-from wgmap_agent.tenants.config import TenantsConfig
-from wgmap_agent.tenants.surroundings import system_resolvers
+from wgmap_agent.shared_gateway import status, supervisor
+from wgmap_agent.shared_gateway.api import Api, read_text
+from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.surroundings import system_resolvers
 
 START_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.2

@@ -11,9 +11,9 @@ from wgmap.net.errors import named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import closed_chains
 from wgmap_agent.host import reach
-from wgmap_agent.tenants import status, unanswered
-from wgmap_agent.tenants.addresses import LINK_PREFIX
-from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.shared_gateway import status, unanswered
+from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
+from wgmap_agent.shared_gateway.config import TenantsConfig
 
 
 def check(path: Path) -> list[Finding]:

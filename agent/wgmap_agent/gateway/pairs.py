@@ -253,10 +253,10 @@ class Pairs:
                 self._remove(pair)
             else:
                 by_sender.setdefault(self._entries[pair].sender, []).append(pair)
-        in_turns = list(filter(None, chain.from_iterable(zip_longest(*by_sender.values()))))
+        round_robin = list(filter(None, chain.from_iterable(zip_longest(*by_sender.values()))))
         # A change of single peers goes to the front, where the last one comes first.
         is_urgent = prefixes is not None
-        for pair in reversed(in_turns) if is_urgent else in_turns:
+        for pair in reversed(round_robin) if is_urgent else round_robin:
             self._client.refresh(now, PairQuery(*pair), self._on_answer, is_urgent=is_urgent)
 
     # Devices

@@ -150,8 +150,8 @@ class Wire:
         else:
             self._push(now, pair, frame)
             duplicate_percent = self.quality.duplicate_percent
-            has_room = self._queued[pair] < QUEUE_FRAMES
-            if duplicate_percent and has_room and self._rng.random() * 100 < duplicate_percent:
+            has_capacity = self._queued[pair] < QUEUE_FRAMES
+            if duplicate_percent and has_capacity and self._rng.random() * 100 < duplicate_percent:
                 self.counters.duplicated += 1
                 self._push(now, pair, frame)
 

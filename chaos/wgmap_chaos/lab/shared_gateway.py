@@ -29,10 +29,10 @@ from wgmap.config import load, to_toml
 from wgmap.errors import UnavailableError
 from wgmap.protocol.shared_gateways import SLOTS
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.tenants import status
-from wgmap_agent.tenants.config import TenantsConfig
-from wgmap_agent.tenants.processes import ProcessLauncher, end_process
-from wgmap_agent.tenants.slots import Slots
+from wgmap_agent.shared_gateway import status
+from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.processes import ProcessLauncher, end_process
+from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_chaos.lab import admin, devices, observation, shell
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.gateways import PUBLIC_NAME, announce
@@ -62,7 +62,7 @@ _FIRST_UID = 1_000_000_000
 _UID_RANGES = 100_000
 _IN_SANDBOX = """\
 import pathlib, sys
-from wgmap_agent.tenants import sandbox
+from wgmap_agent.shared_gateway import sandbox
 sandbox.run(pathlib.Path(sys.argv[1]), sys.argv[2:])
 """
 

@@ -12,7 +12,7 @@ from typing import NoReturn
 import msgspec
 
 from wgmap.daemon.log import Log
-from wgmap_cluster import state_dir
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Audit
 

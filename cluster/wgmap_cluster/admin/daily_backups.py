@@ -13,10 +13,10 @@ from pathlib import Path
 
 from wgmap.daemon.log import Log
 from wgmap.errors import WgmapError
-from wgmap_cluster import state_dir
 from wgmap_cluster.admin import backup, backup_store
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.state.machine import Machine
 
 INTERVAL_S = 86400

@@ -3,8 +3,8 @@
 from ipaddress import ip_address
 
 from wgmap.addresses import HostPort
-from wgmap_cluster import device_file
-from wgmap_cluster.device_file import DeviceFile, FileView, Gateway
+from wgmap_cluster.peer_config import device_file
+from wgmap_cluster.peer_config.device_file import DeviceFile, FileView, Gateway
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 

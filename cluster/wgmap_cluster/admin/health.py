@@ -12,13 +12,13 @@ from typing_extensions import TypedDict
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap.wg import userspace
-from wgmap_cluster import certificates
+from wgmap_cluster.listeners import certificates
 from wgmap_cluster.log.interface import Cause, Problem, Refusal
 from wgmap_cluster.log.raft.settings import MIB, Settings
+from wgmap_cluster.runtime.state_dir import NO_BACKUP
 from wgmap_cluster.state import invitations
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
-from wgmap_cluster.state_dir import NO_BACKUP
 from wgmap_cluster.stream.notes import ServerNote
 
 # The Raft log and a snapshot each exist twice while they are rewritten.

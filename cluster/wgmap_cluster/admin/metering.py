@@ -18,7 +18,7 @@ from types import coroutine
 from typing import Any, TypeVar
 
 from wgmap.clock import now
-from wgmap_cluster.rate_limit import ProcessorBudget
+from wgmap_cluster.runtime.rate_limit import CpuBudget
 
 # The part of a processor, and the burst in seconds, for all requests of one tenant. One request for
 # a long list can cost as much as a thousand others.
@@ -37,8 +37,8 @@ class Meter:
     """The tenants' budgets of processor time, and their turns."""
 
     def __init__(self) -> None:
-        self._budget = ProcessorBudget(*TENANT_PROCESSOR)
-        self._total = ProcessorBudget(*TOTAL_PROCESSOR)
+        self._budget = CpuBudget(*TENANT_PROCESSOR)
+        self._total = CpuBudget(*TOTAL_PROCESSOR)
         # A lock serves its waiters in order. Only one step of each tenant waits for the turn.
         self._queues = defaultdict[int, asyncio.Lock](asyncio.Lock)
         self._turn = asyncio.Lock()

@@ -19,8 +19,8 @@ from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.admin.policy_jobs import Allowance, Answer, Job
 
 # On a busy machine, a tenant's child gives way to the admin process and the operators' child.
-TENANT_ALLOWANCE = Allowance(processor_s=3.0, memory_bytes=128 << 20, nice=5)
-OPERATOR_ALLOWANCE = Allowance(processor_s=60.0, memory_bytes=512 << 20)
+TENANT_ALLOWANCE = Allowance(cpu_time_s=3.0, memory_bytes=128 << 20, nice=5)
+OPERATOR_ALLOWANCE = Allowance(cpu_time_s=60.0, memory_bytes=512 << 20)
 Result = TypeVar("Result")
 
 
@@ -48,7 +48,7 @@ class PolicyChildren:
             if tenant is None:
                 return await run_child(job, OPERATOR_ALLOWANCE)
             await asyncio.sleep(self._meter.debt_s(tenant))
-            used_s = TENANT_ALLOWANCE.processor_s  # the price of a child that gives no answer
+            used_s = TENANT_ALLOWANCE.cpu_time_s  # the price of a child that gives no answer
             try:
                 async with self._tenants_turn:
                     answer = await run_child(job, TENANT_ALLOWANCE)
@@ -74,7 +74,7 @@ async def run_child(job: Job, allowance: Allowance) -> Answer:
         await child.wait()
     if child.returncode in policy_jobs.EXITS_AT_A_LIMIT:
         raise ConfigError(
-            f"the policy takes more than {allowance.processor_s:g} s or"
+            f"the policy takes more than {allowance.cpu_time_s:g} s or"
             f" {allowance.memory_bytes >> 20} MB to evaluate; use fewer or simpler rules and tests"
         )
     if child.returncode:

@@ -33,7 +33,7 @@ EXITS_AT_A_LIMIT = (_OUT_OF_MEMORY, -signal.SIGPROF)
 class Allowance(NamedTuple):
     """The limits of one job."""
 
-    processor_s: float
+    cpu_time_s: float
     memory_bytes: int
     nice: int = 0  # added to that of the admin process
 
@@ -196,7 +196,7 @@ def main() -> None:
     os.nice(allowance.nice)
     resource.setrlimit(resource.RLIMIT_DATA, (allowance.memory_bytes, allowance.memory_bytes))
     # The signal of this timer has no handler, so it ends the process even inside a C function.
-    signal.setitimer(signal.ITIMER_PROF, allowance.processor_s)
+    signal.setitimer(signal.ITIMER_PROF, allowance.cpu_time_s)
     try:
         result = answer(job)
     except MemoryError:

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import msgspec
 
-from wgmap_cluster import state_dir
 from wgmap_cluster.admin.api.events import Observation
 from wgmap_cluster.admin.api.history import Sample
 from wgmap_cluster.admin.api.root import AdminApi
+from wgmap_cluster.runtime import state_dir
 
 FILE = "recent.json"  # in the state directory
 

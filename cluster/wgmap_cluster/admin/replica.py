@@ -13,9 +13,9 @@ from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.health import disk_problem
 from wgmap_cluster.log.interface import LogError, LogStatus, Proposal
 from wgmap_cluster.log.voters import Member, RefusedError
+from wgmap_cluster.runtime.state_dir import free_bytes
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Copy
-from wgmap_cluster.state_dir import free_bytes
 from wgmap_cluster.stream.messages import (
     CALLS,
     Attach,

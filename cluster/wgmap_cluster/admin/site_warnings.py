@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from wgmap.clock import now
 from wgmap_cluster.admin.fleet import Entry, Fleet, narrow
-from wgmap_cluster.agent_config import is_outdated
+from wgmap_cluster.peer_config.agent_config import is_outdated
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Peer

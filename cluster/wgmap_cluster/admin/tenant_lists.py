@@ -4,8 +4,8 @@ from ipaddress import ip_address
 
 from wgmap.protocol.shared_gateways import SEATS, ListedMember, ListedTenant, TenantList
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.agent_config import render_identity
-from wgmap_cluster.device_file import DEFAULT_DOMAIN
+from wgmap_cluster.peer_config.agent_config import render_identity
+from wgmap_cluster.peer_config.device_file import DEFAULT_DOMAIN
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import Gateway, Placement, Tenant
 from wgmap_cluster.state.state import State

@@ -25,12 +25,13 @@ from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import unix
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg import keyfile
-from wgmap_cluster import certificates, membership_file
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.config import EtcdSection, ServerConfig
+from wgmap_cluster.listeners import certificates
 from wgmap_cluster.log import etcd
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.runtime.state_dir import CONTROL_KEY, MESH_KEY
 from wgmap_cluster.state.rows import Server
-from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.status import StatusView

@@ -12,7 +12,7 @@ from pydantic import StringConstraints
 
 from wgmap.config import Section, check, parse, to_toml
 from wgmap.errors import ConfigError, WgmapError
-from wgmap_cluster.device_file import DeviceFile
+from wgmap_cluster.peer_config.device_file import DeviceFile
 
 # A name, key, address, prefix or endpoint. The agent parses it when it reads its file.
 _Word: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.:/+=\[\]-]+$")]

@@ -4,10 +4,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wgmap.errors import ConfigError, ConflictError
-from wgmap_cluster import state_dir
 from wgmap_cluster.admin import backup
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.log.raft.directory import replay
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.state.machine import Machine, SnapshotError
 
 _ADVICE = "give a backup file, or the intact state directory of a stopped server"

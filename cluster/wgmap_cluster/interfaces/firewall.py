@@ -33,7 +33,7 @@ from wgmap.protocol import nat_probe, search
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.setup import TunnelSpec, interface_index
-from wgmap_cluster.rate_limit import TENANT_SHARE
+from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
 from wgmap_cluster.state.prefixes import MESH_BITS
 
 CONTROL_TABLE = "wgmap_control"  # of the family netdev

@@ -35,9 +35,9 @@ from wgmap.wg.interface import (
     WireGuardInterface,
 )
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.endpoints import control_endpoints, given_endpoints
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity
 from wgmap_cluster.interfaces.setup import TunnelSpec, configure_network, run_with_interface
+from wgmap_cluster.membership.endpoints import control_endpoints, given_endpoints
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 from wgmap_cluster.stream.watch import follow

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.endpoints import own_endpoints
+from wgmap_cluster.membership.endpoints import own_endpoints
 from wgmap_cluster.state.commands import Origin, SetEndpoints, SetObserved
 from wgmap_cluster.state.rows import Server
 

@@ -19,7 +19,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from wgmap_cluster.rate_limit import in_turns
+from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.commands import Expire
 from wgmap_cluster.state.life_cycle import is_abandoned
 from wgmap_cluster.state.registration import expires_at
@@ -106,7 +106,7 @@ class LeaderClock:
 def _next_batch(state: State, due: Iterable[Peer]) -> Iterator[Peer]:
     """Yield as many peers as one tick may end. No tenant's peers keep another's waiting."""
     mappings = 0
-    for peer in in_turns(due, attrgetter("tenant"))[:MAX_EXPIRED]:
+    for peer in round_robin(due, attrgetter("tenant"))[:MAX_EXPIRED]:
         mappings += len(state.peer_mappings.get(peer.number, ()))
         if mappings > MAX_EXPIRED_MAPPINGS:
             return

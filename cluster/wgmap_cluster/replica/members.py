@@ -17,10 +17,10 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from wgmap.addresses import Endpoint
-from wgmap_cluster import membership_file
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import Member, RefusedError, Voters, voter_names
-from wgmap_cluster.membership_file import SavedMembership
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.state.commands import Command, RemoveServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server

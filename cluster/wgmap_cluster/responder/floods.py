@@ -12,7 +12,7 @@ from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap_cluster.interfaces import firewall
-from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
 
 # Datagrams of one tenant: per second, and burst. The firewall passes fewer, so a throttled tenant
 # exceeds this only with new addresses, or after the rules were loaded again.
@@ -24,7 +24,7 @@ _LOG = Log("responder.floods")
 class Floods:
     """Counts the datagrams of each tenant, and throttles those that flood."""
 
-    def __init__(self, follower: Follower) -> None:
+    def __init__(self, follower: StreamConsumer) -> None:
         self._follower = follower
         self._limit = RateLimiter(*FLOOD_RATE)
         self._flooded_at: dict[int, float] = {}  # by tenant

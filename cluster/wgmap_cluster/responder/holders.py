@@ -18,13 +18,13 @@ from wgmap.protocol.holding import (
     RECENT_S,
     SILENCE_S,
     Claim,
-    Standing,
+    HolderStatus,
     decode_heartbeat,
     encode,
 )
 from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
-from wgmap_cluster.responder.follower import Effects, Follower
 from wgmap_cluster.responder.log_gate import LogGate
+from wgmap_cluster.responder.stream_consumer import Effects, StreamConsumer
 from wgmap_cluster.responder.tables import format_control_address
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Hold
@@ -49,7 +49,7 @@ class _Watch:
 class Holders:
     """Watches the holders of all groups. Its memory is lost in a restart, which is harmless."""
 
-    def __init__(self, follower: Follower, counters: Counter[str], gate: LogGate) -> None:
+    def __init__(self, follower: StreamConsumer, counters: Counter[str], gate: LogGate) -> None:
         self._follower = follower
         self._gate = gate
         self._counters = counters
@@ -152,7 +152,7 @@ class Holders:
             for other in watch.ready_at
             if other != member.number and other in tables.peers
         )
-        standing = Standing(
+        standing = HolderStatus(
             index=tables.index,
             holder=tables.peers[watch.holder].name if watch.holder else "",
             is_yours=watch.holder == member.number,

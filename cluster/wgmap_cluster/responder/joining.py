@@ -15,14 +15,14 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from wgmap.protocol.joining import Answer, Request, ServerRequest, Status, decode, encode
-from wgmap_cluster import agent_config
-from wgmap_cluster.membership_file import SavedMembership
-from wgmap_cluster.rate_limit import has_room
+from wgmap_cluster.membership.membership_file import SavedMembership
+from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.responder.actions import PROPOSAL_TIMEOUT_S, Action, RefusedError, Send
-from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
 from wgmap_cluster.responder.log_gate import LogGate
-from wgmap_cluster.responder.shares import TenantTime, Turns
+from wgmap_cluster.responder.shares import TenantScheduler, TenantTime
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
+from wgmap_cluster.runtime.rate_limit import has_capacity
 from wgmap_cluster.state import commands, searches
 from wgmap_cluster.state.commands import Command, Join, JoinServer, Origin, Reason, Refused
 from wgmap_cluster.state.pools import Search
@@ -50,7 +50,7 @@ class Joining:
     """Proposes joins and answers the hosts."""
 
     def __init__(
-        self, follower: Follower, counters: Counter[str], time: TenantTime, gate: LogGate
+        self, follower: StreamConsumer, counters: Counter[str], time: TenantTime, gate: LogGate
     ) -> None:
         self._follower = follower
         self._gate = gate
@@ -58,7 +58,7 @@ class Joining:
         self._pending: dict[int, PendingJoin] = {}  # by proposal number
         self._searches: dict[int, tuple[Search[Command], Source]] = {}  # by tenant
         self._time = time
-        self._turns = Turns(time)
+        self._turns = TenantScheduler(time)
         self._last_number = 0  # It counts down, because registrations use the positive numbers.
 
     def serve(self, invitation: str, data: bytes, source: Source, now: float) -> Iterator[Action]:
@@ -128,7 +128,7 @@ class Joining:
             pending.command.invitation == invitation for pending in self._pending.values()
         )
         tenant_joins = sum(pending.tenant == tenant for pending in self._pending.values())
-        is_full = not has_room(MAX_IN_FLIGHT, len(self._pending), tenant_joins)
+        is_full = not has_capacity(MAX_IN_FLIGHT, len(self._pending), tenant_joins)
         if is_full or invitation_joins >= MAX_IN_FLIGHT_PER_INVITATION:
             raise RefusedError("join_overload")
         if not self._gate.admits(command, tenant, invitation, now):

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from wgmap.addresses import IPAddress
 from wgmap.limits.token_bucket import Rate, RateLimiter, Unlimited
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.rate_limit import TENANT_SHARE, ProcessorBudget
 from wgmap_cluster.responder.actions import RefusedError
 from wgmap_cluster.responder.shares import TenantTime
+from wgmap_cluster.runtime.rate_limit import TENANT_SHARE, CpuBudget
 from wgmap_cluster.state.rows import Peer
 
 # The extra price, in typical registrations, of a change with a prefix that is wider than a host.
@@ -106,7 +106,7 @@ class Budget:
         self.fan_out = _make_account(settings.fan_out)
         self.request_time = TenantTime(settings.tenant_time)
         self.notification_time = TenantTime(settings.tenant_time)
-        self._peer_time = ProcessorBudget(*PEER_POLICY_PROCESSOR)
+        self._peer_time = CpuBudget(*PEER_POLICY_PROCESSOR)
 
     @contextmanager
     def policy_time(self, peer: Peer, now: float) -> Iterator[None]:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Hashable
 
 from wgmap.limits.token_bucket import RateLimiter
-from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.state.commands import Command, Register
 from wgmap_cluster.state.rules import decide
 from wgmap_cluster.stream.log_share import LogShare, price_of
@@ -23,7 +23,7 @@ MODEST_SENDER = (30.0, 48_000)
 class LogGate:
     """Decides which commands of hosts are proposed. The default tenant has no limit."""
 
-    def __init__(self, follower: Follower, counters: Counter[str]) -> None:
+    def __init__(self, follower: StreamConsumer, counters: Counter[str]) -> None:
         self._follower = follower
         self._counters = counters
         self._share = LogShare()

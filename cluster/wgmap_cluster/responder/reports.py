@@ -1,6 +1,6 @@
 """Serves the reports of agents: answers with their assignments, and records what they report.
 
-``wgmap.protocol.following`` defines the messages. A report is written to the log only if it is
+``wgmap.protocol.assignments`` defines the messages. A report is written to the log only if it is
 about the current assignment and differs from the recorded one, and then in a batch with others.
 Nothing waits for that commit, because the agent repeats its report until an answer shows it.
 """
@@ -11,13 +11,13 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 
-from wgmap.protocol.following import Answer, Notice, decode_report, encode
-from wgmap_cluster.agent_config import assignment, is_outdated
-from wgmap_cluster.rate_limit import has_room
+from wgmap.protocol.assignments import Answer, Notice, decode_report, encode
+from wgmap_cluster.peer_config.agent_config import assignment, is_outdated
 from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
-from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_REPORT_BYTES
 from wgmap_cluster.responder.log_gate import LogGate
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
+from wgmap_cluster.runtime.rate_limit import has_capacity
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import MAX_REPORTS, RecordReports
 from wgmap_cluster.state.prefixes import is_prefix
@@ -31,7 +31,7 @@ MAX_WAITING = 8 * MAX_REPORTS  # for the next batches; further reports are recor
 class Reports:
     """Answers reports, and proposes those that are new."""
 
-    def __init__(self, follower: Follower, gate: LogGate) -> None:
+    def __init__(self, follower: StreamConsumer, gate: LogGate) -> None:
         self._follower = follower
         self._gate = gate
         self._waiting: dict[bytes, HostReport] = {}  # by control address
@@ -58,7 +58,7 @@ class Reports:
         is_current = report.digest == assigned.digest()
         is_recorded = is_current and row == peer.report
         own_reports = self._waiting_by_tenant[peer.tenant]
-        fits = has_room(MAX_WAITING, len(self._waiting), own_reports)
+        fits = has_capacity(MAX_WAITING, len(self._waiting), own_reports)
         if is_current and not is_recorded and fits and self._passes_gate(peer, row, now):
             self._waiting_by_tenant[peer.tenant] += peer.control_address not in self._waiting
             self._waiting[peer.control_address] = row

@@ -7,9 +7,9 @@ from wgmap.limits.limit import Limit
 from wgmap.limits.sources import source_of
 from wgmap.protocol import search
 from wgmap.protocol.cluster_key import ClusterKey, Link
-from wgmap_cluster.endpoints import invited_server
-from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.state.signing_keys import usable_key
+from wgmap_cluster.membership.endpoints import invited_server
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
+from wgmap_cluster.state.cluster_keys import usable_key
 
 # Per second, and burst. An answer costs about 0.1 ms, most of it for the signature.
 TOTAL_RATE = (1000.0, 500)
@@ -19,7 +19,7 @@ SOURCE_RATE = (50.0, 200)  # Many hosts may be behind one NAT.
 class Searches:
     """Answers queries from the responder's tables, and keeps no state but its rate limits."""
 
-    def __init__(self, follower: Follower, counters: Counter[str]) -> None:
+    def __init__(self, follower: StreamConsumer, counters: Counter[str]) -> None:
         self._follower = follower
         self._counters = counters
         self._limit = Limit(SOURCE_RATE, TOTAL_RATE)

@@ -15,8 +15,8 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from wgmap_cluster.responder.follower import SERVER_SET
-from wgmap_cluster.responder.shares import Room
+from wgmap_cluster.responder.shares import Quota
+from wgmap_cluster.responder.stream_consumer import SERVER_SET
 
 EXPIRY_SLACK_S = 0.5  # A subscription may last this much longer, so a quick renewal costs nothing.
 TIMESTAMP_PRECISION_S = 0.01
@@ -54,7 +54,7 @@ class Subscriptions:
     """
 
     def __init__(
-        self, room: Room, max_per_subject: float = inf, max_per_agent: float = inf
+        self, room: Quota, max_per_subject: float = inf, max_per_agent: float = inf
     ) -> None:
         self._max_per_subject = max_per_subject
         self.room = room

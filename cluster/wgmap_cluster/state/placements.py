@@ -47,14 +47,14 @@ def require_gateway(state: State, name: str) -> Gateway:
     return gateway
 
 
-def has_room(state: State, gateway: Gateway) -> bool:
+def has_capacity(state: State, gateway: Gateway) -> bool:
     """Return whether a gateway takes another tenant."""
     return len(state.slots_of(gateway.name)) < gateway.max_tenants
 
 
 def check_room(state: State, gateway: Gateway) -> None:
     """Raise RefusedError if a gateway is full. A tenant may read this, so it has no numbers."""
-    if not has_room(state, gateway):
+    if not has_capacity(state, gateway):
         advice = "the cluster's operator must add another, or raise its --max-tenants"
         raise RefusedError(Reason.LIMIT, f"gateway {gateway.name} is full; {advice}")
 
@@ -74,7 +74,7 @@ def next_gateway(state: State, tenant: Tenant) -> Gateway | None:
     def rank(gateway: Gateway) -> tuple[bool, bool, int, str]:
         is_set_up = any(state.seats_of(gateway.name).values())
         tenants = len(state.slots_of(gateway.name))
-        return not has_room(state, gateway), not is_set_up, tenants, gateway.name
+        return not has_capacity(state, gateway), not is_set_up, tenants, gateway.name
 
     return min(state.gateways.values(), key=rank)
 

@@ -5,7 +5,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state import commands, signing_keys
+from wgmap_cluster.state import cluster_keys, commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import MAX_SERVERS, Applied, Reason, RefusedError
 from wgmap_cluster.state.invitations import require_open
@@ -126,7 +126,7 @@ def remove_server(state: State, command: commands.RemoveServer) -> Applied:
     if server is None or not server.retiring:
         raise RefusedError(Reason.UNKNOWN_SERVER, command.name)
     audit_rows = record(state, command.origin, ("remove server", server.name, ""))
-    return Applied((tombstone(server), *signing_keys.retire(state), *audit_rows))
+    return Applied((tombstone(server), *cluster_keys.retire(state), *audit_rows))
 
 
 def check_servers(servers: Collection[Server]) -> None:

@@ -4,8 +4,8 @@ import secrets
 from collections.abc import Iterable
 
 from wgmap.protocol.cluster_key import KEY_BYTES, ClusterKey, Link
+from wgmap_cluster.state.cluster_keys import due_number, server_keys
 from wgmap_cluster.state.commands import RotateKey
-from wgmap_cluster.state.signing_keys import due_number, server_keys
 from wgmap_cluster.state.state import State
 
 

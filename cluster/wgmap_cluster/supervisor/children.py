@@ -1,6 +1,6 @@
 """Starts, watches and restarts one child process of the supervisor.
 
-The child reports heartbeats and readiness through a pipe: see ``wgmap_cluster.watchdog``.
+The child reports heartbeats and readiness through a pipe: see ``wgmap_cluster.runtime.watchdog``.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from typing import NoReturn
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ExitCode, WgmapError
-from wgmap_cluster import watchdog
+from wgmap_cluster.runtime import watchdog
 
 STOP_TIMEOUT_S = 5.0  # between SIGTERM and SIGKILL
 START_TIMEOUT_S = 120.0  # until the first heartbeat; loading a million mappings takes 5 s

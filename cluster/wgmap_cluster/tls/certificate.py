@@ -4,8 +4,8 @@ import os
 import ssl
 
 from wgmap.errors import ConfigError
-from wgmap_cluster import self_signed
 from wgmap_cluster.config import ControlSection
+from wgmap_cluster.listeners import self_signed
 
 
 def make_context(control: ControlSection) -> ssl.SSLContext:

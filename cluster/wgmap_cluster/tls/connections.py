@@ -24,8 +24,8 @@ from wgmap.limits.fair_queue import FairQueue
 from wgmap.limits.sources import source_of
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net.tls_link import MAX_UNSENT_BYTES
-from wgmap_cluster.acceptor import Acceptor, ClientSocket
-from wgmap_cluster.rate_limit import TENANT_SHARE
+from wgmap_cluster.listeners.acceptor import Acceptor, ClientSocket
+from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
 from wgmap_cluster.stream.link_owners import Owner
 
 MAX_ANONYMOUS = 1024

@@ -21,7 +21,7 @@ from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net import tls_link
-from wgmap_cluster.acceptor import start_tls
+from wgmap_cluster.listeners.acceptor import start_tls
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.stream.link_owners import SOURCE_NETWORK
 from wgmap_cluster.tls.connections import Connection, Connections

@@ -17,7 +17,7 @@ import struct
 import termios
 
 from wgmap.errors import ConfigError
-from wgmap_cluster import capabilities
+from wgmap_cluster.runtime import capabilities
 
 # Calls that may have any arguments. Some names exist only on some architectures.
 FREE_CALLS = (

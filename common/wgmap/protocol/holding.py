@@ -1,7 +1,7 @@
 """The messages by which the members of a group agree which of them holds its prefixes (ADR 26).
 
 Each member sends a ``Heartbeat`` to every map server each second, and a server with a lease answers
-with a ``Standing``. Neither is written to the log. A member that should take over sets ``claim`` in
+with a ``HolderStatus``. Neither is written to the log. A member that should take over sets ``claim`` in
 its heartbeat to one server, so a failover is one entry of the log however many servers there are.
 
 Both are shared extension messages (type 15, RFC 9304; sub-type 1904 is ours) that contain a msgpack
@@ -41,7 +41,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     claim: Claim = Claim.NONE
 
 
-class Standing(Struct, frozen=True, array_like=True, tag=2):
+class HolderStatus(Struct, frozen=True, array_like=True, tag=2):
     """A server's view of a group. It is also sent unasked, when the holder changes or resigns."""
 
     index: Annotated[int, Meta(ge=0)]  # in the log
@@ -53,10 +53,10 @@ class Standing(Struct, frozen=True, array_like=True, tag=2):
 
 
 _HEARTBEAT = msgspec.msgpack.Decoder(Heartbeat)
-_STANDING = msgspec.msgpack.Decoder(Standing)
+_STANDING = msgspec.msgpack.Decoder(HolderStatus)
 
 
-def encode(message: Heartbeat | Standing) -> bytes:
+def encode(message: Heartbeat | HolderStatus) -> bytes:
     """Encode a message."""
     return MESSAGE + msgspec.msgpack.encode(message)
 
@@ -68,7 +68,7 @@ def decode_heartbeat(data: bytes) -> Heartbeat:
     return extension.decode(_HEARTBEAT, data)
 
 
-def decode_standing(data: bytes) -> Standing:
+def decode_standing(data: bytes) -> HolderStatus:
     """Decode a server's datagram that starts with MESSAGE. Raises ValueError."""
     if len(data) > MAX_STANDING_BYTES:
         raise ValueError("too long")

@@ -24,7 +24,7 @@ from wgmap.net import tls_link
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.cli.main import main as wgmap
-from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
+from wgmap_cluster.runtime.state_dir import CONTROL_KEY, MESH_KEY, load_key
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
 pytestmark = pytest.mark.netns

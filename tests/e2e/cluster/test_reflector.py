@@ -12,13 +12,13 @@ from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.responder import reflector
 from wgmap_cluster.responder.cookies import Cookies
-from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.searches import Searches
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
 
 pytestmark = pytest.mark.netns
 RATE = 20
 PROBES = 200
-NO_SEARCHES = Searches(Follower(None), Counter())
+NO_SEARCHES = Searches(StreamConsumer(None), Counter())
 
 
 async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:

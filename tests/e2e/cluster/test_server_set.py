@@ -23,7 +23,7 @@ from wgmap_agent.paths import IDENTITY
 from wgmap_chaos.lab import founding, observation, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_cluster.log.raft.directory import WAL_NAME
-from wgmap_cluster.state_dir import make_keys
+from wgmap_cluster.runtime.state_dir import make_keys
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 

@@ -23,7 +23,7 @@ from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster.state_dir import CONTROL_KEY, load_key, make_keys
+from wgmap_cluster.runtime.state_dir import CONTROL_KEY, load_key, make_keys
 
 pytestmark = [
     pytest.mark.netns,

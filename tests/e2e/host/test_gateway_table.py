@@ -209,7 +209,7 @@ def test_only_tunnels_reach_the_resolver(interface: str, arrives: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("devices", "packets", "taken", "has_room"),
+    ("devices", "packets", "taken", "has_capacity"),
     [
         (1, DNS_PACKET_BURST, DNS_PACKET_BURST, True),
         (6, DNS_PACKET_BURST, 6 * QUIET_DNS_PACKET_BURST + BUSY_DNS_PACKETS_PER_S, True),
@@ -219,7 +219,7 @@ def test_only_tunnels_reach_the_resolver(interface: str, arrives: bool) -> None:
 )
 @pytest.mark.usefixtures("frozen_limits")
 def test_queries_beyond_a_common_limit_go_to_the_members_resolver(
-    devices: int, packets: int, taken: int, has_room: bool
+    devices: int, packets: int, taken: int, has_capacity: bool
 ) -> None:
     newcomer, *senders = (POOL[2 + number] for number in range(1 + devices))
     resolver = Endpoint(POOL[1], 53)
@@ -252,7 +252,7 @@ def test_queries_beyond_a_common_limit_go_to_the_members_resolver(
         shortcut = build_packet(Endpoint(newcomer, 40000), resolver._replace(port=342), b"direct")
         raw.sendto(shortcut, (str(resolver.address), 0))
         assert sum(map(reaches_agent, packets * senders)) == taken
-        assert reaches_agent(newcomer) == has_room
+        assert reaches_agent(newcomer) == has_capacity
 
 
 def count_arrivals(

@@ -23,12 +23,12 @@ from wgmap.checksum import internet_checksum
 from wgmap.net.rawport import build_packet
 from wgmap.protocol import nat_probe
 from wgmap.protocol.shared_gateways import TenantBytes
-from wgmap_agent.tenants import machine_rules, neighbours, unanswered
-from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
-from wgmap_agent.tenants.config import TenantsConfig
-from wgmap_agent.tenants.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
-from wgmap_agent.tenants.machine_table import NAME, MachineTable
-from wgmap_agent.tenants.slots import Slots
+from wgmap_agent.shared_gateway import machine_rules, neighbours, unanswered
+from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
+from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
+from wgmap_agent.shared_gateway.machine_table import NAME, MachineTable
+from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_chaos.lab.namespace import socket_in
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]

@@ -16,7 +16,7 @@ from support.core_control import OWN_KEY, SERVERS
 from support.netns import Namespace, netbed
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import control_address
-from wgmap.protocol.following import Membership
+from wgmap.protocol.assignments import Membership
 from wgmap_agent.core.types import CONTROL_PREFIX, Kind, Saved, StateChange
 from wgmap_agent.host import desired
 from wgmap_agent.host.kernel import open_kernel

@@ -8,7 +8,7 @@ from support.sim.agents.application import PING, ip_packet
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.lab import DELAYS, Lab, start_lab
 from wgmap.addresses import IPAddress, host_prefix
-from wgmap.protocol import following
+from wgmap.protocol import assignments
 from wgmap_agent.core.data.exit_node import CHECK_S, MAX_RETRY_S
 from wgmap_agent.core.types import ExitChoice, ExitState
 
@@ -87,7 +87,7 @@ def start_with_impostor(delay: float) -> tuple[Lab, Host, Host]:
     deliver = impostor.agent.on_server_message
 
     def ignore_assignments(now: float, source: IPv6Address, data: bytes) -> None:
-        if not data.startswith(following.MESSAGE):
+        if not data.startswith(assignments.MESSAGE):
             deliver(now, source, data)
 
     impostor.agent.on_server_message = ignore_assignments  # type: ignore[method-assign]

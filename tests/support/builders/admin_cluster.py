@@ -20,9 +20,9 @@ from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.cli.main import main
 from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.log.voters import Member
+from wgmap_cluster.runtime.state_dir import make_keys
 from wgmap_cluster.state.commands import Command, SetTenant, encode
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state_dir import make_keys
 from wgmap_cluster.stream.notes import ServerNote
 
 STALENESS_S = 0.2

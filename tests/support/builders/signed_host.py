@@ -10,12 +10,12 @@ from support.builders.proofs import trust_of
 from support.builders.state_machine import prefix
 from support.core_control import SERVERS
 from wgmap.addresses import IPNetwork
-from wgmap.protocol.following import Answer, Assignment
+from wgmap.protocol.assignments import Answer, Assignment
 from wgmap.protocol.trust import Trust
+from wgmap_agent.assignment.assignments import Assignments, Outcome
 from wgmap_agent.config import Files
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import CONTROL_PREFIX, Group
-from wgmap_agent.host.assignments import Assignments, Outcome
 
 ADDRESS = "10.66.0.2/32"
 OVERLAY = "10.66.0.0/16", "fd66::/64"

@@ -13,7 +13,7 @@ from support.waiting import TIMEOUT_S, wait_until
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 from wgmap_chaos.lab.removal import alive
-from wgmap_cluster import founding
+from wgmap_cluster.setup import founding
 
 ROLES = ("supervisor", "replica", "responder", "admin")
 PROGRAM = """

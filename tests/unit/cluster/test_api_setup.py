@@ -18,9 +18,9 @@ from support.ports import free_port
 from support.processes.supervisor import Server
 from wgmap.cli.api_client import Client, url_targets
 from wgmap.config import load, to_toml
-from wgmap_cluster import api_setup
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.main import main
+from wgmap_cluster.setup import api_setup
 
 NOBODY = 65534
 
@@ -122,7 +122,7 @@ def test_the_operators_certificate_is_not_extended(tmp_path: Path) -> None:
 def test_no_reload_leaves_a_running_server_alone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("wgmap_cluster.state_dir.is_locked", lambda _: True)
+    monkeypatch.setattr("wgmap_cluster.runtime.state_dir.is_locked", lambda _: True)
     monkeypatch.setattr("wgmap_cluster.main._start_api", lambda *_: pytest.fail("reloaded"))
     config = stopped_server(tmp_path, "192.0.2.1")
     assert open_api(config, "--json", "--no-reload", "--listen", f"127.0.0.1:{free_port()}") == 0

@@ -14,11 +14,13 @@ from wgmap.config import load
 from wgmap.errors import WgmapError
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import founding, membership_file, state_dir
 from wgmap_cluster.admin.daily_backups import DailyBackups
 from wgmap_cluster.config import BackupSection, ServerConfig
 from wgmap_cluster.log.raft.directory import replay
 from wgmap_cluster.main import main
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.runtime import state_dir
+from wgmap_cluster.setup import founding
 from wgmap_cluster.state.machine import Machine
 
 START = datetime(2030, 1, 1, tzinfo=UTC)

@@ -13,14 +13,15 @@ from support.builders.state_machine import key, server
 from wgmap.addresses import HostPort
 from wgmap.config import load, to_toml
 from wgmap.protocol.joining import Invitation, InvitedServer
-from wgmap_cluster import founding, membership_file
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.raft.directory import WAL_NAME, replay
 from wgmap_cluster.main import main
-from wgmap_cluster.membership_file import SavedMembership
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.membership.membership_file import SavedMembership
+from wgmap_cluster.runtime.state_dir import make_keys
+from wgmap_cluster.setup import founding
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state_dir import make_keys
 
 NOBODY = 65534
 OPTIONS = ("--name", "ms1", "--endpoint", "ms1.example.net", "--endpoint", "192.0.2.1:443")

@@ -26,19 +26,19 @@ from support.builders.state_machine import (
 )
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
-from wgmap.protocol import following
+from wgmap.protocol import assignments
 from wgmap.protocol.joining import Request, encode
-from wgmap_cluster import rate_limit
 from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import revocations
-from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
 from wgmap_cluster.replica import expiry
 from wgmap_cluster.responder import joining, lookups, registrations, reports
 from wgmap_cluster.responder.actions import RefusedError
-from wgmap_cluster.responder.shares import Room
+from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import Subscriptions
+from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
@@ -193,7 +193,7 @@ def test_the_consent_to_a_move_lasts_until_the_host_has_arrived(driver: Driver) 
 
 
 def test_many_subscribers_evict_no_subscription_of_another_tenant() -> None:
-    subscriptions = Subscriptions(Room(100, 25))
+    subscriptions = Subscriptions(Quota(100, 25))
     subscriptions.add(1, 2, 0.0, 60.0, VICTIM)
     for agent in range(10, 1000):
         subscriptions.add(3, agent, 0.0, 60.0, HOSTILE)
@@ -231,7 +231,7 @@ def test_many_senders_leave_room_for_the_report_of_another_tenant() -> None:
     state = network.service.follower.tables
     for name in (*hostile, victim):
         digest = assignment(state.peers[tables.number(name)], state).digest()
-        network.send(name, following.encode(following.Report(1, "1.0", digest=digest)))
+        network.send(name, assignments.encode(assignments.Report(1, "1.0", digest=digest)))
     recorded = [
         address
         for action in network.tick(1.0)

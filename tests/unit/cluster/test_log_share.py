@@ -20,11 +20,11 @@ from wgmap.cli import api_client
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapRegister
 from wgmap.lisp.sync_token import CLONED, UNKNOWN, SyncToken
-from wgmap.protocol import following, holding
+from wgmap.protocol import assignments, holding
 from wgmap_cluster.admin.api import executor
-from wgmap_cluster.agent_config import assignment
 from wgmap_cluster.log.etcd.log import SNAPSHOT_DIVISOR
 from wgmap_cluster.log.interface import Proposal
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.registrations import CLONE_NOTE_PRICE, MIN_RENEWAL_GAP_S
@@ -121,7 +121,9 @@ def test_reports_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> Non
     digest = assignment(state.peers[2], state).digest()
     proposed: list[Propose] = []
     for nonce in range(20):
-        network.send("a2", following.encode(following.Report(nonce, f"1.{nonce}", digest=digest)))
+        network.send(
+            "a2", assignments.encode(assignments.Report(nonce, f"1.{nonce}", digest=digest))
+        )
         proposed += proposals(network.tick(0.2))
     assert len(proposed) == 6
 

@@ -11,7 +11,7 @@ from support.builders import tables
 from wgmap.protocol import parts
 from wgmap_cluster.responder import answers, backlog, lookups, notifier, outbox, registrations
 from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES
-from wgmap_cluster.responder.shares import Room, TenantTime
+from wgmap_cluster.responder.shares import Quota, TenantTime
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, quota, rows
 from wgmap_cluster.state.state import State
@@ -71,7 +71,7 @@ def audit_bytes() -> float:
 
 
 def subscription_bytes() -> float:
-    table = Subscriptions(Room(1 << 20, 1 << 20))
+    table = Subscriptions(Quota(1 << 20, 1 << 20))
 
     def add_and_renew(number: int) -> None:
         for now in (float(number), number + 1.0):

@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from wgmap.protocol import holding
-from wgmap.protocol.holding import HEARTBEAT_S, RECENT_S, SILENCE_S, Claim, Heartbeat, Standing
+from wgmap.protocol.holding import HEARTBEAT_S, RECENT_S, SILENCE_S, Claim, Heartbeat, HolderStatus
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.servers import Servers
 from wgmap_agent.core.events import HoldingChanged
@@ -33,7 +33,7 @@ NO_HOLDER_FIX = "see `wgmap group show`: the group may be suspended, or no membe
 
 
 class _Answer(NamedTuple):
-    standing: Standing
+    standing: HolderStatus
     received_at: float
 
 
@@ -131,14 +131,14 @@ class Holding:
     def _addresses(self) -> list[IPv6Address]:
         return sorted(server.info.control_address for server in self._servers.all)
 
-    def _recent(self, now: float, max_age_s: float = RECENT_S) -> dict[IPv6Address, Standing]:
+    def _recent(self, now: float, max_age_s: float = RECENT_S) -> dict[IPv6Address, HolderStatus]:
         return {
             address: answer.standing
             for address, answer in self._answers.items()
             if now - answer.received_at <= max_age_s
         }
 
-    def _newest(self, now: float) -> Standing | None:
+    def _newest(self, now: float) -> HolderStatus | None:
         return max(self._recent(now).values(), key=attrgetter("index"), default=None)
 
     def _set_holder(self, *, is_holder: bool) -> None:
@@ -184,7 +184,7 @@ class Holding:
         is_long = all(silences.get(address, 0.0) >= MINORITY_SILENCE_S for address in answers)
         return sorted(silences) if is_majority or is_long else []
 
-    def _report_problems(self, now: float, newest: Standing) -> None:
+    def _report_problems(self, now: float, newest: HolderStatus) -> None:
         """Report a split brain or a missing holder. Both end by themselves without new reports."""
         group = self._group
         problems = self._context.problems

@@ -22,13 +22,13 @@ class FirstPackets:
         self,
         context: Context,
         look_up: Callable[[float, IPAddress], None],
-        has_room: Callable[[float], bool],
+        has_capacity: Callable[[float], bool],
         refuse: Callable[[float, IPAddress], None],
     ) -> None:
         """``look_up`` gets an address in its turn, and ``refuse`` one that has lost its place."""
         self._context = context
         self._look_up = look_up
-        self._has_room = has_room
+        self._has_room = has_capacity
         self._refuse = refuse
         self._queue = FairQueue[tuple[*Sender, IPAddress]]()
         # An address waits once for each of its senders, or a scan could put it last for all.

@@ -27,7 +27,16 @@ from wgmap.lisp.messages import (
 )
 from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import TRACED, SyncToken
-from wgmap.protocol import devices, extension, following, holding, joining, nat_probe, parts, search
+from wgmap.protocol import (
+    assignments,
+    devices,
+    extension,
+    holding,
+    joining,
+    nat_probe,
+    parts,
+    search,
+)
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.trust import MAX_PROOF_BYTES
 from wgmap_chaos.workloads import inner
@@ -136,9 +145,9 @@ def _dense(kind: int, head_bytes: int) -> Callable[[Ends], bytes]:
 def _report(ends: Ends) -> bytes:
     """Differ from the last report, so that the log has to record this one."""
     serial = next(_SERIALS)
-    routes = tuple(map(prefix_to_bytes, estate.BLOCKS[-following.MAX_ROUTES :]))
-    refusal = ends.host.name.ljust(following.MAX_REFUSAL, "x")
-    return following.encode(following.Report(serial, str(serial), routes, refusal=refusal))
+    routes = tuple(map(prefix_to_bytes, estate.BLOCKS[-assignments.MAX_ROUTES :]))
+    refusal = ends.host.name.ljust(assignments.MAX_REFUSAL, "x")
+    return assignments.encode(assignments.Report(serial, str(serial), routes, refusal=refusal))
 
 
 def _claim(_: Ends) -> bytes:
@@ -198,7 +207,7 @@ _REPLY = codec.TYPE_MAP_REPLY
 ATTACKS = (
     MessageAttack("largest registration", _registration, codec.TYPE_MAP_NOTIFY, copies=1),
     MessageAttack("contact with a router", _lookup, _REPLY, copies=2),
-    MessageAttack("report", _report, following.MESSAGE),
+    MessageAttack("report", _report, assignments.MESSAGE),
     MessageAttack("claim of a group", _claim, holding.MESSAGE),
     MessageAttack("refresh", partial(_lookup, is_refresh=True), _REPLY, copies=2),
     MessageAttack("device query", _device_query, devices.MESSAGE),

@@ -7,8 +7,8 @@ from wgmap.errors import ChangedError, UnavailableError
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.cluster_keys import usable_key
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.signing_keys import usable_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 
 MAX_ATTEMPTS = 50

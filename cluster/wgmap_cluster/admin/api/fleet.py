@@ -22,7 +22,7 @@ from wgmap_cluster.admin.fleet import (
 from wgmap_cluster.admin.gateway_health import GatewayHealth
 from wgmap_cluster.admin.health import unheld_problem
 from wgmap_cluster.log.interface import Problem
-from wgmap_cluster.rate_limit import in_turns
+from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import DEFAULT_TENANT, Role
@@ -92,12 +92,12 @@ class FleetSummary:
         warnings = list(self._gateway_warnings() if tenant is None else self._outage_of(tenant))
         tenants = fleet.tenants_with(UNHELD)[:MAX_WARNINGS] if tenant is None else [tenant]
         unheld = (group for each in tenants for group in fleet.first(UNHELD, each, MAX_WARNINGS))
-        for group in in_turns(unheld, attrgetter("tenant"))[:MAX_WARNINGS]:
+        for group in round_robin(unheld, attrgetter("tenant"))[:MAX_WARNINGS]:
             what, fix = unheld_problem(self._machine.state, group)
             warnings.append(
                 {"tenant": self._machine.state.tenant_label(group.tenant), "what": what, "fix": fix}
             )
-        warnings += in_turns(self._clone_warnings(tenant), itemgetter("tenant"))[:MAX_WARNINGS]
+        warnings += round_robin(self._clone_warnings(tenant), itemgetter("tenant"))[:MAX_WARNINGS]
         for usage in fleet.low_pools(tenant)[:MAX_WARNINGS]:
             label = self._machine.state.tenant_label(usage.tenant)
             level = f"has {usage.free} of {usage.capacity} addresses left"

@@ -16,8 +16,8 @@ from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import Prefixes, TenantRef, validity
 from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, group_finder, settings_view
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.endpoints import invited_server
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.membership.endpoints import invited_server
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
 from wgmap_cluster.state.invitations import end_reason, tenant_of

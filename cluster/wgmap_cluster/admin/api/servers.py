@@ -16,9 +16,9 @@ from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.api.invitations import Invitations, InvitedView, ValidField
 from wgmap_cluster.admin.api.route import Barrier, Route
-from wgmap_cluster.endpoints import given_endpoints
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, RefusedError, voter_names
+from wgmap_cluster.membership.endpoints import given_endpoints
 from wgmap_cluster.state.commands import Origin, RetireServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role, Server

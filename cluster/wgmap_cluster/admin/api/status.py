@@ -5,7 +5,6 @@ from collections.abc import Callable
 
 from typing_extensions import TypedDict
 
-from wgmap_cluster import certificates
 from wgmap_cluster.admin.api.fleet import FleetSummary, WarningView
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.health import (
@@ -21,6 +20,7 @@ from wgmap_cluster.admin.health import (
     summarize,
 )
 from wgmap_cluster.admin.ports import Port
+from wgmap_cluster.listeners import certificates
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, voter_names
 from wgmap_cluster.state.machine import Machine, digest

@@ -39,9 +39,9 @@ from wgmap_cluster.admin.fleet import (
     natural_order,
     search_text,
 )
-from wgmap_cluster.agent_config import is_outdated
-from wgmap_cluster.device_file import DEFAULT_DOMAIN
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.peer_config.agent_config import is_outdated
+from wgmap_cluster.peer_config.device_file import DEFAULT_DOMAIN
 from wgmap_cluster.state.commands import (
     DeleteTenant,
     LeaveGateway,

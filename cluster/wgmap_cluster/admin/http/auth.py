@@ -30,7 +30,7 @@ from wgmap_cluster.admin.oidc import id_tokens
 from wgmap_cluster.admin.oidc.discovery import SETTINGS_PATH
 from wgmap_cluster.admin.oidc.provider import Provider
 from wgmap_cluster.admin.tokens import Holder, Person, TokenError
-from wgmap_cluster.rate_limit import processor_s
+from wgmap_cluster.runtime.rate_limit import cpu_time_s
 
 REQUESTS = (50.0, 200)  # per second and burst, for each token
 TENANT_REQUESTS = (100.0, 400)  # likewise for all tokens of one tenant
@@ -124,13 +124,13 @@ class Guard:
 
     def _verify(self, text: str, provider: Provider) -> Person:
         """Verify an ID token. A tenant pays for a valid one, as for the rest of its request."""
-        started_at = processor_s()
+        started_at = cpu_time_s()
         unix_time = self._time.unix_time()
         person = id_tokens.verify(
             text, provider.keys, provider.config, self._machine.state, unix_time
         )
         if person.tenant is not None and not tokens.has_expired(person, unix_time):
-            self._meter.charge(person.tenant, processor_s() - started_at)
+            self._meter.charge(person.tenant, cpu_time_s() - started_at)
         return person
 
     def _check_limits(self, request: web.Request, holder: Holder) -> str | None:

@@ -26,12 +26,12 @@ from aiohttp import web
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.limits.token_bucket import RateLimiter
-from wgmap_cluster.acceptor import Acceptor, ClientSocket, start_tls
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.http.routing import MAX_TENANT_BODY_BYTES
 from wgmap_cluster.admin.metering import Meter
-from wgmap_cluster.certificates import Certificate
-from wgmap_cluster.rate_limit import ProcessorBudget
+from wgmap_cluster.listeners.acceptor import Acceptor, ClientSocket, start_tls
+from wgmap_cluster.listeners.certificates import Certificate
+from wgmap_cluster.runtime.rate_limit import CpuBudget
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.notes import ClusterTime
@@ -149,7 +149,7 @@ class Connections(Acceptor[Connection]):
         self._has_waiting = asyncio.Event()
         self._handshakes = RateLimiter(*HANDSHAKES)
         self._source_handshakes = RateLimiter(*SOURCE_HANDSHAKES)
-        self._full_collections = ProcessorBudget(*FULL_COLLECTIONS)
+        self._full_collections = CpuBudget(*FULL_COLLECTIONS)
 
     async def serve(
         self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: Certificate

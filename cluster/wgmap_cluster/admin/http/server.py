@@ -30,8 +30,8 @@ from wgmap_cluster.admin.oidc.discovery import MAX_ID_TOKEN_BYTES
 from wgmap_cluster.admin.oidc.provider import Provider
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
-from wgmap_cluster.certificates import Certificate
 from wgmap_cluster.config import AdminSection
+from wgmap_cluster.listeners.certificates import Certificate
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests

@@ -10,8 +10,8 @@ from typing import NamedTuple, TypeAlias
 from wgmap.clock import now
 from wgmap_cluster.log.etcd import keys
 from wgmap_cluster.log.etcd.client import Client, EtcdError
-from wgmap_cluster.log.etcd.follower import Follower, StoppedError
 from wgmap_cluster.log.etcd.keys import Keys
+from wgmap_cluster.log.etcd.watcher import StoppedError, Watcher
 from wgmap_cluster.log.interface import (
     MAX_ASK_BYTES,
     MAX_ASKS,
@@ -35,7 +35,7 @@ class _Heard(NamedTuple):
 class Exchange:
     """Writes this server's notes, requests and replies, and receives those of the others."""
 
-    def __init__(self, name: str, client: Client, layout: Keys, follower: Follower) -> None:
+    def __init__(self, name: str, client: Client, layout: Keys, follower: Watcher) -> None:
         self.note = b""
         self.answer: Answer = empty_reply
         self._name = name

@@ -12,9 +12,9 @@ from wgmap_cluster.config import EtcdSection
 from wgmap_cluster.log.etcd import diagnosis, position, snapshots
 from wgmap_cluster.log.etcd.client import Client
 from wgmap_cluster.log.etcd.exchange import Exchange
-from wgmap_cluster.log.etcd.follower import Follower, StoppedError
 from wgmap_cluster.log.etcd.keys import Keys
 from wgmap_cluster.log.etcd.proposals import Proposals
+from wgmap_cluster.log.etcd.watcher import StoppedError, Watcher
 from wgmap_cluster.log.interface import (
     NOT_RUNNING,
     LogError,
@@ -80,7 +80,7 @@ class EtcdLog:
         self._snapshot_bytes = snapshot_bytes
         self._keys = Keys(settings.prefix, roster.cluster_id)
         self._client = Client(settings)
-        self._follower = Follower(self._client, self._keys, machine, self)
+        self._follower = Watcher(self._client, self._keys, machine, self)
         self._proposals = Proposals(self._client, self._keys, self._follower)
         self._exchange = Exchange(roster.name, self._client, self._keys, self._follower)
         self._probes = diagnosis.Probes(settings, self._keys)

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from wgmap_cluster import state_dir
+from wgmap_cluster.runtime import state_dir
 
 NAME = "etcd-position.json"
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from wgmap_cluster.log.etcd import keys
 from wgmap_cluster.log.etcd.client import Client, EtcdError
-from wgmap_cluster.log.etcd.follower import Follower
 from wgmap_cluster.log.etcd.keys import Keys
+from wgmap_cluster.log.etcd.watcher import Watcher
 from wgmap_cluster.log.interface import Outcome, Proposal
 
 # An entry is applied without a pause, in a time that is proportional to its size.
@@ -34,7 +34,7 @@ class _Pending:
 class Proposals:
     """Writes one entry at a time. Commands that are proposed meanwhile share the next entry."""
 
-    def __init__(self, client: Client, layout: Keys, follower: Follower) -> None:
+    def __init__(self, client: Client, layout: Keys, follower: Watcher) -> None:
         self._client = client
         self._keys = layout
         self._follower = follower

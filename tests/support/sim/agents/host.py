@@ -25,6 +25,8 @@ from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.protocol.trust import Credentials, Trust
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.assignment.assignments import Assignments
+from wgmap_agent.assignment.membership import Role
 from wgmap_agent.config import Files
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
@@ -43,8 +45,6 @@ from wgmap_agent.core.types import (
     ServerInfo,
     Status,
 )
-from wgmap_agent.host.assignments import Assignments
-from wgmap_agent.host.membership import Role
 
 DATA_PORT = 51820
 CONTROL_PORT = 51822

@@ -106,7 +106,7 @@ def test_a_run_without_options_keeps_the_files_as_they_were_written(config: Path
 def test_a_disabled_machine_is_marked_until_it_is_enabled(
     config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("wgmap_agent.tenants.supervisor.remove_all", Mock())
+    monkeypatch.setattr("wgmap_agent.shared_gateway.supervisor.remove_all", Mock())
     set_up(config)
     assert main.main(["disable-tenants", f"--config={config}"]) == 0
     assert config.with_name("tenants.disabled").exists()

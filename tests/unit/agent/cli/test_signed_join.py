@@ -17,7 +17,7 @@ from wgmap.cli.exit import finish
 from wgmap.config import to_toml
 from wgmap.daemon.metrics.families import render
 from wgmap.errors import ConfigError, UnavailableError
-from wgmap.protocol import following, joining
+from wgmap.protocol import assignments, joining
 from wgmap.protocol.joining import Answer, Invitation, InvitationError, InvitedServer, Status
 from wgmap.protocol.trust import Credentials
 from wgmap_agent import config
@@ -197,11 +197,11 @@ def test_an_interrupted_join_ends_only_signed(host: Host, monkeypatch: pytest.Mo
 async def test_a_new_certificate_is_saved_and_shown(host: Host) -> None:
     await asyncio.to_thread(host.join, SIGNED)
     service = Service(host.path)
-    assigned = following.Assignment("web1", 0, 1, False, packed(ADDRESS), packed(*OVERLAY), "")
+    assigned = assignments.Assignment("web1", 0, 1, False, packed(ADDRESS), packed(*OVERLAY), "")
     assigned = replace(assigned, certificate=RENEWED.certificate)
     with closing(service.store):
         service.loop = MagicMock()
-        service._on_answer(following.Answer(0, b"", 1, assigned, is_recorded=False))
+        service._on_answer(assignments.Answer(0, b"", 1, assigned, is_recorded=False))
         service.loop = None
     assert host.credentials() == RENEWED
     status = json.loads(json.dumps(ControlSocket(service)._status(), default=str))

@@ -57,9 +57,9 @@ from wgmap_agent.host import desired, exit_choice, store
 from wgmap_agent.host.control_client import Json, request
 from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.kernel import Changed
+from wgmap_agent.host.kernel_sync import ROUTE_BATCH, KernelSync
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.store import make_keys
-from wgmap_agent.host.upkeep import ROUTE_BATCH, Upkeep
 
 
 @pytest_asyncio.fixture
@@ -215,7 +215,9 @@ class NoInterfaces(Loop):
         self._kernel.firewall.read_elements = State
         self._kernel.firewall.access.answers = stack.enter_context(NoTun(""))
         empty_host = AsyncMock(return_value=(desired.Underlay((), {}, 0), State()))
-        self._upkeep = Upkeep(self, self._config, self._kernel, Saved(), empty_host, self._on_role)
+        self._upkeep = KernelSync(
+            self, self._config, self._kernel, Saved(), empty_host, self._on_role
+        )
         context = Context(Settings(), random.Random(1), EPOCH)
         self.agent = Agent(context, IDENTITY, own, Saved(), State())
         self.names = MagicMock()
@@ -384,7 +386,7 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
             return State()
 
         for second in range(25, 200, 25):
-            monkeypatch.setattr("wgmap_agent.host.upkeep.now", partial(float, began + second))
+            monkeypatch.setattr("wgmap_agent.host.kernel_sync.now", partial(float, began + second))
             monkeypatch.setattr(loop._kernel, "read", partial(note, second))
             loop._upkeep._changed = Changed.FOREIGN_ROUTES
             await loop._upkeep._scan()

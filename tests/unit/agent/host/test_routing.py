@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, Action, Rule
+from wgmap_agent.assignment.overlaps import peers_inside
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, StateChange
 from wgmap_agent.host.kernel import order_changes
-from wgmap_agent.host.overlaps import peers_inside
 from wgmap_agent.host.routing import FIRST_PRIORITY, first_priority
 
 

@@ -20,11 +20,12 @@ from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, issue, opening
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
-from wgmap_cluster import acceptor, rate_limit
 from wgmap_cluster.admin.api import openapi
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import connections
 from wgmap_cluster.admin.http.connections import MAX_ANONYMOUS, MAX_PER_TOKEN
+from wgmap_cluster.listeners import acceptor
+from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.state.commands import RevokeToken
 from wgmap_cluster.state.rows import Role
 

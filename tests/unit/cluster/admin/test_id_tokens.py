@@ -29,10 +29,10 @@ from support.processes.supervisor import Server
 from support.waiting import eventually
 from wgmap.cli.api_client import Client, url_targets
 from wgmap.errors import WgmapError
-from wgmap_cluster import acceptor
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.admin.oidc import discovery, id_tokens, provider
 from wgmap_cluster.config import OidcRole
+from wgmap_cluster.listeners import acceptor
 from wgmap_cluster.state.commands import DeleteTenant, PersonId, RefusedError, SuspendTenant
 from wgmap_cluster.state.rules import decide
 from wgmap_cluster.supervisor.supervisor import reload

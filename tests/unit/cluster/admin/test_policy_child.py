@@ -72,7 +72,7 @@ async def test_tenants_alternate_and_pay_for_ended_children_and_operators_do_not
     release.set()
     await tenants
     assert started == [1, 2, 1]
-    meter.charge.assert_called_with(1, TENANT_ALLOWANCE.processor_s)
+    meter.charge.assert_called_with(1, TENANT_ALLOWANCE.cpu_time_s)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from support.builders.state_machine import Driver, enrol, key, set_tenant
 from support.builders.tls_api import Opened, issue, opening
 from wgmap.limits import token_bucket
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import rate_limit
 from wgmap_cluster.admin import fleet, metering
 from wgmap_cluster.admin.api import paging
 from wgmap_cluster.admin.api.caller import Caller
@@ -21,6 +20,7 @@ from wgmap_cluster.admin.api.fleet import FleetSummary
 from wgmap_cluster.admin.fleet import ALL, Fleet
 from wgmap_cluster.admin.http import auth, connections, routing
 from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream import log_share
 

@@ -13,7 +13,7 @@ from support.builders.admin_cluster import serving, wgmap
 from support.builders.state_machine import enrol, key, register, set_peer
 from support.builders.tls_api import Opened, opening
 from wgmap.protocol import trust
-from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.peer_config.agent_config import assignment
 
 ADDRESS = "10.66.0.1/32"
 LARGEST = b"c" * trust.MAX_BYTES

@@ -12,7 +12,7 @@ from msgspec.structs import force_setattr
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
-from wgmap_cluster import agent_config
+from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.state import peer_spec
 from wgmap_cluster.state.commands import Join, Reason
 

@@ -24,7 +24,9 @@ def test_doctor_probes_an_api_for_other_machines(
     own = Mock(endpoints=(), control_address="fd00::1", mesh_address="fd01::1")
     check = Mock(return_value=[])
     monkeypatch.setattr("socket.if_nametoindex", Mock())
-    monkeypatch.setattr("wgmap_cluster.membership_file.load", lambda _: (Mock(servers=[own]), own))
+    monkeypatch.setattr(
+        "wgmap_cluster.membership.membership_file.load", lambda _: (Mock(servers=[own]), own)
+    )
     monkeypatch.setattr("wgmap.cli.firewall_check.check", check)
     list(doctor_checks.check_server(path))
     labels = [opening.label for opening in check.call_args.args[0]]

@@ -21,8 +21,8 @@ from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster import agent_config
 from wgmap_cluster.admin import device_config, metrics
+from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.state.commands import Expire, SetPresence
 from wgmap_cluster.state.rows import Presence
 

@@ -21,8 +21,8 @@ from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.cli import doctor_checks
 from wgmap_cluster.cli.mappings import MAX_PAGE_ROWS
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.runtime.state_dir import make_keys
 from wgmap_cluster.state.commands import Note, Revoke
-from wgmap_cluster.state_dir import make_keys
 
 CONFIG = """
 [server]

@@ -29,7 +29,7 @@ from wgmap.protocol.shared_gateways import (
 )
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.host.store import CONTROL_KEY, TRUST
-from wgmap_agent.tenants import files
+from wgmap_agent.shared_gateway import files
 from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.fields import format_key

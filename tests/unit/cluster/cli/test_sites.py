@@ -13,8 +13,8 @@ from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
 from support.builders.signed_host import OVERLAY, Follower, packed
 from support.documents import pages
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import agent_config
 from wgmap_cluster.admin import site_warnings
+from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.state.commands import RecordReports
 from wgmap_cluster.state.rows import HostReport
 

@@ -7,13 +7,13 @@ import pytest
 
 from support.builders.admin_cluster import Cluster, serving, wgmap
 from support.builders.state_machine import ORIGIN, bootstrap, enrol, entry_for, prefix
-from wgmap_cluster import state_dir
 from wgmap_cluster.cli import stopped_server
 from wgmap_cluster.log.raft import snapshot
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME
 from wgmap_cluster.log.raft.disk import Disk
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.wal import WriteAheadLog
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.state.commands import Command, RestoreBegin, Revoke, encode
 from wgmap_cluster.state.machine import Machine
 

@@ -23,7 +23,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.state.commands import DeleteTenant, RecordReports, SuspendTenant
 from wgmap_cluster.state.rows import HostReport, Role
 

@@ -6,7 +6,7 @@ from support.builders.state_machine import ORIGIN, bootstrap, commit, key, serve
 from wgmap.config import check
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.endpoints import control_endpoints
+from wgmap_cluster.membership.endpoints import control_endpoints
 from wgmap_cluster.replica.addresses import endpoints_change, observed_changes
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Reason, Refused, SetObserved

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from support.builders.state_machine import server
 from wgmap.protocol import search
 from wgmap.protocol.cluster_key import ClusterKey
-from wgmap_cluster.endpoints import invited_server
+from wgmap_cluster.membership.endpoints import invited_server
 from wgmap_cluster.replica.removal import is_removed
 from wgmap_cluster.state.rows import ServerEndpoint, SigningKey
 from wgmap_cluster.state.state import State

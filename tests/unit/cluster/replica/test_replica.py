@@ -33,14 +33,14 @@ from wgmap.config import parse
 from wgmap.errors import UnavailableError
 from wgmap.wg.interface import InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import membership_file
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.replica import Replica as Remote
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.log.interface import LogError, Outcome, Proposal
 from wgmap_cluster.log.voters import Member, RefusedError
-from wgmap_cluster.membership_file import SavedMembership
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.replica import replica as module
 from wgmap_cluster.replica.members import Roster, keep_file
 from wgmap_cluster.replica.presence import Hearing

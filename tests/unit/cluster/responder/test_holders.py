@@ -16,9 +16,9 @@ from support.builders.tables import (
     sent,
     told,
 )
-from wgmap.protocol import following
+from wgmap.protocol import assignments
 from wgmap.protocol.holding import MESSAGE, Claim, Heartbeat, decode_standing, encode
-from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.state.commands import Hold
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import HostReport, Peer
@@ -77,7 +77,7 @@ def test_a_change_of_the_group_makes_its_members_report(network: Network) -> Non
         report = HostReport("1.0", (), assignment(peer, tables).digest(), "")
         network.change(replace(peer, report=report))
     actions = network.change(replace(GROUP, name="access"))
-    notices = [send for send in sent(actions) if send.datagram.startswith(following.MESSAGE)]
+    notices = [send for send in sent(actions) if send.datagram.startswith(assignments.MESSAGE)]
     assert [send.destination[0] for send in notices] == [control("a1")]
 
 

@@ -34,7 +34,7 @@ from wgmap.lisp.sync_token import SyncToken
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.limits import Settings
-from wgmap_cluster.responder.shares import Room
+from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import AddressSpace
 from wgmap_cluster.state.rows import Locator, Revocation, Row
@@ -362,7 +362,7 @@ def test_one_peer_cannot_fill_the_table_of_waiting_refreshes() -> None:
 
 
 def test_one_agent_cannot_evict_the_subscriptions_of_others() -> None:
-    subscriptions = Subscriptions(Room(10, 1), max_per_subject=10, max_per_agent=4)
+    subscriptions = Subscriptions(Quota(10, 1), max_per_subject=10, max_per_agent=4)
     subscriptions.add(100, 1, 0.0, 10.0)
     for subject in range(200, 300):
         subscriptions.add(subject, 2, 0.0, 10.0)

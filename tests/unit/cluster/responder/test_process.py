@@ -22,9 +22,9 @@ from support.fakes.responder import map_register
 from support.waiting import TIMEOUT_S
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck, MapReply
-from wgmap_cluster import watchdog
 from wgmap_cluster.responder import runner
 from wgmap_cluster.responder.actions import Action
+from wgmap_cluster.runtime import watchdog
 from wgmap_cluster.state.commands import Register
 from wgmap_cluster.state.rows import Peer, Registration
 from wgmap_cluster.stream.messages import (

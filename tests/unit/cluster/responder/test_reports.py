@@ -21,8 +21,8 @@ from support.fakes.responder import map_register
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapRegister
 from wgmap.lisp.sync_token import NOTHING_HELD, OF_REGISTRATION, UNKNOWN, SyncToken
-from wgmap.protocol.following import MESSAGE, Answer, Notice, Report, decode_to_agent, encode
-from wgmap_cluster.agent_config import assignment
+from wgmap.protocol.assignments import MESSAGE, Answer, Notice, Report, decode_to_agent, encode
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.notifier import BROADCAST_RATE
 from wgmap_cluster.state import peers

@@ -1,6 +1,6 @@
 """Subscriptions: expired ones are removed in small steps."""
 
-from wgmap_cluster.responder.shares import Room
+from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import COMPACTION_STEPS, Subscription, Subscriptions
 
 CAPACITY = 10_000
@@ -17,7 +17,7 @@ class Watched(Subscriptions):
 
 
 def test_renewals_cost_a_few_looks_each_and_what_is_over_does_not_stay() -> None:
-    subscriptions = Watched(Room(CAPACITY, share=1), CAPACITY)
+    subscriptions = Watched(Quota(CAPACITY, share=1), CAPACITY)
     for number in range(1, 501):
         subscriptions.add(number, 1, 0.0, 100.0)
     worst = longest = 0
@@ -33,7 +33,7 @@ def test_renewals_cost_a_few_looks_each_and_what_is_over_does_not_stay() -> None
 
 
 def test_those_that_are_over_at_the_end_of_the_order_are_found_as_well() -> None:
-    subscriptions = Watched(Room(CAPACITY, share=1), CAPACITY)
+    subscriptions = Watched(Quota(CAPACITY, share=1), CAPACITY)
     busy = 999
     for number in range(1, 401):
         subscriptions.add(number, 1, 0.0, 1e9)

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.tables import CLUSTER, Network, enrolled, mapped, notifies, revocation
-from wgmap_cluster.responder.follower import CHUNK_SIZE, Follower
+from wgmap_cluster.responder.stream_consumer import CHUNK_SIZE, StreamConsumer
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.rows import Peer, Row
 from wgmap_cluster.stream.messages import Frame
@@ -129,7 +129,7 @@ def test_nothing_is_left_that_would_go_at_once() -> None:
 
 def steps(count: int) -> int:
     """Return the number of steps needed to release this many tables."""
-    follower = Follower(relay=None)
+    follower = StreamConsumer(relay=None)
     for _ in range(count):
         follower.retire(tables())
     taken = 0

@@ -24,7 +24,7 @@ from support.builders.tables import (
 from wgmap.addresses import prefix_from_bytes
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.lookups import MAX_REFRESHES
-from wgmap_cluster.responder.shares import Room
+from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -305,7 +305,7 @@ def test_a_requester_that_is_revoked_while_it_waits_gets_nothing() -> None:
 
 
 def test_subscriptions_drop_the_oldest_and_count_it() -> None:
-    subscriptions = Subscriptions(Room(5, 1), max_per_subject=3)
+    subscriptions = Subscriptions(Quota(5, 1), max_per_subject=3)
     first = 8
     other = 9
     for agent in range(1, 5):

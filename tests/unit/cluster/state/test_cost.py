@@ -32,7 +32,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
-from wgmap_cluster.state import audit, commands, invitations, peers, quota, rules, signing_keys
+from wgmap_cluster.state import audit, cluster_keys, commands, invitations, peers, quota, rules
 from wgmap_cluster.state.commands import Command, Invite, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
@@ -135,7 +135,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.DeleteTenant(TENANT, ORIGIN, with_peers=True, max_rows=5)
     yield commands.DeleteTenant(FORMER_TENANT, ORIGIN, max_rows=5)
     yield commands.DeleteTenant(FORMER_TENANT + 1, ORIGIN)
-    yield commands.RotateKey(1, key(4), b"", key(5), b"", signing_keys.server_keys(state))
+    yield commands.RotateKey(1, key(4), b"", key(5), b"", cluster_keys.server_keys(state))
     yield invite_server("ms4")
     yield join_server(server(4))
     yield commands.SetEndpoints("ms4", server(4).mesh_key, (ServerEndpoint("ms4", 1),), 2, ORIGIN)

@@ -20,7 +20,7 @@ from support.builders.state_machine import (
     set_tenant,
 )
 from wgmap.protocol import trust
-from wgmap.protocol.following import MAX_ROUTES
+from wgmap.protocol.assignments import MAX_ROUTES
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state import commands, footprint, machine, quota, rows

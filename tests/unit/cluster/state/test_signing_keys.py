@@ -5,6 +5,7 @@ import pytest
 from support.builders.state_machine import CONTROL, ORIGIN, Driver, prefix
 from wgmap.protocol.cluster_key import ClusterKey, Link
 from wgmap_cluster.admin import backup
+from wgmap_cluster.state.cluster_keys import usable_key
 from wgmap_cluster.state.commands import (
     Reason,
     RemoveServer,
@@ -15,7 +16,6 @@ from wgmap_cluster.state.commands import (
     RotateKey,
 )
 from wgmap_cluster.state.rows import pack
-from wgmap_cluster.state.signing_keys import usable_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 
 DIGEST = b"d" * 32

@@ -14,8 +14,8 @@ from support.ports import free_port
 from support.processes.supervisor import Server
 from support.waiting import eventually, wait_until
 from wgmap.cli.api_client import Client
-from wgmap_cluster import certificates
 from wgmap_cluster.config import ControlSection, ServerConfig, ServerSection
+from wgmap_cluster.listeners import certificates
 from wgmap_cluster.supervisor import supervisor
 from wgmap_cluster.supervisor.children import Child
 from wgmap_cluster.supervisor.supervisor import reload

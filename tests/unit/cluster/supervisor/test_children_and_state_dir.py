@@ -16,11 +16,11 @@ from wgmap.config import load, parse
 from wgmap.daemon import systemd
 from wgmap.errors import ConfigError, ConflictError, WgmapError
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster import founding
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.setup import control_tunnel, mesh_tunnel
 from wgmap_cluster.main import main
-from wgmap_cluster.state_dir import MESH_KEY, locked, make_keys
+from wgmap_cluster.runtime.state_dir import MESH_KEY, locked, make_keys
+from wgmap_cluster.setup import founding
 from wgmap_cluster.supervisor.supervisor import (
     RELOAD_RESULT_FILE,
     Supervisor,

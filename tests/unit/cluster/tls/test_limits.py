@@ -10,7 +10,7 @@ from zlib import crc32
 import pytest
 
 from wgmap.addresses import Endpoint
-from wgmap_cluster.acceptor import AUTH_TIMEOUT_S
+from wgmap_cluster.listeners.acceptor import AUTH_TIMEOUT_S
 from wgmap_cluster.stream.link_owners import Owner
 from wgmap_cluster.tls.connections import (
     CONNECTION_RATE,

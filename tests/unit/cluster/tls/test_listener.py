@@ -23,8 +23,8 @@ from wgmap.net import tls_link
 from wgmap.net.wireguard_cookie import read_cookie, with_cookie
 from wgmap.protocol import nat_probe, search
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import acceptor
 from wgmap_cluster.config import ControlSection
+from wgmap_cluster.listeners import acceptor
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.tls import certificate, connections
 from wgmap_cluster.tls.listener import Listener
