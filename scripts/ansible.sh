@@ -67,7 +67,7 @@ write_once inventory.yml cat deploy/ansible/inventory.example.yml
 cat <<END
 
 The packages for $suites are in dist. Keep a safe copy of backup.key: no backup can be restored without it.
-Next, as docs/first-day.md explains:
+Next, as docs/deploy/first-day.md explains:
 
     . .venv-ansible/bin/activate
     \$EDITOR inventory.yml

@@ -173,7 +173,7 @@ def metrics() -> str:
     return (
         GENERATED_NOTICE
         + "# Metrics\n\n`GET /metrics` at `metrics.listen`, in Prometheus' text format, next to"
-        " `GET /health/live` and `GET /health/ready` (see [monitoring](../monitoring.md)). A"
+        " `GET /health/live` and `GET /health/ready` (see [monitoring](../operate/monitoring.md)). A"
         " counter starts at 0 when its process starts. The names in the last column are those of"
         " `GET /v1/counters` and of `wgmap-agent status`.\n\n## wgmap-server\n\n"
         + _metrics([*server, *server_metrics.gateway_families({})], *servers)
@@ -203,7 +203,7 @@ def _metrics(families: Iterable[Metric], *catalogues: Catalogue) -> str:
 API = """\
 # Admin API
 
-HTTP with JSON, on the admin socket or [over TLS](../servers.md#open-the-api-to-other-machines)
+HTTP with JSON, on the admin socket or [over TLS](../operate/servers.md#open-the-api-to-other-machines)
 with a bearer token. `GET /v1/openapi.json` has the schemas, also of events, and the headers of
 responses. Errors follow RFC 9457.
 
@@ -212,16 +212,16 @@ responses. Errors follow RFC 9457.
 - **Conditional changes.** Send a peer's or tenant's `ETag` as `If-Match`. If it has changed
   since, the status is 412.
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client
-  [continues](../provisioning.md#follow-the-events) with `Last-Event-ID`.
+  [continues](../customers/provisioning.md#follow-the-events) with `Last-Event-ID`.
   One token can hold 8 streams. No limit is shared, so no token can take another's.
 - **Tenants.** A token with a tenant may use only the routes that are marked for tenants, and
   sees only that tenant. Elsewhere `tenant` is a tenant's name. It can be left out if only
   one tenant has a peer of that name; new peers and invitations are then in `default`.
-- **Repetition.** Every change [can be repeated](../provisioning.md#repeat-a-request) without harm.
+- **Repetition.** Every change [can be repeated](../customers/provisioning.md#repeat-a-request) without harm.
 - **Limits.** A token may send 50 requests per second, on 16 connections; beyond that the status is
   429. All tokens of a tenant together have twice that, and may send 2 MB on one connection.
   A connection without a token is closed after one answer, or after 10 s. A tenant also gets
-  429 beyond [its share of the log](../tenants.md#shares). `Retry-After` has the seconds to wait.
+  429 beyond [its share of the log](../customers/tenants.md#shares). `Retry-After` has the seconds to wait.
 - **Roles.** Only the methods below exist; there is no `HEAD` or `OPTIONS`. A client of the socket
   has the role `admin`, unless it names a lower one in the header `Wgmap-Role`. The routes of the
   role `gateway` are open to the token of that seat, which opens no other, and to `admin`.
@@ -287,7 +287,7 @@ def ansible() -> str:
     """Describe the variables of each role."""
     parts = [
         GENERATED_NOTICE
-        + "# Ansible variables\n\nSet them in the [inventory](../ansible.md#deploy).\n"
+        + "# Ansible variables\n\nSet them in the [inventory](../deploy/ansible.md#deploy).\n"
     ]
     for role in sorted((ROOT / "deploy/ansible/roles").iterdir()):
         specs = yaml.safe_load((role / "meta/argument_specs.yml").read_text())["argument_specs"]
@@ -316,7 +316,7 @@ def nftables() -> str:
 @click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
 def main(check: bool) -> None:
     """Write the reference pages and the generated sections of other pages."""
-    written_by_hand = (ROOT / "README.md", *REFERENCE_DIR.parent.glob("*.md"))
+    written_by_hand = (ROOT / "README.md", *REFERENCE_DIR.parent.rglob("*.md"))
     pages = {path: fill_sections(path.read_text()) for path in written_by_hand}
     for generate in (configuration, metrics, api, cli, ansible, nftables):
         pages[REFERENCE_DIR / f"{generate.__name__}.md"] = generate()

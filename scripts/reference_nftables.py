@@ -40,7 +40,7 @@ MAX_SHOWN_ELEMENTS = 8
 INTRODUCTION = f"""\
 # nftables rules
 
-The rules that each role writes, for an example site. [What may pass](../packet-filter.md) gives
+The rules that each role writes, for an example site. [What may pass](../internals/packet-filter.md) gives
 their intent, and `nft list ruleset` shows yours. Each base chain has a comment that says what it
 does. A table whose name ends in `_owned` is a twin that outlasts `nft flush ruleset`; it has copies
 of the base chains in the line `# twinned`, and of all that they use.

@@ -373,7 +373,7 @@ def _headline() -> str:
             f"**{move_s:.2f} s**",
         ),
     )
-    head = f"[measured](docs/benchmarks.md) with {pauses.backend}, at 20 ms one-way delay"
+    head = f"[measured](docs/internals/benchmarks.md) with {pauses.backend}, at 20 ms one-way delay"
     return table((head, ""), rows)
 
 
@@ -571,11 +571,15 @@ def _limits() -> str:
         ("tunnels of a host at a time", f"{Settings().max_tunnels:,}", "fixed"),
         ("devices of a gateway at a time", f"{MAX_DEVICES:,}", "fixed"),
         # The pool and the gateway's address are two of a group's prefixes.
-        ("[sites](stock-routers.md#limits) of a gateway", f"{MAX_PREFIXES - 2}", "fixed"),
+        (
+            "[sites](../customers/stock-routers.md#limits) of a gateway",
+            f"{MAX_PREFIXES - 2}",
+            "fixed",
+        ),
         (
             "tenants of a shared gateway",
             f"{SLOTS:,}",
-            "[plan far fewer](shared-gateways.md#size)",
+            "[plan far fewer](../customers/shared-gateways.md#size)",
         ),
         ("hosts without UDP", f"{MAX_ADMITTED:,}", "fixed; each host connects to every server"),
         ("of those, of one tenant", f"{MAX_ADMITTED // TENANT_SHARE:,}", "fixed"),
@@ -594,7 +598,7 @@ def _decisions() -> str:
     lines = []
     for path in sorted((ROOT / "docs/adr").glob("*.md")):
         _, number, title = path.read_text().splitlines()[0].split(maxsplit=2)
-        lines.append(f"{number} [{title}](adr/{path.name})\n")
+        lines.append(f"{number} [{title}](../adr/{path.name})\n")
     return "".join(lines)
 
 

@@ -207,7 +207,7 @@ def test_thresholds_are_the_constants_of_the_code() -> None:
 
 
 def test_every_alert_has_a_runbook() -> None:
-    _, *entries = (REPOSITORY / "docs/runbooks.md").read_text().split("\n## ")
+    _, *entries = (REPOSITORY / "docs/operate/runbooks.md").read_text().split("\n## ")
     runbooks = dict(entry.split("\n", 1) for entry in entries)
     assert list(runbooks) == list(RULES)
     for name, rule in RULES.items():
@@ -218,11 +218,15 @@ def test_every_alert_has_a_runbook() -> None:
         delay = "at once" if rule["for"] == "0s" else f"after {rule['for']}"
         assert f"{rule['labels']['severity'].title()}, fires {delay}." in runbook, name
         assert set(re.findall(r"\d[\d.]*", summary)) <= set(runbook.split()), name
-        assert rule["annotations"]["runbook_url"].endswith(f"docs/runbooks.md#{name.lower()}")
+        assert rule["annotations"]["runbook_url"].endswith(
+            f"docs/operate/runbooks.md#{name.lower()}"
+        )
 
 
 def test_only_metrics_that_exist_are_used() -> None:
-    text = "".join(file.read_text() for file in (*FILES.iterdir(), REPOSITORY / "docs/runbooks.md"))
+    text = "".join(
+        file.read_text() for file in (*FILES.iterdir(), REPOSITORY / "docs/operate/runbooks.md")
+    )
     used = set(re.findall(r"\bwgmap_(?:agent|server)_\w+", text))
     assert len(used) > 30
     families = {re.sub(r"_(bucket|sum|count)$", "", name) for name in used}

@@ -42,12 +42,12 @@ while sleep 2; do
   done
 done &> /dev/null &"""
 PREPARATIONS = {
-    "provisioning": (
+    "customers/provisioning": (
         *(Step(host, KEEP_TALKING, "") for host in HOSTS if not host.startswith("ms")),
         *(Step(host, SHORTEN_SILENCE, "...") for host in ("ms1", "ms2", "ms4")),
         Step("ms1", "wgmap status", "..."),
     ),
-    "wg-quick": wg_quick.PREPARATION,
+    "deploy/wg-quick": wg_quick.PREPARATION,
 }
 
 
@@ -87,7 +87,7 @@ def test_the_quick_start(tmp_path: Path) -> None:
     (tmp_path / "scripts/setup.sh").symlink_to("/bin/true")  # The programs are installed already.
     try:
         with shell(tmp_path) as workstation:
-            follow(("quickstart",), {WORKSTATION: workstation})
+            follow(("start/quickstart",), {WORKSTATION: workstation})
         assert leftovers(tmp_path / ".lab") == []
     finally:
         chaos(tmp_path / ".lab", "down")
@@ -122,4 +122,4 @@ def test_a_wg_quick_network_comes_over_and_goes_back_with_an_unchanged_phone(
     tmp_path: Path,
 ) -> None:
     with machines(tmp_path, "wgq", {"ms1": 1, "hub": 10, "phone": 11, "branch": 12}) as shells:
-        follow(("wg-quick",), shells)
+        follow(("deploy/wg-quick",), shells)

@@ -51,7 +51,7 @@ async def reaches(lab: Lab, source: str, target: str) -> bool:
 
 
 async def refound(lab: Lab, backup: Path, etcd_settings: Mapping[str, Any]) -> None:
-    """Follow docs/etcd.md: stop all servers, keep only their keys, and restore a new cluster."""
+    """Follow docs/reference/etcd.md: stop all servers, keep only their keys, and restore a new cluster."""
     first, *others = lab.file.servers
     for server in lab.file.servers:
         await servers.terminate(lab, server.name)

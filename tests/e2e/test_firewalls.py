@@ -1,4 +1,4 @@
-"""The real ufw and firewalld, without and with the commands of docs/firewalls.md.
+"""The real ufw and firewalld, without and with the commands of docs/deploy/firewalls.md.
 
 They run on both servers, the gateway a1, the host a2, and h1, which joins. a3 has no firewall.
 """
@@ -51,7 +51,7 @@ class Site:
 
     def guide(self, name: str, heading: str) -> str:
         """Return the guide's commands for a machine."""
-        section = pages.read("firewalls").partition(f"## {heading}\n")[2]
+        section = pages.read("deploy/firewalls").partition(f"## {heading}\n")[2]
         block = re.findall(f"```sh\n({COMMANDS[self._kind]} .*?)```", section, re.DOTALL)[0]
         return re.sub(r"wgm-\w+", lambda default: self.interfaces(name)[default[0]], block)
 

@@ -1,4 +1,4 @@
-"""A real Prometheus watches a new server, with the file that docs/monitoring.md shows."""
+"""A real Prometheus watches a new server, with the file that docs/operate/monitoring.md shows."""
 
 import re
 import runpy
@@ -21,7 +21,7 @@ def test_the_packages_alerts_fire_for_a_server_after_init(tmp_path: Path) -> Non
     script = runpy.run_path(str(pages.ROOT / "scripts/package.py"))
     [package] = (each for each in script["PACKAGES"] if each.name == "wgmap-server")
     script["PackageTree"](package, tmp_path).add_files()
-    guide = pages.read("monitoring")
+    guide = pages.read("operate/monitoring")
     for path in re.findall(r"/(usr/share/[\w/.-]+)", guide):
         assert (tmp_path / path).is_file()
     settings = re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[0]

@@ -1,4 +1,4 @@
-"""Walks every cell of the tables in docs/packet-filter.md, against a copy that is written by hand.
+"""Walks every cell of the tables in docs/internals/packet-filter.md, against a copy that is written by hand.
 
 A cell is a way in, a source and a destination. The host of each role has an uplink to a neighbour,
 which also plays the Internet, and a container. One peer is hostile, and sends anything into its

@@ -1,7 +1,7 @@
 """The unmodified PySyncObj still has the defects that our Raft layer works around.
 
 If one of these fails after an upgrade, the library may have fixed that defect: read
-docs/replication.md, "Upgrading the library", before anything is removed from the layer.
+docs/internals/replication.md, "Upgrading the library", before anything is removed from the layer.
 """
 
 import os

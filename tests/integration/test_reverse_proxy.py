@@ -53,7 +53,7 @@ async def proxy(tmp_path: Path) -> AsyncIterator[Opened]:
         for number in (1, 2):
             await opened.cluster.apply(enrol(f"a{number}", number, f"10.66.1.{number}/32"))
         port = free_port()
-        guide = pages.read("servers").partition("```nginx\n")[2].partition("```")[0]
+        guide = pages.read("operate/servers").partition("```nginx\n")[2].partition("```")[0]
         guide = guide.replace("https://192.0.2.1:8443", opened.url)
         (tmp_path / "nginx.conf").write_text(CONFIG.format(port=port, guide=guide))
         options = "-p", str(tmp_path), "-e", "stderr", "-c", "nginx.conf"

@@ -1,4 +1,4 @@
-"""A shared gateway in the site, set up as docs/shared-gateways.md says, and its tenants.
+"""A shared gateway in the site, set up as docs/customers/shared-gateways.md says, and its tenants.
 
     web1       192.0.2.11    seat 1, under the package's units
     gw2        192.0.2.21    seat 2, with plain processes, because the guest has only one systemd

@@ -1,4 +1,4 @@
-"""A small site inside the guest, installed as docs/install.md says.
+"""A small site inside the guest, installed as docs/deploy/install.md says.
 
     ms1    192.0.2.1    the server's package, whose unit is moved into a network namespace
     web1   192.0.2.11   the agent's package; this host is the guest itself

@@ -1,4 +1,4 @@
-"""A gateway, set up as docs/devices.md says, serves a device that has only wg-quick."""
+"""A gateway, set up as docs/customers/devices.md says, serves a device that has only wg-quick."""
 
 import re
 from dataclasses import dataclass

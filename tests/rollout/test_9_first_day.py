@@ -1,4 +1,4 @@
-"""The ten commands and the inventory of docs/first-day.md, on machines with a firewall.
+"""The ten commands and the inventory of docs/deploy/first-day.md, on machines with a firewall.
 
 These tests have machines of their own, so this file also runs alone.
 """
@@ -23,7 +23,7 @@ from rollout.site import CONTROL_HOST, NETWORK, REPOSITORY, Site
 from wgmap import __version__
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
-PAGE = (REPOSITORY / "docs/first-day.md").read_text()
+PAGE = (REPOSITORY / "docs/deploy/first-day.md").read_text()
 [INVENTORY] = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
 COMMANDS = "".join(re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)).splitlines()
 PHONE = "phone"  # the only machine that the inventory does not name

@@ -176,7 +176,7 @@ def bare_underlay(plan: Topology) -> Iterator[Underlay]:
 
 
 def add_anew(lab: Lab, server: ServerEntry, *options: str, inviter: ServerEntry) -> None:
-    """Empty the disk of a stopped server, let it join as docs/servers.md says, and start it."""
+    """Empty the disk of a stopped server, let it join as docs/operate/servers.md says, and start it."""
     shutil.rmtree(server.state_dir)
     invitation = lab.wgmap("server", "invite", server.name, *options, server=inviter)
     founding.join(server.netns, server.config, invitation)

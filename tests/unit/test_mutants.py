@@ -22,5 +22,7 @@ def test_a_fault_changes_one_place(fault: dict[str, str]) -> None:
 
 def test_the_documents_say_which_test_notices_each_fault() -> None:
     table = tomllib.loads((ROOT / "scripts/mutants/product.toml").read_text())["mutant"]
-    rows = re.findall(r"^\| (.+) \| `(tests/.+)` \|$", (ROOT / "docs/testing.md").read_text(), re.M)
+    rows = re.findall(
+        r"^\| (.+) \| `(tests/.+)` \|$", (ROOT / "docs/internals/testing.md").read_text(), re.M
+    )
     assert rows == [(fault["name"], fault["test"]) for fault in table]

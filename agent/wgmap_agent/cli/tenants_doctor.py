@@ -36,7 +36,7 @@ def _check_firewall() -> Finding:
     detail = f"the chain {chain} denies by default, and has no rule for {LINK_PREFIX}*"
     advice = (
         f"`ufw route allow in on {LINK_PREFIX}+ && ufw route allow out on {LINK_PREFIX}+`,"
-        " and admit VRRP; see the guide docs/firewalls.md"
+        " and admit VRRP; see the guide docs/deploy/firewalls.md"
     )
     return warned("firewall", detail, advice)
 

@@ -5,7 +5,7 @@ translated without conntrack, and perhaps the exit. The key of all limits and co
 address on its link, so the number of rules does not grow with the tenants. Only a counter admits a
 packet, so a tenant finds no way that is free.
 
-docs/packet-filter.md lists the ways. Start reading at ``render``.
+docs/internals/packet-filter.md lists the ways. Start reading at ``render``.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -1,6 +1,6 @@
 """A direct flow loses nothing in a round whose faults disturb neither its ends nor its gateway.
 
-This is invariant 4 of docs/architecture.md. It promises nothing for relayed flows, which only owe
+This is invariant 4 of docs/internals/architecture.md. It promises nothing for relayed flows, which only owe
 ``progress``.
 """
 

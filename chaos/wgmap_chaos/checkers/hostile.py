@@ -1,7 +1,7 @@
 """An agent's device holds few prefixes of a hostile peer, and never takes a revoked one back.
 
 A peer also leaves a device in a reset or a reboot. So it counts as dropped only once the agent has
-saved its revocation too (docs/security.md). ``progress`` demands that it leaves.
+saved its revocation too (docs/operate/security.md). ``progress`` demands that it leaves.
 """
 
 from collections import defaultdict

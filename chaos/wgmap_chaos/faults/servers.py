@@ -72,7 +72,7 @@ async def rebooted(lab: Lab, name: str) -> AsyncIterator[Effect]:
 async def rolled_back(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Restore a server's disk from a snapshot, so that its log lacks entries that it confirmed.
 
-    It boots only when the others have a leader without it, as docs/servers.md tells operators.
+    It boots only when the others have a leader without it, as docs/operate/servers.md tells operators.
     """
     directory = lab.server(name).state_dir
     with tempfile.TemporaryDirectory(prefix="wgmap-snapshot-") as snapshot:

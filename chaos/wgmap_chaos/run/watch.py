@@ -24,7 +24,7 @@ class Watch:
     """Polls all processes, and records exits and samples of their resource usage.
 
     It sees each start, and so it also gives wireguard-go the socket buffers that
-    docs/requirements.md asks for.
+    docs/deploy/requirements.md asks for.
     """
 
     def __init__(self, lab: Lab, record: Callable[[Record], None]) -> None:

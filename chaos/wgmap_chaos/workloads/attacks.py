@@ -35,7 +35,7 @@ from wgmap_chaos.workloads.lisp import as_authentication
 
 T = TypeVar("T")
 
-# The largest messages that servers accept (docs/protocol.md).
+# The largest messages that servers accept (docs/internals/protocol.md).
 MAX_PREFIXES = 64
 MAX_LOCATORS = 8
 MAX_QUESTIONS = 32

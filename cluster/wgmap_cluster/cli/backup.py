@@ -89,7 +89,7 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
         "\nwgmap: no quorum confirms this backup: it has the changes up to index"
         f" {summary.index}, and lacks any enrolment, change or revocation that has not reached"
         f" {server}. If the other servers are lost for good, restore this server's"
-        " state directory, which may have more (docs/recovery.md); on etcd, see docs/etcd.md"
+        " state directory, which may have more (docs/operate/recovery.md); on etcd, see docs/reference/etcd.md"
     )
     return Report(value, text, ExitCode.UNCONFIRMED, notice)
 

@@ -2,7 +2,7 @@
 
 The firewall admits only LISP and DNS from control tunnels, Raft from the mesh, and pings. Without
 it, anybody with a control key could reach every port of this host, bypassing the host's own
-firewall, and any local user could speak as this server. docs/packet-filter.md has its table.
+firewall, and any local user could speak as this server. docs/internals/packet-filter.md has its table.
 
 The relay forwards WireGuard packets from one control tunnel into another, inside the kernel and
 without making the host a router. WireGuard's allowed IPs choose the outgoing tunnel. They also

@@ -3,7 +3,7 @@
 A server proposes opaque bytes, which Raft calls a *command* and wgmap fills with rows
 (``state.entries``). The log commits them, and every server applies them to its
 ``StateMachine`` in the same order. There are two engines, ``raft.log.RaftLog`` and
-``etcd.log.EtcdLog``, and docs/replication.md lists their guarantees. A *quorum* is a majority of
+``etcd.log.EtcdLog``, and docs/internals/replication.md lists their guarantees. A *quorum* is a majority of
 the servers on the first, and of etcd's members on the second.
 
 Every ``deadline_s`` is a timeout in seconds. Except in ``ask``, the log adds

@@ -97,7 +97,7 @@ def load(config: ServerConfig) -> tuple[SavedMembership, Server]:
         problem = "has no [etcd] section, but its cluster uses etcd"
         if config.etcd:
             problem = "has an [etcd] section, but its cluster uses the embedded log"
-        fix = "undo that; the engine is changed by backup and restore (docs/etcd.md)"
+        fix = "undo that; the engine is changed by backup and restore (docs/reference/etcd.md)"
         raise ConfigError(f"this server's configuration {problem}; {fix}")
     return membership, own
 

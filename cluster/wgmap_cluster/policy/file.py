@@ -1,4 +1,4 @@
-"""Reads a policy file (docs/access-rules.md), and runs the tests in it.
+"""Reads a policy file (docs/customers/access-rules.md), and runs the tests in it.
 
 Every error names the rule or the test, and its line. Tenants send these files, so the size of each
 part is limited before it is evaluated.

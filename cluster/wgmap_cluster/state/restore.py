@@ -75,7 +75,9 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         ("a policy", state.policies),
     ):
         if table:
-            advice = "restore into a new cluster, made with wgmap-server init (docs/backup.md)"
+            advice = (
+                "restore into a new cluster, made with wgmap-server init (docs/operate/backup.md)"
+            )
             raise RefusedError(Reason.NOT_EMPTY, f"it has {label}; {advice}")
     if len(state.audit) > MAX_FRESH_AUDIT:
         raise RefusedError(Reason.NOT_EMPTY, "it has a long audit trail")

@@ -12,7 +12,7 @@ from wgmap_cluster.state.prefixes import is_covered, text
 from wgmap_cluster.state.rows import Invitation, Peer, Role, Row, Tenant
 from wgmap_cluster.state.state import State
 
-WITH_KEY = "with its signing directory in $WGMAP_TRUST (docs/signing.md)"
+WITH_KEY = "with its signing directory in $WGMAP_TRUST (docs/reference/signing.md)"
 _ADDING_COMMANDS = {"host": "invite", "group": "group add", "device": "device add"}
 
 

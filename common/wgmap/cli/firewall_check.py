@@ -2,7 +2,7 @@
 
 A firewall that denies by default also filters the inside of our tunnels. Each ``Opening`` that a
 daemon needs is tested with a packet, so the check works with any firewall. Its advice has the
-commands of docs/firewalls.md.
+commands of docs/deploy/firewalls.md.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ def check(openings: Iterable[Opening], tunnels: Container[str] = ()) -> list[Fin
     try:
         results = asyncio.run(_probe_all(openings, tunnels))
     except WgmapError as error:
-        advice = "compare it with the guide docs/firewalls.md"
+        advice = "compare it with the guide docs/deploy/firewalls.md"
         return [warned(CHECK, f"it cannot be tested: {error}", advice)]
     findings = [_describe_drop(opening) for opening, is_open in results if not is_open]
     if findings or not results:

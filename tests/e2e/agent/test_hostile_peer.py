@@ -30,7 +30,7 @@ DATA_PORT = 51820
 CONTROL_PORT = 51823  # the agent's
 IP_TRANSPARENT = 19  # lets a socket send from an address that its host does not have
 FLOOD = 30_000  # messages: several times what the agent's socket holds
-MESSAGES_PER_S = 2_000  # as docs/architecture.md says
+MESSAGES_PER_S = 2_000  # as docs/internals/architecture.md says
 MESSAGE_BURST = 2_500
 EARLY = b"\xe1" + bytes(39)
 

@@ -1,6 +1,6 @@
 """An agent runs on a server's machine, and that server is the only one to survive.
 
-The tests share a lab, and the last one follows docs/recovery.md.
+The tests share a lab, and the last one follows docs/operate/recovery.md.
 """
 
 import json

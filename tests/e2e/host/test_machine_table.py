@@ -1,6 +1,6 @@
 """The table of a shared gateway's machine in a real kernel, against root in a tenant's namespace.
 
-The first tests walk the table "Machine of a shared gateway" of docs/packet-filter.md, cell by cell.
+The first tests walk the table "Machine of a shared gateway" of docs/internals/packet-filter.md, cell by cell.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""Walks the tables "Control tunnel" and "Server" of docs/packet-filter.md, cell by cell.
+"""Walks the tables "Control tunnel" and "Server" of docs/internals/packet-filter.md, cell by cell.
 
 Every interface of the host is a TUN device. The kernel has dealt with a packet when the write
 returns, so nothing waits. The host forwards, and without rules every packet passes.

@@ -9,7 +9,11 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
 # Each document has more claims than this number.
-DOCUMENTS = {"docs/failure-modes.md": 10, "docs/security.md": 15, "docs/test-results.md": 30}
+DOCUMENTS = {
+    "docs/operate/failure-modes.md": 10,
+    "docs/operate/security.md": 15,
+    "docs/internals/test-results.md": 30,
+}
 _ROW = re.compile(r"^\| (?P<claim>[^|]+) \| (?P<tests>[^|]+) \|$", re.MULTILINE)
 _TEST = re.compile(r"`(?P<file>tests/[\w/]+\.py)::(?P<name>test_\w+)`")
 

@@ -7,7 +7,7 @@ import pytest
 from support.documents import pages
 from support.documents.pages import GUIDES, WORKSTATION, Step
 
-FOLLOWED = ("quickstart", "wg-quick", *GUIDES)
+FOLLOWED = ("start/quickstart", "deploy/wg-quick", *GUIDES)
 
 
 @pytest.mark.parametrize("name", FOLLOWED)

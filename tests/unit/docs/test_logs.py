@@ -26,7 +26,7 @@ def test_the_fields_of_log_lines_are_those_that_are_documented() -> None:
         for path in (ROOT / part).rglob("*.py")
     ]
     used = {name for path in sources for name in logged(ast.parse(path.read_text()))}
-    text = (ROOT / "docs/monitoring.md").read_text()
+    text = (ROOT / "docs/operate/monitoring.md").read_text()
     section = text.partition("## Logs")[2].partition("\n#")[0]
     rows = re.findall(r"^\| (`.*?) \|", section, flags=re.MULTILINE)
     documented = {name for row in rows for name in re.findall(r"`(\w+)`", row)}

@@ -2,7 +2,7 @@
 
 Programs and access rules trust an overlay address because WireGuard has checked it. But Linux takes
 any source, and each of its own addresses, on any interface. So these chains name what may pass, and
-drop the rest; docs/packet-filter.md shows them as tables. They track no connections. Start reading
+drop the rest; docs/internals/packet-filter.md shows them as tables. They track no connections. Start reading
 at ``chains``.
 """
 

@@ -16,7 +16,7 @@ from wgmap_cluster.admin.api.executor import BARRIER_TIMEOUT_S, NO_QUORUM, requi
 from wgmap_cluster.log.interface import LogError, LogReader
 from wgmap_cluster.state.machine import Machine
 
-_ADVICE = "see wgmap status, or if a majority is lost for good, docs/recovery.md"
+_ADVICE = "see wgmap status, or if a majority is lost for good, docs/operate/recovery.md"
 
 
 class ReadBarrier:

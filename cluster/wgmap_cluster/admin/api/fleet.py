@@ -127,7 +127,9 @@ class FleetSummary:
             if count := state.unsigned_count(number):
                 label = state.tenant_label(number)
                 what = f"the signed hosts of tenant {label} reject {count} of its peers as unsigned"
-                fix = "invite those again with --replace (docs/signing.md), or delete them"
+                fix = (
+                    "invite those again with --replace (docs/reference/signing.md), or delete them"
+                )
                 yield {"tenant": label, "what": what, "fix": fix}
 
     def _gateway_warnings(self) -> Iterator[WarningView]:

@@ -35,7 +35,7 @@ def explain(settings: EtcdSection, error: EtcdError, expiry: datetime | None) ->
         return Problem(
             f"etcd's quota is full ({error.detail})",
             "compact and defragment etcd, run etcdctl alarm disarm, and give etcd"
-            " --auto-compaction-retention=1h (docs/etcd.md)",
+            " --auto-compaction-retention=1h (docs/reference/etcd.md)",
         )
     if error.status is Status.UNAUTHENTICATED:
         return Problem(f"etcd cannot be used: {error.detail}", "correct the files in [etcd]")
@@ -43,7 +43,7 @@ def explain(settings: EtcdSection, error: EtcdError, expiry: datetime | None) ->
         return Problem(
             f"etcd refuses this server ({error.detail})",
             "give the etcd user that is the common name of etcd.certificate the right to read and"
-            f" write below {settings.prefix} (docs/etcd.md)",
+            f" write below {settings.prefix} (docs/reference/etcd.md)",
         )
     if expiry is not None and expiry < datetime.now(UTC):
         return _certificate_problem(expiry)
@@ -60,7 +60,7 @@ def explain_loss(loss: str) -> Problem:
     return Problem(
         f"etcd was restored, emptied or edited: {loss}",
         "restart no server, because only their memory has all data; run wgmap backup on each, and"
-        " restore the one with the highest index below a new etcd.prefix (docs/etcd.md)",
+        " restore the one with the highest index below a new etcd.prefix (docs/reference/etcd.md)",
     )
 
 

@@ -2,7 +2,7 @@
 
 Inside these tunnels an address proves who speaks, and the far end must reach only the daemon. So
 only the daemon sends into them, only the listed packets come out, nothing is forwarded, and their
-addresses are valid nowhere else. docs/packet-filter.md has the tables.
+addresses are valid nowhere else. docs/internals/packet-filter.md has the tables.
 
 No rule uses ``ct``, because a single one makes Linux track all connections of the host.
 """

@@ -1,6 +1,6 @@
 """The promises by which the random scenario is judged, besides the lab's own ``Invariants``.
 
-The numbers are those of the invariants in docs/architecture.md.
+The numbers are those of the invariants in docs/internals/architecture.md.
 """
 
 from collections.abc import Sequence

@@ -78,7 +78,7 @@ async def test_a_server_that_has_just_died_is_no_part_of_the_quorum(cluster: Clu
 async def test_without_a_quorum_a_replacement_points_to_the_recovery(cluster: Cluster) -> None:
     cluster.log.quorum = False
     ended = await wgmap(cluster, "server", "invite", "ms3", "--replace")
-    assert "docs/recovery.md" in ended.err
+    assert "docs/operate/recovery.md" in ended.err
 
 
 async def test_status_names_a_server_that_has_no_vote_yet(tmp_path: Path) -> None:

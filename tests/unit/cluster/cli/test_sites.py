@@ -52,7 +52,7 @@ async def report(cluster: Cluster, name: str, refusal: str) -> None:
 async def test_the_guides_commands_work_at_a_shared_gateway(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    guide = pages.read("stock-routers")
+    guide = pages.read("customers/stock-routers")
     policy = tmp_path / "policy.toml"
     policy.write_text(re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)[0])
     await run(cluster, f"gateway add edge --address 192.0.2.100 --key {KEY}")

@@ -63,7 +63,7 @@ def test_a_failing_test_refuses_the_file(checks: str, message: str) -> None:
 
 
 def test_the_guides_example_is_valid() -> None:
-    guide = Path(__file__).parents[4] / "docs/access-rules.md"
+    guide = Path(__file__).parents[4] / "docs/customers/access-rules.md"
     example = guide.read_text().partition("```toml\n")[2].partition("```")[0]
     assert file.parse(example).checks == 2
 

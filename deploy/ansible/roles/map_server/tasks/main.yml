@@ -9,7 +9,7 @@
     fail_msg: >-
       map_server_etcd_endpoints, map_server_etcd_prefix: {{ inventory_hostname }} keeps its log
       {{ 'in etcd below ' ~ map_server_prefix_in_use if map_server_prefix_in_use else 'on its own disk' }},
-      and a deployment does not move it. Undo the change, or see "Use etcd" in docs/ansible.md.
+      and a deployment does not move it. Undo the change, or see "Use etcd" in docs/deploy/ansible.md.
     quiet: true
   vars:
     map_server_prefix_in_use: >-
