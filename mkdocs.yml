@@ -21,6 +21,7 @@ theme:
   features: [content.code.copy, navigation.tabs, navigation.top, toc.follow, search.highlight]
 plugins: [search]
 hooks: [scripts/mkdocs_hooks.py]
+extra_css: [site.css]
 markdown_extensions:
   - tables
   - admonition
@@ -61,16 +62,16 @@ nav:
       - operate/failure-modes.md
       - operate/security.md
   - Reference:
-      - reference/cli.md
-      - reference/configuration.md
-      - reference/ansible.md
-      - reference/api.md
-      - reference/metrics.md
+      - Command line: reference/cli.md
+      - Configuration: reference/configuration.md
+      - Ansible variables: reference/ansible.md
+      - Admin API: reference/api.md
+      - Metrics: reference/metrics.md
       - reference/quotas.md
       - reference/signing.md
       - reference/etcd.md
       - reference/packages.md
-      - reference/nftables.md
+      - nftables rules: reference/nftables.md
       - reference/glossary.md
       - CHANGELOG.md
   - Internals:
