@@ -67,11 +67,12 @@ BOUNDS = {"gt": "above", "ge": "from", "lt": "below", "le": "to"}
 
 
 def configuration() -> str:
-    """Describe the keys of both programs' files."""
+    """Describe the keys of the server's and the agent's configuration files."""
     return (
         GENERATED_NOTICE
-        + "# Configuration\n\nTOML. An unknown key, or a value out of its bounds, is an error that"
-        " names it. A key without a default must be given.\n\n## wgmap-server\n\n"
+        + "# Configuration\n\nThe configuration files are TOML. An unknown key, or a value out of"
+        " range, is an error that names the key. A key without a default is required."
+        "\n\n## wgmap-server\n\n"
         + "\n".join(sections(ServerConfig, ""))
         + "\n## wgmap-agent\n\nThe agent combines two files. `identity.toml` in its state"
         " directory comes from `wgmap-agent join` or `wgmap peer add`, has all required keys, and"
@@ -173,8 +174,8 @@ def metrics() -> str:
     return (
         GENERATED_NOTICE
         + "# Metrics\n\n`GET /metrics` at `metrics.listen`, in Prometheus' text format, next to"
-        " `GET /health/live` and `GET /health/ready` (see [monitoring](../operate/monitoring.md)). A"
-        " counter starts at 0 when its process starts. The names in the last column are those of"
+        " `GET /health/live` and `GET /health/ready` (see [monitoring](../operate/monitoring.md))."
+        " A counter starts at 0 when its process starts. The names in the last column are those of"
         " `GET /v1/counters` and of `wgmap-agent status`.\n\n## wgmap-server\n\n"
         + _metrics([*server, *server_metrics.gateway_families({})], *servers)
         + "\n## wgmap-server on etcd\n\nThese replace the metrics of Raft.\n\n"
@@ -203,7 +204,8 @@ def _metrics(families: Iterable[Metric], *catalogues: Catalogue) -> str:
 API = """\
 # Admin API
 
-HTTP with JSON, on the admin socket or [over TLS](../operate/servers.md#open-the-api-to-other-machines)
+The REST API uses HTTP with JSON, on the admin socket or
+[over TLS](../operate/servers.md#open-the-api-to-other-machines)
 with a bearer token. `GET /v1/openapi.json` has the schemas, also of events, and the headers of
 responses. Errors follow RFC 9457.
 
@@ -213,18 +215,22 @@ responses. Errors follow RFC 9457.
   since, the status is 412.
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client
   [continues](../customers/provisioning.md#follow-the-events) with `Last-Event-ID`.
-  One token can hold 8 streams. No limit is shared, so no token can take another's.
+  One token can hold 8 streams. Tokens share no limit on streams, so one cannot lock out another.
 - **Tenants.** A token with a tenant may use only the routes that are marked for tenants, and
   sees only that tenant. Elsewhere `tenant` is a tenant's name. It can be left out if only
   one tenant has a peer of that name; new peers and invitations are then in `default`.
-- **Repetition.** Every change [can be repeated](../customers/provisioning.md#repeat-a-request) without harm.
-- **Limits.** A token may send 50 requests per second, on 16 connections; beyond that the status is
-  429. All tokens of a tenant together have twice that, and may send 2 MB on one connection.
+- **Idempotency.** Every change
+  [can be repeated](../customers/provisioning.md#repeat-a-request) without harm.
+- **Rate limits.** A token may send 50 requests per second, on 16 connections; beyond that the
+  status is 429. All tokens of a tenant together have twice that, and may send 2 MB on one
+  connection.
   A connection without a token is closed after one answer, or after 10 s. A tenant also gets
-  429 beyond [its share of the log](../customers/tenants.md#shares). `Retry-After` has the seconds to wait.
+  429 beyond [its share of the log](quotas.md#tenants).
+  `Retry-After` has the seconds to wait.
 - **Roles.** Only the methods below exist; there is no `HEAD` or `OPTIONS`. A client of the socket
   has the role `admin`, unless it names a lower one in the header `Wgmap-Role`. The routes of the
-  role `gateway` are open to the token of that seat, which opens no other, and to `admin`.
+  role `gateway` are open to `admin`, and to the token of that seat of a shared gateway. Such a
+  token can use no other route.
 
 """
 
@@ -284,7 +290,7 @@ def _describe_command(context: click.Context) -> Iterator[str]:
 
 
 def ansible() -> str:
-    """Describe the variables of each role."""
+    """Describe the variables of each Ansible role."""
     parts = [
         GENERATED_NOTICE
         + "# Ansible variables\n\nSet them in the [inventory](../deploy/ansible.md#deploy).\n"
@@ -308,7 +314,7 @@ def ansible() -> str:
 
 
 def nftables() -> str:
-    """Describe the rules of each role."""
+    """Describe the nftables rules of each role, such as host, router and server."""
     return GENERATED_NOTICE + describe_rules()
 
 

@@ -108,7 +108,7 @@ def measure(run: Run) -> Iterator[Sample]:
 
 
 async def _change(directory: Path, size: int, peers_each: int, texts: Sequence[str]) -> list[float]:
-    """Start with the first policy, and return the duration of the switch to each of the others."""
+    """Apply the first policy, and return how long the switch to each further policy takes."""
     first, *others = map(tables.policy_rows, texts)
     indexes = itertools.count(1)
     durations_s = []

@@ -37,7 +37,7 @@ def many_rules(count: int, first_port: int) -> str:
 
 
 def policy_rows(text: str) -> list[Row]:
-    """Return the pieces of a policy, and last the row that puts it in force."""
+    """Return the rows with a policy's chunks, followed by the row that activates it."""
     data = file.parse(text).document.encode()
     digest = sha256(data).digest()
     pieces = (

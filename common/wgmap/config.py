@@ -48,7 +48,7 @@ def _parsed_with(parse: Callable[[str], T], kind: type | tuple[type, ...]) -> Pl
 
 
 def explained(reason: str) -> WrapValidator:
-    """Return a validator that gives this reason if a constraint before it fails."""
+    """Return a pydantic validator that reports ``reason`` if an earlier constraint fails."""
 
     def validate(value: object, handler: ValidatorFunctionWrapHandler) -> object:
         try:

@@ -1,8 +1,8 @@
-"""Makes the text of servers and identity providers harmless for a terminal.
+"""Escapes untrusted text from servers and identity providers before a terminal shows it.
 
-A terminal obeys control characters, so a stolen server could erase a command's output and show a
-device's file of its own. Two rules prevent that. A client decodes each answer with ``loads``, which
-escapes them. An error or a warning is printed through ``one_line``, which leaves it too few
+A terminal obeys control characters, so a compromised server could erase a command's output and show
+a device's file of its own. Two rules prevent that. A client decodes each answer with ``loads``,
+which escapes them. An error or a warning is printed through ``one_line``, which leaves it too few
 rows for a QR code.
 """
 

@@ -78,7 +78,9 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
     return played, [line for line in asked.read_text().splitlines() if " list" not in line]
 
 
-def test_a_host_gets_its_own_invitation_whatever_facts_it_returns(control: ControlHost) -> None:
+def test_a_host_that_forges_ansible_facts_gets_only_its_own_invitation(
+    control: ControlHost,
+) -> None:
     played, changes = enrol_liar(control)
     assert changes == ["invite liar --tenant default --replace"], played.output
     assert played.code == 0, played.output
@@ -90,7 +92,9 @@ def test_a_missing_tenant_is_made_before_its_host_is_invited(control: ControlHos
     assert changes == [made, "invite liar --tenant acme"], played.output
 
 
-def test_nobody_is_invited_while_facts_override_variables(control: ControlHost) -> None:
+def test_no_host_is_invited_while_ansible_facts_can_override_variables(
+    control: ControlHost,
+) -> None:
     (control.directory / "ansible.cfg").unlink()
     played, changes = enrol_liar(control)
     assert changes == []

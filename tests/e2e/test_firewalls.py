@@ -99,7 +99,7 @@ def connect(source: str, target: str, address: object) -> None:
         wait_until(is_connected, f"{source} connects to {address}")
 
 
-def test_doctor_names_what_is_dropped_and_the_guide_opens_it(site: Site) -> None:
+def test_doctor_names_the_blocked_ports_and_the_guides_commands_open_them(site: Site) -> None:
     """One test has all steps, because each needs the firewalls of those before it."""
     open_servers(site)
     join_behind_closed_firewall(site)

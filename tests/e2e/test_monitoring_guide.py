@@ -26,11 +26,11 @@ def test_the_packages_alerts_fire_for_a_server_after_init(tmp_path: Path) -> Non
         assert (tmp_path / path).is_file()
     settings = re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[0]
     settings = settings.replace("/usr/", f"{tmp_path}/usr/").replace("15s", "2s")
-    folder = tmp_path / "ms1"
-    folder.mkdir()
-    (folder / "prometheus.yml").write_text(settings)
+    directory = tmp_path / "ms1"
+    directory.mkdir()
+    (directory / "prometheus.yml").write_text(settings)
 
-    with netbed("mon") as bed, shell(folder, bed.namespace("ms1").name) as host:
+    with netbed("mon") as bed, shell(directory, bed.namespace("ms1").name) as host:
 
         def run(command: str) -> str:
             code, printed = host.run(command, 3 * TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Views of stored data that the recording and the tests share."""
+"""Helpers that read stored logs and rows, for both ``record.py`` and the format tests."""
 
 from enum import Enum
 from pathlib import Path

@@ -68,7 +68,7 @@ def json_lines(path: Path) -> list[Any]:
 
 
 def assert_kept(old: Any, new: Any, place: str) -> None:
-    """Compare two JSON values, of which the new one may have further fields."""
+    """Assert that a new JSON value keeps all fields of the recorded one; it may have more."""
     if isinstance(old, dict):
         for name in old:
             assert_kept(old[name], new[name], f"{place}.{name}")

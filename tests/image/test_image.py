@@ -149,7 +149,7 @@ def assert_traffic_flows(lab: Lab, name: str = PEER) -> None:
         assert first_reply_ms(agent.netns, prefix.partition("/")[0], TIMEOUT_S) is not None
 
 
-def test_the_image_has_what_the_agent_runs_and_no_build_tools(podman: Podman) -> None:
+def test_the_image_has_the_programs_that_the_agent_runs_and_no_build_tools(podman: Podman) -> None:
     programs = "wireguard-go nft cc gcc as ld make pip /opt/wgmap/bin/pip"
     script = f"for program in {programs}; do command -v $program; done"
     with podman.container("--entrypoint=sh", command=("-c", script)):

@@ -44,7 +44,7 @@ class Tenant:
 
     @property
     def inside(self) -> Machine:
-        """Its network namespace on web1."""
+        """The tenant's network namespace on web1."""
         return Machine(f"wgmap-tenant-{self.slot}", "")
 
     def wait_until_connected(self) -> None:
@@ -143,7 +143,7 @@ class Pair:
         return int(self.first.run(f"systemctl show --value --property=MainPID {tenant.units[0]}"))
 
     def remains(self, tenant: Tenant) -> list[str]:
-        """Return the kinds of things that web1 has of a tenant."""
+        """Return the kinds of a tenant's resources that still exist on web1."""
         run = self.first.run
         found = {
             "units": run(f"systemctl list-units --all --no-legend wgmap-tenant-*@{tenant.slot}.*"),

@@ -68,7 +68,7 @@ class Machine:
         return self.changed(f"sysctl {name}={value}", f"sysctl {name}={before}")
 
     def dropping(self, incoming: str, outgoing: str) -> AbstractContextManager[None]:
-        """Lose the packets on the uplink that match expressions of nftables, during the block."""
+        """Drop the packets on the uplink that match nftables expressions, during the block."""
         table = f"""table inet path {{
             chain in {{ type filter hook prerouting priority -500; iif eth0 {incoming} drop; }}
             chain out {{ type filter hook postrouting priority 500; oif eth0 {outgoing} drop; }}

@@ -1,4 +1,4 @@
-"""Decides which of the settings that the map servers assign a host accepts (ADR 23).
+"""Decides which settings a host accepts from those that the map servers assign (ADR 23).
 
 Nothing here does I/O. Start reading at ``assignments``.
 """

@@ -1,4 +1,4 @@
-"""Decides which of the settings that the map servers assign this host takes (ADR 23).
+"""Validates the settings that the map servers assign to this host, and refuses some (ADR 23).
 
 An operator's token may be stolen, so the servers get no say about the host's other networks:
 
@@ -43,7 +43,7 @@ class Decision(NamedTuple):
 
 
 class NewestAnswer:
-    """Keeps the newest answer, because a server may answer from a slightly older state."""
+    """Keeps the newest assignment, because a server may answer from a slightly older state."""
 
     def __init__(self) -> None:
         self.answer: Answer | None = None
@@ -70,7 +70,7 @@ def decide(
     local: Collection[IPNetwork],
     certificate: Certificate | None = None,
 ) -> Decision:
-    """Return the settings to use in place of ``files`` and ``config``.
+    """Return the settings that the host accepts from an assignment, and its refusals.
 
     ``local`` has the directly connected networks, and the addresses of the map servers.
     """
@@ -163,7 +163,7 @@ def _check_overlay(
 def invaded_network(
     config: AgentConfig, prefix: IPNetwork, local: Collection[IPNetwork]
 ) -> IPNetwork | None:
-    """Return the local network that contains a prefix, unless the overlay has that part already."""
+    """Return the local network that contains a prefix, unless the overlay already covers it."""
     for network in local:
         ceded = (
             part for part in config.agent.overlay if part != network and is_inside(part, network)
@@ -204,7 +204,7 @@ def _overridden(
 
 
 def make_report(config: AgentConfig, digest: bytes = b"", reasons: Collection[str] = ()) -> Report:
-    """Return the report about the assignment with a digest, of which ``reasons`` refuse a part."""
+    """Return the host's report to the servers on an assignment, with its refusal ``reasons``."""
     refusal = "".join(char if " " <= char <= "~" else "?" for char in "; ".join(reasons))
     routes = tuple(map(prefix_to_bytes, config.agent.routes))
     return Report(0, __version__, routes, digest, refusal[:MAX_REFUSAL], config.agent.instance_id)

@@ -1,7 +1,8 @@
-"""Follows the settings that the map servers assign to this host (ADR 23). Nothing here does I/O.
+"""Applies the settings that the map servers assign to this host (ADR 23). Nothing here does I/O.
 
-``following`` and ``membership`` decide which parts of an assignment are acceptable. ``Assignments``
-keeps the result, passes it to the core, and tells its caller what to save and when to reload.
+``acceptance`` and ``membership`` decide which parts of an assignment are acceptable.
+``Assignments`` keeps the result, passes it to the core, and tells its caller what to save and when
+to reload.
 """
 
 from collections.abc import Collection
@@ -30,7 +31,7 @@ SUSPENDED_FIX = "ask the network's operator, who can run: wgmap peer resume, or 
 
 
 class Outcome(NamedTuple):
-    """The work that a new assignment leaves to the caller, besides the core's output."""
+    """What the caller must do after a new assignment: the files to save, and whether to reload."""
 
     identity: dict[str, Any] | None  # the content for the identity file; None if that stays
     needs_reload: bool  # The next core sends the report, once the kernel has been changed.
@@ -43,7 +44,7 @@ class Assignments:
     Attributes:
         config: The configuration for the next core.
         report: The report that each core must send when it starts.
-        trust: The judge of certificates for each core, if the host is signed.
+        trust: The certificate verifier for each core, if the host is signed.
     """
 
     def __init__(self, files: Files, problems: Problems, trust: Trust | None = None) -> None:
@@ -99,10 +100,10 @@ class Assignments:
         *,
         may_be_exit: bool,
     ) -> Outcome | None:
-        """Follow the settings in a map server's answer. Return None if they are old or known.
+        """Apply the assignment in a map server's answer. Return None if it is old or known.
 
         ``local`` has the directly connected networks, and the addresses of the map servers.
-        ``may_be_exit`` is the servers' former word on that, as the core has saved it.
+        ``may_be_exit`` is the servers' previous permission to be an exit, as the core has saved it.
         """
         last = self._newest.answer
         assigned = answer.assignment
@@ -130,7 +131,7 @@ class Assignments:
         return Outcome(None if identity == former_identity else identity, needs_reload, credentials)
 
     def _take(self, now: float, assigned: Assignment, local: Collection[IPNetwork]) -> Group | None:
-        """Take the acceptable part of an assignment, and name the rest.
+        """Apply the acceptable part of an assignment, and report the rest as a problem.
 
         Returns the acceptable part of the host's group.
         """

@@ -18,7 +18,7 @@ DEFAULT_DOMAIN = NamesSection().domain
 
 
 class Claims(NamedTuple):
-    """The servers' settings for a host, as far as a certificate limits them."""
+    """A host's name, prefixes, overlay and domain: the settings that its certificate limits."""
 
     name: str
     prefixes: Collection[IPNetwork]
@@ -59,12 +59,12 @@ def refusal(certificate: Certificate, claims: Claims) -> str:
 
 
 def stored_refusal(certificate: Certificate, files: Files) -> str:
-    """Like ``refusal``, for a host's files. Raises ConfigError if they are invalid."""
+    """Return why the certificate rejects a host's stored settings, or "". Raises ConfigError."""
     return refusal(certificate, Claims.of(check(files.identity, Identity, "the identity")))
 
 
 def conform(certificate: Certificate, files: Files) -> Files:
-    """Return the files with the certificate's own settings, unless it allows those in them.
+    """Return the host's files, with the certificate's settings in place of uncertified ones.
 
     A new certificate may come without a usable assignment, and a crash may save only the former.
     """

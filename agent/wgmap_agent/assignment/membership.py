@@ -1,6 +1,6 @@
-"""Decides which of its group's prefixes this host takes while it holds them (ADR 26).
+"""Decides which of its group's prefixes this host accepts to serve as the holder (ADR 26).
 
-The rules of ``following`` apply to a group as they do to the host's own prefixes. In addition, the
+The rules of ``acceptance`` apply to a group as they do to the host's own prefixes. In addition, the
 pools for devices are taken only if the host's own file names a gateway key. A signed host takes
 only the prefixes in its certificate. Nothing here does I/O.
 """
@@ -21,7 +21,7 @@ from wgmap_agent.core.types import Group
 
 
 class Role(NamedTuple):
-    """This host's part in its group and as an exit, as ``Service`` tells it to the gateway."""
+    """This host's role: its group, whether it is the holder, and whether it is an exit."""
 
     config: AgentConfig
     group: Group | None = None  # with the prefixes and pools that the host accepts
@@ -100,7 +100,7 @@ def _refusals(
 def _overlapped(
     config: AgentConfig, group: Group, prefix: IPNetwork, local: Collection[IPNetwork]
 ) -> IPNetwork | None:
-    """Return a network of this host from which a prefix of its group would take addresses."""
+    """Return a local network of this host that a prefix of its group overlaps."""
     is_pool = prefix in group.pools
     if is_pool and (named := next(filter(prefix.overlaps, config.underlay.local_networks), None)):
         return named
@@ -126,7 +126,7 @@ def _is_certified(certificate: Certificate, prefix: IPNetwork, *, is_pool: bool)
 
 
 def _without(group: Group, refused: Collection[IPNetwork]) -> Group:
-    """Leave out the refused prefixes, and the gateway's addresses in refused pools."""
+    """Return a group without the refused prefixes, and the gateway's addresses in such pools."""
     if not refused:
         return group
     refused_pools = [pool for pool in group.pools if pool in refused]

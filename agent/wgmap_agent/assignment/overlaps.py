@@ -1,4 +1,4 @@
-"""Assigns the addresses that both the overlay and a local link of this host use.
+"""Resolves overlaps between the overlay and this host's directly connected networks.
 
 The overlay wins, unless `agent.toml` names them. DHCP and router advertisements have no say:
 any neighbour can send those, and would then get the packets for a peer in the clear. A host
@@ -33,7 +33,7 @@ def offered(
 def hidden(
     config: AgentConfig, lans: Collection[IPNetwork], connected: Mapping[IPNetwork, str]
 ) -> dict[IPNetwork, str]:
-    """Return the parts of the ``connected`` networks that the overlay takes, with their links."""
+    """Return the parts of ``connected`` networks that the overlay shadows, with their links."""
     kept = (*config.underlay.local_networks, *offered(config, lans, connected), *lans)
     return {
         part: interface
@@ -49,7 +49,7 @@ def lost(
     connected: Mapping[IPNetwork, str],
     addresses: Iterable[IPAddress],
 ) -> dict[IPNetwork, str]:
-    """Return the ``hidden`` networks that can have other machines, with their links.
+    """Return the shadowed local networks that can have other machines, with their links.
 
     Linux gives an IPv6 address a route of its own, so the host's ``addresses`` are left out.
     """
@@ -59,14 +59,14 @@ def lost(
 
 
 def describe(networks: Mapping[IPNetwork, str]) -> str:
-    """Say that the overlay hides some ``lost`` networks."""
+    """Return the message that overlay routes shadow these local networks."""
     places = [f"{network} on {interface}" for network, interface in networks.items()]
     more = f" and {len(places) - MAX_NAMED} more" if len(places) > MAX_NAMED else ""
     return f"the overlay hides the machines in {', '.join(places[:MAX_NAMED])}{more}"
 
 
 def problems(config: AgentConfig, networks: Mapping[IPNetwork, str]) -> Iterator[Note]:
-    """Yield one problem for all ``lost`` networks, unless the host's owner has chosen."""
+    """Yield one problem for all shadowed local networks, unless the configuration decides."""
     if networks and not config.underlay.has_chosen:
         fix = (
             f"to reach them, such as a DNS server, name them in {SETTING}; to reach the peers with"
@@ -87,7 +87,7 @@ def notes(config: AgentConfig, networks: Mapping[IPNetwork, str]) -> Iterator[No
 
 
 def peers_inside(peers: Iterable[PeerStatus], lans: Collection[IPNetwork]) -> Iterator[Note]:
-    """Name the peers whose addresses a router's own networks have too."""
+    """Return notes on the peers whose addresses lie inside this router's own networks."""
     for peer in peers if lans else ():
         for prefix in map(ip_network, peer.eids):
             if prefix.num_addresses == 1 and is_covered(prefix, lans):

@@ -26,12 +26,12 @@ _PURPOSES = (Purpose.REFRESH, Purpose.REFRESH, Purpose.REVALIDATE, Purpose.CONTA
 
 
 def purpose_of(nonce: int) -> Purpose:
-    """Return the purpose that a nonce states."""
+    """Return the purpose of a Map-Request, from the top two bits of its nonce."""
     return _PURPOSES[nonce >> SEQUENCE_BITS]
 
 
 def sequence_of(nonce: int) -> int:
-    """Return a nonce without its purpose."""
+    """Return the sequence number of a nonce: all bits but those of its purpose."""
     return nonce & _SEQUENCE_MASK
 
 

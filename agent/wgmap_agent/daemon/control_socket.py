@@ -50,7 +50,7 @@ log = Log("agent.operator")
 
 
 class ControlSocket:
-    """Serves requests, even while the agent is still waiting to start."""
+    """Serves the ``wgmap-agent`` commands on a unix socket, even before the agent has started."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -263,7 +263,7 @@ def _rejection(trace: Trace) -> str | None:
 
 
 def _certificate_steps(trust: Trust, traces: Iterable[Trace]) -> list[Step]:
-    """Return a step for each different verdict on the servers' answers."""
+    """Return a trace step for each distinct result of checking the answers' certificates."""
     steps: dict[object, Step] = {}
     for trace in traces:
         if rejected := _rejection(trace):
@@ -275,7 +275,7 @@ def _certificate_steps(trust: Trust, traces: Iterable[Trace]) -> list[Step]:
 
 
 def _mutual_step(trust: Trust, trace: Trace) -> Step:
-    """Describe an accepted certificate, whose floor tells whether the peer accepts ours."""
+    """Return the trace step on whether the peer accepts our certificate, given its floor."""
     peer = verify(trust.credentials.signer, certificate_in(trace.records[0].proof)).certificate
     if trust.own.certificate.serial < peer.floor:
         cause = "whose certificate has been ended by renewals: run `wgmap trust renew`"

@@ -34,7 +34,9 @@ from wgmap_agent.core.control.retries import Attempts, RetrySchedule
 from wgmap_agent.core.schedule import NEVER, BoundedDict, Timers
 
 POLL_INTERVAL_S = 0.5  # from one answer about changes to the next query
-MAX_PENDING = 2_048  # queries of each type, so that a flood of one type leaves room for the other
+MAX_PENDING = (
+    2_048  # queries of each type, so that a flood of one type leaves capacity for the other
+)
 # Refreshes go out at 1,000 a second, which is a third of what a server allows a peer.
 REFRESH_BATCH = 20
 REFRESH_INTERVAL_S = 0.02
@@ -49,23 +51,23 @@ OnAnswer: TypeAlias = Callable[[float, Any, Any], None]
 
 
 class ChangeSet(NamedTuple):
-    """The news of one poll."""
+    """The changes that one poll of the map servers has reported."""
 
     has_policy: bool
     prefixes: tuple[IPNetwork, ...] | None  # whose answers may have changed; None: all of them
 
 
 class Listener(Protocol):
-    """The recipient of the messages that answer no query of a caller."""
+    """Receives the servers' messages that answer no query: change sets and hints."""
 
     def on_changes(self, now: float, changes: ChangeSet) -> None:
-        """Take the result of a poll, which may be empty. The first one precedes all answers."""
+        """Handle the result of a poll, which may be empty. The first precedes all answers."""
 
     def on_hinted(self, now: float, hinted: Hinted) -> None:
-        """Take another member's hint."""
+        """Handle another member's hint that a device is connected there."""
 
     def on_outdated_hint(self, now: float, hinted: Hinted) -> None:
-        """Take a hint whose device may have changed since, and must be asked for."""
+        """Handle a hint whose device may have changed since, and must be looked up."""
 
 
 @dataclass(slots=True)
@@ -88,7 +90,7 @@ class _Ahead(NamedTuple):
 
 
 class ServerClient:
-    """Sends queries and polls on the agent's ``RetrySchedule``."""
+    """Sends a gateway's queries and polls to the map servers, on the agent's ``RetrySchedule``."""
 
     def __init__(
         self,
@@ -121,7 +123,7 @@ class ServerClient:
 
     @property
     def is_refreshing(self) -> bool:
-        """Whether a change that the feed has named still waits for its answer."""
+        """Whether a changed device or pair still waits for its new answer from a server."""
         return bool(self._unconfirmed)
 
     @property
@@ -152,7 +154,7 @@ class ServerClient:
     def refresh(
         self, now: float, query: Query, on_answer: OnAnswer, *, is_urgent: bool = False
     ) -> None:
-        """Queue a query that is paced, and repeated until it is answered, is cancelled or fails.
+        """Queue a paced query that is retransmitted until it is answered, cancelled or fails.
 
         An urgent one goes to the front. The caller limits the queue: it has each query only once.
         """
@@ -171,7 +173,7 @@ class ServerClient:
         self._finish(query)
 
     def send_hint(self, hint: Hint) -> None:
-        """Send a hint once, to a server that had a lease just now. Nothing acknowledges it."""
+        """Send a hint about a device once, to a server that just had a lease. It gets no ACK."""
         server = self._feed_server or self._schedule().servers.all[0].info.control_address
         self._datagrams.append((server, encode(hint)))
 
@@ -209,7 +211,7 @@ class ServerClient:
                 self._listener.on_outdated_hint(now, message)
 
     def _attempt(self, now: float, query: Query | ChangeQuery, attempts: Attempts) -> float:
-        """Send a query to its next servers, and return the time of the following attempt."""
+        """Send a query to its next servers, and return the time of the next retransmission."""
         schedule = self._schedule()
         datagram = encode(query)
         for address in schedule.attempt(now, attempts):
@@ -236,8 +238,8 @@ class ServerClient:
             pending.on_answer(now, query, None)
 
     def _send_refreshes(self, now: float) -> None:
-        room = min(REFRESH_BATCH, MAX_PENDING_REFRESHES - self._pending_refreshes)
-        for _ in range(min(room, len(self._refreshes))):
+        capacity = min(REFRESH_BATCH, MAX_PENDING_REFRESHES - self._pending_refreshes)
+        for _ in range(min(capacity, len(self._refreshes))):
             query, on_answer = self._refreshes.popitem(last=False)
             self._finish(query)  # A pending one would not be repeated for ever.
             self._pending[type(query)][query] = _Pending(
@@ -278,7 +280,7 @@ class ServerClient:
     # The feed of changes
 
     def _is_current(self, query: Query, index: int) -> bool:
-        """Return whether an answer from the state at an index is as new as all that is known."""
+        """Return whether an answer from a log index is at least as new as all that is known."""
         if query in self._ahead and index < self._ahead[query].log_index:
             return False
         return self._last_changes is not None and index >= self._last_changes.position
@@ -313,7 +315,7 @@ class ServerClient:
         self._fail_overdue_refreshes(now)
 
     def _forget_ahead(self, before: float) -> None:
-        """Forget the answers from before a time. The feed has passed them, or their log is gone."""
+        """Forget old answers that were ahead of the change feed: it passed them, or was reset."""
         for query in [query for query, each in self._ahead.items() if each.received_at < before]:
             del self._ahead[query]
 

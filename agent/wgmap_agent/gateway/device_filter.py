@@ -12,23 +12,23 @@ from wgmap_agent.gateway.pairs import Pair, Pairs
 
 
 class DeviceFilter(Protocol):
-    """Enforces the policy for devices. It asks about pairs through the gateway's ``ServerClient``.
+    """Enforces the ACL for devices. It looks up address pairs through ``ServerClient``.
 
     Its timers are those of the client. After an event of its own, such as a packet, it calls the
     gateway's ``flush``, which sends the queries.
     """
 
     def on_changes(self, now: float, changes: ChangeSet, /) -> None:
-        """Take the result of a poll. They come twice a second while a server answers."""
+        """Handle the changes from a poll. They come twice a second while a server answers."""
 
     def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...], /) -> None:
-        """Take a device of a former run, which stays connected while no server answers."""
+        """Register a device of the previous run, which stays connected while no server answers."""
 
     def on_device(self, key: PublicKey, device: Device | None, /) -> None:
-        """Take a new or changed device before WireGuard gets it, or None when it has gone."""
+        """Register a new or changed device before WireGuard gets it; None means it is gone."""
 
     def is_ready(self) -> bool:
-        """Return whether the kernel enforces the last changes. If not, no device gets in."""
+        """Return whether the kernel enforces the latest ACL. If not, no device is admitted."""
         ...
 
 
@@ -41,7 +41,7 @@ class BaseFilter(ABC):
         self._is_current = False  # The tables are as ``_has_policy`` demands.
 
     def adopt(self, grants: Mapping[Pair, str] | None, *, has_policy: bool) -> None:
-        """Take over the pairs in the tables of a former run; None means that it left no tables."""
+        """Adopt the address pairs in the previous run's tables; None means it left no tables."""
         self._has_policy = has_policy or grants is not None
         self._pairs.adopt(grants or {})
 
@@ -69,4 +69,4 @@ class BaseFilter(ABC):
 
     @abstractmethod
     def apply(self) -> None:
-        """Bring the tables up to date, and then send the waiting packets again."""
+        """Bring the ACL tables up to date, and then reinject the queued packets."""

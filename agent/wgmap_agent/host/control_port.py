@@ -22,7 +22,7 @@ log = Log("agent")
 
 
 async def bind(config: AgentConfig, wireguard: WireGuardInterface, kernel: Kernel) -> AgentConfig:
-    """Bind a port, and return the configuration with that port. Raises WgmapError."""
+    """Bind the control interface's port; return a configuration with it. Raises WgmapError."""
     link = await kernel.network.link(kernel.network.index(wireguard.name))
     if not link.is_up:
         await _bring_up(wireguard, kernel, config.tun.mtu)
@@ -38,7 +38,7 @@ async def bind(config: AgentConfig, wireguard: WireGuardInterface, kernel: Kerne
 
 
 def with_port(config: AgentConfig, port: int) -> AgentConfig:
-    """Return a configuration with another ``control.port``."""
+    """Return a copy of the configuration with another ``control.port``."""
     control = config.control.model_copy(update={"port": port})
     return config.model_copy(update={"control": control})
 

@@ -52,7 +52,8 @@ class DataPort:
         try:
             self._send(endpoint, message)
         except OSError as error:
-            if error.errno != errno.EMSGSIZE:  # A probe that does not fit has served its purpose.
+            # An MTU probe that is too large has served its purpose.
+            if error.errno != errno.EMSGSIZE:
                 raise
         finally:
             self.socket.setsockopt(*self._mtu_discover, _PMTUDISC_DONT)

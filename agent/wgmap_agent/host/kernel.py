@@ -34,7 +34,7 @@ TUN_QUEUE = 4_096  # packets; the default of 500 drops half of a burst to 1,024 
 
 
 class Changed(IntEnum):
-    """Extent of the changes by other programs. A higher value includes the lower ones."""
+    """How much of the kernel's state other programs changed. A higher value includes the lower."""
 
     NOTHING = 0
     FOREIGN_ROUTES = 1  # packets may now leave the host from another address
@@ -42,7 +42,7 @@ class Changed(IntEnum):
 
 
 class Kernel:
-    """The network namespace of the thread that calls ``open_kernel``.
+    """Reads and changes the network state in the namespace of the caller of ``open_kernel``.
 
     Unless they say otherwise, its methods raise NetworkError.
     """
@@ -76,7 +76,7 @@ class Kernel:
     # Reading
 
     async def read(self) -> State:
-        """Return the entries of KINDS that the agent owns. ENODEV means that an interface is gone.
+        """Return the agent's links, addresses, routes and rules. ENODEV: an interface is gone.
 
         A link that is down counts as missing.
         """
@@ -150,7 +150,7 @@ class Kernel:
             return Changed.STATE
 
     def _classify(self, event: netlink.Frame) -> Changed:
-        """Judge an event by its header, because a routing daemon can cause thousands a second."""
+        """Classify a netlink event by its header: a routing daemon can cause thousands a second."""
         if event.port == self.network.port:
             return Changed.NOTHING
         if route_protocol(event) in {None, PROTOCOL}:

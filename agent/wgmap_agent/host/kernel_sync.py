@@ -1,4 +1,4 @@
-"""The agent's slow work on the kernel, for which no packet waits.
+"""Reconciles the kernel's links, routes and rules with the core: slow work, off the packet path.
 
 A *scan* computes the base state from the underlay, and passes the kernel's state to the core. The
 core's changes of links, routes and rules are then applied here, one by one. The routes of tunnels
@@ -38,7 +38,7 @@ log = Log("agent")
 
 
 class PacketPath(Protocol):
-    """The members of ``Loop`` that the upkeep uses."""
+    """The members of ``Loop`` that ``KernelSync`` uses."""
 
     agent: Agent
     enforcement: Enforcement
@@ -52,7 +52,7 @@ class PacketPath(Protocol):
         """Apply the core's effects, and pass the slow ones to ``KernelSync.queue``."""
 
     def follow_deadline(self) -> None:
-        """Set the core's timer."""
+        """Set the timer for the core's next deadline."""
 
     def report_failure(self, *changes: StateChange) -> AbstractContextManager[None]:
         """Tell the core if the block fails to apply these changes."""
@@ -109,7 +109,7 @@ class KernelSync:
         self.underlay, self.base = await self._compute_base()
 
     async def run(self) -> NoReturn:
-        """Scan when that is due, and apply the queued changes."""
+        """Scan the kernel's state when that is due, and apply the queued changes."""
         self._report_lost_networks()
         while True:
             await self._work_due.wait()
@@ -120,7 +120,7 @@ class KernelSync:
                     await self._scan()
                     await self._path.apply()
                 await self._apply_changes()
-                self.tell_role()
+                self.report_role()
                 if is_scan_due:
                     await self._report_diversion()
                 await self._apply_tunnel_routes(ROUTE_BATCH)
@@ -138,7 +138,7 @@ class KernelSync:
     # Changes
 
     def queue(self, changes: list[StateChange]) -> None:
-        """Queue changes of KINDS. Each replaces an older change of its entry."""
+        """Queue changes of links, routes and rules. Each replaces an older change of its entry."""
         for change in order_changes(changes):
             entry = change.kind, change.name
             # The newer change takes its own place in the order.
@@ -202,19 +202,19 @@ class KernelSync:
         asyncio.get_running_loop().call_later(delay_s, self._work_due.set)
 
     def follow_config(self, config: AgentConfig) -> None:
-        """Schedule the scan and the new role that another ``control.port`` needs."""
+        """Schedule a scan and a role update after ``control.port`` has changed."""
         self._config = config
         self.schedule_scan(Changed.STATE)
 
     def follow_core(self) -> None:
         """Schedule the work that is due if the core has learned of servers, a policy or a role."""
-        # Each server needs a relay address and route, and the way to it ranks our addresses.
+        # Each server needs a relay address and route, and the route to it ranks our addresses.
         inputs = self._saved.servers, self._saved.resolved, self._saved.has_policy
         if inputs != self._inputs or self._is_base_for_holder != self._saved.is_holder:
             self._inputs = inputs
             self.schedule_scan(Changed.STATE)
         if self._role and self._role.regains != self._path.agent.attachment.regains:
-            self._work_due.set()  # Each round of ``run`` tells the role.
+            self._work_due.set()  # Each round of ``run`` reports the role.
 
     async def _scan(self) -> None:
         """Recompute the base state, and pass the kernel's state to the core.
@@ -274,7 +274,7 @@ class KernelSync:
         self._path.agent.on_group_address(now(), has_address=self.underlay.has_floating_address)
         self._is_base_for_holder = self._saved.is_holder
 
-    def tell_role(self) -> None:
+    def report_role(self) -> None:
         """Call ``on_role`` if the role has changed. The queued changes must be applied before."""
         agent = self._path.agent
         group = agent.identity.group
@@ -288,7 +288,7 @@ class KernelSync:
     # Problems that only an operator can solve
 
     def check_readiness(self) -> list[Note]:
-        """Return this host's obstacles to serving, and tell them to the status and the core."""
+        """Return why this host cannot forward for others; report it to the status and the core."""
         agent = self._path.agent
         reach = self.underlay.reach
         if agent.is_heard(now()):  # Behind a proxy, a host needs no route to the servers.
@@ -305,7 +305,7 @@ class KernelSync:
         return obstacles
 
     async def watch_forwarding(self) -> None:
-        """Check the readiness. If this host serves others, repeat that periodically."""
+        """Check that the host is ready to forward; periodically, if it serves others."""
         identity = self._path.agent.identity
         while True:
             self.check_readiness()
@@ -314,7 +314,7 @@ class KernelSync:
             await asyncio.sleep(FORWARDING_CHECK_S)
 
     def lost_networks(self) -> dict[IPNetwork, str]:
-        """Return the host's networks whose machines the overlay hides, with their links."""
+        """Return the connected networks that overlay routes shadow, with their interfaces."""
         lans = self._path.agent.identity.lans
         underlay = self.underlay
         return overlaps.lost(self._config, lans, underlay.networks, underlay.all_addresses)
@@ -324,7 +324,7 @@ class KernelSync:
         self._path.problems.replace(now(), overlaps, findings)
 
     async def _report_diversion(self) -> None:
-        """Report a rule of another program that ours could not get in front of."""
+        """Report another program's policy rule that precedes ours and diverts overlay traffic."""
         problems = self._path.problems
         with suppress(NetworkError):  # A link may just have been removed.
             network = self._kernel.network

@@ -16,7 +16,7 @@ log = Log("agent")
 
 
 class TlsLinks:
-    """One task for each link."""
+    """The agent's TLS links to map servers, each run by its own task."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Sends the core's trial probes (``dead_flows``) from new UDP ports, and reads the answers."""
+"""Probes a dead path from new UDP source ports (``dead_flows``), and reads the replies."""
 
 import asyncio
 import socket
@@ -24,7 +24,7 @@ class TrialProbes:
         self._timer: asyncio.TimerHandle | None = None
 
     def send(self, probes: list[OutgoingProbe]) -> None:
-        """End the former trial, and send these probes. A failure counts as packet loss."""
+        """Close the last trial's sockets, and send these probes. A failure counts as loss."""
         self.close()
         self._timer = asyncio.get_running_loop().call_later(LIFETIME_S, self.close)
         for source, destination, data in probes:

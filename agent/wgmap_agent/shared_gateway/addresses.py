@@ -24,7 +24,7 @@ HARDWARE_ADDRESS = "02:77:67:6d:61:70"
 
 
 class Link(NamedTuple):
-    """The link of a slot."""
+    """The veth link between the machine and one tenant's namespace: its name and addresses."""
 
     name: str  # of the machine's end
     machine_address: IPv4Address
@@ -52,7 +52,7 @@ class Link(NamedTuple):
 
 
 def link_of(slot: int) -> Link:
-    """Return the link of a slot."""
+    """Return the name and addresses of the veth link to a slot's namespace."""
     return Link(f"{LINK_PREFIX}{slot}", _ADDRESSES[2 * slot], _ADDRESSES[2 * slot + 1])
 
 

@@ -19,7 +19,7 @@ TIMEOUT_S = 10.0  # for one server
 
 
 class Api:
-    """A blocking client for one thread. Its methods raise WgmapError."""
+    """A blocking client of the map servers' API, for one thread. Its methods raise WgmapError."""
 
     def __init__(self, config: TenantsConfig, key: PublicKey) -> None:
         """``key`` is the public half of the machine's secret. Raises ConfigError."""
@@ -49,7 +49,7 @@ class Api:
         return listed
 
     def report(self, report: SeatReport) -> None:
-        """Send a report to any one server."""
+        """Send the machine's status report to any one map server."""
         body = msgspec.json.encode(report)
         self._client.post(seat_path(self._config.gateway, self._config.seat), body, TIMEOUT_S)
 

@@ -10,8 +10,8 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
-MAX_STARTING = 4  # agents at a time, because each start takes a processor for a second
-START_S = 15.0  # After this time, an agent that does not answer makes room for the next.
+MAX_STARTING = 4  # agents at a time, because each start takes a CPU for a second
+START_S = 15.0  # After this time, an agent that does not answer no longer delays the next start.
 RETRY_S = 5.0  # between two starts of one tenant
 CHECK_S = 10.0  # between two checks of an agent, once its start is over
 MAX_SILENCE_S = 60.0  # An agent that answers no check for this long is restarted.
@@ -19,7 +19,7 @@ STARTING = "its agent is starting"
 
 
 class Version(NamedTuple):
-    """The content of a slot."""
+    """What is installed in a slot: the tenant's ID, and digests of its files and settings."""
 
     tenant: str  # the ID; empty if the slot is damaged or half made
     digest: str  # of the files with which its programs were started; empty before that
@@ -28,7 +28,7 @@ class Version(NamedTuple):
 
 
 class Start(Enum):
-    """The work that makes a tenant run."""
+    """The kind of start that a tenant needs: create, update, restart or resume."""
 
     CREATE = auto()  # its namespace, files and programs
     UPDATE = auto()  # its files and programs
@@ -61,14 +61,14 @@ class _Tenant:
 
 
 class Core:
-    """Knows the listed tenants by their slots. It removes nothing before it has a list."""
+    """Decides which tenants to start, check and remove. It removes none before it has a list."""
 
     def __init__(self) -> None:
         self._tenants: dict[int, _Tenant] = {}
         self._has_list = False
 
     def on_list(self, wanted: Mapping[int, Version], refusals: Mapping[int, str]) -> None:
-        """Take a new list. A tenant with a refusal keeps its slot while its basis stays."""
+        """Adopt a new list of tenants. A refused tenant keeps its slot while its basis stays."""
         known = self._tenants
         self._tenants = {}
         self._has_list = True
@@ -81,7 +81,7 @@ class Core:
             self._tenants[slot] = tenant
 
     def removals(self, installed: Mapping[int, Version]) -> list[int]:
-        """Return the slots that have anything but their listed tenant."""
+        """Return the slots to empty, because they hold anything but their listed tenant."""
         if not self._has_list:
             return []
         return [
@@ -93,15 +93,19 @@ class Core:
     def starts(
         self, now: float, installed: Mapping[int, Version], running: Collection[int]
     ) -> dict[int, Start]:
-        """Return the starts to make now. A tenant that keeps failing waits behind all others."""
-        room = MAX_STARTING - sum(
+        """Return the tenants to start now, by slot. One that keeps failing goes last."""
+        free_starts = MAX_STARTING - sum(
             tenant.is_starting and now < tenant.started_at + START_S
             for tenant in self._tenants.values()
         )
         starts: dict[int, Start] = {}
         for slot, tenant in sorted(self._tenants.items(), key=lambda item: item[1].started_at):
             start = _needed_start(now, tenant, installed.get(slot), slot in running)
-            if start is not None and len(starts) < room and now >= tenant.started_at + RETRY_S:
+            if (
+                start is not None
+                and len(starts) < free_starts
+                and now >= tenant.started_at + RETRY_S
+            ):
                 starts[slot] = start
                 tenant.started_at = now
                 tenant.silent_since = inf
@@ -111,7 +115,7 @@ class Core:
         return starts
 
     def on_failure(self, slot: int, reason: str) -> None:
-        """Note that the work on a slot has failed."""
+        """Record that starting or changing a slot's tenant has failed."""
         if tenant := self._tenants.get(slot):
             tenant.failure = reason
             tenant.is_starting = False
@@ -125,7 +129,7 @@ class Core:
         ]
 
     def on_status(self, now: float, slot: int, complaint: str) -> None:
-        """Note an agent's answer. ``complaint`` is empty if it serves its tenant."""
+        """Record an agent's health check. ``complaint`` is empty if it serves its tenant."""
         tenant = self._tenants[slot]
         tenant.checked_at = now
         tenant.silent_since = inf
@@ -133,7 +137,7 @@ class Core:
         tenant.is_starting = False
 
     def on_silence(self, now: float, slot: int) -> None:
-        """Note that an agent has not answered."""
+        """Record that a tenant's agent has not answered a health check."""
         tenant = self._tenants[slot]
         tenant.silent_since = min(tenant.silent_since, now)
         if not tenant.is_starting or now >= tenant.started_at + START_S:

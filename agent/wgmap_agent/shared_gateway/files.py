@@ -1,4 +1,4 @@
-"""The files of a tenant, which follow from its entry in the list and the gateway's key alone."""
+"""Derives a tenant's configuration and keys from its list entry and the gateway's key alone."""
 
 import hashlib
 import tomllib

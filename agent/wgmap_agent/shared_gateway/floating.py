@@ -1,4 +1,4 @@
-"""Gives all slots the floating address exactly while the machine has it.
+"""Adds the floating (VRRP) address to each tenant's namespace exactly while the machine has it.
 
 keepalived moves the address between the machines. An agent holds its group while it sees it.
 A tenant can make a change in its namespace take many seconds, so nothing waits for a slot.
@@ -16,7 +16,10 @@ GAP_S = 0.1  # at least, between two readings: a tenant can change its link's st
 
 
 class FloatingAddress:
-    """Methods raise NetworkError or OSError. The error of one slot goes to ``on_failure``."""
+    """Mirrors the machine's floating address into the tenants' namespaces.
+
+    Methods raise NetworkError or OSError. The error of one slot goes to ``on_failure``.
+    """
 
     def __init__(
         self, network: Network, slots: Slots, on_failure: Callable[[int, str], None]
@@ -31,23 +34,23 @@ class FloatingAddress:
         self._lock = asyncio.Lock()
 
     async def look_for(self, address: IPv4Address) -> None:
-        """Update ``is_here``, and leave the slots alone."""
+        """Check whether the machine has the floating address (``is_here``); change no slot."""
         async with self._lock:
             own = await self._network.addresses()
             self.is_here = any(each.interface.ip == address for each in own)
 
     async def use(self, address: IPv4Address) -> None:
-        """Follow this address from now on."""
+        """Track this floating address from now on."""
         self._address = address
         await self._pass_on()
 
     async def renew(self, slot: int) -> None:
-        """Begin to update a slot that is new, or has failed."""
+        """Start to update the floating address in a slot that is new, or has failed."""
         self._given.pop(slot, None)
         await self._pass_on()
 
     async def follow_change(self) -> None:
-        """Begin to update all slots, and return after the machine's next change."""
+        """Start to update all slots, and return after the machine's next network change."""
         with ChangeListener() as changes:
             await self._pass_on()
             await asyncio.sleep(GAP_S)

@@ -1,4 +1,4 @@
-"""Asks a tenant's agent whether it serves. The agent and its socket may be in hostile hands."""
+"""The health check of a tenant's agent. The agent and its socket may be compromised."""
 
 import asyncio
 from contextlib import closing
@@ -37,7 +37,7 @@ class _Answer(Struct):
 
 
 async def ask(path: Path, uid: int) -> str | None:
-    """Return the reason why an agent does not serve: empty if it does, None without an answer."""
+    """Return why a tenant's agent is unhealthy: "" if it is healthy, None without an answer."""
     try:
         async with asyncio.timeout(ANSWER_S):
             reader, writer = await asyncio.open_unix_connection(path, limit=MAX_ANSWER_BYTES)

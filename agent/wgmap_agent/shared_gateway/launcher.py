@@ -11,7 +11,10 @@ PROGRAMS = "agent", "resolver"
 
 
 class Launcher(Protocol):
-    """Runs programs that outlive the supervisor. Methods may block, and raise WgmapError."""
+    """Runs each tenant's agent and resolver, which outlive the supervisor.
+
+    Methods may block, and raise WgmapError.
+    """
 
     def running(self) -> set[int]:
         """Return the slots whose programs both run, or will be restarted without the supervisor."""
@@ -20,7 +23,7 @@ class Launcher(Protocol):
         """Start those programs of a slot that do not run, without waiting until they are ready."""
 
     def restart(self, slot: int) -> None:
-        """End both programs, if they run, and start them. Their wireguard-go keeps running."""
+        """Restart a slot's agent and resolver. Their wireguard-go keeps running."""
 
     def stop(self, slot: int) -> None:
-        """End both programs for good, if they run, and wait for their exit."""
+        """Stop a slot's agent and resolver, if they run, and wait for their exit."""

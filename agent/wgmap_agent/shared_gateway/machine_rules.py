@@ -1,11 +1,11 @@
-"""The rules between a machine's tenants and everything else, as text for nft.
+"""The nftables rules that isolate, rate-limit and count the tenants of a shared gateway's machine.
 
 They hold against root in a tenant's namespace. A tenant has its three UDP ports, which are
 translated without conntrack, and perhaps the exit. The key of all limits and counters is its
-address on its link, so the number of rules does not grow with the tenants. Only a counter admits a
-packet, so a tenant finds no way that is free.
+address on its link, so the number of rules does not grow with the tenants. Only a counting rule
+admits a packet, so no traffic of a tenant escapes the accounting.
 
-docs/internals/packet-filter.md lists the ways. Start reading at ``render``.
+docs/internals/packet-filter.md lists the allowed flows. Start reading at ``render``.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -36,7 +36,7 @@ UNANSWERED = "unanswered"  # the set of closed addresses to which a handshake's 
 UNANSWERED_S = 3600  # after the last drop
 _MAX_UNANSWERED = 1024
 SESSION_S = 200  # WireGuard uses a session for 180 s at most.
-# New sessions at one port of a tenant. The set has room for those of all slots.
+# New sessions at one port of a tenant. The set has capacity for those of all slots.
 ENTRIES_PER_S = 100
 ENTRY_BURST = 10_000
 _MAX_ENTRIES = 1 << 27
@@ -44,8 +44,8 @@ _MAX_ENTRIES = 1 << 27
 FRAGMENTS_PER_S = 20
 FRAGMENT_BURST = 100
 # Packets without a session, from one address to one tenant.
-STRANGER_PACKETS_PER_S = 1_000
-_MAX_STRANGER_BYTES = 1500
+NO_SESSION_PACKETS_PER_S = 1_000
+_MAX_NO_SESSION_BYTES = 1500
 # A server limits initiations, NAT probes and searches by their source, which all tenants share.
 SERVER_REQUESTS_PER_S = 10  # from one tenant to one server; its exit has as many again
 SERVER_REQUEST_BURST = 50
@@ -93,7 +93,7 @@ class Machine(NamedTuple):
     """The addresses and settings of a machine.
 
     In private and connected networks, the tenants' ports reach only the ``servers`` and the
-    ``client_networks``. A packet from there opens no way back, because its source may be forged.
+    ``client_networks``. A packet from there opens no return path, because its source may be forged.
     """
 
     floating_address: IPv4Address
@@ -111,11 +111,11 @@ def render(
     connected: Collection[IPNetwork],
     limits: connections.Limits,
 ) -> str:
-    """Return the table's text, without its counters. ``epochs`` has all tenants."""
+    """Return the machine's table as nft text, without counters. ``epochs`` has all tenants."""
     floating = ip_network(machine.floating_address)
     closed = [each for each in (*NON_PUBLIC, *connected, floating) if each.version == 4]
     return (
-        _fence_chains()
+        _isolation_chains()
         + _translation_chains(machine, epochs)
         + _session_chains()
         + _port_chains(machine, closed)
@@ -126,7 +126,7 @@ def render(
         + "".join(_counting_chain(counter, epochs) for counter in COUNTERS)
         + chain("admit", f"meta mark set meta mark | {_ADMITTED:#x} accept")
         + base_chain(
-            "ways",
+            "forward",
             "forward",
             FIRST_PRIORITY,
             f"iifname {_LINKS} ct state untracked goto from_ports",
@@ -138,7 +138,9 @@ def render(
             comment="Rate-limit and count each tenant's traffic, and mark what is admitted",
         )
         # Without any NAT, the machine would take the exit's replies for its own, and reset them.
-        + twinned("fence_sources", "fence_input", "fence_output", "fence_forward", "exit_source")
+        + twinned(
+            "isolate_sources", "isolate_input", "isolate_output", "isolate_forward", "exit_source"
+        )
     )
 
 
@@ -148,18 +150,21 @@ def counter_name(counter: str, tenant_id: str, epoch: str) -> str:
 
 
 def unknown_sessions(tenants: Iterable[Tenant]) -> str:
-    """Return the set of tenants whose sessions may be older than the table, and so pass unseen."""
+    """Return the set of tenants whose WireGuard sessions may predate the table's records."""
     addresses = ", ".join(str(tenant.address) for tenant in tenants)
     elements = f"elements = {{ {addresses} }};" if addresses else ""
     return f"set unknown_sessions {{ type ipv4_addr; timeout {SESSION_S}s; {elements} }}\n"
 
 
-def _fence_chains() -> str:
-    """Return the chains that drop all packets without admission. Their twin outlasts a flush."""
+def _isolation_chains() -> str:
+    """Return the chains that isolate tenants, and drop packets not marked as admitted.
+
+    Their twin survives a flush.
+    """
     is_not_admitted = f"meta mark & {_ADMITTED:#x} == 0"
     return (
         base_chain(
-            "fence_sources",
+            "isolate_sources",
             "prerouting",
             FIRST_PRIORITY,
             f"iifname {_LINKS} meta mark set 0",  # A macvlan passes the tenant's own mark on.
@@ -170,14 +175,14 @@ def _fence_chains() -> str:
             comment="Anti-spoofing on the links of tenants; no IPv6",
         )
         + base_chain(
-            "fence_input",
+            "isolate_input",
             "input",
             FIRST_PRIORITY,
             f"iifname {_LINKS} drop",
             comment="No tenant reaches this machine",
         )
         + base_chain(
-            "fence_output",
+            "isolate_output",
             "output",
             FIRST_PRIORITY,
             f"{_ICMP_ERROR} accept",
@@ -185,7 +190,7 @@ def _fence_chains() -> str:
             comment="This machine sends only ICMP errors to tenants",
         )
         + base_chain(
-            "fence_forward",
+            "isolate_forward",
             "forward",
             FIRST_PRIORITY + 1,
             f"iifname {_LINKS} oifname {_LINKS} drop",
@@ -197,7 +202,7 @@ def _fence_chains() -> str:
 
 
 def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
-    """Return the chains that translate the three ports, and keep them out of conntrack."""
+    """Return the chains for stateless NAT of each tenant's three UDP ports."""
     devices = {tenant.address: ports_of(tenant.slot).devices for tenant in tenants}
     data = {tenant.address: ports_of(tenant.slot).data for tenant in tenants}
     control = {tenant.address: ports_of(tenant.slot).control for tenant in tenants}
@@ -238,7 +243,7 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
             "goto exit_request",
         )
         + base_chain(
-            "arrivals",
+            "prerouting",
             "prerouting",
             "raw",
             f"iifname {_LINKS} goto from_tenant",
@@ -257,7 +262,7 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
             f"ip saddr set {floating}",
         )
         + base_chain(
-            "departures",
+            "postrouting",
             "postrouting",
             "filter",
             f"iifname {_LINKS} ct state untracked goto outer_source",
@@ -267,52 +272,57 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
 
 
 def _session_chains() -> str:
-    """Return the chains that record a tenant's sessions, and limit the senders without one.
+    """Return the chains that record WireGuard sessions, and rate-limit senders without one.
 
-    Anybody can send to a tenant's ports. So only a packet with the index of a session, which a
-    stranger cannot guess, spends the share of a port.
+    Anybody can send to a tenant's ports. So only a packet with the index of a session, which an
+    unauthenticated sender cannot guess, counts against the rate limit of a port.
     """
     port = "ip saddr . udp sport"
     meters = Meters()
     too_many = meters.over_rate("new_sessions", port, Rate(ENTRIES_PER_S, ENTRY_BURST))
-    rate = Rate(STRANGER_PACKETS_PER_S, STRANGER_PACKETS_PER_S)
-    too_fast = meters.over_rate("strangers", "ip saddr . ip daddr", rate)
+    rate = Rate(NO_SESSION_PACKETS_PER_S, NO_SESSION_PACKETS_PER_S)
+    too_fast = meters.over_rate("no_session", "ip saddr . ip daddr", rate)
     return (
         dynamic_set("sessions", f"typeof {port} . {_INDEX}", SESSION_S, _MAX_ENTRIES)
         + meters.declarations()
         + chain(
-            "note_session",
+            "record_session",
             f"{_IS_HANDSHAKE} {too_many} drop",
             f"{_IS_HANDSHAKE} update @sessions {{ {port} . {_INDEX} }}",
         )
-        + chain("limit_stranger", f"meta length > {_MAX_STRANGER_BYTES} drop", f"{too_fast} drop")
+        + chain(
+            "limit_no_session", f"meta length > {_MAX_NO_SESSION_BYTES} drop", f"{too_fast} drop"
+        )
     )
 
 
 def _in_session(index: str) -> str:
-    """Return the match for an index that the packet's destination has announced from that port."""
+    """Return the match for a WireGuard session index that the destination port has announced."""
     return f"ip daddr . udp dport . {index} @sessions"
 
 
 def _tunnel_chains(port: str, shares: Shares) -> str:
-    """Return the chains for the port "data" or "control". No stranger stops its own handshakes."""
+    """Return the rate-limiting chains for a tenant's port "data" or "control".
+
+    A flood of unauthenticated packets does not block the handshakes that the tenant initiates.
+    """
     return (
         _share_chain(f"{port}_in", shares, "goto count_other_in")
-        + _share_chain(f"{port}_strangers_in", shares, "goto count_other_in")
-        + _share_chain(f"{port}_out", shares, "jump note_session", "goto count_other_out")
+        + _share_chain(f"{port}_no_session_in", shares, "goto count_other_in")
+        + _share_chain(f"{port}_out", shares, "jump record_session", "goto count_other_out")
         + chain(
             f"to_{port}",
             f"{_TYPE} 3-4 {_in_session(_INDEX)} goto {port}_in",
             f"{_TYPE} 2 {_in_session(_ANSWERED_INDEX)} goto {port}_in",
-            f"{_IS_DATA} ip daddr @unknown_sessions goto {port}_strangers_in",
-            "jump limit_stranger",
-            f"goto {port}_strangers_in",
+            f"{_IS_DATA} ip daddr @unknown_sessions goto {port}_no_session_in",
+            "jump limit_no_session",
+            f"goto {port}_no_session_in",
         )
     )
 
 
 def _server_chain(name: str, servers: Iterable[Endpoint]) -> str:
-    """Return a chain that limits a tenant's requests outside the tunnels, at any server port."""
+    """Return a chain that rate-limits a tenant's handshakes, probes and searches to servers."""
     addresses = sorted({str(address) for address, _ in servers if address.version == 4})
     request = f"meta l4proto udp {_TYPE} {{ 1, {nat_probe.PROBE}, {search.QUERY} }} ip daddr"
     pair = "ip saddr . ip daddr"
@@ -327,7 +337,7 @@ def _server_chain(name: str, servers: Iterable[Endpoint]) -> str:
 
 
 def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
-    """Return the chains for the three ports."""
+    """Return the chains that filter and dispatch the packets of a tenant's three UDP ports."""
     servers = {f"{address} . {port}" for address, port in machine.servers if address.version == 4}
     return (
         dynamic_set(UNANSWERED, "type ipv4_addr", UNANSWERED_S, _MAX_UNANSWERED)
@@ -367,20 +377,20 @@ def _device_chains(shares: Shares) -> str:
     """
     return (
         _share_chain("gateway_in", shares, "goto count_gateway_in")
-        + _share_chain("strangers_in", shares, "goto count_other_in")
+        + _share_chain("no_session_in", shares, "goto count_other_in")
         + chain(
             "from_devices",
             f"{_IS_DATA} {_in_session(_INDEX)} goto gateway_in",
-            f"{_IS_DATA} ip daddr @unknown_sessions goto strangers_in",
-            "jump limit_stranger",
-            f"{_TYPE} 1-3 meta length <= 176 goto strangers_in",
+            f"{_IS_DATA} ip daddr @unknown_sessions goto no_session_in",
+            "jump limit_no_session",
+            f"{_TYPE} 1-3 meta length <= 176 goto no_session_in",
             "drop",
         )
         + _share_chain(
             "gateway_out",
             shares,
             f"{_IS_COOKIE} goto count_other_out",
-            "jump note_session",
+            "jump record_session",
             "goto count_gateway_out",
         )
     )
@@ -444,16 +454,16 @@ def _resolver_chains(resolvers: Collection[IPv4Address]) -> str:
     )
 
 
-def _share_chain(way: str, shares: Shares, *rules: str) -> str:
-    """Return the chain that drops a tenant's packets beyond its share, and then has ``rules``."""
-    tenant = _tenant_field(way)
+def _share_chain(flow: str, shares: Shares, *rules: str) -> str:
+    """Return a chain that drops a tenant's packets above its rate limit, then runs ``rules``."""
+    tenant = _tenant_field(flow)
     megabits, packets, _ = shares
     meters = Meters()
     # An element keeps the limit with which it was made, so other limits need other sets.
-    too_many = meters.over_rate(f"{way}_{packets}_packets", tenant, Rate(packets, packets))
+    too_many = meters.over_rate(f"{flow}_{packets}_packets", tenant, Rate(packets, packets))
     byte_rate = ByteRate(megabits * 1_000_000 // 8)
-    too_much = meters.over_rate(f"{way}_{megabits}_megabits", tenant, byte_rate)
-    return meters.declarations() + chain(way, f"{too_many} drop", f"{too_much} drop", *rules)
+    too_much = meters.over_rate(f"{flow}_{megabits}_megabits", tenant, byte_rate)
+    return meters.declarations() + chain(flow, f"{too_many} drop", f"{too_much} drop", *rules)
 
 
 def _counting_chain(counter: str, epochs: Mapping[Tenant, str]) -> str:
@@ -465,11 +475,11 @@ def _counting_chain(counter: str, epochs: Mapping[Tenant, str]) -> str:
     return chain(f"count_{counter}", count)
 
 
-def _tenant_field(way: str) -> str:
-    return "ip daddr" if way.endswith("_in") else "ip saddr"
+def _tenant_field(flow: str) -> str:
+    return "ip daddr" if flow.endswith("_in") else "ip saddr"
 
 
 def _lookup(start: str, elements: Iterable[str], end: str) -> str:
-    """Return a rule with a set or map in its middle; no rule if that is empty."""
+    """Return a rule with an inline set or map of ``elements``; "" if there are none."""
     listed = ", ".join(elements)
     return f"{start} {{ {listed} }} {end}" if listed else ""

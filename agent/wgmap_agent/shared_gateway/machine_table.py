@@ -29,7 +29,7 @@ FOR_EXITS = Fraction(7, 8)  # of the machine's table of connections
 
 
 class MachineTable(Rules):
-    """The table, whose repair is ``fit``. Methods block, and raise NetworkError."""
+    """The machine's nftables table, which ``fit`` reconciles. Methods block; raise NetworkError."""
 
     def __init__(self) -> None:
         """Open the sockets. ``close`` leaves the table in place."""
@@ -66,7 +66,7 @@ class MachineTable(Rules):
         return self._take_counters(found.keys() - {tenant.id for tenant in counters})
 
     def read_counters(self) -> dict[str, TenantBytes]:
-        """Return the bytes of whole IP packets, by the IDs of the tenants."""
+        """Return each tenant's traffic counters, in bytes of whole IP packets, by tenant ID."""
         values = defaultdict[tuple[str, str], dict[str, int]](dict)
         for name, value in nftrules.read_bytes(self._reader, NAME).items():
             match name.split("/"):

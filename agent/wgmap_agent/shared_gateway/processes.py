@@ -33,12 +33,12 @@ class ProcessLauncher:
                     self._spawn(slot, program)
 
     def restart(self, slot: int) -> None:
-        """End both programs, and start them."""
+        """Restart a slot's agent and resolver."""
         self.stop(slot)
         self.start(slot)
 
     def stop(self, slot: int) -> None:
-        """End both programs, and wait for their exit."""
+        """Stop a slot's agent and resolver, and wait for their exit."""
         for program in PROGRAMS:
             for number in (signal.SIGTERM, signal.SIGKILL):
                 if pid := self.pid(slot, program):
@@ -81,7 +81,7 @@ def end_process(pid: int, number: signal.Signals) -> None:
 
 
 def _start_time(pid: int) -> int | None:
-    """Return the value that tells processes with one ID apart. A zombie is reaped, and has none."""
+    """Return a process's start time, which reveals a reused PID. A zombie is reaped: None."""
     fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     if fields[0] != b"Z":
         return int(fields[_START_TIME])

@@ -88,14 +88,14 @@ def _mount_files(directory: Path) -> None:
     _TUN.chmod(0o666)
 
     syscalls.mount_tmpfs(Path("/sys"), "mode=755")  # It has the other tenants' links and units.
-    _open_way_to_program()
+    _expose_program_path()
     syscalls.set_read_only(Path("/"), True)
     syscalls.set_read_only(Path("/proc"), False)  # for the sysctls of the tenant's network
     syscalls.set_read_only(HOME / STATE, False)
 
 
-def _open_way_to_program() -> None:
-    """Replace each private directory above this program, such as /root, by one with only that."""
+def _expose_program_path() -> None:
+    """Hide each private directory above this program, such as /root, except for the program."""
     paths = {Path(name).resolve() for name in (sys.prefix, sys.base_prefix, *sys.path)}
     descriptors = {path: os.open(path, os.O_PATH) for path in sorted(paths) if path.is_dir()}
     for path, descriptor in descriptors.items():

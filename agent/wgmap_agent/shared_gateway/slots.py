@@ -36,7 +36,10 @@ _FLOATING = f"dev {TENANT_INTERFACE} label {TENANT_INTERFACE}:float"
 
 
 class Slots:
-    """The slots of this machine. Methods block, and raise WgmapError or OSError."""
+    """Creates and removes the namespace, link and files of each tenant on this machine.
+
+    Methods block, and raise WgmapError or OSError.
+    """
 
     def __init__(self, config: TenantsConfig) -> None:
         self._config = config
@@ -50,7 +53,7 @@ class Slots:
         return self._config.first_uid + slot
 
     def installed(self) -> dict[int, Version]:
-        """Return the content of each slot of which anything exists."""
+        """Return the installed ``Version`` of each slot of which anything exists."""
         names = (path.name for path in self._config.directory.iterdir())
         return {slot: self._version(slot) for slot in map(int, filter(str.isdecimal, names))}
 
@@ -93,11 +96,11 @@ class Slots:
             replace_file(directory / TRUST, files[TRUST].encode(), owner=owner, is_durable=False)
 
     def mark(self, slot: int, version: Version) -> None:
-        """Record the content of a slot."""
+        """Record a slot's installed ``Version``, which marks the slot as complete."""
         replace_file(self.directory(slot) / _VERSION, " ".join(version).encode(), is_durable=False)
 
     def set_floating(self, slot: int, address: IPv4Address | None) -> None:
-        """Give a slot this floating address, or none."""
+        """Set or remove the floating address in a slot's namespace."""
         with _entered(self._netns(slot)):
             if address is None:
                 _ip([f"address flush {_FLOATING}"])
@@ -105,7 +108,7 @@ class Slots:
                 _ip([f"address flush {_FLOATING}", f"address add {address}/32 {_FLOATING}"])
 
     def has_too_many_neighbours(self, slot: int) -> bool:
-        """Return whether a slot's namespace exists, and exceeds its share of neighbours."""
+        """Return whether a slot's namespace exists, and exceeds its quota of neighbour entries."""
         with suppress(FileNotFoundError), _entered(self._netns(slot)):
             return neighbours.exceeds_share()
         return False

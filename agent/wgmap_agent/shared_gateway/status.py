@@ -15,7 +15,7 @@ UNIT = "wgmap-tenants.service"
 
 
 class TenantStatus(Struct, frozen=True):
-    """A listed tenant."""
+    """The status of one tenant on this machine: its name, slot and problem."""
 
     name: str
     slot: int

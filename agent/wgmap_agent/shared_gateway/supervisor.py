@@ -58,7 +58,7 @@ log = Log("tenants")
 
 
 class Plan(NamedTuple):
-    """A list of tenants, and all that follows from it. The keys are slots."""
+    """The servers' list of tenants, with the files and refusals derived from it, by slot."""
 
     listed: TenantList
     machine: Machine
@@ -68,7 +68,7 @@ class Plan(NamedTuple):
     settings: str = ""  # a digest of the machine's part in all ``contents``
 
     def version(self, slot: int) -> Version:
-        """Return the wanted content of a slot."""
+        """Return the ``Version`` that should be installed in a slot."""
         content = self.contents.get(slot, {})
         return Version(
             self.tenants[slot].id,
@@ -115,7 +115,7 @@ def _make_launcher(config: TenantsConfig) -> Launcher:
 
 
 class Supervisor:
-    """The jobs, and the state that they share. Blocking work runs in threads."""
+    """The supervisor's periodic jobs and their shared state. Blocking work runs in threads."""
 
     def __init__(self, config: TenantsConfig, network: Network, table: MachineTable) -> None:
         """Raise ConfigError if a file of the configuration cannot be used."""
@@ -254,7 +254,7 @@ class Supervisor:
     # The slots
 
     async def _reconcile(self) -> None:
-        """Make the slots fit the plan. A link exists only while the table has its tenant."""
+        """Reconcile the slots with the plan. A link exists only while the table has its tenant."""
         plan = self._next_plan
         if plan is None:
             return
@@ -285,7 +285,7 @@ class Supervisor:
             self._final_counters |= self._table.fit(plan.machine, tenants)
 
     async def _limit_neighbours(self) -> None:
-        """Disconnect the slots with too many neighbours. A slot without a link is replaced."""
+        """Disconnect the slots that exceed their ARP/ND quota, so that they are replaced."""
         total = neighbours.count_all()
         self._neighbours = min(self._neighbours, total)
         if total > self._neighbours + neighbours.SHARE:
@@ -294,7 +294,7 @@ class Supervisor:
                     log.warning("too many neighbours; the namespace will be replaced", slot=slot)
                     self._slots.disconnect(slot)
             self._neighbours = total
-        neighbours.make_room()
+        neighbours.enlarge_tables()
 
     async def _remove(self, slot: int) -> None:
         with self._working_on(slot):
@@ -327,7 +327,7 @@ class Supervisor:
 
     @contextmanager
     def _working_on(self, slot: int) -> Iterator[None]:
-        """Make an error the problem of one tenant, so that the work on the others goes on."""
+        """Record an error as one tenant's problem, so that the work on the others goes on."""
         try:
             yield
         except (WgmapError, OSError) as error:
@@ -345,7 +345,7 @@ class Supervisor:
             yield tenant, obstacle if obstacle and problem == STARTING else problem
 
     def _make_report(self) -> SeatReport:
-        """Return a report without counters."""
+        """Return the machine's status report for the map servers, without traffic counters."""
         problems = {each.id: text[:MAX_PROBLEM] for each, text in self._tenant_problems() if text}
         return SeatReport(problems, slots=self._occupied, has_address=self._floating.is_here)
 
@@ -368,7 +368,7 @@ class Supervisor:
         self._final_counters = dict(self._final_counters.items() - counters.items())
 
     async def _log_unanswered_clients(self) -> None:
-        """Log when the drops begin. A tenant can cause them, and must not fill the journal."""
+        """Log once when handshake responses begin to be dropped, so no tenant floods the log."""
         clients = unanswered.read(self._config.client_networks)
         if clients and not self._has_unanswered_clients:
             log.warning(unanswered.describe(clients), fix=unanswered.FIX)

@@ -18,7 +18,10 @@ from wgmap_agent.shared_gateway.machine_rules import Machine, Shares
 
 
 def find_machine(config: TenantsConfig, listed: TenantList) -> Machine:
-    """Return the facts for the machine's table. It blocks, and raises UnavailableError."""
+    """Return the addresses that the machine's nftables rules need. It blocks.
+
+    Raises UnavailableError.
+    """
     floating = IPv4Address(listed.address)
     servers = tuple(sorted({each for host in _servers(listed) for each in _resolve(host)}))
     # Without tenants there are no servers, and no rule has the machine's own address.

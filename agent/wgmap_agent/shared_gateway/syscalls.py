@@ -43,14 +43,14 @@ def prctl(option: int, value: int) -> None:
 
 
 def mount_tmpfs(target: Path, options: str) -> None:
-    """Mount a new file system in memory."""
+    """Mount a new tmpfs."""
     flags = _MS_NOSUID | _MS_NOEXEC
     result = _libc.mount(b"tmpfs", bytes(target), b"tmpfs", flags, options.encode())
     _check(f"mount {target}", result)
 
 
 def bind(source: Path, target: Path) -> None:
-    """Show a file or a directory, with the mounts below it, in a second place."""
+    """Bind-mount a file or a directory, with the mounts below it."""
     result = _libc.mount(bytes(source), bytes(target), None, _MS_BIND | _MS_REC, None)
     _check(f"mount {target}", result)
 

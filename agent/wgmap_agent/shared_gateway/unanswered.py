@@ -24,7 +24,7 @@ FIX = (
 
 
 def read(client_networks: Collection[IPNetwork]) -> list[IPv4Address]:
-    """Return the clients of the last hour, except those that ``client_networks`` has by now.
+    """Return the clients left unanswered in the last hour, unless now in ``client_networks``.
 
     Raises NetworkError.
     """
@@ -40,7 +40,7 @@ def read(client_networks: Collection[IPNetwork]) -> list[IPv4Address]:
 
 
 def describe(clients: Sequence[IPv4Address]) -> str:
-    """Describe the drops in one sentence."""
+    """Describe the dropped handshake responses in one sentence."""
     named = ", ".join(map(str, clients[:MAX_NAMED]))
     rest = f" and {len(clients) - MAX_NAMED} more" if len(clients) > MAX_NAMED else ""
     return (

@@ -1,7 +1,7 @@
-"""A direct flow loses nothing in a round whose faults disturb neither its ends nor its gateway.
+"""Checks that a direct flow loses no packet unless a fault hits its hosts or its gateway.
 
-This is invariant 4 of docs/internals/architecture.md. It promises nothing for relayed flows, which only owe
-``progress``.
+This is invariant 4 of docs/internals/architecture.md. It does not cover relayed flows, which need
+only satisfy ``progress``.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from wgmap_chaos.history.records import FlowRole
 
 
 def check(history: History) -> Result:
-    """Check every direct flow, from the end of the warm-up."""
+    """Check every direct flow for packet loss, from the end of the warm-up."""
     checked = 0
     violations = []
     for name, log in history.flows.items():

@@ -8,7 +8,7 @@ from wgmap_chaos.history.records import Call, Final, Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check registrations, enrolments and revocations."""
+    """Check the servers' final state against all registrations, enrolments and revocations."""
     writes = (Op.REGISTER, Op.ENROL, Op.REVOKE)
     acknowledged = sum(len(history.of(op, Outcome.OK)) for op in writes)
     rejected = _rejected_peers(history)

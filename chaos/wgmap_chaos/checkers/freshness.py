@@ -48,13 +48,13 @@ class Cut:
     until: float
 
     def covers(self, server: str, sent: float, received: float, bound_s: float) -> bool:
-        """Return whether an exchange lies within the cut, after its first ``bound_s`` seconds."""
+        """Return whether a request and its reply lie in the partition, after ``bound_s``."""
         return server in self.servers and self.since + bound_s < sent and received < self.until
 
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """A period in which a server's replica has ended, started again and got a lease."""
+    """The period from a replica's exit until it has restarted and regained a lease."""
 
     server: str
     since: float
@@ -83,7 +83,7 @@ class History:
         ]
 
     def counts(self) -> dict[str, int]:
-        """Count each kind of event, so that a test can reject an empty history."""
+        """Count the answers and acknowledgements, so that a test can reject an empty history."""
         authoritative = [answer for answer in self.answered if answer.authoritative]
         in_cuts = [
             answer
@@ -151,7 +151,7 @@ class History:
 
 
 class _HighWaterMark:
-    """Finds the highest number that any client had received before a given time."""
+    """Finds the highest registration number that any client had received before a given time."""
 
     def __init__(self, messages: Iterable[Acknowledged | Answered]) -> None:
         self._increases: list[tuple[float, int]] = [(float("-inf"), 0)]

@@ -19,7 +19,7 @@ WIREGUARD_FACTOR = 8
 
 
 def check(history: History) -> Result:
-    """Check all processes; a fault of the same round must have declared each exit."""
+    """Check for exits that no fault of the same round declared, for tracebacks and for leaks."""
     violations = [*_unexpected_exits(history), *_tracebacks(history), *_leaks(history)]
     return Result("health", len(history.samples), "samples of processes", tuple(violations))
 

@@ -1,7 +1,8 @@
-"""An agent's device holds few prefixes of a hostile peer, and never takes a revoked one back.
+"""Checks that agents limit a hostile peer's prefixes, and never reinstall a revoked peer.
 
-A peer also leaves a device in a reset or a reboot. So it counts as dropped only once the agent has
-saved its revocation too (docs/operate/security.md). ``progress`` demands that it leaves.
+A handshake reset or a reboot also removes a peer from the WireGuard interface. So it counts as
+dropped only once the agent has saved its revocation too (docs/operate/security.md). ``progress``
+requires that it is removed.
 """
 
 from collections import defaultdict

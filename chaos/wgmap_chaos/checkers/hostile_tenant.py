@@ -1,4 +1,4 @@
-"""No attack of a tenant breaks a handler. ``progress`` demands that the others are served."""
+"""Checks that no tenant's attack crashes an API handler. ``progress`` checks service to others."""
 
 from http import HTTPStatus
 
@@ -7,9 +7,9 @@ from wgmap_chaos.history.history import History
 
 
 def check(history: History) -> Result:
-    """Check all volleys. A kind of attack counts once a server has done the work that it aims at.
+    """Check all attack bursts. An attack counts once a server has done the work that it targets.
 
-    Only the second half of the run counts, so that a tenant whom a fault has silenced shows.
+    Only the second half of the run counts, to reveal a hostile tenant that a fault has silenced.
     """
     middle = (history.run.begun + history.declared_until) / 2
     served = {each.attack for each in history.volleys if not each.error and each.at > middle}

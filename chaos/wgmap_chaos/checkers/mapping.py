@@ -44,7 +44,7 @@ class Mapping:
 
 
 def check(history: History) -> Result:
-    """Check all EIDs of clients that register."""
+    """Check that the calls on each registered EID are linearizable."""
     by_eid: dict[str, list[Operation[Asked, int]]] = defaultdict(list)
     for operation in _operations(history):
         by_eid[operation.input.key].append(operation)

@@ -15,7 +15,7 @@ class Verdict(StrEnum):
 
 
 class Violation(NamedTuple):
-    """A breach of a promise. Its time, if it has one, tells its round."""
+    """A violated guarantee. Its time, if known, identifies the round in which it occurred."""
 
     text: str
     at: float | None = None
@@ -38,12 +38,12 @@ class Result:
 
     @property
     def held(self) -> bool:
-        """Whether the promise was tested enough, and held."""
+        """Whether the checker saw enough cases, and found no violation."""
         return self.word is Verdict.HELD
 
     @property
     def word(self) -> Verdict:
-        """The verdict."""
+        """The checker's verdict: held, broken or not judged."""
         if self.violations:
             return Verdict.BROKEN
         return Verdict.HELD if self.checked >= self.minimum else Verdict.NOT_JUDGED

@@ -10,7 +10,7 @@ from wgmap_chaos.history.records import Call, Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check each EID."""
+    """Check the answers about each EID against the staleness bound."""
     cuts = [
         freshness.Cut(frozenset(fault.effect.minority), fault.effective, healing)
         for fault in history.faults

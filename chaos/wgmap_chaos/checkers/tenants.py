@@ -9,7 +9,7 @@ from wgmap_chaos.history.records import Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check all calls. A trespass counts only if the EID's own tenant has had an answer."""
+    """Check tenant isolation. A cross-tenant lookup counts only if the EID is known to resolve."""
     visible = {call.key for call in history.of(Op.LOOKUP, Outcome.OK) if call.result}
     checked = sum(call.key in visible for call in history.of(Op.TRESPASS))
     violations = tuple(

@@ -1,6 +1,6 @@
 """The lab that ``make demo KEEP=1`` leaves running: an ISP with a phone and two customers.
 
-It is a new lab, because the demo's own ends with a thief in it. It is also unsigned, so that the
+It is a new lab, because the demo's own ends up compromised. It is also unsigned, so that the
 web UI can invite hosts and add devices. docs/start/quickstart.md goes on from here.
 """
 
@@ -72,7 +72,7 @@ def start(directory: Path, engine: Engine) -> str:
 
 
 def join_customers(lab: Lab, pools: Mapping[str, str]) -> None:
-    """Add the tenants with these pools, and let CUSTOMERS join on bare hosts. Raises LabError."""
+    """Add the tenants with these pools, and join CUSTOMERS on unenrolled hosts. Raises LabError."""
     for tenant, pool in pools.items():
         lab.wgmap("tenant", "add", tenant, f"--pool={pool}", f"--description={COMPANIES[tenant]}")
     for host, (tenant, name, tags) in zip(lab.file.hosts, CUSTOMERS, strict=False):

@@ -44,14 +44,14 @@ YEAR_S = 365 * 86_400.0
 
 @asynccontextmanager
 async def move(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Give an agent other underlay addresses."""
+    """Change an agent's underlay addresses, as when its host roams."""
     await lab.movers[name].move()
     yield Effect((name,), data=True)
 
 
 @asynccontextmanager
 async def double_jump(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
-    """Move several agents at the same moment."""
+    """Change the underlay addresses of several agents at the same moment."""
     await asyncio.gather(*(lab.movers[name].move() for name in names))
     yield Effect(tuple(names), data=True)
 

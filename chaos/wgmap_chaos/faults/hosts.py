@@ -78,7 +78,7 @@ async def meddled(lab: Lab, name: str, scripts: Sequence[str]) -> AsyncIterator[
 
 
 def remove_rules(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
-    """Remove an agent's policy rules, as a network manager does with rules that are not its own."""
+    """Remove an agent's policy routing rules, as a network manager does with foreign rules."""
     return meddled(lab, name, [_REMOVE_RULES])
 
 

@@ -148,7 +148,7 @@ async def slowed(lab: Lab, name: str, extra_ms: float = SLOW_MS) -> AsyncIterato
 async def degraded(
     lab: Lab, quality: Quality, took_effect: Callable[[Counters], bool]
 ) -> AsyncIterator[Effect]:
-    """Degrade the whole underlay; ``took_effect`` judges that by the relay's counters."""
+    """Impair the whole underlay; ``took_effect`` verifies that from the emulator's counters."""
 
     async def is_degraded() -> bool:
         return took_effect(await asyncio.to_thread(commands.relayed, lab.directory))

@@ -24,7 +24,7 @@ _VERSION = re.compile(r'^__version__ = ".*"$', re.MULTILINE)
 
 
 def make_other(directory: Path, reference: str = "") -> Path:
-    """Write the other release: a git commit, or by default a copy with other rules.
+    """Build the release for upgrade tests: a git commit, or a copy that writes different rows.
 
     Its version becomes ``OTHER``. Raises ConfigError if there is no such commit.
     """

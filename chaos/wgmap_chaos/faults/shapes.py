@@ -7,7 +7,7 @@ Cuts: TypeAlias = set[tuple[str, str]]  # (sender, receiver): packets are droppe
 
 
 def pairs(nodes: Collection[str]) -> Cuts:
-    """Block every link."""
+    """Return every directed link between these nodes, which blocks them all."""
     return {(sender, receiver) for sender in nodes for receiver in nodes if sender != receiver}
 
 

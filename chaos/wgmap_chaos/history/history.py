@@ -1,4 +1,4 @@
-"""A history in memory: a whole one, or that of a run in progress."""
+"""The in-memory history of a chaos run, finished or in progress."""
 
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -41,7 +41,7 @@ from wgmap_chaos.history.records import (
 
 @dataclass
 class History:
-    """Records by kind, each in the order of the file."""
+    """The records of a chaos run, grouped by type, each group in file order."""
 
     runs: list[Run] = field(default_factory=list)
     rounds: list[Round] = field(default_factory=list)
@@ -113,7 +113,7 @@ class History:
 
     @property
     def run(self) -> Run:
-        """The header; raises ValueError if it is missing."""
+        """The header record with the run's parameters; raises ValueError if it is missing."""
         if not self.runs:
             msg = "a history without its first line"
             raise ValueError(msg)
@@ -137,11 +137,11 @@ class History:
         return [effect for each in rounds for effect in self.effects_of(each.number)]
 
     def healing_of(self, fault: Fault) -> float:
-        """Return when a fault's heal began, or infinity if its hold has not ended."""
+        """Return when the healing of a fault began, or infinity if the fault is still active."""
         holds = (stage for stage in self.stages if stage.is_hold and stage.round == fault.round)
         return next((hold.ended for hold in holds), inf)
 
     @property
     def declared_until(self) -> float:
-        """The end of the last whole round. A fault that broke off has not declared its damage."""
+        """The end of the last complete round. An aborted round's faults declare no effect."""
         return self.rounds[-1].ended if self.rounds else self.run.begun

@@ -1,4 +1,4 @@
-"""The packets of one flow in memory, and what their order proves without a bound on time."""
+"""The packets of one flow, and what their order proves about the path without any timeout."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
@@ -26,7 +26,7 @@ class PacketLog:
         return self.sent[bisect_right(self.sent, since) : bisect_left(self.sent, until)]
 
     def passed(self, since: float, until: float = inf) -> list[float]:
-        """Return the packets whose whole journey lies in a period."""
+        """Return the packets that were both sent and received within a period."""
         return [sent for sent in self.between(since, until) if self.arrived.get(sent, inf) < until]
 
     def last_passed(self, until: float = inf) -> float:
@@ -41,7 +41,7 @@ class PacketLog:
                 yield list(packets)
 
     def working_since(self, since: float, until: float = inf) -> float | None:
-        """Return when the first packet of a period's first streak arrived, or None."""
+        """Return when a period's first ``STREAK`` consecutive packets began to arrive, or None."""
         for streak in _streaks(self.between(since, until)):
             if all(self.arrived.get(sent, inf) < until for sent in streak):
                 return self.arrived[streak[0]]

@@ -102,7 +102,7 @@ class Fault(_Record):
 
 
 class Stage(_Record):
-    """A wait for progress: while a round's faults are held, or after their heal."""
+    """A phase of a round that waits for progress: the hold under its faults, or the recovery."""
 
     kind: Literal["stage"] = "stage"
     round: int
@@ -150,7 +150,7 @@ class Late(_Record):
 
 
 class Attempt(_Record):
-    """One try of an operation that owes progress. Its subject is a pair, a host or a condition."""
+    """One attempt of an operation that must succeed once, for a pair, a host or a condition."""
 
     kind: Literal["attempt"] = "attempt"
     operation: str
@@ -198,7 +198,7 @@ class RepeatedHandshake(_Record):
 
 
 class Resets(_Record):
-    """How often an agent has reset its present tunnels to other agents without their consent."""
+    """How often an agent has reset its current tunnels without the other agent's agreement."""
 
     kind: Literal["resets"] = "resets"
     agent: str
@@ -206,7 +206,7 @@ class Resets(_Record):
 
 
 class Load(_Record):
-    """The use of the machine, and the harness's response."""
+    """A sample of the CPU load, and the rate to which the harness throttled its workload."""
 
     kind: Literal["load"] = "load"
     at: float
@@ -257,7 +257,7 @@ class HostilePeer(_Record):
 
 
 class Volley(_Record):
-    """The copies of one request or message that the hostile tenant has sent at once."""
+    """A burst of copies of one request or message that the hostile tenant has sent."""
 
     kind: Literal["volley"] = "volley"
     attack: str
@@ -277,11 +277,11 @@ class Leadership(_Record):
 
 
 class DeviceDump(_Record):
-    """The hostile peers on an agent's data device."""
+    """The hostile peers on an agent's WireGuard data interface at one time."""
 
     kind: Literal["dump"] = "dump"
     agent: str
-    at: float  # just before the device was read
+    at: float  # just before the interface was read
     ended: float
     last_revocation: int  # the number that the agent had saved before that
     prefixes: dict[str, int]  # name of a hostile peer -> number of its allowed IPs
@@ -298,7 +298,7 @@ class Sample(_Record):
     pid: int
     rss_mb: float
     fds: int
-    run_delay_s: float = 0.0  # for which its main thread has waited for a core, since its start
+    run_delay_s: float = 0.0  # its main thread's total wait for a CPU
 
 
 class Vanished(_Record):

@@ -35,7 +35,7 @@ class Daemons:
     """
 
     def __init__(self, topology: Topology, deadline: Deadline) -> None:
-        """Each wait gets the whole time of ``deadline``: a slow start is no stuck one."""
+        """Give each wait the full timeout of ``deadline``, so that a slow start does not fail."""
         self._topology = topology
         self._paths = topology.paths
         self._deadline = deadline
@@ -75,7 +75,7 @@ class Daemons:
         return str(self._wait(inviter, attempt, f"it invites {name}"))
 
     def wait_votes(self) -> None:
-        """Wait until every server knows that all of them vote."""
+        """Wait until every server sees all servers as Raft voters."""
         for server in self._topology.servers:
             self._wait(server, partial(self._all_vote, server), "all servers vote")
 

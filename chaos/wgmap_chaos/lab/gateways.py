@@ -128,7 +128,7 @@ class FloatingAddress:
         self._group = group
 
     def owners(self) -> list[str]:
-        """Return the members that have the address: one, except in a failover or a split brain."""
+        """Return the members with the floating address: one, except in failover or split brain."""
         return [
             member.name
             for member in self._group.members
@@ -136,7 +136,7 @@ class FloatingAddress:
         ]
 
     def move(self, name: str) -> None:
-        """Take the address from all other members, and give it to this one."""
+        """Remove the floating address from all other members, and add it to this one."""
         self._member(name)
         for owner in self.owners():
             if owner != name:
@@ -144,14 +144,14 @@ class FloatingAddress:
         self.add(name)
 
     def add(self, name: str) -> None:
-        """Give a member the address, whoever else has it, and announce that to the neighbours."""
+        """Add the floating address to a member, even if another has it, and send gratuitous ARP."""
         member = self._member(name)
         self._change(member, "replace")
         for address, link in self._addresses(member):
             announce(member.netns, link, address.ip)
 
     def remove(self, name: str) -> None:
-        """Take the address from a member that has it."""
+        """Remove the floating address from a member that has it."""
         self._change(self._member(name), "delete")
 
     def _member(self, name: str) -> Agent:

@@ -295,7 +295,7 @@ class Lab:
 
     @property
     def floating(self) -> FloatingAddress:
-        """The group's address, as in ``lab.floating.move("a2")``."""
+        """The group's floating address, as in ``lab.floating.move("a2")``."""
         assert self.plan.group is not None, "this lab has a group"
         return FloatingAddress(self.plan.group)
 
@@ -377,7 +377,7 @@ class Lab:
     # Waiting
 
     def settle(self) -> None:
-        """Wait until all that was committed or begun before this call has had its effect.
+        """Wait until every change that was committed or begun before this call has propagated.
 
         All processes of the servers have then applied the log, and agents have acknowledged every
         notification about it. No agent, not even on a host that has joined, has a registration, a
@@ -519,7 +519,7 @@ def _settle_agent(socket: Path, deadline: Deadline) -> None:
 
 
 def _polling_gateway(socket: Path) -> Any:
-    """Return the status of an agent's gateway, or None unless the servers owe it answers."""
+    """Return the status of an agent's gateway, or None unless it is polling the servers."""
     status = observation.agent_status(socket) or {}
     gateway = status.get("gateway")
     return gateway if gateway and gateway["is_running"] and status["registered"] else None

@@ -69,7 +69,7 @@ sandbox.run(pathlib.Path(sys.argv[1]), sys.argv[2:])
 
 @dataclass
 class Machine:
-    """One machine of the pair. Tenants are given by name. Methods raise WgmapError."""
+    """One of a shared gateway's two machines. Methods take tenant names, and raise WgmapError."""
 
     seat: int
     host: Agent
@@ -78,7 +78,7 @@ class Machine:
 
     @property
     def namespace(self) -> Namespace:
-        """The machine's own network."""
+        """The machine's own network namespace."""
         return Namespace(self.host.netns)
 
     @property
@@ -129,11 +129,11 @@ class Machine:
         return {tenant.name: tenant.problem for tenant in status.read(self.directory).tenants}
 
     def slot(self, tenant: str) -> int:
-        """Return the slot of a listed tenant."""
+        """Return a tenant's slot: its number on the shared gateway, which decides its ports."""
         return {each.name: each.slot for each in status.read(self.directory).tenants}[tenant]
 
     def namespace_of(self, tenant: str) -> Namespace:
-        """Return a tenant's network on this machine."""
+        """Return a tenant's network namespace on this machine."""
         return Namespace(f"{self.host.netns}-{self.slot(tenant)}")
 
     def pid(self, tenant: str, program: str = "agent") -> int | None:
@@ -145,7 +145,7 @@ class Machine:
         return self.directory / str(self.slot(tenant)) / "state" / "agent.sock"
 
     def as_tenant(self, tenant: str, *argv: str) -> list[str]:
-        """Return the command line that runs a program with all rights of a tenant's agent."""
+        """Return the command line that runs a program with the privileges of a tenant's agent."""
         directory = self.directory / str(self.slot(tenant))
         return [sys.executable, "-c", _IN_SANDBOX, str(directory), *argv]
 
@@ -156,10 +156,10 @@ class Machine:
 
 
 class SharedGateway:
-    """The pair, and the networks around it. Methods raise WgmapError."""
+    """A shared gateway's two machines, and the networks around them. Methods raise WgmapError."""
 
     def __init__(self, lab: Lab, signed_tenant: str = "", authority: Path | None = None) -> None:
-        """Give the ``authority`` of the servers' certificates if their API is open already."""
+        """Pass ``authority``, the CA of the servers' certificates, if their API already listens."""
         self._authority = authority
         self._signed_tenant = signed_tenant
         first, second, self.internet, home, *self._free_hosts = lab.plan.bare
@@ -178,7 +178,7 @@ class SharedGateway:
         self._certificates = lab.paths.config("api").with_suffix(".crt")
 
     def set_up(self, **settings: object) -> None:
-        """Start both supervisors, with these further settings. The first gets the address."""
+        """Start both supervisors with these extra settings. The first gets the floating address."""
         self._make_networks()
         self._open_api()
         self.lab.wgmap(

@@ -40,7 +40,7 @@ class Timing:
 
 
 class CpuWait(NamedTuple):
-    """The share of a sampling interval in which a process waited for a core."""
+    """The fraction of a sampling interval that a process spent waiting for a CPU."""
 
     role: str
     since: float
@@ -64,7 +64,7 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The (median, worst) of each gap over all occurrences of a fault type."""
+    """The median and the worst outage of each service, over all rounds with one fault type."""
 
     fault: str
     times: int
@@ -125,7 +125,7 @@ def data_flows(history: History) -> list[PacketLog]:
 
 
 def cpu_waits(history: History) -> list[CpuWait]:
-    """Return each process's wait for a core, from each of its samples to the next."""
+    """Return how long each process waited for a CPU in each sampling interval."""
     waits = []
     previous: dict[tuple[str, str], Sample] = {}
     for sample in history.samples:
@@ -138,7 +138,7 @@ def cpu_waits(history: History) -> list[CpuWait]:
 
 
 def counts(history: History) -> dict[str, int]:
-    """Count the events that cost seconds on any machine, and that no checker forbids."""
+    """Count handshake retransmissions, unilateral tunnel resets and unprovoked elections."""
     counted = {
         "handshakes that WireGuard had to repeat": len(history.repeated_handshakes),
         "resets without consent": _resets_alone(history),
@@ -237,7 +237,7 @@ def _longest_loss_s(log: PacketLog, since: float, until: float) -> float:
 
 
 def summaries(all_gaps: Iterable[Gap]) -> list[Summary]:
-    """Aggregate gaps by fault type."""
+    """Aggregate the rounds' outages by fault type."""
     kinds: dict[str, list[Gap]] = defaultdict(list)
     for gap in all_gaps:
         kinds[gap.fault].append(gap)

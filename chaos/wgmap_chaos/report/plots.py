@@ -1,4 +1,4 @@
-"""The pictures of a report."""
+"""The plots of a chaos run's report."""
 
 from pathlib import Path
 

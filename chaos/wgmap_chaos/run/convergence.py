@@ -73,7 +73,7 @@ async def _server_problem(lab: Lab) -> str:
 
 
 async def _responder_problem(server: str, askers: Sequence[SimulatedClient]) -> str:
-    """Ask one responder alone. The load's lookups fail over, and so would hide a deaf one."""
+    """Query one responder directly. The workload's lookups fail over, and would hide a dead one."""
     calls = await asyncio.gather(*(each.ask(each.identity, Op.LOOKUP, server) for each in askers))
     unanswered = ", ".join(call.who for call in calls if not call.authoritative)
     return f"no authoritative answer for {unanswered}" if unanswered else ""

@@ -58,7 +58,7 @@ class Load:
         self._renewals = Renewals(lab, self._rng("renewals"), self._record)
         self._probes: probes.Probes | None = None
         self._tenants = [0]
-        self._changes_of_rights: list[asyncio.Task[None]] = []
+        self._access_changes: list[asyncio.Task[None]] = []
 
     @asynccontextmanager
     async def applied(self) -> AsyncIterator[None]:
@@ -80,12 +80,12 @@ class Load:
         askers = self._fleet.clients[: self._rates.askers]
         await convergence.converge(self._lab, self._recorder, askers, deadline)
 
-    async def end_changes_of_rights(self) -> None:
-        """Finish the last closing, revocation and renewal, so that a last recovery judges them."""
+    async def finish_access_changes(self) -> None:
+        """Finish the last port closing, revocation and renewal, for the last recovery to check."""
         self._hostile.stop()
         self._policies.stop()
         self._renewals.stop()
-        tasks = self._changes_of_rights
+        tasks = self._access_changes
         await until_true(lambda: all(task.done() for task in tasks), "the last change of a right")
 
     def update_server_keys(self) -> None:
@@ -163,7 +163,7 @@ class Load:
             tasks.create_task(writes.run(rates.writes))
             tasks.create_task(self._fleet.run())
             tasks.create_task(operators.run(rates.operators))
-            self._changes_of_rights = [
+            self._access_changes = [
                 tasks.create_task(self._hostile.run(rates.hostile)),
                 tasks.create_task(self._policies.run()),
                 tasks.create_task(self._renewals.run(rates.renewals)),
@@ -174,7 +174,7 @@ class Load:
 
     @asynccontextmanager
     async def _observations(self) -> AsyncIterator[None]:
-        """Run the workloads whose pending calls no checker needs."""
+        """Run the observing workloads, whose pending calls can be cancelled at the end."""
         lab = self._lab
         rates = self._rates
         async with running(

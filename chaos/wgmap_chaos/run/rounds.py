@@ -35,7 +35,7 @@ class Rounds:
         converge: Callable[[Deadline], Awaitable[None]],
         on_rekey: Callable[[], None],
     ) -> None:
-        """``converge`` records the conditions of a recovery; ``on_rekey`` follows new servers."""
+        """``converge`` records the recovery conditions; ``on_rekey`` handles new server keys."""
         self._lab = lab
         self._record = recorder.add
         self._history = recorder.history
@@ -44,7 +44,7 @@ class Rounds:
         self.current = 0  # the number of the round that has begun last
 
     async def play(self, planned: PlannedRound) -> str:
-        """Play a round, and return a line about it.
+        """Run one round of faults, and return a one-line summary of it.
 
         Raises StuckError if the lab does not recover, and LabError if a fault cannot be injected.
         """
@@ -93,7 +93,7 @@ class Rounds:
     async def _wait_for_effects(
         self, begun: float, deadline: Deadline, *, is_hold: bool
     ) -> list[Expectation]:
-        """Wait until a stage is over, record it, and return the effects that have not come."""
+        """Wait until a stage is over, record it, and return its missing required effects."""
         stage = Stage(round=self.current, is_hold=is_hold, begun=begun, due=begun, ended=begun)
         # The operations come first, because one of them is a closing whose effect is then due.
         stage, _ = await self._poll(stage, deadline, "service")
@@ -106,7 +106,7 @@ class Rounds:
     async def _poll(
         self, stage: Stage, deadline: Deadline, *checkers: str
     ) -> tuple[Stage, list[Expectation]]:
-        """Extend a stage until these checkers miss nothing in it, or until the deadline."""
+        """Extend a stage until all effects that these checkers require occur, or time runs out."""
         while True:
             stage = stage.model_copy(update={"ended": now()})
             expected = progress.expectations(self._history, stage, *checkers)

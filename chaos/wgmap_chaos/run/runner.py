@@ -84,7 +84,7 @@ class Runner:
             await rounds.play(WITHOUT_FAULTS)
             for planned in self._all_rounds():
                 print(f"round {planned.number:2}: {await rounds.play(planned)}", flush=True)
-            await load.end_changes_of_rights()
+            await load.finish_access_changes()
             await rounds.play(WITHOUT_FAULTS)
 
     def _all_rounds(self) -> Iterator[PlannedRound]:
@@ -118,7 +118,7 @@ class Runner:
             Op.REVOKE: load.writes,
             Op.CLOSE: load.access,
         }
-        # A part of a scenario owes its share of the work.
+        # A run of only some rounds must reach a proportional part of the minimum counts.
         owed = {name: int(count * self._share) for name, count in self._scenario.minimums.items()}
         return Run(
             command=self._command,

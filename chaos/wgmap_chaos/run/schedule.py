@@ -28,7 +28,7 @@ class PlannedRound:
 
     @property
     def name(self) -> str:
-        """The names of its faults."""
+        """The round's name, which joins the names of its faults."""
         return AND.join(kind.name for kind in self.kinds)
 
 
@@ -55,7 +55,8 @@ class Schedule:
         lacks = {kind: _lack_of_lab(kind, self._run) or kind.missing() for kind in named}
         self.left_out = tuple(f"{kind.name} (needs {lack})" for kind, lack in lacks.items() if lack)
         self.kinds = [kind for kind in named if not lacks[kind]]
-        # What only the machine lacks keeps its number, so that the other rounds keep theirs.
+        # A fault that only this machine cannot inject keeps its round number, so that the others
+        # keep theirs.
         self._entries = [entry for entry in on_engine if all(map(self._fits_lab, entry))]
         self._partners = list(filter(self._fits_lab, map(catalogue.find, self._faults.partners)))
         self.length = len(self._entries)
@@ -67,7 +68,7 @@ class Schedule:
         return self._run.engine in kind.engines and not _lack_of_lab(kind, self._run)
 
     def round(self, number: int) -> PlannedRound:
-        """Return the round with a number, from 1."""
+        """Return the plan of the round with this number, counted from 1."""
         passes, position = divmod(number - 1, self.length)
         kinds = self._rng(f"pass {passes}").sample(self._entries, self.length)[position]
         rng = self._rng(f"round {number}")
@@ -78,12 +79,12 @@ class Schedule:
         return PlannedRound(number, kinds, hold_s, rng.getrandbits(64))
 
     def select(self, numbers: Sequence[int]) -> list[PlannedRound]:
-        """Return those of these rounds that this machine can play."""
+        """Return the plans of these rounds, except those that this machine cannot inject."""
         rounds = map(self.round, numbers)
         return [each for each in rounds if not any(kind.missing() for kind in each.kinds)]
 
     def after(self, number: int) -> Iterator[PlannedRound]:
-        """Yield the further rounds, without end."""
+        """Yield the rounds that follow the selected ones, endlessly."""
         for later in itertools.count(number + 1):
             yield from self.select([later])
 

@@ -33,7 +33,7 @@ class Watch:
         self._seen: dict[tuple[str, str], tuple[int, float]] = {}  # process -> pid, last seen
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Poll the lab's processes and record exits and resource usage, until cancelled."""
         number = 0
         while True:
             pids = dict(self._processes())

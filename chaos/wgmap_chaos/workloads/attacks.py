@@ -175,7 +175,7 @@ class Attacker:
         yield Datagram(encode(message))
 
     def _false_proof(self) -> Iterator[Datagram]:
-        """Register a foreign endpoint with a cookie that is stolen, guessed, or of our endpoint."""
+        """Register another host's endpoint with a stolen or guessed cookie, or with our own."""
         target = Endpoint(self._pick(self.knowledge.foreign_endpoints), DATA_PORT)
         guessed = Proof(target, bytes(8), bytes(8))
         redirected = [proof._replace(endpoint=target) for proof in self.proofs]

@@ -55,17 +55,17 @@ class Identity:
 
     @property
     def control(self) -> IPv6Address:
-        """Its address in the control tunnels."""
+        """The client's address in the control tunnels."""
         return control_address(CONTROL_PREFIX, self.key.public)
 
     @property
     def prefix(self) -> IPNetwork:
-        """The prefix that it may register."""
+        """The overlay prefix that the client may register."""
         return host_prefix(self.eid)
 
 
 class SimulatedClient:
-    """One client. Each call returns its record for the history."""
+    """A simulated LISP client. Each call returns its record for the history."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class SimulatedClient:
     # Calls
 
     async def register(self, prefixes: Sequence[IPNetwork] = ()) -> Call:
-        """Register the next number, by default for its EID alone."""
+        """Send a Map-Register with the next number, by default for the client's EID alone."""
         prefixes = prefixes or [self.identity.prefix]
         self._last_number += 1
         number = self._last_number

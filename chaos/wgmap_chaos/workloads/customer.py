@@ -38,7 +38,7 @@ READINGS_PER_S = 0.2
 async def served(
     lab: Lab, rate: float, record: Callable[[Record], None]
 ) -> AsyncIterator[list[Course]]:
-    """Set up gateway and tenant if the lab has bare hosts, and yield the courses of its flows.
+    """Set up the shared gateway and its tenant if the lab has spare hosts, and yield their flows.
 
     The servers' API must be open. Raises WgmapError.
     """

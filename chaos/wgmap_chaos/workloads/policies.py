@@ -97,7 +97,7 @@ class Policies:
                 return
 
     def stop(self) -> None:
-        """Begin no further change."""
+        """Start no further policy change."""
         self._stopped.set()
 
     def _is_in_force(self, change: Call) -> bool:
@@ -124,7 +124,7 @@ class Policies:
         return text
 
     async def _change(self, op: Op) -> Call:
-        """Repeat a change until it succeeds."""
+        """Retry a policy change until it succeeds."""
         body = {"text": self._text(op)}
 
         def request(client: Client) -> None:

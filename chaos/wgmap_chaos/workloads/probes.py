@@ -38,7 +38,7 @@ WARM_TRIES = 20
 
 
 class Plan(NamedTuple):
-    """The worker's parameters."""
+    """The parameters of the worker process that runs the probe clients."""
 
     netns: str
     out: str  # the path of its history file
@@ -47,10 +47,10 @@ class Plan(NamedTuple):
 
 
 class Probes:
-    """The parent's handle on the worker."""
+    """The parent's handle on the worker process that runs the probe clients."""
 
     def __init__(self, running: worker.Worker) -> None:
-        """Use ``start``."""
+        """Do not call this directly; ``start`` creates the worker and its handle."""
         self._worker = running
 
     @classmethod
@@ -85,7 +85,7 @@ def identities() -> list[Identity]:
 
 
 class Metronome:
-    """Begins calls at fixed intervals."""
+    """Starts probe calls at fixed intervals, without waiting for earlier ones."""
 
     def __init__(self, record: Callable[[Record], None]) -> None:
         self._record = record
@@ -170,7 +170,7 @@ def _servers(line: bytes) -> list[ServerEndpoint]:
 
 
 def main() -> None:
-    """Run the process."""
+    """Run the worker process of the probe clients."""
     plan = Plan(*worker.begin())
     with Recorder(Path(plan.out)) as recorder:
         asyncio.run(work(plan, recorder.add))

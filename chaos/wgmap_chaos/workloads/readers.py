@@ -34,7 +34,7 @@ async def polling(read: Callable[[], None], rate: float) -> None:
 
 
 async def query_names(lab: Lab, rate: float, record: Callable[[Record], None]) -> None:
-    """Let the ends of flows resolve each other. Other queries would forestall first contacts."""
+    """Query DNS between the ends of flows. Other queries would set up tunnels before their test."""
     flows = pairs(lab.agents_of(DEFAULT_TENANT)) + pairs(lab.agents_of(SIGNED_TENANT))
     forth = [(pair.source, pair.target) for pair in flows]
     in_turn = itertools.cycle(forth + [(target, source) for source, target in forth])

@@ -27,7 +27,7 @@ class Pair(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The name of its data flow."""
+        """The name of the data flow between the pair."""
         return f"{self.source}>{self.target} IPv{'46'[self.family]}"
 
 

@@ -58,9 +58,9 @@ class DailyBackups:
             return
         encryption = backup.load_encryption(self._server, self._settings.encrypt_to)
         wall = time.isoformat(timespec="seconds")
-        pieces = backup.write(state, self._machine.index, wall, self._server.name, encryption)
+        chunks = backup.write(state, self._machine.index, wall, self._server.name, encryption)
         path = self._folder / f"{time:%Y-%m-%dT%H%M%SZ}-{self._series()}.backup"
-        await asyncio.to_thread(self._store, path, pieces, time.timestamp())
+        await asyncio.to_thread(self._store, path, chunks, time.timestamp())
         _LOG.info("backup written", path=path)
 
     def _series(self) -> str:
@@ -75,12 +75,12 @@ class DailyBackups:
         # The age is negative after a wrong clock has been set back.
         return abs(age_s) >= INTERVAL_S or not self._latest.resolve().stem.endswith(self._series())
 
-    def _store(self, path: Path, pieces: Iterable[bytes], unix_time: float) -> None:
+    def _store(self, path: Path, chunks: Iterable[bytes], unix_time: float) -> None:
         """Write a backup and make it the latest. Only then are older ones deleted."""
         self._folder.mkdir(mode=0o700, exist_ok=True)
         for unfinished in self._folder.glob(f".{_FILES}.*"):
             unfinished.unlink()
-        backup_store.save(path, self._while_room(pieces))
+        backup_store.save(path, self._while_space_is_left(chunks))
         os.utime(path, (unix_time, unix_time))
         link = path.with_name(f".{path.name}.link")
         link.symlink_to(path.name)
@@ -89,10 +89,10 @@ class DailyBackups:
         for old in others[self._settings.keep - 1 :]:
             old.unlink()
 
-    def _while_room(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the pieces, but raise WgmapError before they take the space that the log needs."""
-        for piece in pieces:
+    def _while_space_is_left(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield the chunks, but raise WgmapError before they take the space that the log needs."""
+        for chunk in chunks:
             free_bytes = state_dir.free_bytes(self._folder)
             if free_bytes is not None and free_bytes < MIN_FREE_BYTES:
                 raise WgmapError(f"the disk of {self._folder} is almost full; free some space")
-            yield piece
+            yield chunk

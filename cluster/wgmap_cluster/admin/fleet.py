@@ -284,7 +284,7 @@ class Fleet:
             is_own
             and peer.spec.as_group
             and state.is_active(peer)
-            and not state.living_holder(peer)
+            and not state.online_holder(peer)
         ):
             yield UNHELD
 

@@ -86,7 +86,7 @@ class GatewayHealth:
         holder = state.holder(group)
         seats = dict(zip(placement.members, SEATS, strict=True))
         has_machine_failed = holder is not None and seats.get(holder.number) in reasons
-        if state.living_holder(group) and not has_machine_failed:
+        if state.online_holder(group) and not has_machine_failed:
             return Fault("failed", text, is_served=True) if failures else None
         if failures:
             return Fault("failed", text)

@@ -173,8 +173,8 @@ class Losses:
     async def _compare_batch(self) -> None:
         async with self._comparing:
             grants = sum(len(loss["loses"]) + len(loss["keeps"]) for loss in self.listed)
-            room = MAX_LISTED - len(self.listed), MAX_LISTED_GRANTS - grants
-            job = Compare(self._old, self._new, self._batch, *room, self._new_tags)
+            capacity = MAX_LISTED - len(self.listed), MAX_LISTED_GRANTS - grants
+            job = Compare(self._old, self._new, self._batch, *capacity, self._new_tags)
             self._batch = []
             self._batch_items = 0
             if job.pairs:

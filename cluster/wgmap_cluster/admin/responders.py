@@ -18,7 +18,7 @@ from wgmap.clock import now
 from wgmap.errors import TooFastError
 from wgmap_cluster.log.interface import MAX_ASK_BYTES, MAX_ASKS, OperatorsLog
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.log_share import ENTRY_PRICE, LogShare
+from wgmap_cluster.stream.log_share import ENTRY_COST, LogShare
 from wgmap_cluster.stream.messages import Query, Reply
 
 TIMEOUT_S = 1.0  # for each server, which gives its responder half of it
@@ -52,7 +52,7 @@ class Responders:
             async with self._locks[payer]:
                 self._pay(payer)
                 answers = await self._exchange(servers, request)
-                self._unpaid[payer] = sum(_price(request, answer) for answer in answers)
+                self._unpaid[payer] = sum(_query_cost(request, answer) for answer in answers)
         replies = {}
         for server, answer in zip(servers, answers, strict=True):
             with suppress(msgspec.DecodeError):
@@ -65,11 +65,11 @@ class Responders:
             return await asyncio.gather(*asks)
 
     def _pay(self, tenant: int) -> None:
-        price = self._unpaid[tenant]
-        if wait_s := self._share.take(self._machine.state, tenant, price, now(), is_urgent=True):
+        cost = self._unpaid[tenant]
+        if wait_s := self._share.take(self._machine.state, tenant, cost, now(), is_urgent=True):
             raise TooFastError("this tenant has used up its share of queries", ceil(wait_s))
 
 
-def _price(request: bytes, answer: bytes | None) -> int:
+def _query_cost(request: bytes, answer: bytes | None) -> int:
     """Return the bytes of one exchange. An answer that comes too late is written all the same."""
-    return 2 * ENTRY_PRICE + len(request) + (MAX_ASK_BYTES if answer is None else len(answer))
+    return 2 * ENTRY_COST + len(request) + (MAX_ASK_BYTES if answer is None else len(answer))

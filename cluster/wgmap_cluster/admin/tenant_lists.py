@@ -31,7 +31,7 @@ class TenantLists:
     def build(self, state: State, gateway: Gateway) -> TenantList:
         """Return the list of a gateway."""
         known = self._entries.get(gateway.name, {})
-        cluster = frozenset((*state.servers.values(), state.last_signing_key()))
+        cluster = frozenset((*state.servers.values(), state.last_cluster_key()))
         entries: dict[object, ListedTenant] = {}
         for tenant, placement in placed_tenants(state, gateway.name):
             if tenant.suspended or placement.leaving or not is_complete(state, tenant):

@@ -100,7 +100,7 @@ class Renewal:
         floors = (each.certificate.floor for each in listed if each.certificate)
         self._ledger.raise_floor(max(floors, default=0))
         for _, certificate, invited_until in listed:
-            if certificate and self._signer.take_back(certificate, invited_until):
+            if certificate and self._signer.recover(certificate, invited_until):
                 self._outcome.taken_back.append(certificate.name)
 
     def _match(self, peers: list[_Listed]) -> dict[int, str]:

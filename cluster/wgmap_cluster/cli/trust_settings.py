@@ -28,7 +28,7 @@ def initialize(client: Client, path: Path, typed: Fields) -> dict[str, Any]:
     if typed.get("fence") and not re.fullmatch(NAME_PATTERN, typed["fence"]):
         raise ConfigError("fence: must be the KEY of a tag KEY=VALUE")
     directory.create(path)
-    with directory.opened(path, needs_settings=False) as signer, directory.turn(path):
+    with directory.opened(path, needs_settings=False) as signer, directory.locked(path):
         ledger = signer.ledger
         old = ledger.settings if ledger.has_settings else None
         tenant = typed.get("tenant") or (old.tenant if old else _callers_tenant(client))

@@ -1,4 +1,4 @@
-"""Tells when WireGuard peers were last heard, and which have been silent for too long."""
+"""Tracks when WireGuard peers last sent a packet, and which have been silent for too long."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ class Activity:
     """
 
     last_active_at: float  # A reset counts as activity too.
-    resets: int = 0  # since the peer was last heard; each starts a handshake
+    resets: int = 0  # since the peer was last seen; each starts a handshake
     counters: tuple[int, float | None] = (0, None)  # received bytes, and the last handshake
 
     def update(self, now: float, peer: PeerState) -> None:
@@ -42,13 +42,13 @@ class Activity:
 
 
 class ReceivedBytes:
-    """Follows the counters of received bytes, which every keepalive of an agent raises."""
+    """Tracks the peers' WireGuard RX byte counters, which every keepalive of an agent raises."""
 
     def __init__(self) -> None:
         self._counters: dict[int, int] = {}  # by peer number
 
     def update(self, keys: Iterable[tuple[int, PublicKey]], dump: Dump) -> list[int]:
-        """Return the peers that were heard since the last dump. Raises WireGuardError.
+        """Return the peers whose RX counter rose since the last dump. Raises WireGuardError.
 
         A first reading may be of any age, and a reset sets the counter to 0. Neither counts.
         """

@@ -24,8 +24,8 @@ from wgmap_cluster.membership import membership_file
 from wgmap_cluster.runtime.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
 CONTROL_MTU = 1420  # for relayed packets; the route to the agents has MIN_MTU
-# All answers and relayed packets wait for wireguard-go in one queue. Its usual 500 places are full
-# after a few large answers to one tenant. The kernel's WireGuard does not use this queue.
+# All answers and relayed packets wait for wireguard-go in one queue. Its usual 500 packets are
+# reached after a few large answers to one tenant. The kernel's WireGuard does not use this queue.
 QUEUE_PACKETS = 8192
 RETRY_S = 1.0
 _LOG = Log("interfaces")

@@ -1,1 +1,1 @@
-"""What the two TLS ports of a server share: the acceptor, and their X.509 certificates."""
+"""Code that both TLS ports of a server use: the connection acceptor, and X.509 certificates."""

@@ -2,8 +2,8 @@
 
 The admin API and the listener for TLS links each extend ``Acceptor`` with their limits for
 authenticated clients. A client is *anonymous* from ``accept``, before TLS, until it authenticates.
-Anonymous clients have a deadline, and displace only each other: the source with the most
-connections loses its oldest.
+Anonymous clients have a timeout, and evict only each other: the source with the most connections
+loses its oldest.
 
 The listener runs this module in its sandbox (``tls.sandbox``), which must allow each system call.
 """
@@ -41,7 +41,7 @@ class ClientSocket(socket.socket):
 
     @property
     def entry(self) -> tuple[bytes, Self]:
-        """This client as an item of a ``FairQueue``."""
+        """This client's entry in the ``FairQueue`` that picks the connection to evict."""
         return self.source, self
 
     def abort(self) -> None:
@@ -51,7 +51,7 @@ class ClientSocket(socket.socket):
             self.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Close the socket, and give up its place."""
+        """Close the socket, and release its place in the connection limit."""
         self.has_ended = True
         self.on_close(self)
         super().close()
@@ -61,7 +61,7 @@ Client = TypeVar("Client", bound=ClientSocket)
 
 
 class Acceptor(ABC, Generic[Client]):
-    """Decides which anonymous clients may stay. Times are in seconds of a monotonic clock.
+    """Limits and times out unauthenticated connections. Times are monotonic, in seconds.
 
     A subclass removes a client from ``_anonymous`` when it has authenticated.
     """
@@ -69,7 +69,7 @@ class Acceptor(ABC, Generic[Client]):
     def __init__(self, max_anonymous: int) -> None:
         self._max_anonymous = max_anonymous
         self._anonymous = FairQueue[tuple[bytes, Client]]()
-        # By source: how many of its connections do not count when one must be displaced.
+        # By source: how many of its connections do not count when one must be evicted.
         self._exempt: dict[Hashable, int] = {}
 
     async def run(self, listening: socket.socket, start: Callable[[Client], object]) -> NoReturn:

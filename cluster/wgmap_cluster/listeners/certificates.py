@@ -1,6 +1,6 @@
-"""The certificates that an operator gives a server's listeners: their renewal and their expiry.
+"""Reloads the operator's TLS certificates after a renewal, and reports their expiry.
 
-A renewed file takes effect by itself. Until it fits its key, the previous certificate is served.
+A renewed file takes effect by itself. Until it matches its key, the previous certificate is served.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ WARNING_S = 14 * 86400  # before the expiry
 
 
 class Certificate:
-    """A TLS context that follows the file of its certificate."""
+    """A TLS context that is reloaded when its certificate file changes."""
 
     def __init__(self, path: Path, load: Callable[[], ssl.SSLContext]) -> None:
         """``load`` reads the certificate at ``path`` and its key. Raises its ConfigError."""
@@ -45,7 +45,7 @@ class Certificate:
             previous = content
 
     async def run(self) -> NoReturn:
-        """Keep ``context`` current until cancelled."""
+        """Reload the TLS context after each renewal of the certificate, until cancelled."""
         while True:
             await self.wait_for_renewal()
 

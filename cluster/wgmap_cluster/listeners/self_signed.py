@@ -1,7 +1,7 @@
 """Makes self-signed certificates for a server's listeners.
 
-Such a certificate is no authority. A client can therefore trust those of all servers in one file,
-and still no server can issue one for the address of another.
+Such a certificate is not a CA. A client can therefore trust those of all servers in one file, and
+still no server can issue one for the address of another.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Where a map server is reached: at the operator's endpoints, and last where it was observed."""
+"""The endpoints of a map server: first the configured ones, and last its observed address."""
 
 from ipaddress import ip_address
 
@@ -9,7 +9,7 @@ from wgmap_cluster.state.rows import Server, ServerEndpoint
 
 
 def own_endpoints(config: ServerConfig) -> tuple[ServerEndpoint, ...]:
-    """Return ``server.endpoints`` as this server's row has them; empty if the file has none."""
+    """Return the setting ``server.endpoints`` in the form of a server's row; empty if unset."""
     given = (
         endpoint.with_default_port(config.control.port) for endpoint in config.server.endpoints
     )
@@ -30,6 +30,6 @@ def control_endpoints(server: Server) -> list[HostPort]:
 
 
 def invited_server(server: Server) -> InvitedServer:
-    """Return a server as invitations and answers to searches list it."""
+    """Return a server's entry for invitations and for the answers to hosts' searches."""
     interface_id = int.from_bytes(server.control_address[8:])
     return InvitedServer(server.control_key, tuple(control_endpoints(server)), interface_id)

@@ -32,7 +32,7 @@ class _Header(Struct, frozen=True):
 
 
 class SavedMembership(Struct, frozen=True):
-    """The content of the file. A joining server receives it as the answer to its request."""
+    """The cluster's ID and servers, as in ``membership.json`` and in the answer to a join."""
 
     cluster_id: Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUSTER_ID_BYTES)]
     servers: tuple[Server, ...]

@@ -43,7 +43,7 @@ def render(peer: Peer, state: State) -> str:
 
 
 def assignment(peer: Peer, state: State) -> Assignment:
-    """Return the settings that a running agent follows."""
+    """Return a peer's assignment: the settings that the servers push to its running agent."""
     overlay = state.overlay(peer.tenant)
     # An agent accepts packets only for its overlay, which must therefore include its own prefixes.
     outside_overlay = [prefix for prefix in peer.spec.prefixes if not is_covered(prefix, overlay)]

@@ -17,12 +17,12 @@ from wgmap_cluster.state.prefixes import Prefixes, covers, is_covered, is_host, 
 
 DEFAULT_DOMAIN = "wgmap"
 EVERYTHING = "0.0.0.0/0", "::/0"
-KEEPALIVE_S = 25  # holds the mapping of a NAT open, so that hosts can reach the device
-MTU = 1280  # the smallest of IPv6, because nobody measures the path to a device
+KEEPALIVE_S = 25  # keeps a NAT mapping open, so that hosts can reach the device
+MTU = 1280  # IPv6's minimum, because there is no path MTU discovery for devices
 
 
 class FileView(TypedDict):
-    """The values of a device's file, from which a client renders it."""
+    """The values of a device's wg-quick file as the API sends them, for the client to render."""
 
     addresses: list[str]
     resolver: str
@@ -42,7 +42,7 @@ class Gateway(NamedTuple):
 
 
 class DeviceFile(Section, extra="ignore"):
-    """The values of a file. None can contain a space, a line break or the zone of an address."""
+    """The parsed values of a wg-quick file. None can contain a space, a newline or an IPv6 zone."""
 
     addresses: tuple[NetworkField, ...]
     resolver: AddressField
@@ -75,7 +75,7 @@ class DeviceFile(Section, extra="ignore"):
 def values(
     prefixes: Prefixes, gateway: Gateway, overlay: Prefixes, domain: str, *, uses_exit: bool
 ) -> FileView:
-    """Return the values for a device with these prefixes. A server or a signer provides them."""
+    """Return the wg-quick settings of a device with these prefixes, for a server or a signer."""
     addresses = list(filter(is_host, prefixes))
     # A device with a fixed address can lack an IP version, and could not reach a resolver there.
     pool = next(pool for pool in gateway.pools if any(covers(pool, each) for each in addresses))

@@ -35,7 +35,7 @@ MAX_EXPIRED_MAPPINGS = 512  # of those peers together
 
 
 class PeerScan:
-    """Passes over all peers again and again, in steps of MAX_CHECKED."""
+    """A cyclic scan of all peers, which checks at most MAX_CHECKED of them per tick."""
 
     def __init__(self) -> None:
         self._unchecked: Iterator[int] = iter(())  # the remaining peers of the current pass
@@ -68,9 +68,9 @@ class LeaderClock:
     def tick(
         self, now: float, term: int | None, state: State, *, is_deaf: bool = False
     ) -> Expire | None:
-        """Return the command to propose now. ``term`` is None while this is not the leader.
+        """Return the ``Expire`` command to propose now. ``term`` is None on a non-leader.
 
-        ``is_deaf`` says that no server hears any host.
+        ``is_deaf`` says that no server receives packets from any host.
         """
         self.abandoned = []
         if term is None or not state.cluster.id:
@@ -104,7 +104,7 @@ class LeaderClock:
 
 
 def _next_batch(state: State, due: Iterable[Peer]) -> Iterator[Peer]:
-    """Yield as many peers as one tick may end. No tenant's peers keep another's waiting."""
+    """Yield as many peers as one tick may expire, fairly shared between their tenants."""
     mappings = 0
     for peer in round_robin(due, attrgetter("tenant"))[:MAX_EXPIRED]:
         mappings += len(state.peer_mappings.get(peer.number, ()))

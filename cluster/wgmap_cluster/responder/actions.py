@@ -11,7 +11,7 @@ UNAWAITED = 0  # the number of a proposal whose result is ignored
 
 
 class RefusedError(Exception):
-    """A datagram is dropped, and counted as ``rejected.<reason>``."""
+    """Raised to drop a datagram, which is counted as ``rejected.<reason>``."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         self.reason = reason

@@ -1,4 +1,4 @@
-"""Cookies, by which a peer shows that it receives packets at an endpoint.
+"""Cookies, by which a peer proves that it receives packets at an endpoint.
 
 The answer to a probe carries a cookie, and goes only to the probe's source. A peer that echoes the
 cookie in a Map-Register has therefore received a packet there, whatever source addresses its
@@ -30,7 +30,7 @@ class Cookies:
         return self._compute(nonce, source, int(now // PERIOD_S))
 
     def verify(self, proof: Proof, control_address: bytes, now: float) -> bool:
-        """Return whether a proof is valid for the peer with this packed control address."""
+        """Return whether a cookie proves an endpoint for this packed control address."""
         nonce = peer_nonce(control_address, proof.salt)
         period = int(now // PERIOD_S)
         return any(

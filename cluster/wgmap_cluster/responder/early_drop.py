@@ -1,4 +1,4 @@
-"""Has the kernel drop some of the lookups for contacts while far more arrive than are served.
+"""Random early drop of lookups in the kernel, while far more arrive than can be served.
 
 An agent repeats an unanswered lookup up to nine times, and even to shed a copy the responder must
 read it. At a few times its capacity it would do nothing else. The socket's buffer would then
@@ -29,27 +29,27 @@ from wgmap.net.socket_filter import (
 )
 
 INTERVAL_S = 0.25  # between two adjustments; longer than the wait in a standing queue
-READ_PER_SERVED = 2  # the aim
+READ_PER_SERVED = 2  # the target ratio of datagrams read to datagrams served
 MIN_PASSED = 1 / 128
 _UDP_HEADER_BYTES = 8  # A filter sees them.
 _NONCE_OFFSET = 4  # RFC 9301, section 5.2
 
 
 class Outcomes(NamedTuple):
-    """Running counts of the datagrams for which an application's packet waits."""
+    """Running counts of the served and the late urgent datagrams, such as lookups."""
 
     served: int = 0
     late: int = 0  # shed, although their tenant was within its share
 
 
 def next_part(passed: float, served: int, late: int) -> float:
-    """Return the part of the lookups to pass, after an interval with these outcomes."""
+    """Return the fraction of lookups to accept next, given the last interval's outcomes."""
     served_part = served / (served + late) if late else 1.0
     return min(1.0, max(MIN_PASSED, passed * READ_PER_SERVED * served_part))
 
 
 def program(passed: float) -> list[Instruction]:
-    """Return a filter that keeps this part of the Map-Requests that notify, and all the rest."""
+    """Return a BPF filter that accepts this fraction of contact lookups, and all other packets."""
     if passed >= 1:
         return list(ACCEPT)
     return [
@@ -75,11 +75,11 @@ class EarlyDrop:
         self._next_at = 0.0
 
     def start(self) -> None:
-        """Pass everything. The socket outlives a responder, and may still have its filter."""
+        """Reset the filter to accept everything: the socket may have an earlier responder's."""
         replace_program(self._udp, ACCEPT)
 
     def adjust(self, outcomes: Outcomes, now: float) -> None:
-        """Follow the outcomes since the last adjustment, if the next one is due."""
+        """Adapt the drop rate to the load since the last adjustment, if the next one is due."""
         if now < self._next_at:
             return
         self._next_at = now + INTERVAL_S

@@ -1,9 +1,9 @@
-"""Finds the subscriptions whose verdicts a change of a policy or of tags may have changed.
+"""Finds the subscriptions whose verdicts may differ after a change of a policy or of tags.
 
-Subscriptions have no index by agent, so a review walks all peers of its tenant, in small steps.
-Changes that arrive meanwhile share the next review.
+Subscriptions have no index by agent, so a recheck walks all peers of its tenant, in small steps.
+Changes that arrive meanwhile share the next recheck.
 
-A refused subscription leaves no record of its subject, so every review concerns its agent.
+A refused subscription leaves no record of its subject, so every recheck includes its agent.
 """
 
 from collections import defaultdict
@@ -14,41 +14,41 @@ from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.responder.subscriptions import Subscriptions
 
 SKIPPED_PER_STEP = 16  # subjects that a change does not concern
-RESUME_INTERVAL_S = 0.02  # between two looks at the agents that are behind
+RESUME_INTERVAL_S = 0.02  # between two checks of the agents whose outboxes were full
 UNRECORDED = -3  # the subject that stands for all refused subscriptions of an agent
 
 Pair = tuple[int, int]  # a subject and an agent
 
 
 class PolicyRecheck:
-    """The running review of one tenant, and the scope of the next one."""
+    """The running recheck of one tenant's subscriptions against its policy, and the next scope."""
 
     def __init__(
         self,
         tenant: int,
-        follower: StreamConsumer,
+        consumer: StreamConsumer,
         subscriptions: Subscriptions,
-        room: Callable[[int], int],
+        free_capacity: Callable[[int], int],
     ) -> None:
-        """``room`` returns how many more notifications the outbox of an agent takes."""
-        self._follower = follower
+        """``free_capacity`` returns how many more notifications the outbox of an agent takes."""
+        self._consumer = consumer
         self._subscriptions = subscriptions
-        self._room = room
+        self._free_capacity = free_capacity
         self._tenant = tenant
         self._is_whole = False
         self._peers: set[int] = set()
         self._running: Iterator[Pair | None] | None = None
-        # By agent: subjects that wait for room. An outbox that overflows would lose them all.
+        # By agent: subjects that wait for outbox space. An overflow would lose them all.
         self._postponed = defaultdict[int, set[int]](set)
         self._resumed: list[Pair] = []
         self._resume_at = 0.0
 
     def request_all(self) -> None:
-        """Schedule a review of all pairs."""
+        """Schedule a policy recheck of all the tenant's subscriptions."""
         self._is_whole = True
 
     def request(self, peer: int) -> None:
-        """Schedule a review of the pairs with a peer."""
+        """Schedule a policy recheck of the subscriptions from and to one peer."""
         self._peers.add(peer)
 
     def next_due(self, now: float) -> float:
@@ -58,11 +58,11 @@ class PolicyRecheck:
         return self._resume_at if self._postponed else inf
 
     def step(self, now: float) -> Pair | None:
-        """Do a little work, and return the next pair to review if that has found one."""
+        """Advance the scan a little, and return the next (subject, agent) to recheck, if any."""
         if self._postponed and not self._resumed and now >= self._resume_at:
             self._resume(now)
         pair = self._resumed.pop() if self._resumed else self._next_of_walk()
-        if pair is None or self._room(pair[1]) > 0:
+        if pair is None or self._free_capacity(pair[1]) > 0:
             return pair
         subject, agent = pair
         self._postponed[agent].add(subject)
@@ -71,7 +71,7 @@ class PolicyRecheck:
     def _resume(self, now: float) -> None:
         self._resume_at = now + RESUME_INTERVAL_S
         for agent, subjects in list(self._postponed.items()):
-            count = min(self._room(agent), len(subjects))
+            count = min(self._free_capacity(agent), len(subjects))
             self._resumed += [(subjects.pop(), agent) for _ in range(count)]
             if not subjects:
                 del self._postponed[agent]
@@ -90,8 +90,8 @@ class PolicyRecheck:
             return None
 
     def _walk(self, peers: set[int], *, is_whole: bool) -> Iterator[Pair | None]:
-        """Yield the pairs in a scope, and None after each bit of work that has found none."""
-        for count, subject in enumerate(self._follower.tables.numbers_in(self._tenant)):
+        """Yield the (subject, agent) pairs to recheck, and None after each step that finds none."""
+        for count, subject in enumerate(self._consumer.tables.numbers_in(self._tenant)):
             if count % SKIPPED_PER_STEP == 0:
                 yield None
             if subject in self._subscriptions.refused_agents:

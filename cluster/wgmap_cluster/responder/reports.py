@@ -29,10 +29,10 @@ MAX_WAITING = 8 * MAX_REPORTS  # for the next batches; further reports are recor
 
 
 class Reports:
-    """Answers reports, and proposes those that are new."""
+    """Answers agents' reports with their assignments, and proposes changed reports to the log."""
 
-    def __init__(self, follower: StreamConsumer, gate: LogGate) -> None:
-        self._follower = follower
+    def __init__(self, consumer: StreamConsumer, gate: LogGate) -> None:
+        self._consumer = consumer
         self._gate = gate
         self._waiting: dict[bytes, HostReport] = {}  # by control address
         self._waiting_by_tenant = Counter[int]()
@@ -48,9 +48,9 @@ class Reports:
             raise RefusedError("malformed") from error
         if not all(map(is_prefix, report.routes)):
             raise RefusedError("malformed")
-        if not self._follower.is_authoritative(now):
+        if not self._consumer.is_authoritative(now):
             raise RefusedError("report_no_lease", peer.name)
-        tables = self._follower.tables
+        tables = self._consumer.tables
         assigned = assignment(peer, tables)
         row = HostReport(
             report.version, report.routes, report.digest, report.refusal, report.tenant
@@ -72,11 +72,11 @@ class Reports:
         return False
 
     def answer_suspended(self, peer: Peer, source: Source) -> list[Action]:
-        """Answer any other datagram of a suspended agent, which thus keeps its control tunnel."""
-        return [Send(source, encode(Notice(is_outdated(peer, self._follower.tables))))]
+        """Send a suspended agent a notice for any other datagram, so it keeps its tunnel."""
+        return [Send(source, encode(Notice(is_outdated(peer, self._consumer.tables))))]
 
     def tick(self, now: float) -> Iterator[Action]:
-        """Propose the reports that wait, if their batch is due."""
+        """Propose the queued reports to the log, if their batch is due."""
         if now < self.next_due():
             return
         self._next_batch_at = now + BATCH_INTERVAL_S
@@ -88,4 +88,4 @@ class Reports:
 
     def next_due(self) -> float:
         """Return the time at which ``tick`` has work to do, or infinity."""
-        return self._next_batch_at if self._waiting and self._follower.is_attached else inf
+        return self._next_batch_at if self._waiting and self._consumer.is_attached else inf

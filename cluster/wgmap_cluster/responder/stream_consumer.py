@@ -1,7 +1,7 @@
 """Applies the replica's change stream to the responder's tables.
 
 The stream carries either changed rows or a snapshot of all rows. Both yield ``Effects``, from which
-the notifier decides whom to inform. "StreamConsumer" means a follower of that stream, not a Raft role.
+the notifier decides which agents to notify.
 """
 
 from collections import Counter
@@ -51,9 +51,9 @@ class Effects:
     # Peers, and whole tenants, whose agents may have an outdated assignment now.
     reassigned_peers: dict[int, None] = field(default_factory=dict)
     reassigned_tenants: set[int] = field(default_factory=set)
-    # Peers, and whole tenants, about whose pairs the policy may decide otherwise now.
-    reviewed_peers: set[int] = field(default_factory=set)
-    reviewed_tenants: set[int] = field(default_factory=set)
+    # Peers, and whole tenants, whose policy verdicts may have changed.
+    rechecked_peers: set[int] = field(default_factory=set)
+    rechecked_tenants: set[int] = field(default_factory=set)
 
 
 def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:  # noqa: C901  # a case for each table
@@ -78,7 +78,7 @@ def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:  # noq
             if tables.is_suspended(number) != tenant.suspended:
                 effects.reassigned_tenants.add(number)
         case Policy(number):
-            effects.reviewed_tenants.add(number)
+            effects.rechecked_tenants.add(number)
             if deleted or number not in tables.policies:
                 effects.reassigned_tenants.add(number)
         case _:
@@ -112,7 +112,7 @@ def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects
     if old and _gives_exit(old) != _gives_exit(new):
         effects.changed |= dict.fromkeys(tables.groups.members(number))
     if old and new and new.tenant in tables.policies and old.spec != new.spec:
-        effects.reviewed_peers.add(number)
+        effects.rechecked_peers.add(number)
         if old.spec.prefixes != new.spec.prefixes:  # Its own addresses may be others now.
             effects.changed[number] = None
     # An enrolled prefix is cut out of other peers' wider mappings (a *hole*, see ``answers``), so
@@ -122,7 +122,7 @@ def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects
 
 
 def _affected_groups(tables: Tables, old: object, new: object) -> Iterator[Peer]:
-    """Yield the groups under a policy whose rights may change if a peer's row replaces another."""
+    """Yield the groups whose grants under a policy may change with a change of a peer's row."""
     versions = [peer for peer in (old, new) if isinstance(peer, Peer) and not peer.revoked]
     if len(versions) == 2 and _given_rights(versions[0]) == _given_rights(versions[1]):
         return
@@ -140,7 +140,7 @@ def _affected_groups(tables: Tables, old: object, new: object) -> Iterator[Peer]
 
 
 def _given_rights(peer: Peer) -> object:
-    """Return the values of a group's or a device's row on which the members' rights depend."""
+    """Return the fields of a group's or a device's row on which the members' grants depend."""
     return peer.spec, peer.spec.is_device or peer.is_active
 
 
@@ -160,11 +160,11 @@ def _enrolled_prefixes(peer: Peer | None) -> set[Place]:
 
 
 def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
-    """Return the effects on ``subjects`` of replacing the tables by a snapshot."""
+    """Diff the old tables against a snapshot, and return the effects on ``subjects``."""
     effects = Effects()
     for subject in subjects:
         if subject == SERVER_SET:
-            if old.servers != new.servers or old.last_signing_key() != new.last_signing_key():
+            if old.servers != new.servers or old.last_cluster_key() != new.last_cluster_key():
                 effects.changed[subject] = None
             continue
         before = old.peer_mappings.get(subject, {})
@@ -215,7 +215,7 @@ class StreamConsumer:
 
     @property
     def has_retired(self) -> bool:
-        """Whether ``step_retired`` has work to do."""
+        """Whether tables that a snapshot has replaced still have to be compared and freed."""
         return bool(self._retired)
 
     def on_replica_detached(self) -> None:
@@ -226,11 +226,11 @@ class StreamConsumer:
             self._loading = None
 
     def scale(self, tenant: int) -> float:
-        """Return the factor by which a tenant's room exceeds the default."""
+        """Return the factor by which a tenant's quotas exceed the default."""
         return quota.scale(self.tables, tenant)
 
     def tenants_of(self, frame: Frame) -> Counter[int]:
-        """Count the costly rows of a frame by tenant, before it is applied; none in a snapshot."""
+        """Count a frame's costly rows by tenant, to apportion its CPU time; none in a snapshot."""
         if frame.begins or self._loading is not None:
             return Counter()
         tables = self.tables.tables
@@ -269,7 +269,7 @@ class StreamConsumer:
         return effects
 
     def _invalidate_rights(self, index: int, row: Row, effects: Effects) -> None:
-        """Forget the conclusions from the row that ``row`` is about to replace or delete."""
+        """Drop the cached verdicts that depend on the row that ``row`` replaces or deletes."""
         table = row.table if isinstance(row, Tombstone) else table_of(type(row))
         old = self.tables.tables[table].get(row.key)
         new = None if isinstance(row, Tombstone) else row
@@ -280,7 +280,7 @@ class StreamConsumer:
                 for group in _affected_groups(self.tables, old, new):
                     for number in (group.number, *self.tables.groups.members(group.number)):
                         self.verdicts.invalidate_peer(group.tenant, number)
-                        effects.reviewed_peers.add(number)
+                        effects.rechecked_peers.add(number)
             case Policy(tenant):
                 self.verdicts.invalidate_tenant(tenant)
             case _:

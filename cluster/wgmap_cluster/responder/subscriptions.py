@@ -41,12 +41,12 @@ _ByAgent: TypeAlias = dict[int, Subscription]  # oldest first
 class Subscriptions:
     """The subscribers of each subject, in bounded memory.
 
-    Beyond ``max_per_subject``, or the default tenant's room, the oldest one there is evicted.
+    Beyond ``max_per_subject``, or the default tenant's quota, the oldest one there is evicted.
     An agent with ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody
-    else's. Nor does a tenant without room.
+    else's. Nor does a tenant at its quota.
 
     Attributes:
-        room: Its capacity may be changed.
+        quota: Its capacity may be changed.
         evicted: The number of evictions.
         evicted_at: The time of the last one.
         refused: The number of subscriptions beyond the limit of their agent or its tenant.
@@ -54,10 +54,10 @@ class Subscriptions:
     """
 
     def __init__(
-        self, room: Quota, max_per_subject: float = inf, max_per_agent: float = inf
+        self, quota: Quota, max_per_subject: float = inf, max_per_agent: float = inf
     ) -> None:
         self._max_per_subject = max_per_subject
-        self.room = room
+        self.quota = quota
         self._max_per_agent = max_per_agent
         self._by_subject: dict[int, Subscription | _ByAgent] = {}
         self._count_by_agent: Counter[int] = Counter()
@@ -73,7 +73,7 @@ class Subscriptions:
         self.refused_agents: set[int] = set()
 
     def __len__(self) -> int:
-        return self.room.total
+        return self.quota.total
 
     def add(
         self,
@@ -86,7 +86,7 @@ class Subscriptions:
     ) -> bool:
         """Subscribe an agent, or extend its subscription, until at least ``expires_at``.
 
-        Returns whether this has replaced the fingerprint of another verdict.
+        Returns whether the subscription had a different policy verdict before.
         """
         is_revised = False
         entry = self._by_subject.get(subject)
@@ -98,7 +98,7 @@ class Subscriptions:
             expires_at = max(expires_at, existing.expires_at)
             self._remove(existing)
         elif self._count_by_agent[agent] >= self._max_per_agent or (
-            tenant and self.room.is_full(tenant)
+            tenant and self.quota.is_full(tenant)
         ):
             self.refused += 1
             self.refused_agents.add(agent)
@@ -107,7 +107,7 @@ class Subscriptions:
             self._remove(next(iter(entry.values())))
             self.evicted += 1
             self.evicted_at = now
-        elif self.room.is_full(tenant):
+        elif self.quota.is_full(tenant):
             self._remove_oldest()
             self.evicted += 1
             self.evicted_at = now
@@ -180,7 +180,7 @@ class Subscriptions:
         return list(entry.values()) if isinstance(entry, dict) else [entry]
 
     def _is_current(self, subscription: Subscription) -> bool:
-        """Return whether this very object is in the table: it was neither replaced nor removed."""
+        """Return whether a subscription is still in the table: neither replaced nor removed."""
         entry = self._by_subject.get(subscription.subject)
         return (entry.get(subscription.agent) if isinstance(entry, dict) else entry) is subscription
 
@@ -194,12 +194,12 @@ class Subscriptions:
         else:
             self._by_subject[subject] = {entry.agent: entry, subscription.agent: subscription}
         self._count_by_agent[subscription.agent] += 1
-        self.room.count(subscription.tenant, 1)
+        self.quota.count(subscription.tenant, 1)
         age_queue = self._tenants_age_queue if subscription.tenant else self._age_queue
         age_queue.append(subscription)
         if subject != SERVER_SET:
             self._recent.append(subscription)
-        if len(age_queue) > 2 * self.room.total + 64:
+        if len(age_queue) > 2 * self.quota.total + 64:
             # More than half of the queue is outdated. Dropping it all at once would delay lookups,
             # so each addition drops a few entries, or rotates the queue towards outdated ones. At
             # the time -inf, the sweep expires nothing.
@@ -217,7 +217,7 @@ class Subscriptions:
             del entry[subscription.agent]
         if not isinstance(entry, dict) or not entry:
             del self._by_subject[subscription.subject]
-        self.room.count(subscription.tenant, -1)
+        self.quota.count(subscription.tenant, -1)
         self._count_by_agent[subscription.agent] -= 1
         if not self._count_by_agent[subscription.agent]:
             del self._count_by_agent[subscription.agent]

@@ -1,6 +1,6 @@
-"""Gives up the capabilities that a process has inherited from the supervisor: capabilities(7).
+"""Drops the capabilities that a process has inherited from the supervisor: capabilities(7).
 
-The processes that strangers reach call ``drop`` before they serve anybody.
+The processes that unauthenticated clients can reach call ``drop`` before they serve any.
 """
 
 import ctypes
@@ -44,7 +44,7 @@ def drop(needed: Mapping[Path, int] | None = None) -> None:
 
 
 def _is_usable(directory: Path, mode: int) -> bool:
-    """Check a directory or, if it is yet to be made or hidden, the nearest one above it."""
+    """Check access to a directory or, if it is missing or hidden, to its nearest ancestor."""
     places = directory, *directory.parents
     visible = (place for place in places if os.access(place, os.F_OK, effective_ids=True))
     return os.access(next(visible, directory), mode | os.X_OK, effective_ids=True)

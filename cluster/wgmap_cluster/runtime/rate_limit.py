@@ -1,4 +1,4 @@
-"""A server's limits on processor time, and tenants' room in queues."""
+"""A server's limits on CPU time, and tenants' quotas in queues."""
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
@@ -17,18 +17,18 @@ Item = TypeVar("Item")
 
 
 class CpuBudget(RateLimiter):
-    """Limits processor time, for work whose price depends on a state that its sender can shape.
+    """A token bucket of CPU time, for work whose cost depends on state that its sender controls.
 
     Do the work inside ``measure``, and only while ``debt_s`` is 0.
     """
 
     def __init__(self, share: float, burst_s: float) -> None:
-        """Each key may use ``share`` of a processor, and ``burst_s`` seconds of it at once."""
+        """Each key may use ``share`` of a CPU, with a burst of ``burst_s`` seconds."""
         super().__init__(share * _MICROSECONDS, round(burst_s * _MICROSECONDS))
 
     @contextmanager
     def measure(self, key: Hashable, now: float, free_s: float = 0.0) -> Iterator[None]:
-        """Charge the processor time of a block, which must not wait, beyond ``free_s``."""
+        """Charge the CPU time that a block uses beyond ``free_s``. The block must not await."""
         started_at = thread_time()
         try:
             yield
@@ -36,18 +36,18 @@ class CpuBudget(RateLimiter):
             self.charge_s(key, now, thread_time() - started_at - free_s)
 
     def charge_s(self, key: Hashable, now: float, used_s: float) -> None:
-        """Charge processor time that was measured in another way."""
+        """Charge CPU time that was measured in another way."""
         if used_s > 0:
             self.charge(key, now, round(used_s * _MICROSECONDS))
 
 
 def cpu_time_s() -> float:
-    """Return the clock by which budgets are charged: the processor time of this thread."""
+    """Return this thread's CPU time, the clock by which budgets are charged."""
     return thread_time()
 
 
 def has_capacity(capacity: int, total: int, of_tenant: int) -> bool:
-    """Return whether a queue with ``total`` entries takes another from a tenant.
+    """Return whether a shared queue with ``total`` entries accepts another from a tenant.
 
     A limit for each peer does not protect tenants from each other, because a tenant can enrol many
     peers. So a full queue still takes entries from tenants that have few, up to twice its size.
@@ -56,6 +56,6 @@ def has_capacity(capacity: int, total: int, of_tenant: int) -> bool:
 
 
 def round_robin(items: Iterable[Item], tenant_of: Callable[[Item], int]) -> list[Item]:
-    """Order a list that will be cut short: each tenant's first item, then each one's second."""
+    """Interleave items by tenant, so that truncating the list is fair to all tenants."""
     ranks = defaultdict[int, Iterator[int]](count)
     return sorted(items, key=lambda item: next(ranks[tenant_of(item)]))

@@ -23,7 +23,7 @@ MESH_KEY = "mesh.key"
 LATEST_BACKUP = "backups/latest"  # a link to the newest daily backup
 NO_BACKUP = 0  # in place of its time
 _ASIDE = "before-restore-"
-_LOCK = "lock"  # It contains the process ID of its holder.
+_LOCK = "lock"  # It contains the ID of the process that holds it.
 _MIB = 1024 * 1024
 _LOG = Log("state_dir")
 
@@ -88,7 +88,7 @@ def write(path: Path, text: str, *, durable: bool = True) -> bool:
 
 
 def free_bytes(directory: Path) -> int | None:
-    """Return the free bytes, or None if unknown. Whole MiB only, so that notes seldom change."""
+    """Return the free disk space, or None. Rounded to MiB, so that the status seldom changes."""
     try:
         return shutil.disk_usage(directory).free // _MIB * _MIB
     except OSError:
@@ -104,9 +104,10 @@ def backup_time(directory: Path) -> int:
 
 
 def set_aside(directory: Path) -> Path | None:
-    """Move a locked directory's state into a new folder, and return that; None without a state.
+    """Move a locked state directory's content to a new subdirectory; return it, or None if empty.
 
-    The folder is inside the directory, which may be a file system of its own. Raises ConfigError.
+    It is a subdirectory because the state directory may be a file system of its own. Raises
+    ConfigError.
     """
     staying = _LOCK, _ASIDE, "lost+found"
     paths = [path for path in directory.iterdir() if not path.name.startswith(staying)]

@@ -28,7 +28,7 @@ _LOOPBACK = {4: "127.0.0.1", 6: "::1"}
 
 
 class Opened(NamedTuple):
-    """The API of a server, as its files describe it."""
+    """The listen address and certificate of a server's API, as its files configure them."""
 
     config: ServerConfig
     listen: Endpoint
@@ -43,7 +43,7 @@ class Opened(NamedTuple):
         return [f"https://{HostPort(host, self.listen.port)}" for host in hosts]
 
     def is_served(self) -> bool:
-        """Return whether the port answers with this certificate."""
+        """Return whether the API's port presents this certificate."""
         address = self.listen.address
         host = _LOOPBACK[address.version] if address.is_unspecified else str(address)
         try:
@@ -56,7 +56,7 @@ class Opened(NamedTuple):
 def prepare(
     path: Path, listen: Endpoint | None, hosts: Sequence[str], *, extend: bool = False
 ) -> Opened:
-    """Write the certificate, its key and the section of the file at ``path``, if they are missing.
+    """Write the API's certificate, its key, and ``[admin]`` in ``path``, if they are missing.
 
     Otherwise ``listen`` and ``hosts`` must be empty or agree with them. With ``extend``, missing
     hosts are added to a certificate that was made here, and ignored in any other.
@@ -148,7 +148,7 @@ def _common_name(config: ServerConfig) -> str:
 
 
 def _create(path: Path, content: bytes, mode: int, owner: int) -> None:
-    """Write a new file. It follows no link, which the service's user may have put there."""
+    """Write a new file without following symlinks, which the service's user may have planted."""
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         os.fchmod(file.fileno(), mode)
         os.fchown(file.fileno(), owner, -1)

@@ -88,7 +88,7 @@ def init(
 
 
 class Refounding(NamedTuple):
-    """The checked settings of the first server of a cluster that is restored."""
+    """The validated settings of the first server of a cluster that is restored from a backup."""
 
     path: Path
     config: ServerConfig
@@ -98,7 +98,7 @@ class Refounding(NamedTuple):
 def plan_refounding(
     path: Path, name: str, endpoints: Sequence[HostPort], control_prefix: IPv6Network
 ) -> Refounding:
-    """Check, without any change, that a cluster for a backup can be founded here.
+    """Check, without any change, that a new cluster can be founded here to restore a backup.
 
     ``name`` counts only if the file at ``path`` is missing. Raises ConfigError, ConflictError.
     """
@@ -116,7 +116,7 @@ def plan_refounding(
 
 
 def clear(plan: Refounding, saved_keys: Mapping[str, bytes]) -> Path | None:
-    """Prepare a stopped server for ``init``, and return the folder of its former state, if any.
+    """Prepare a stopped server for ``init``; return the directory of its former state, if any.
 
     Hosts know a server by its keys. So it gets ``saved_keys``, by file name, or else keeps its own.
     Raises ConfigError, and ConflictError if the server runs.

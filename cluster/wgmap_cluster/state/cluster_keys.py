@@ -12,13 +12,13 @@ from wgmap_cluster.state.state import State
 
 
 def usable_key(state: State) -> SigningKey | None:
-    """Return the current key, or None while there is none that only current servers know."""
-    return None if due_number(state) else state.last_signing_key()
+    """Return the cluster's current key, or None if it has none or a removed server knows it."""
+    return None if due_number(state) else state.last_cluster_key()
 
 
 def due_number(state: State) -> int:
-    """Return the number of the key that must be made now, or 0 if the current key is good."""
-    last = state.last_signing_key()
+    """Return the number of the next cluster key if a rotation is due, or else 0."""
+    last = state.last_cluster_key()
     return 1 if last is None else last.successor
 
 
@@ -28,16 +28,16 @@ def server_keys(state: State) -> tuple[bytes, ...]:
 
 
 def retire(state: State) -> tuple[SigningKey, ...]:
-    """Return the rows that retire the current key. Every rule that removes a server needs them."""
+    """Return the rows that retire the cluster key, for every rule that removes a server."""
     key = usable_key(state)
     return () if key is None else (replace(key, successor=key.number + 1),)
 
 
 def rotate(state: State, command: RotateKey) -> Applied:
-    """Append a key to the chain, and erase its predecessor's private key."""
+    """Append a new cluster key to the chain, and erase its predecessor's private key."""
     if command.number != due_number(state):
         return Applied(subjects=0)  # Another proposal was first.
-    last = state.last_signing_key()
+    last = state.last_cluster_key()
     if command.predecessor != (last.public if last else b""):  # A restore has replaced the chain.
         raise RefusedError(Reason.CHANGED, "the cluster's key")
     if command.servers != server_keys(state):  # A server that has left since may have the command.

@@ -15,7 +15,7 @@ class InvitationIndex:
     """
 
     def __init__(self) -> None:
-        """Start without any invitation."""
+        """Create an empty index of invitations."""
         self.keys = Counter[int]()  # by tenant
         self.open_keys = Counter[int]()  # by tenant
         self.open_signed = Counter[int]()  # invitations with a certificate, by tenant
@@ -25,7 +25,7 @@ class InvitationIndex:
         self._open_by_target: dict[object, set[str]] = {}
 
     def update(self, row: Invitation, delta: int) -> None:
-        """Record that a row was added (``delta`` is 1) or removed (-1)."""
+        """Update the index for an invitation that was added (``delta`` is 1) or removed (-1)."""
         change = SortedList.add if delta > 0 else SortedList.remove
         change(self._by_tenant, (row.tenant, not row.is_closed, row.expires, row.id))
         self.keys[row.tenant] += delta * len(row.keys)

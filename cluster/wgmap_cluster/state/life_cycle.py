@@ -39,7 +39,10 @@ def revoke(state: State, command: commands.Revoke) -> Applied:
 
 
 def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
-    """Suspend a peer, or resume it under a new ID. The cluster's operators also lock it."""
+    """Suspend a peer, or resume it under a new ID. The cluster's operators also lock it.
+
+    Its tenant cannot change or resume a locked peer.
+    """
     peer = _find(state, command.name, command.tenant)
     if peer.revoked:
         raise RefusedError(Reason.REVOKED, f"{peer.name}; invite its host again")
@@ -85,7 +88,7 @@ def is_abandoned(state: State, peer: Peer, clock: float, since: float = 0.0) -> 
 
 
 def _end(state: State, peer: Peer, new: Row, cause: Cause, origin: Origin) -> Applied:
-    """Cut a peer off, and replace its row by ``new``."""
+    """Cut off a peer that is suspended, revoked or deleted, and replace its row by ``new``."""
     rows, cluster = cut_off(state, peer, cause)
     rows.append(new)
     if cause is not Cause.SUSPENDED:

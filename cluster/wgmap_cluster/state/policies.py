@@ -1,7 +1,7 @@
-"""Rules for the policies of tenants. ``wgmap_cluster.policy`` gives their bytes a meaning.
+"""Rules that store the tenants' policies (ACLs). ``wgmap_cluster.policy`` interprets the bytes.
 
-A policy is larger than a command, so it is uploaded in pieces, which have no effect. One last
-command switches the tenant to them. A tenant keeps the pieces of its policy, and those of the
+A policy is larger than a command, so it is uploaded in chunks (``PolicyPiece``), which have no
+effect. One last command activates them. A tenant keeps the chunks of its policy, and those of the
 latest upload.
 """
 
@@ -23,12 +23,12 @@ def etag(policy: Policy | None) -> int:
 
 
 def content(state: State, tenant: int, digest: bytes) -> bytes:
-    """Return the joined pieces of a policy or an upload."""
+    """Return the bytes of a policy or an upload, reassembled from its chunks."""
     return b"".join(row.data for row in state.pieces_of(tenant) if row.digest == digest)
 
 
 def put_piece(state: State, command: commands.PutPolicyPiece) -> Applied:
-    """Store a piece of an upload, and discard any other upload of its tenant."""
+    """Store one chunk of a policy upload, and discard any other upload of its tenant."""
     piece = command.piece
     require_tenant(state, piece.tenant)
     current = state.policies.get(piece.tenant)

@@ -38,7 +38,7 @@ def _needs_check(state: State, row: Peer | Invitation) -> bool:
 
 
 def _check_changeover(state: State, tenant: int, origin: Origin) -> None:
-    """Reserve the first certificate of a tenant in use to admins: it stops unsigned enrolment."""
+    """Let only admins turn a tenant in use into a signed one: it stops unsigned enrolment."""
     is_in_use = state.peer_counts[tenant] or state.invitation_index.open_keys[tenant]
     if state.is_signed(tenant) or not is_in_use:
         return
@@ -79,7 +79,7 @@ def _check_change(state: State, old: Peer, new: Peer) -> None:
 
 def _certified_values(peer: Peer) -> dict[str, object]:
     spec = peer.spec
-    key = peer.control_key or spec.stock_key  # A host derives its holder's key from the former.
+    key = peer.control_key or spec.stock_key  # A host derives its certified key from this.
     return {"name": peer.name, "prefixes": spec.prefixes, "group": spec.group, "key": key}
 
 

@@ -1,12 +1,13 @@
-"""The rule that adds the byte counters of the operator's machines to the tenants' totals.
+"""The rule that adds the byte counters of relays and shared gateways to the tenants' totals.
 
-A machine reports *readings*: counters that only grow within an *epoch*. Each recent epoch has a
-row with its highest reading, and the totals grow by the excess over that. So a report may be
-lost, repeated, late or sent to several servers, and each byte still counts once.
+A machine reports *readings*: counters that only grow within an *epoch*. Each recent epoch has a row
+with its highest reading, and the totals grow by the excess over that. So a report may be lost,
+repeated, late or sent to several servers, and each byte still counts once.
 
-Totals never fall, so the thief of a seat's token must not be able to fill them. A seat's reading
-counts only if a link could have carried its excess since that seat's last one for the tenant, or
-else since the tenant's placement. A refused reading changes nothing, so a true one counts later.
+Totals never fall, so an attacker with a seat's token must not be able to inflate them. A seat's
+reading counts only if a link could have carried its excess since that seat's last one for the
+tenant, or else since the tenant's placement. A refused reading changes nothing, so a genuine one
+counts later.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -35,7 +36,7 @@ _BY_LAST_GROWTH = attrgetter("last_reading")
 
 
 def totals_of(state: State, tenant: int) -> Traffic:
-    """Return a tenant's bytes since it was added."""
+    """Return a tenant's total traffic through relays and shared gateways, in bytes."""
     return state.usage.get(tenant, Usage(tenant)).totals
 
 
@@ -48,7 +49,7 @@ def describe_totals(state: State, tenant: int) -> str:
 def usage_commands(
     state: State, source: str, readings: Iterable[Reading], origin: Origin | None = None
 ) -> Iterator[RecordUsage]:
-    """Yield the commands for a machine's readings. Unchanged ones are left out of the log."""
+    """Yield the ``RecordUsage`` commands for a machine's byte counters, except unchanged ones."""
     news = [reading for reading in readings if _is_news(state, reading)]
     for start in range(0, len(news), MAX_READINGS):
         yield RecordUsage(source, tuple(news[start : start + MAX_READINGS]), origin)
@@ -67,7 +68,7 @@ def record_usage(state: State, command: RecordUsage) -> Applied:
 
 
 def uncounted(state: State, command: RecordUsage) -> list[int]:
-    """Return the tenants whose readings the totals lack. After the command, it has refused them."""
+    """Return the tenants whose readings are not in the totals, for instance after a refusal."""
     return [reading.tenant for reading in command.readings if _is_news(state, reading)]
 
 
@@ -81,7 +82,7 @@ def _is_news(state: State, reading: Reading) -> bool:
 def _add_readings(
     state: State, tenant: int, command: RecordUsage, readings: list[Reading]
 ) -> list[Row]:
-    """Return the epochs that grow, tombstones for those that they displace, and the new totals."""
+    """Add a tenant's readings: return changed epochs, evicted ones' tombstones, and totals."""
     usage = state.usage.get(tenant, Usage(tenant))
     epochs = {epoch.id: epoch for epoch in state.epochs_of(tenant)}
     source = command.source
@@ -123,7 +124,7 @@ def _idle_since_s(state: State, tenant: int, epochs: Iterable[Epoch], command: R
 
 
 def _displaced(epochs: Collection[Epoch], source: str) -> Epoch | None:
-    """Return the epoch that has not grown for the longest time, if there is one too many."""
+    """Return the least recently updated counter epoch to evict, if there is one too many."""
     # A machine that restarts often must not displace the epoch of another that is idle.
     of_source = [epoch for epoch in epochs if epoch.source == source]
     if len(of_source) > EPOCHS_PER_SOURCE:

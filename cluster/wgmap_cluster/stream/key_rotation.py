@@ -1,4 +1,4 @@
-"""Makes the cluster's first key, and the successor of a key that a former server knows."""
+"""Generates the cluster's first key, and rotates a key that a removed server knows."""
 
 import secrets
 from collections.abc import Iterable
@@ -10,7 +10,7 @@ from wgmap_cluster.state.state import State
 
 
 def due_rotation(state: State, others: Iterable[str]) -> RotateKey | None:
-    """Return the command with the next key, or None if none is needed or it is too early.
+    """Return the ``RotateKey`` command, or None if no rotation is needed or it is too early.
 
     It is too early while one of ``LogStatus.others`` is no longer in the table of servers, because
     that server would receive the command.
@@ -22,7 +22,7 @@ def due_rotation(state: State, others: Iterable[str]) -> RotateKey | None:
         return None
     secret = secrets.token_bytes(KEY_BYTES)
     key = ClusterKey.of(number, secret)
-    last = state.last_signing_key()
+    last = state.last_cluster_key()
     return RotateKey(
         number=number,
         public=key.public,

@@ -34,7 +34,7 @@ class LogFailedError(WgmapError):
 
 
 class Child:
-    """One role of a server, such as the responder, across all restarts of its process."""
+    """One child process of a server, such as the responder, across all its restarts."""
 
     def __init__(
         self, name: str, module: str, *arguments: str, descriptors: Sequence[int] = ()

@@ -1,4 +1,4 @@
-"""The listener's certificate. Agents do not check it, but a firewall on their way may."""
+"""The TLS listener's certificate. Agents do not verify it, but a firewall on the path may."""
 
 import os
 import ssl

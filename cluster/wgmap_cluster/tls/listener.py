@@ -99,7 +99,7 @@ class Listener:
         except OSError as error:
             _LOG.warning("a link cannot be served", reason=error.strerror or error)
         finally:
-            connection.abort()  # A polite end would wait for the client.
+            connection.abort()  # A graceful close would wait for the client.
         return websocket
 
     async def _on_client_message(self, connection: Connection, message: bytes) -> None:
@@ -113,6 +113,7 @@ class Listener:
             await asyncio.sleep(debt_s)  # The unread messages make TCP slow the client down.
 
     async def _on_wireguard_message(self, connection: Connection, message: bytes) -> None:
-        # A stranger can get a cookie reply, or an initiation for the port's former user.
+        # A client without a key can get a cookie reply, or an initiation for the port's former
+        # user.
         if message.startswith((tls_link.RESPONSE, tls_link.DATA)):
             self._connections.on_wireguard_answer(now(), connection)

@@ -7,14 +7,14 @@ from wgmap.limits.token_bucket import Rate, RateLimiter
 
 
 class Reserve(NamedTuple):
-    """The last ``tokens`` of the total burst, which only senders within the rate ``quiet`` get."""
+    """The last ``tokens`` of the total burst, reserved for senders below the rate ``quiet``."""
 
     tokens: int
     quiet: Rate
 
 
 class Limit:
-    """Allows events within the rate of ``each`` sender, and within the ``total`` rate of all.
+    """A two-level rate limit: a token bucket for ``each`` sender, and one for the ``total``.
 
     A sender's excess is not charged to the total, so one sender cannot stop the others. Many busy
     senders together can, unless there is a ``reserve``.

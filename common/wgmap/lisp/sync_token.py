@@ -66,7 +66,7 @@ class SyncToken(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The report on a traced Map-Request. Times are seconds since its arrival; None: never."""
+    """A server's timings for a traced Map-Request, in seconds since its arrival; None: never."""
 
     index: int  # of the log
     notified: float | None

@@ -31,7 +31,7 @@ _IPV4_SOURCE = slice(12, 16)  # in the IPv4 header (RFC 791, section 3.1)
 _IPV4_DESTINATION = slice(16, 20)
 _IPV4_IHL_MASK = 0x0F  # the header's length in words of 4 bytes
 _IP_PKTINFO = 8
-_ANCILLARY_BYTES = 64  # room for an IPV6_PKTINFO
+_ANCILLARY_BYTES = 64  # enough for an IPV6_PKTINFO
 # These BPF instructions load the offset of the UDP header into the register X. An IPv4 raw socket
 # receives the IP header too, and an IPv6 raw socket does not.
 _LOAD_UDP_OFFSET = {
@@ -122,7 +122,7 @@ def _build_filter(
 
 
 def receive(sock: socket.socket) -> Received:
-    """Return the next message. Raises OSError, or BlockingIOError if there is none."""
+    """Read the next UDP message from a raw socket. Raises OSError, or BlockingIOError if none."""
     data, ancillary, _, sender = sock.recvmsg(_MAX_DATAGRAM, _ANCILLARY_BYTES)
     source: IPAddress
     destination: IPAddress

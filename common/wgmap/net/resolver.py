@@ -83,7 +83,7 @@ async def resolve(endpoints: Iterable[HostPort]) -> Resolved:
 
 
 class Resolver:
-    """Looks up names in the background. However often a name is requested, lookups are paced."""
+    """Resolves DNS names in the background, with a rate limit on the lookups of each name."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class Resolver:
             self._requests.put_nowait(name)
 
     async def run(self) -> None:
-        """Serve the requests until cancelled."""
+        """Resolve the requested DNS names until cancelled."""
         async with asyncio.TaskGroup() as lookups:
             while True:
                 lookups.create_task(self._serve(await self._requests.get()))

@@ -84,7 +84,7 @@ def definition(redirect: Redirect, index: int, target_index: int | None) -> Any:
 
 
 def matches(message: Any, redirect: Redirect, target_index: int | None) -> bool:
-    """Return whether a message of a dump describes this redirect."""
+    """Return whether a tc filter from a netlink dump implements this redirect."""
     if message.get_attr("TCA_KIND") != "bpf":
         return False
     program = message.get_nested("TCA_OPTIONS", "TCA_BPF_OPS")

@@ -54,7 +54,7 @@ class WebSocket(Protocol):
         """Return the next message, which may say that the connection has ended."""
 
     async def send_bytes(self, data: bytes) -> None:
-        """Send a binary message, after waiting for room."""
+        """Send a binary message, after waiting for space in the send buffer."""
 
 
 def is_wireguard(message: bytes) -> bool:
@@ -85,7 +85,7 @@ async def carry(
     before_delivery: Callable[[bytes], Awaitable[None]] = _pass_all,
     before_sending: Callable[[bytes], Awaitable[None]] = _pass_all,
 ) -> None:
-    """Copy messages both ways, until the WebSocket ends or brings one that is not WireGuard's.
+    """Relay between the WebSocket and WireGuard, until EOF or a message that is not WireGuard's.
 
     ``before_delivery`` sees each message for the interface, and ``before_sending`` each one from
     it.
@@ -124,7 +124,7 @@ async def _send_from_interface(
 
 
 class _CookieRetry:
-    """Repeats an initiation at once when a server under load demands a cookie.
+    """Retransmits a handshake initiation at once when a loaded server demands a cookie.
 
     WireGuard would wait 5 s. In that time an initiation of the server can arrive over UDP, which
     takes the tunnel off its link.
@@ -204,7 +204,7 @@ async def run(  # noqa: PLR0913  # Only tests name a port.
 async def _demand_upgrade(
     request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Refuse any other response. aiohttp would follow a redirect, which anybody can forge."""
+    """Reject any HTTP response but a WebSocket upgrade: aiohttp would follow a forged redirect."""
     response = await send(request)
     if response.status != HTTPStatus.SWITCHING_PROTOCOLS:
         response.close()

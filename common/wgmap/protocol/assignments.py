@@ -1,4 +1,4 @@
-"""The messages with which a host follows the settings that the map servers assign to it (ADR 23).
+"""The messages by which map servers push a host's configuration, its assignment (ADR 23).
 
 An agent sends a ``Report`` of what it has, and gets an ``Answer`` with what it should have. It
 repeats the report until an answer says that the log has recorded it. A server that finds a recorded
@@ -26,7 +26,7 @@ _Unsigned = Annotated[int, Meta(ge=0)]
 
 
 class Membership(Struct, frozen=True, array_like=True):
-    """The group of which a host is a member (ADR 26)."""
+    """The failover group of which a host is a member (ADR 26)."""
 
     name: str
     prefixes: Annotated[tuple[_Prefix, ...], Meta(max_length=64)]  # all that the group owns
@@ -38,7 +38,7 @@ class Membership(Struct, frozen=True, array_like=True):
 
 
 class Assignment(Struct, frozen=True, array_like=True):
-    """The settings of a host that the log decides."""
+    """A host's configuration as the map servers push it: name, tenant, prefixes and overlay."""
 
     name: str
     instance_id: int  # of its tenant
@@ -55,12 +55,15 @@ class Assignment(Struct, frozen=True, array_like=True):
     certificate: bytes = b""  # see ``trust``; empty in an unsigned tenant
 
     def digest(self) -> bytes:
-        """Return the hash by which a report names this assignment."""
+        """Return the hash by which an agent's report identifies this assignment."""
         return sha256(msgspec.msgpack.encode(self)).digest()[:DIGEST_BYTES]
 
 
 class Report(Struct, frozen=True, array_like=True, tag=1):
-    """A host's description of itself. Operators read it, so its texts are printable ASCII."""
+    """An agent's report of its release, offered routes and applied assignment.
+
+    Operators read it, so its texts are printable ASCII.
+    """
 
     nonce: _Unsigned
     version: Annotated[str, Meta(pattern=r"\A[0-9A-Za-z.+~_-]{1,32}\Z")]  # the agent's release
@@ -72,7 +75,7 @@ class Report(Struct, frozen=True, array_like=True, tag=1):
 
 
 class Answer(Struct, frozen=True, array_like=True, tag=2):
-    """The answer to a report. Only a server that holds a lease sends one."""
+    """A server's reply to a ``Report``, with the host's assignment. It needs a read lease."""
 
     nonce: _Unsigned
     cluster: bytes  # the cluster's ID, which a restore changes
@@ -82,7 +85,7 @@ class Answer(Struct, frozen=True, array_like=True, tag=2):
 
 
 class Notice(Struct, frozen=True, array_like=True, tag=3):
-    """A request for a report. A suspended host also gets it in place of all other answers."""
+    """A server's request for a new ``Report``. A suspended host gets it for all other answers."""
 
     is_outdated: bool = True  # If False, the notice only shows that the server is alive.
 
@@ -93,7 +96,7 @@ _TO_AGENT: msgspec.msgpack.Decoder[ToAgent] = msgspec.msgpack.Decoder(ToAgent)
 
 
 def encode(message: Report | ToAgent) -> bytes:
-    """Encode a message."""
+    """Encode a report, an answer or a notice as a LISP extension message."""
     return MESSAGE + msgspec.msgpack.encode(message)
 
 

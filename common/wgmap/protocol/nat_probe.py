@@ -58,7 +58,7 @@ _IPV4_MAPPED = 0xFFFF << 32  # ::ffff:0:0/96 (RFC 4291, section 2.5.5.2)
 
 
 class Reflection(NamedTuple):
-    """The content of an answer: the probe's source as the server saw it, and the server's time."""
+    """The answer to a NAT probe: the public endpoint that the server saw, and the server's time."""
 
     endpoint: Endpoint
     time: int  # seconds since 1970
@@ -66,7 +66,7 @@ class Reflection(NamedTuple):
 
 
 class Proof(NamedTuple):
-    """A peer's evidence, for one map server, that it receives packets at an endpoint."""
+    """A return-routability proof for one map server: the peer receives packets at an endpoint."""
 
     endpoint: Endpoint
     salt: bytes  # from which the probe's nonce was derived

@@ -47,7 +47,7 @@ class Ports(NamedTuple):
 
 
 def ports_of(slot: int) -> Ports:
-    """Return the ports of a slot."""
+    """Return the three UDP ports of the tenant that has this slot number on a shared gateway."""
     first = FIRST_PORT + PORTS_PER_SLOT * slot
     return Ports(first, first + 1, first + 2)
 
@@ -99,7 +99,7 @@ def _derive(
 
 
 class ListedMember(Struct, frozen=True, omit_defaults=True):
-    """The peer as which the machine in one seat serves a tenant."""
+    """The peer identity with which one machine of a shared gateway serves a tenant."""
 
     seat: int
     control_key: str  # public, to compare with the derived one
@@ -108,7 +108,7 @@ class ListedMember(Struct, frozen=True, omit_defaults=True):
 
 
 class ListedTenant(Struct, frozen=True, omit_defaults=True):
-    """A tenant that the machines must serve."""
+    """A tenant that a shared gateway must serve, as the map servers list it."""
 
     id: Identifier  # of this enrolment; it outlives a new name, and is never used again
     name: str
@@ -133,12 +133,12 @@ class TenantList(Struct, frozen=True):
 
     @property
     def slots(self) -> tuple[int, ...]:
-        """The slots of these tenants."""
+        """The slot numbers that the listed tenants occupy."""
         return tuple(tenant.slot for tenant in self.tenants)
 
 
 class TenantBytes(Struct, frozen=True):
-    """A tenant's bytes since the start of an epoch. "In" is towards the machine."""
+    """A tenant's traffic counters, in bytes since its epoch began. "In" is towards the machine."""
 
     epoch: Identifier  # changes whenever these counters start again from zero
     gateway_in: ByteCount = 0
@@ -150,7 +150,7 @@ class TenantBytes(Struct, frozen=True):
 
 
 class SeatReport(Struct, frozen=True, forbid_unknown_fields=True):
-    """A machine's periodic report to any one server. The keys are the IDs of listed tenants."""
+    """A shared gateway machine's periodic report of traffic and problems, keyed by tenant ID."""
 
     problems: Annotated[dict[str, str], Meta(max_length=SLOTS)] = {}  # why one is not served
     counters: Annotated[dict[str, TenantBytes], Meta(max_length=2 * SLOTS)] = {}
@@ -164,5 +164,5 @@ def tenants_path(gateway: str, seat: int) -> str:
 
 
 def seat_path(gateway: str, seat: int) -> str:
-    """Return the path for a ``SeatReport``."""
+    """Return the API path to which one machine of a shared gateway posts its ``SeatReport``."""
     return f"/v1/gateways/{gateway}/seats/{seat}"

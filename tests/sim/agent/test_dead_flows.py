@@ -1,4 +1,4 @@
-"""A NAT keeps entries with its former address while packets use them; the agent gives those up."""
+"""After a redial, packets keep a NAT's stale entries alive; the agent abandons those flows."""
 
 from ipaddress import ip_address
 
@@ -43,7 +43,7 @@ def path(host: Host, other: Host) -> str | None:
     return peer.path if peer else None
 
 
-def test_after_a_redial_a_host_is_back_in_a_minute() -> None:
+def test_a_host_recovers_within_a_minute_from_stale_nat_entries_after_a_redial() -> None:
     lab, home, peer = start()
     redial(home)
     lab.run(SILENCE_S)
@@ -114,7 +114,7 @@ def test_no_port_changes_while_all_servers_are_down_or_when_they_return(outage_s
 
 
 @pytest.mark.slow
-def test_a_host_that_no_server_lets_in_changes_its_port_with_backoff() -> None:
+def test_a_host_that_all_servers_reject_changes_its_port_with_backoff() -> None:
     lab, home, _ = start()
     lab.network.faults.append(Fault("ctl", source=home.name, count=ALWAYS))
     home.app.ping(ip_address("10.66.99.1"))
@@ -126,7 +126,7 @@ def test_a_host_that_no_server_lets_in_changes_its_port_with_backoff() -> None:
 
 
 @pytest.mark.slow
-def test_a_forged_answer_changes_no_port() -> None:
+def test_a_forged_probe_answer_does_not_change_the_control_port() -> None:
     lab, home, _ = start()
     lab.network.faults.append(Fault("", destination=home.name, count=ALWAYS))
     sent = lab.network.capture()

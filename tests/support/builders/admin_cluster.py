@@ -67,8 +67,10 @@ class Ended:
 
 def config(name: str, staleness_s: float, state_dir: Path | None = None) -> ServerConfig:
     """Return a minimal server configuration."""
-    folder = state_dir or Path("/unused")
-    return ServerConfig(server=ServerSection(name=name, state_dir=folder, staleness_s=staleness_s))
+    directory = state_dir or Path("/unused")
+    return ServerConfig(
+        server=ServerSection(name=name, state_dir=directory, staleness_s=staleness_s)
+    )
 
 
 async def found(

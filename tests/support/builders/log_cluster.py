@@ -30,7 +30,7 @@ class ListMachine:
         return (msgpack.packb(rows[start : start + 50]) for start in range(0, len(rows), 50))
 
     def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
-        rows = [row for piece in pieces for row in msgpack.unpackb(piece)]
+        rows = [row for chunk in pieces for row in msgpack.unpackb(chunk)]
 
         def install() -> None:
             self.indices = [index for index, _ in rows]

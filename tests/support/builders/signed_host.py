@@ -45,8 +45,8 @@ def identity(**changes: Any) -> dict[str, Any]:
     }
 
 
-class Follower:
-    """A host that takes any network and pool, with a stub for its core."""
+class AssignedHost:
+    """A host that accepts any network and pool in its assignment, with a stub for its core."""
 
     def __init__(self, trust: Trust | None, **stored: Any) -> None:
         own = {"agent": {"managed_routes": True}, "gateway": {"key_file": "/gateway.key"}}

@@ -1,4 +1,4 @@
-"""An in-memory cluster behind a real admin socket and TLS. Its arguments are FOLDER and PEERS.
+"""An in-memory cluster behind a real admin socket and TLS. Arguments: DIRECTORY and PEERS.
 
 It prints its URL, and then answers each command of its standard input with one line. ``lose NAME``
 and ``hear NAME`` disconnect and reconnect a server, ``enrol NAME NUMBER`` enrols a peer,
@@ -82,7 +82,7 @@ def past(minutes: int = 60) -> list[Sample]:
 
 
 async def add_usage(cluster: Cluster, name: str) -> None:
-    """Give bytes to the default tenant, and to one of its devices."""
+    """Add traffic accounting bytes to the default tenant, and to one of its devices."""
     await cluster.apply(RecordUsage("ms1", (Reading(0, b"", Traffic(1536, 3 << 30)),)))
     device = cluster.machine.state.peer(name)
     assert device is not None
@@ -149,9 +149,9 @@ def talk(responders: Responders) -> None:
         responders.tell(other, peer, age_s, "timed_out" if number == 20 else "acknowledged")
 
 
-async def run(folder: Path, count: int) -> None:
+async def run(directory: Path, count: int) -> None:
     """Serve until the standard input ends."""
-    async with opening(folder) as opened:
+    async with opening(directory) as opened:
         cluster = opened.cluster
         cluster.api.history._samples.extend(past())
         for number, name in enumerate(BY_HAND, 1):

@@ -1,4 +1,4 @@
-"""Gives up UDP flows to the map servers that are dead, while a new flow works (ADR 40).
+"""Recovers from stale NAT entries that blackhole the UDP flows to the map servers (ADR 40).
 
 A router that has redialled may keep its NAT entries with the former address for as long as packets
 use them. Retries from a fixed port then keep the fault alive. Silence alone does not show this, so
@@ -33,7 +33,7 @@ RANDOM_PORTS = range(61_000, 65_536)
 
 
 class DeadFlows:
-    """Sends trial probes while flows are silent, and acts on their answers."""
+    """Probes from a fresh UDP port while flows to the map servers are silent, to replace them."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class DeadFlows:
         self._next_change_at = -NEVER
 
     def on_interface_dump(self, now: float, state: InterfaceState) -> None:
-        """Follow the control interface's port, and begin a trial if one is due."""
+        """Track the control interface's port, and send probes from a fresh port if they are due."""
         if self._port not in {None, state.listen_port}:
             self._servers.reset_tunnels(now)  # Otherwise the next handshake would wait up to 5 s.
             self._tls_fallback.replace_links(now)  # They deliver to the former port.
@@ -74,7 +74,7 @@ class DeadFlows:
             self._begin_trial(now, silent)
 
     def on_answer(self, now: float, data: bytes) -> None:
-        """Handle a datagram at the port of the trial probes. Anybody may have sent it."""
+        """Handle an untrusted datagram on the fresh UDP port from which trial probes were sent."""
         nonce = nat_probe.nonce_of(data)
         if nonce not in self._sources or nat_probe.read(data, nonce) is None:
             return
@@ -111,7 +111,7 @@ class DeadFlows:
                     self._context.replies.trial_probes.append(probe)
 
     def _conclude(self, now: float, source: IPAddress) -> None:
-        """Give up the flows that are still silent, although a new one from ``source`` works."""
+        """Abandon the UDP flows that are still silent while a new one from ``source`` works."""
         rng = self._context.rng
         if self._needs_other_port(now):
             self._context.effects.listen_port = rng.choice(RANDOM_PORTS)

@@ -21,7 +21,7 @@ _Identifier: TypeAlias = PublicKey | PeerId | IPNetwork  # Each belongs to at mo
 
 
 class KnownPeers:
-    """The only writer of ``Saved.peers``, which lists the newest entry first.
+    """The cache of peers' mappings, and the only writer of ``Saved.peers`` (newest entry first).
 
     Saved entries expire at a wall time, because they outlive the process. All arguments and
     results use the core's clock. A change finds its entries by an index, and only copies the
@@ -83,13 +83,13 @@ class KnownPeers:
             self._save()
 
     def clear(self) -> None:
-        """Remove all peers."""
+        """Empty the cache of known peers."""
         self._entries.clear()
         self._index.clear()
         self._save()
 
     def remove_if(self, is_refused: Callable[[Mapping], bool]) -> None:
-        """Remove the peers for which a test is true."""
+        """Remove the cached peers that match a predicate."""
         self._remove([peer.key for peer in self._saved.peers if is_refused(peer)])
 
     def remove_key(self, key: PublicKey) -> None:
@@ -106,7 +106,7 @@ class KnownPeers:
         self._remove(update.revoked | update.denied | withdrawn)
 
     def remove_outdated(self, mapping: Mapping) -> None:
-        """Remove the entry of a mapping's peer if it has a prefix that the peer has lost."""
+        """Remove a peer's cache entry if that has a prefix which the peer's new mapping lacks."""
         for key in self._find([mapping.key, mapping.peer_id]):
             if not self._entries[key].prefixes.keys() <= mapping.prefixes.keys():
                 self._remove([key])

@@ -38,7 +38,7 @@ class RequestEncoder:
             self.encode(host, Purpose.CONTACT << SEQUENCE_BITS)
 
     def encode(self, prefix: IPNetwork, nonce: int) -> bytes:
-        """Return the datagram of ``build``'s message."""
+        """Return the encoded Map-Request that ``build`` describes, from a cached template."""
         address = prefix.network_address.packed
         kind = len(address), prefix.prefixlen, purpose_of(nonce)
         template = self._templates.get(kind)

@@ -24,7 +24,7 @@ FORK_FIX = "switch off map servers that were removed, or join again: wgmap-agent
 
 
 class ServerSearch:
-    """Runs one ``Search`` after another, and gives their results to ``Servers``."""
+    """Repeats a ``Search`` for the current map servers, and passes its results to ``Servers``."""
 
     def __init__(
         self, context: Context, saved: Saved, attachment: Attachment, servers: Servers
@@ -41,7 +41,7 @@ class ServerSearch:
         self._paused_until = -NEVER
 
     def on_servers_changed(self, now: float) -> None:
-        """Search for as long as all servers are unresponsive."""
+        """Start the search for map servers when all are unresponsive, and stop it otherwise."""
         if self._servers.is_alone and not self._is_active:
             self._is_active = True
             self._retries = 0

@@ -10,7 +10,7 @@ KEEPALIVE_BYTES = 32  # A keepalive gets no reply, so it does not count as data.
 
 
 class Activity(NamedTuple):
-    """The difference between two dumps."""
+    """The handshake and the traffic of one WireGuard peer between two dumps of the interface."""
 
     has_handshake: bool
     sent: int  # bytes

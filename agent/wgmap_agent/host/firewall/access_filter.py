@@ -78,7 +78,7 @@ BASE_CHAINS = {  # with the chain to which each leads
     ): "programs",
     BaseChain(Hook.POSTROUTING, _AFTER_SNAT, "ACL for replies to peers, after SNAT"): "outbound",
 }
-# Answers to one address without a tunnel that the agent hears of. A stream to a peer that has lost
+# Answers to one address without a tunnel that reach the agent. A stream to a peer that has lost
 # its rights must not crowd out the others.
 ANSWERS_PER_S = 5
 _METERS = [Meter(f"clients{version}", version, MAX_SENDERS, timeout_s=2) for version in (4, 6)]
@@ -100,14 +100,14 @@ _WAIT_FOR_GRANTS = _OPENER_UNKNOWN + _IS_TCP + COUNT_DENIED + DROP
 
 
 class Listing(NamedTuple):
-    """The content of a table."""
+    """The content of an ACL table, as read from the kernel."""
 
     rules: list[nftrules.ListedRule]
     chains: dict[IPNetwork, str]  # the chain of each source prefix
 
 
 class AccessFilter(TwinTables):
-    """The filter of the data interface. Methods raise NetworkError."""
+    """The nftables ACL filter on the data interface. Methods raise NetworkError."""
 
     def __init__(self, name: str, interface: str, *, beside: TableOwner | None = None) -> None:
         """See ``TableOwner``. ``interface`` is the data interface."""
@@ -127,7 +127,7 @@ class AccessFilter(TwinTables):
     # Reading
 
     def read_grants(self) -> dict[IPNetwork, str] | None:
-        """Return the grants in the table that a former run has left, or None if there is none."""
+        """Return the grants in the previous run's ACL table, or None if it has left no table."""
         rules, chains = self._list(self.name)
         words = defaultdict[str, set[str]](set)
         for rule in rules:
@@ -136,14 +136,14 @@ class AccessFilter(TwinTables):
         return grants if rules else None
 
     def take_answers(self) -> list[Header]:
-        """Return the addresses of the next answers that were dropped for want of a tunnel.
+        """Return the addresses of the next outgoing replies that were dropped for lack of a tunnel.
 
         Raises BlockingIOError if there are none, and OSError after an overflow.
         """
         return [read_addresses(logged.packet) for logged in self.answers.take() if logged.packet]
 
     def is_intact(self) -> bool:
-        """Return whether the lasting table equals the owned one. It may run in another thread."""
+        """Return whether the persistent table equals its owned twin. It may run in a thread."""
         self._recent = set()
         rules, chains = self._list(self.name)
         if not self._has_twin:
@@ -171,7 +171,7 @@ class AccessFilter(TwinTables):
         pools: Collection[IPNetwork],
         overlay: Collection[IPNetwork],
     ) -> None:
-        """Like ``write``. If there was no filter, also adopt the open connections in ``overlay``.
+        """Write the ACL tables. If there were none, also adopt the open connections in ``overlay``.
 
         The calling thread must be in the filter's network namespace.
         """
@@ -210,14 +210,14 @@ class AccessFilter(TwinTables):
         self._replace([*layout, *self._changes(grants, grants)], self._hooks)
 
     def update(self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]) -> None:
-        """Apply the entries of some prefixes to the tables that ``write`` has made."""
+        """Update the ACL entries of some prefixes in the tables that ``write`` has made."""
         messages = list(self._changes(grants, changed))
         if not messages:
             return
         try:
             self._change(messages)
             is_due = list(self._sets.values()).count(0) > MAX_UNUSED_SETS
-        except NetworkError:  # Another program has removed or changed the lasting table.
+        except NetworkError:  # Another program has removed or changed the persistent table.
             is_due = True
         if is_due:
             self.write(grants, self._own_prefixes, self._pools)
@@ -246,7 +246,7 @@ class AccessFilter(TwinTables):
                 yield new_rule(chain, rule)
 
     def _programs_chain(self) -> Iterator[Message]:
-        """Keep a gateway's programs from posing as devices. In IPv6 any user can forge a source."""
+        """Drop a gateway's local packets that spoof a device, as any user can in IPv6."""
         yield nftrules.new_chain("programs")
         for pool in self._pools:
             for hole in _holes_in_pool(pool, self._own_prefixes, self._pools):
@@ -318,7 +318,7 @@ class AccessFilter(TwinTables):
         yield from record_grants(chain, grants)
 
     def _dispatch(self) -> Iterator[Message]:
-        """Choose the chain as WireGuard chooses the peer: only the longest prefix counts."""
+        """Select a peer's ACL chain by longest prefix match, as WireGuard selects the peer."""
         turned = _SOURCES + _TURNED
         yield from map(nftrules.flush_chain, (_SOURCES, turned, _RESPONDERS))
         for prefix_set in sorted(self._sets, key=lambda each: -each.prefixlen):
@@ -336,7 +336,7 @@ class AccessFilter(TwinTables):
 
 
 def _judging_rules() -> dict[str, list[bytes]]:
-    """Return the rules of the chains that choose the grants for a packet, and refuse the rest."""
+    """Return the rules of the chains that select a packet's grants, and reject the rest."""
     is_related = nftrules.has_state(State.RELATED)
     errors = [is_related + nftrules.has_protocol(each) + ACCEPT for each in (ICMP, ICMPV6)]
     to_turned = _OPENER_UNKNOWN + nftrules.jump(_SOURCES + _TURNED)
@@ -374,7 +374,7 @@ def _judging_rules() -> dict[str, list[bytes]]:
 
 
 def _pick_up_rules(*, picks_up: bool) -> list[Message]:
-    # A new entry has room for labels only while some rule sets one, so both forms do.
+    # A new conntrack entry has space for labels only while some rule sets one, so both forms do.
     label = nftrules.set_label(MIDWAY)
     rule = new_rule(_PICK_UP, label) if picks_up else new_rule(_PICK_UP, label + DROP, _ADOPTING)
     return [nftrules.flush_chain(_PICK_UP), rule]
@@ -391,7 +391,7 @@ def routed_chain(name: str, server: End) -> Iterator[Message]:
 
 
 def verdict_of(scope: Scope, routed: str) -> bytes:
-    """Return the end of a group's rules. ``routed`` is the name of a ``routed_chain``.
+    """Return the verdict of a grant group's rules. ``routed`` names a ``routed_chain``.
 
     A grant for a network opens no address of this host. One for a single address does.
     """
@@ -410,7 +410,7 @@ def _matches(
     own_prefixes: Collection[IPNetwork],
     pools: Collection[IPNetwork],
 ) -> Iterator[bytes]:
-    """Yield the expressions that match a group's connections, for each of its destinations."""
+    """Yield the expressions that match a grant group's connections, for each destination."""
     for destination in _destinations(scope.destination, own_prefixes):
         if scope.source and scope.source.version != destination.version:
             continue
@@ -427,7 +427,7 @@ def _matches(
 
 
 def _reply_matches(scope: Scope, ports: PortSet) -> Iterator[bytes]:
-    """Yield the expressions that match the replies from a group's services."""
+    """Yield the expressions that match the replies from a grant group's services."""
     has_port = ports.match(nftrules.LOAD_REPLY_SOURCE_PORT)
     for protocol in (ICMP, ICMPV6) if scope.protocol == ICMP else (scope.protocol,):
         yield b"" if protocol == ANY_PROTOCOL else nftrules.has_protocol(protocol) + has_port

@@ -1,11 +1,11 @@
-"""The chains that share the kernel's table of connections, and an exit's ports, among senders.
+"""Per-sender quotas for the conntrack table and for an exit's NAT ports, as nftables chains.
 
 A sender is a peer or one prefix of a device, and a connection counts for the sender that opens it.
-Each sender has a share. The shares of thousands would not fit the table, so the senders that have
-more than a few connections also have a common limit, which leaves a reserve for the quiet ones.
-The same holds for the connections to one address in the Internet, which each take a port.
+Each sender has a share (quota). The shares of thousands would not fit the table, so the senders
+that have more than a few connections also have a common limit, which leaves a reserve for the quiet
+ones. The same holds for the connections to one address in the Internet, which each take a port.
 
-Only the first packet of a connection is judged. Start reading at ``chains``.
+Only the first packet of a connection is checked. Start reading at ``chains``.
 """
 
 from collections.abc import Collection
@@ -33,7 +33,7 @@ from wgmap_agent.host.firewall.chains import LAST_PRIORITY
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
 from wgmap_agent.host.firewall.older_connections import MIDWAY
 
-# Parts of the kernel's table. The rest is for the host's own connections and those of its networks.
+# Fractions of the conntrack table. The rest is for the connections of the host and its networks.
 FOR_PEERS = Fraction(7, 8)
 FOR_DEVICES = Fraction(5, 8)  # A gateway takes this from the part for peers.
 FOR_BUSY_SENDERS = Fraction(2, 3)  # of such a part, and of an exit's ports
@@ -46,14 +46,14 @@ _PEER = "meta priority"  # holds the sender's number, since nft takes no map's r
 
 
 class Limits(NamedTuple):
-    """The numbers of connections for the senders on one interface."""
+    """The conntrack quotas for the senders on one interface."""
 
     total: int
     share: int  # of each sender
 
 
 def read_limits(part: Fraction, max_share: int | None = None) -> Limits:
-    """Return the limits for a part of the kernel's table, at its current size."""
+    """Return the quotas for a fraction of the conntrack table, at its current size."""
     try:
         size = int(sysctl.read("net", "netfilter", "nf_conntrack_max"))
     except NetworkError:  # The kernel loads its module with the first rule that needs it.
@@ -87,7 +87,10 @@ def chains(
 def peer_chains(
     interface: str, maps: Collection[PrefixSet], overlay: Collection[IPNetwork], limits: Limits
 ) -> str:
-    """Like ``chains``, for the peers in the ``maps`` of ``owners``. Other sources have number 0."""
+    """Return the chains that limit the connections of each peer in the ``maps`` of ``owners``.
+
+    All other sources count as peer number 0.
+    """
     peers = [PrefixSet("peers", version, 0) for version in FAMILIES]
     meters = _meters_for(limits)
     sender_chains = [_sender_chains(each, _PEER, overlay, limits, meters) for each in peers]
@@ -96,10 +99,10 @@ def peer_chains(
 
 
 def host_chains(interface: str, maps: Collection[PrefixSet], limits: Limits) -> str:
-    """Like ``peer_chains``, for a host that forwards nothing. Its shares may be large.
+    """Return the chains that limit each peer's connections to a host that forwards nothing.
 
-    So that no list grows with the share, the count that finds a busy peer skips that peer for a
-    while, and a share has many lists. It holds for both IP versions together.
+    Its shares may be large. So that no list grows with the share, the count that finds a busy peer
+    skips that peer for a while, and a share has many lists. It holds for both IP versions together.
     """
     total, share = limits
     meters = _meters_for(limits)
@@ -137,7 +140,7 @@ def _to_peer_share(maps: Collection[PrefixSet], address: str) -> list[str]:
 
 
 def midway_chains(interface: str, maps: Collection[PrefixSet]) -> str:
-    """Return the addition to ``peer_chains`` or ``host_chains`` for a host under a policy.
+    """Return the chains that count connections picked up midstream, for a host under a policy.
 
     A peer can make conntrack forget its connection, and let our service send the next segment. The
     access filter still takes that connection for the peer's, so it counts for the peer's share.
@@ -153,7 +156,7 @@ def midway_chains(interface: str, maps: Collection[PrefixSet]) -> str:
 
 
 def tunnel_chains(port: int, limits: Limits) -> str:
-    """Return the chains that keep a peer from filling the table by changing its tunnel's port.
+    """Return the chains that keep a peer from filling conntrack by changing its tunnel's port.
 
     The answers to a busy address, or IPv6 /48, are not tracked. Its further flows so stay
     unanswered, and a full table evicts them. Only flows that the host's firewall has admitted as
@@ -193,7 +196,7 @@ def tunnel_chains(port: int, limits: Limits) -> str:
 
 
 def _with_hook(interface: str, meters: Meters, *parts: str) -> str:
-    """Return a table's parts with their sets, and the way to their chain ``new_connections``."""
+    """Return a table's chains and sets, plus the base chain that leads to ``new_connections``."""
     return (
         meters.declarations()
         + drops.chains(drops.TOO_MANY_CONNECTIONS)
@@ -209,7 +212,7 @@ def _with_hook(interface: str, meters: Meters, *parts: str) -> str:
 
 
 def _meters_for(limits: Limits) -> Meters:
-    """Return meters that have room for a key for each connection."""
+    """Return nftables meters that have capacity for one key per connection."""
     total, share = limits
     return Meters(ceil(total / SET_SIZE_STEP) * SET_SIZE_STEP, suffix=f"_{share}_of_{total}")
 
@@ -217,7 +220,7 @@ def _meters_for(limits: Limits) -> Meters:
 def _sender_chains(
     senders: PrefixSet, sender: str, overlay: Collection[IPNetwork], limits: Limits, meters: Meters
 ) -> str:
-    """Return the chains that judge a new connection from one set. ``sender`` is their key."""
+    """Return the chains that limit new connections from one set of senders, keyed by ``sender``."""
     version = senders.version
     destination = f"{FAMILIES[version]} daddr"
     pair = f"{sender} . {destination}"

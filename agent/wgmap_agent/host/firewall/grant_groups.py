@@ -40,7 +40,7 @@ def group_grants(chain: str, text: str) -> dict[Scope, PortSet]:
 
 
 def create_sets(port_sets: Iterable[PortSet]) -> Iterator[Message]:
-    """Create each of the sets once."""
+    """Create each distinct nftables set of ports once."""
     for port_set in dict.fromkeys(port_sets):
         yield from port_set.create()
 

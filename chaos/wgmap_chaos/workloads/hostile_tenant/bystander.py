@@ -22,7 +22,7 @@ INTERVAL_S = 4.0
 
 
 class Bystander:
-    """Makes changes with its token and its router, and records how long each takes."""
+    """An honest tenant that times its API changes and its router's registrations under attack."""
 
     def __init__(
         self, lab: Lab, portal: Portal, router: SimulatedClient, record: Callable[[Record], None]
@@ -43,7 +43,7 @@ class Bystander:
         await self._portal.allow_endpoints(NAME)
 
     async def run(self) -> None:
-        """Try each server and the router again and again, until cancelled."""
+        """Keep sending API changes to each server and registering the router, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._register())
             for server in self._lab.server_names:

@@ -1,4 +1,4 @@
-"""The hostile tenant's peers and policy, shaped to make the servers' work long. No I/O."""
+"""The hostile tenant's peers and policy, built to maximize the servers' CPU time. No I/O."""
 
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
@@ -37,7 +37,7 @@ def new_key() -> str:
 
 
 def addresses(block: int) -> list[str]:
-    """Return the addresses of a block, which are as many as a peer may have."""
+    """Return the addresses of one peer's block: the maximum number that a peer may have."""
     return [str(address) for address in BLOCKS[block]]
 
 

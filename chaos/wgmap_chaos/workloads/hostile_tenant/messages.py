@@ -57,7 +57,7 @@ _SERIALS = itertools.count(1)
 
 
 class Way(Enum):
-    """How an attack's bytes reach a server."""
+    """The transport by which an attack's message reaches a server."""
 
     LISP = auto()  # through a router's control tunnel, to that port
     DNS = auto()  # likewise
@@ -93,13 +93,13 @@ def kind_of(data: bytes) -> int | bytes:
 
 
 def plain_lookup(host: Identity) -> bytes:
-    """Return a cheap Map-Request, whose answer shows that a server hears the host."""
+    """Return a cheap Map-Request, whose answer shows that the host's packets reach the server."""
     record = RequestRecord(Eid(host_prefix(estate.OVERLAY[-1]), host.tenant))
     return codec.encode(MapRequest(next(_SERIALS), (host.control,), (record,)))
 
 
 def _request(host: Identity, questions: int, *, is_refresh: bool = False) -> MapRequest:
-    """Ask for routers, have them notified, and claim to have missed every revocation."""
+    """Build a Map-Request that notifies the routers, and claims to have missed every revocation."""
     others = [block for block in estate.BLOCKS[: estate.ROUTERS] if host.eid not in block]
     prefixes = (host_prefix(others[number % len(others)][number]) for number in range(questions))
     records = tuple(RequestRecord(Eid(each, host.tenant), subscribe=True) for each in prefixes)
@@ -119,7 +119,7 @@ def _encapsulated(ends: Ends) -> bytes:
 
 
 def _registration(ends: Ends) -> bytes:
-    """Change each endpoint of each prefix, and add the largest proof."""
+    """Build a Map-Register that changes every endpoint of every prefix, with the largest proof."""
     nonce = next(_SERIALS)
     data = _encode_registration(ends.host, weight=os.urandom(1)[0] % 4)
     return data[: NONCE.start] + nonce.to_bytes(8) + data[NONCE.stop :]
@@ -143,7 +143,7 @@ def _dense(kind: int, head_bytes: int) -> Callable[[Ends], bytes]:
 
 
 def _report(ends: Ends) -> bytes:
-    """Differ from the last report, so that the log has to record this one."""
+    """Build a report that differs from the previous one, so that it costs a log entry."""
     serial = next(_SERIALS)
     routes = tuple(map(prefix_to_bytes, estate.BLOCKS[-assignments.MAX_ROUTES :]))
     refusal = ends.host.name.ljust(assignments.MAX_REFUSAL, "x")
@@ -199,7 +199,7 @@ def _fragment(ends: Ends) -> bytes:
 
 
 def _first_part(_: Ends) -> bytes:
-    """Begin a long message whose other parts never come."""
+    """Build the first part of a multi-part message whose other parts are never sent."""
     return parts.split(next(_SERIALS).to_bytes(parts.PACKET_BYTES + 1), parts.PACKET_BYTES)[0]
 
 

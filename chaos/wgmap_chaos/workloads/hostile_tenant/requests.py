@@ -55,7 +55,7 @@ _SERIALS = itertools.count()
 
 @dataclass(frozen=True, slots=True)
 class RequestAttack:
-    """A request, of which several copies are sent at once."""
+    """An expensive admin API request, of which several copies are sent at once."""
 
     route: str  # the method and the path, as the API declares them
     subject: str = NAME  # the values of that path's parameters, separated by slashes
@@ -67,7 +67,7 @@ class RequestAttack:
 
     @property
     def name(self) -> str:
-        """Its name in a history."""
+        """The attack's name in the run's history."""
         return f"{self.route} ({self.variant})" if self.variant else self.route
 
     @property
@@ -77,14 +77,14 @@ class RequestAttack:
 
     @property
     def target(self) -> str:
-        """The path and the query."""
+        """The request's URL path and query string."""
         values = itertools.cycle(self.subject.split("/"))
         path = re.sub(r"\{.*?\}", lambda _: next(values), self.route.split()[1])
         return f"{path}?{self.query}" if self.query else path
 
 
 def _device_without_address() -> Json:
-    """Return a device whose address lies beyond the crowd, and outside the networks it routes."""
+    """Return a device whose address allocation must skip all peers and its routed networks."""
     networks = [f"{POOL[-256 + 2 * number]}/31" for number in range(62)]
     return {"name": "t-homeless", "key": estate.new_key(), "prefixes": networks}
 
@@ -104,7 +104,7 @@ def _import_that_fails_last() -> Json:
 
 
 def _other_tags() -> Json:
-    """Under a policy, new tags make the servers judge all pairs of a peer again."""
+    """Return new tags for a peer, which make servers re-evaluate the policy for all its pairs."""
     return {"tags": [f"serial={next(_SERIALS)}", *TAGS[1:]]}
 
 
@@ -127,7 +127,7 @@ def _other_policy() -> Json:
 
 
 def _policy_with_late_error() -> Json:
-    """To name the line of the error, the parser has to search all that precedes it."""
+    """Return a policy with an error at its end, whose line number the parser must search for."""
     return {"text": "\n" * 130_000 + '# x\n[rules.""]\n'}
 
 

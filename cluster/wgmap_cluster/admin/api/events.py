@@ -21,7 +21,7 @@ from wgmap.errors import GoneError, UnavailableError
 from wgmap_cluster.admin.api.barrier import ReadBarrier
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import TenantRef, format_time
-from wgmap_cluster.admin.api.route import JSON_LINES, Pieces, Route
+from wgmap_cluster.admin.api.route import JSON_LINES, Chunks, Route
 from wgmap_cluster.admin.feed import Feed
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.state.commands import Origin
@@ -33,7 +33,7 @@ from wgmap_cluster.stream.watch import follow
 
 MAX_RECENT = 1000  # events in the answer to a request without a position
 MAX_OBSERVATIONS = 200
-EVENTS_PER_PIECE = 100  # Other requests are served between the pieces.
+EVENTS_PER_CHUNK = 100  # Other requests are served between the chunks.
 MAX_PER_CALLER = 8  # streams of one token or user. No limit is shared, so none can be used up.
 KEEPALIVE_S = 5.0  # without events a blank line is sent, which detects a client that has gone
 POLL_S = 0.2  # between two checks of the log's status
@@ -79,7 +79,7 @@ class EventHub:
         self._time = ClusterTime(log)
         self.observations = deque[Observation](maxlen=MAX_OBSERVATIONS)  # oldest first
         self._observed = 0  # the number of observations by this process
-        self.followers = Counter[object]()  # open streams, by caller
+        self.open_streams = Counter[object]()  # open streams, by caller
         self._wakeups = defaultdict[int | None, asyncio.Event](asyncio.Event)  # by tenant
         self._closed = False
         self._leader: str | None = None
@@ -118,7 +118,7 @@ class EventHub:
         tenant: TenantRef | None = None,
         last_event_id: str | None = None,
         caller: Caller = ROOT,
-    ) -> Pieces:
+    ) -> Chunks:
         """Return the recent events as JSON lines, or stream new events.
 
         With ``Last-Event-ID`` they begin after that event; the status 410 says to list again. A
@@ -132,38 +132,38 @@ class EventHub:
             await self._barrier.attempt()  # Another server may just have made the tenant.
         selected = caller.select_tenant(self._machine.state, tenant)
         if follow:
-            pieces = self._follow(origin, selected, last_event_id)
+            chunks = self._follow(origin, selected, last_event_id)
         elif last_event_id is not None:
-            pieces = self._replay(selected, last_event_id)
+            chunks = self._replay(selected, last_event_id)
         else:
             yield _json_lines(self.recent(selected))
             return
-        async with aclosing(pieces):
-            async for piece in pieces:
-                yield piece
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                yield chunk
 
-    async def _replay(self, tenant: int | None, position: str) -> Pieces:
+    async def _replay(self, tenant: int | None, position: str) -> Chunks:
         feed = self._feed(tenant)
         events = feed.after(position)
-        for start in range(0, len(events), EVENTS_PER_PIECE):
-            piece = events[start : start + EVENTS_PER_PIECE]
-            yield _json_lines(_view(feed, event) for event in piece)
+        for start in range(0, len(events), EVENTS_PER_CHUNK):
+            chunk = events[start : start + EVENTS_PER_CHUNK]
+            yield _json_lines(_view(feed, event) for event in chunk)
 
-    async def _follow(self, origin: Origin, tenant: int | None, given: str | None) -> Pieces:
+    async def _follow(self, origin: Origin, tenant: int | None, given: str | None) -> Chunks:
         name = origin.operator
-        follower = origin.person or name  # People of two tenants may have one name.
-        if self.followers[follower] >= MAX_PER_CALLER:
+        stream_owner = origin.person or name  # People of two tenants may have one name.
+        if self.open_streams[stream_owner] >= MAX_PER_CALLER:
             raise UnavailableError(f"{name} has {MAX_PER_CALLER} event streams already; close one")
         position = given or self._feed(tenant).end()
         self._feed(tenant).check(position)
         observed = self._observed
-        self.followers[follower] += 1
+        self.open_streams[stream_owner] += 1
         try:
-            # Even an empty piece sends the headers, so the client knows that it was admitted.
+            # Even an empty chunk sends the headers, so the client knows that it was admitted.
             yield b"" if given else _json_lines([self._own_line("started") | {"id": position}])
             while True:
                 feed = self._feed(tenant)
-                if events := feed.after(position, EVENTS_PER_PIECE):
+                if events := feed.after(position, EVENTS_PER_CHUNK):
                     position = feed.position(events[-1])
                     yield _json_lines(_view(feed, event) for event in events)
                 elif tenant is None and observed < self._observed:
@@ -179,7 +179,7 @@ class EventHub:
         except GoneError as error:
             yield _json_lines([self._own_line("dropped", detail=str(error))])
         finally:
-            self.followers -= Counter([follower])  # This also deletes entries that reach 0.
+            self.open_streams -= Counter([stream_owner])  # This also deletes entries that reach 0.
 
     async def _is_cut_off(self) -> bool:
         with suppress(UnavailableError):

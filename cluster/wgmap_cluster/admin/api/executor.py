@@ -46,7 +46,7 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rules import decide
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.suspension import acting_tenant
-from wgmap_cluster.stream.log_share import LogShare, price_of
+from wgmap_cluster.stream.log_share import LogShare, cost_of
 from wgmap_cluster.stream.proposer import Proposer
 
 BARRIER_TIMEOUT_S = 1.5
@@ -124,15 +124,15 @@ class Executor:
             # etcd has given stale answers to reads, so only a write confirms the end of a right.
             if not applied.rows and not _ends_access(command):
                 return Done(applied.subjects)
-            self._pay(tenant, price_of(command, applied.rows), is_urgent=_ends_access(command))
+            self._pay(tenant, cost_of(command, applied.rows), is_urgent=_ends_access(command))
             return await self._commit(command)
         except CommandError as error:
             raise ConfigError(str(error)) from error
         except RefusedError as error:
             return error.refused
 
-    def _pay(self, tenant: int, price: int, *, is_urgent: bool) -> None:
-        wait_s = self._share.take(self._machine.state, tenant, price, now(), is_urgent=is_urgent)
+    def _pay(self, tenant: int, cost: int, *, is_urgent: bool) -> None:
+        wait_s = self._share.take(self._machine.state, tenant, cost, now(), is_urgent=is_urgent)
         if wait_s:
             raise TooFastError("this tenant has used up its share of changes", ceil(wait_s))
 

@@ -144,7 +144,7 @@ def _operation(route: Route, schemas: Json) -> Json:
     if "body" in route.hints:
         schema = _schema(route.hints["body"], schemas, "validation")
         operation["requestBody"] = {"required": True, "content": {JSON: {"schema": schema}}}
-    elif "pieces" in route.hints:
+    elif "chunks" in route.hints:
         operation["requestBody"] = {"required": True, "content": {BYTES: {"schema": {}}}}
     return operation
 

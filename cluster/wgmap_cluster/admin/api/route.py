@@ -4,14 +4,14 @@ A handler is a function that knows nothing of HTTP. Its docstring is its descrip
 the names of its parameters say where their values come from:
 
 - ``body``: the request's JSON, validated by the parameter's type;
-- ``pieces``: the request's body as a stream of bytes;
+- ``chunks``: the request's body as a stream of bytes;
 - ``origin``: the caller, for the audit trail;
 - ``caller``: its rights. Only a handler with this parameter is open to tenants' tokens;
 - ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
 - ``last_event_id``: the value of Last-Event-ID, or None;
 - any other name: the path or the query, in which a parameter of type ``tuple`` may be repeated.
 
-It returns a JSON value, an iterator of values (streamed as an array), a ``Page``, ``Pieces`` or
+It returns a JSON value, an iterator of values (streamed as an array), a ``Page``, ``Chunks`` or
 ``Polled``. A WgmapError that it raises becomes application/problem+json (RFC 9457).
 
 The command line imports request models, so this module must not import aiohttp, which loads slowly.
@@ -47,9 +47,9 @@ MAX_BODY_BYTES = 64 * 1024
 DIAGNOSTIC_PATHS = frozenset(
     f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
 )
-_SPECIAL_PARAMETERS = frozenset({"body", "caller", "pieces", "origin", "revision", "last_event_id"})
+_SPECIAL_PARAMETERS = frozenset({"body", "caller", "chunks", "origin", "revision", "last_event_id"})
 
-Pieces: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
+Chunks: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
 
 
 @dataclass(frozen=True)

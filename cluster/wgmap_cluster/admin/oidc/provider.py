@@ -111,8 +111,8 @@ async def _get(session: aiohttp.ClientSession, url: str) -> dict[str, Any]:
     async with session.get(url, allow_redirects=False) as response:
         if response.status != 200:
             raise ValueError(f"{url} answers with the status {response.status}")
-        async for piece in response.content.iter_any():
-            body += piece
+        async for chunk in response.content.iter_any():
+            body += chunk
             if len(body) > discovery.MAX_DOCUMENT_BYTES:
                 raise ValueError(f"{url} has more than {discovery.MAX_DOCUMENT_BYTES} bytes")
     return discovery.parse_object(bytes(body))

@@ -27,17 +27,17 @@ from wgmap_cluster.log.interface import CannotApplyError, LogError, Proposal, St
 SILENCE_S = 2.0  # A working watch delivers at least this server's own note twice a second.
 MAX_LAG_S = 1.0  # of the watch, behind an entry that a read barrier has seen
 LOSS_RECHECK_S = 1.0
-SLICE_S = 0.01  # of work between two turns of the event loop
+SLICE_S = 0.01  # of work between two iterations of the event loop
 ENTRY_OVERHEAD_BYTES = 200  # the bytes that etcd stores for an entry beside its value
 _LOG = Log("etcd")
 
 
 class StoppedError(Exception):
-    """The follower has stopped, so there is nothing to wait for."""
+    """The watcher has stopped, so there is nothing to wait for."""
 
 
 class Listener(Protocol):
-    """The user of a ``Watcher``."""
+    """The callbacks through which a ``Watcher`` reports applied entries and messages."""
 
     def on_entry(self, key: str, results: Sequence[Proposal]) -> None:
         """Handle the results of the commands of an entry that was just applied."""
@@ -50,7 +50,7 @@ class Listener(Protocol):
 
 
 class Watcher:
-    """Keeps the state machine up to date. Its public attributes are for reading."""
+    """Applies the log in etcd to the state machine. Its public attributes are read-only."""
 
     def __init__(
         self, client: Client, layout: Keys, machine: StateMachine, listener: Listener
@@ -78,7 +78,7 @@ class Watcher:
         self._watching: asyncio.Task[None] | None = None
 
     async def run(self, saved: Position) -> None:
-        """Follow etcd until this server is removed. ``saved`` is its position before its restart.
+        """List and watch etcd until this server is removed. ``saved``: its last run's position.
 
         Raises LogError, perhaps in an ExceptionGroup.
         """
@@ -101,13 +101,13 @@ class Watcher:
         _LOG.warning("this server was removed from the cluster")
 
     def list_again(self) -> None:
-        """End the watch, because etcd has given an answer that does not fit this server's state."""
+        """End the watch and resync, because an answer of etcd contradicts this server's state."""
         self.is_current = False
         if self._watching is not None:
             self._watching.cancel()
 
     def stop(self) -> None:
-        """End all waits, after ``run`` has ended."""
+        """Wake all waiters with StoppedError, after ``run`` has ended."""
         self.is_current = False
         self._is_stopped = True
         self._report_progress()
@@ -139,9 +139,9 @@ class Watcher:
             self.list_again()  # The watch has dropped the last entry.
 
     def _limit_lag(self, latest_revision: int) -> None:
-        """List again if the watch is too slow.
+        """Resync by listing the entries again if the etcd watch lags too far behind.
 
-        A watch takes several turns of the event loop for each write, notes included, so that of an
+        A watch takes several event loop iterations for each write, notes included, so that of an
         overloaded server may never catch up. A listing skips the notes, and needs one call.
         """
         if self._revision < self._awaited_revision:
@@ -154,7 +154,7 @@ class Watcher:
     # Listing.
 
     async def _list_or_prove_loss(self, saved: Position) -> None:
-        """Catch up with etcd. Raises EtcdError, and HistoryError only on proof.
+        """Catch up with etcd. Raises EtcdError, or HistoryError once data loss is confirmed.
 
         A loss stops all servers, and etcd has given stale answers to linearizable reads (its issue
         20418). A write passes through its log, so an answer of that revision or later is current.
@@ -197,7 +197,7 @@ class Watcher:
             raise HistoryError(summary.loss)
 
     async def _check_last_entry(self, summary: Summary, known: Position) -> None:
-        """Notice a restored etcd to which other servers have appended enough to hide the loss."""
+        """Detect an etcd restored from backup, even if later appends hide the lost entries."""
         oldest = keys.oldest_generation(summary.generation)
         if not known.key or keys.generation_of(known.key) < oldest:
             return
@@ -229,7 +229,7 @@ class Watcher:
         self._set_snapshot(snapshot, summary.generation)
         for entry in sorted(entries, key=attrgetter("mod_revision")):
             self._apply(entry)
-            await self._share_loop()
+            await self._yield_if_due()
         self._revision = summary.revision
         self.is_replaying = False
 
@@ -284,10 +284,10 @@ class Watcher:
             if self.removed:
                 return
             self._report_progress()
-            await self._share_loop()
+            await self._yield_if_due()
 
-    async def _share_loop(self) -> None:
-        """Let other tasks run now and then. A turn after every entry would starve this task."""
+    async def _yield_if_due(self) -> None:
+        """Yield to the event loop once per time slice: once per entry would starve this task."""
         if now() > self._slice_ends_at:
             await asyncio.sleep(0)
             self._slice_ends_at = now() + SLICE_S

@@ -151,7 +151,7 @@ def replay(state_dir: Path, machine: StateMachine) -> int:
     """Give an empty ``machine`` the snapshot and every stored command, without writing.
 
     Commands beyond the stored commit index are applied too, and their number is returned. Each of
-    them may have been acknowledged: a follower hears of a commit after the client does, and the
+    them may have been acknowledged: a follower learns of a commit after the client does, and the
     commit index reaches the disk later still. The others were requested, and were never answered
     with success.
 

@@ -1,9 +1,9 @@
 """The adapter to PySyncObj, and the only module that touches its internals.
 
 The library holds a server's Raft state, and its tick runs the timers for elections and heartbeats.
-Its storage, messages and transport are replaced (docs/internals/replication.md says why) by overriding
-private methods. So its version is pinned, and importing this module checks the version and every
-private method in use.
+Its storage, messages and transport are replaced (docs/internals/replication.md says why) by
+overriding private methods. So its version is pinned, and importing this module checks the version
+and every private method in use.
 
 The import also patches the library for the whole process, without any state of a single server. It
 disables pickle, and installs a clock that counts suspended time and that simulations can replace.

@@ -207,7 +207,7 @@ class Membership:
 
 
 class OtherServers:
-    """This server's knowledge of the others that is not replicated: their notes and disk IDs."""
+    """Unreplicated state about the other Raft servers: their status notes and disk IDs."""
 
     def __init__(self, core: RaftCore, membership: Membership, transport: Transport) -> None:
         self._core = core
@@ -219,17 +219,17 @@ class OtherServers:
 
     # Notes (see ReplicatedLog.publish).
     def publish(self, note: bytes) -> None:
-        """Set this server's note. A changed note is sent without waiting for the interval."""
+        """Set this server's status note. A changed note is sent at once."""
         if note != self._own_note:
             self._own_note = note
             self._note_due = 0.0
 
     def resend_note(self) -> None:
-        """Send the note without waiting for the interval, for a server that has just connected."""
+        """Send the status note at once, because a server has just connected."""
         self._note_due = 0.0
 
     def send_note_if_due(self, time: float) -> None:
-        """Send the note to all connected members, if it is due."""
+        """Send this server's periodic status note to all connected members, if it is due."""
         if time < self._note_due:
             return
         self._note_due = time + self._core.settings.note_interval_s
@@ -239,7 +239,7 @@ class OtherServers:
                 self._core.send(name, note)
 
     def on_note(self, name: str, note: bytes) -> None:
-        """Store another server's note."""
+        """Store the status note that another server has sent."""
         self._notes[name] = note
 
     def status(self) -> dict[str, MemberStatus]:

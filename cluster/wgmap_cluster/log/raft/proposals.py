@@ -38,7 +38,7 @@ class _Pending:
 
 @dataclass(slots=True)
 class _Budget:
-    """The room that the leader has left for uncommitted entries."""
+    """The leader's remaining capacity for uncommitted entries, in entries and in bytes."""
 
     entries: int
     size: int  # bytes of commands

@@ -15,7 +15,7 @@ change a message, raise MAX_VERSION and send the message only to servers that su
 MIN_VERSION once no supported upgrade starts from an older version.
 
 A server that refuses a member tells it why, in a last frame: ``REFUSAL_PREFIX``, then a ``Refusal``
-in msgpack. Both ends report it in their status. A malformed hello or a stranger gets no reply.
+in msgpack. Both ends report it in their status. A malformed hello or a non-member gets no reply.
 
 Memory is bounded. A server that does not read is disconnected at a backlog of four windows and
 one frame, and at most 16 connections may wait for their hello.
@@ -537,7 +537,7 @@ class MeshTransport(Transport):
     def _verify_hello(
         self, connection: _Connection, frame: bytes
     ) -> tuple[str, tuple[int, int], bytes] | None:
-        """Return a hello's name, versions and identity; None if it is invalid or a stranger's."""
+        """Return a hello's name, versions and identity; None if invalid or from a non-member."""
         try:
             magic, versions, name, receiver, identity, *_ = msgpack.unpackb(frame)
         except (ValueError, TypeError, msgpack.UnpackException):

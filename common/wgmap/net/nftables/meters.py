@@ -1,4 +1,4 @@
-"""Limits in the packet filter: for each sender, for all together, and a reserve for quiet ones.
+"""Rate and connection limits in nftables: per sender, in total, and a reserve for quiet senders.
 
 A *meter* is a set in which a rule keeps a token bucket, or a count of connections, for each key.
 ``Meters`` writes such rules and declares their sets, so the two always fit. ``Senders`` say what
@@ -23,43 +23,46 @@ LIST_LENGTH = 256
 
 
 class Rate(NamedTuple):
-    """The size of a token bucket, in packets."""
+    """The rate and burst of an nftables token bucket, in packets."""
 
     per_s: int
     burst: int
 
     @property
     def excess(self) -> str:
-        """The match for the packets beyond this rate."""
+        """The nft expression that matches the packets above this rate."""
         return f"limit rate over {self.per_s}/second burst {self.burst} packets"
 
     @property
     def refill_s(self) -> int:
-        """The time after which an empty bucket is full."""
+        """The seconds in which an empty token bucket refills completely."""
         return ceil(self.burst / self.per_s)
 
 
 class ByteRate(NamedTuple):
-    """Like ``Rate``, in bytes. The burst is a second's worth."""
+    """The rate of an nftables token bucket, in bytes. The burst is one second of traffic."""
 
     per_s: int
     refill_s: int = 1
 
     @property
     def excess(self) -> str:
-        """The match for the packets beyond this rate."""
+        """The nft expression that matches the packets above this rate."""
         return f"limit rate over {self.per_s} bytes/second"
 
 
 class Reserve(NamedTuple):
-    """Packets beyond each sender's rate ``quiet`` share the rate ``busy``. The rest is reserved."""
+    """Reserves capacity for quiet senders.
+
+    Packets above each sender's rate ``quiet`` share the rate ``busy``. The rest is reserved.
+    """
 
     quiet: Rate
     busy: Rate
 
 
 class Senders(NamedTuple):
-    """One kind of senders. It has a meter of its own."""
+    """How a rate limit tells senders apart, such as by IPv4 address. Each kind has a meter."""
 
     key: str  # the expression that tells them apart
     suffix: str = ""  # of the meter's name
@@ -72,20 +75,21 @@ PORT_BLOCKS = (Senders(f"ip saddr . udp sport & {0x10000 - PORTS_PER_BLOCK:#x}",
 
 
 def addresses(ipv6_prefix: int = 128, field: str = "saddr") -> tuple[Senders, Senders]:
-    """Return IPv4 addresses, and IPv6 prefixes of a length. ``field`` is "saddr" or "daddr"."""
+    """Return meter keys per IPv4 address and per IPv6 prefix. ``field`` is "saddr" or "daddr"."""
     return Senders(f"ip {field}", "4"), Senders(PrefixSet("", 6, ipv6_prefix).key(field), "6")
 
 
 def prefixes_in(prefix_sets: Iterable[PrefixSet]) -> list[Senders]:
-    """Return the prefixes in some sets of the same table. Other sources have no limit."""
+    """Return meter keys for the prefixes in some sets of the table. Other sources have no limit."""
     ordered = sorted(prefix_sets)
     return [Senders(each.key("saddr"), str(each.version), each.source_match) for each in ordered]
 
 
 class Meters:
-    """Writes limits. A match counts only the packets that the matches before it have matched.
+    """Generates the nft rules and sets for rate limits and connection limits.
 
-    A full meter matches no packet of a further sender.
+    A match counts only the packets that the matches before it have matched. A full meter matches no
+    packet of a further sender.
     """
 
     def __init__(self, size: int = MAX_SENDERS, suffix: str = "") -> None:
@@ -99,7 +103,7 @@ class Meters:
         self._declarations: dict[str, str] = {}
 
     def declarations(self) -> str:
-        """Return the sets and chains that all rules so far need. They may follow those rules."""
+        """Return the nft sets and chains that the rules so far need. They may follow the rules."""
         return "".join(self._declarations.values())
 
     def limit(  # The three levels read best as keywords.
@@ -112,7 +116,7 @@ class Meters:
         total: Rate | None = None,
         verdict: str = "drop",
     ) -> list[str]:
-        """Return the rules that give the ``verdict`` to the packets beyond a limit.
+        """Return the nft rules that apply ``verdict`` to the packets above a rate limit.
 
         The narrowest level comes first, so the excess of one sender uses up nothing of the others.
         """
@@ -126,7 +130,7 @@ class Meters:
         return rules
 
     def limit_networks(self, name: str, rates: Mapping[int, Rate]) -> list[str]:
-        """Return the rules that drop the excess of IPv6 sources. ``rates`` are by prefix length."""
+        """Return the rules that rate-limit IPv6 source prefixes. ``rates`` are by prefix length."""
         rules = []
         for length in sorted(rates, reverse=True):
             networks = PrefixSet(name, 6, length)
@@ -135,29 +139,29 @@ class Meters:
         return rules
 
     def over_rate(self, name: str, key: str, rate: Rate | ByteRate) -> str:
-        """Return the match for the packets of a key beyond a rate."""
+        """Return the nft match for the packets that exceed the rate limit of their meter key."""
         return f"update {self._declare_buckets(name, key, rate)} {{ {key} {rate.excess} }}"
 
     def within_rate(self, name: str, key: str, rate: Rate) -> str:
-        """Return the match for the other packets. With it, a limit fails closed."""
+        """Return the nft match for the packets within their key's rate limit, to fail closed."""
         within = rate.excess.replace(" over", "")
         return f"update {self._declare_buckets(name, key, rate)} {{ {key} {within} }}"
 
     def over_count(self, name: str, key: str, limit: int) -> str:
-        """Return the match for the connections of a key beyond a limit. See ``over_refill``."""
+        """Return the nft match for connections above a key's limit. See ``over_refill``."""
         name += self._suffix
         options = f"{_type_of(key)}; size {self._size}; flags dynamic"
         self._declarations[name] = f"set {name} {{ {options}; }}\n"
         return f"add @{name} {{ {key} ct count over {limit} }}"
 
     def over_common_count(self, name: str, key: str | None, limit: int) -> str:
-        """Like ``over_count``, for a high limit. It begins to match a little before that."""
+        """Return the nft match for connections above a high total limit, or slightly below it."""
         lists = max(1, limit // LIST_LENGTH)
         choice = f"numgen random mod {lists}"
         return self.over_count(name, f"{key} . {choice}" if key else choice, limit // lists)
 
     def over_refill(self, name: str, key: str, share: int) -> str:
-        """Return the match for the connections that a key opens too fast for its share."""
+        """Return the nft match for a key that opens more than ``share`` connections in REFILL_S."""
         return self.over_rate(name, key, Rate(max(1, share // REFILL_S), share))
 
     def _for_each(
@@ -169,7 +173,7 @@ class Meters:
         ]
 
     def _declare_buckets(self, name: str, key: str, rate: Rate | ByteRate) -> str:
-        """Declare a meter that forgets only full buckets, so that no sender gains by a pause."""
+        """Declare a meter whose buckets expire only when full, so no sender gains by pausing."""
         name += self._suffix
         timeout_s = max(MIN_TIMEOUT_S, rate.refill_s)
         self._declarations[name] = dynamic_set(name, _type_of(key), timeout_s, self._size)

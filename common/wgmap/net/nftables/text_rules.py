@@ -1,7 +1,7 @@
-"""Rules that follow a configuration. They are text, which the program nft writes.
+"""Writes, compares and repairs nftables rules that are given as text, with the program nft.
 
-Chains that confine somebody are copied into an owned twin of their table, which no flush removes.
-It ends with our socket, and then the table itself goes on alone (see ``owner``).
+Chains that restrict access are copied into a socket-owned twin of their table, which no flush
+removes. The twin disappears with our socket, and the table itself stays (see ``owner``).
 """
 
 import errno
@@ -21,15 +21,16 @@ _TWINNED = "# twinned:"  # a comment to nft
 
 
 def twinned(*chains: str) -> str:
-    """Return the line by which the text of an inet table asks for a twin of these base chains.
+    """Return the comment line that marks base chains for copying into the socket-owned twin table.
 
-    Packets pass both copies, so these chains and their sets must have no state.
+    It belongs in the text of an inet table. Packets traverse both copies, so these chains and their
+    sets must be stateless.
     """
     return f"{_TWINNED} {' '.join(chains)}\n"
 
 
 class Rules(TableOwner):
-    """The rules of a table. The program nft writes them. Methods raise NetworkError."""
+    """The rules of one nftables table, written by running nft. Methods raise NetworkError."""
 
     def __init__(
         self,
@@ -48,7 +49,7 @@ class Rules(TableOwner):
         self._written: tuple[list[nftrules.ListedRule], str] = [], ""
 
     def read_rules(self) -> str | None:
-        """Return the text of the last ``write_rules``, OTHER_RULES if they differ, or None."""
+        """Return the text last written, OTHER_RULES if the kernel's rules differ, or None."""
         current = self._list_rules()
         if not current:
             return OTHER_RULES if self._has_twin else None  # Only a write removes the twin.
@@ -98,7 +99,7 @@ class Rules(TableOwner):
         self._run_nft(f"{table}\ndelete {table}\n{table} {{\n{text}\n}}\n")
 
     def _copy_twinned(self, text: str, rules: list[nftrules.ListedRule]) -> list[Message] | None:
-        """Return the twin's content, or None if the table is gone again and awaits its repair."""
+        """Return the chains to copy into the twin table, or None if the table was deleted again."""
         names, _, _ = text.partition(_TWINNED)[2].partition("\n")
         chains = sorted({rule.chain for rule in rules}.intersection(names.split()))
         with suppress_errno(errno.ENOENT):
@@ -106,7 +107,7 @@ class Rules(TableOwner):
         return None
 
     def _write_twin(self, content: list[Message]) -> None:
-        """Like ``_replace_twin``, if the kernel has owned tables."""
+        """Replace the socket-owned twin table, if the kernel supports owned tables."""
         if not (content or self._has_twin):
             return
         name = self.owned_name
@@ -149,7 +150,7 @@ class Rules(TableOwner):
 
 
 class WholeTable(Rules):
-    """A table whose elements need not last: it is compared with its chains, and written anew."""
+    """An nftables table without set elements to preserve, which a repair recreates entirely."""
 
     _written_chains: list[list[bytes | None]] | None = None
 

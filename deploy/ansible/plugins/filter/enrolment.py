@@ -109,7 +109,7 @@ def tenant_option(arguments: list[str]) -> str:
 def _tenants(
     agents: list[dict[str, Any]], rows: dict[str, dict[str, Any]]
 ) -> tuple[list[list[str]], list[str]]:
-    """Return the arguments of ``wgmap tenant``, and a sentence for each host that disagrees."""
+    """Return the ``wgmap tenant`` commands to run, and an error for each conflicting host."""
     firsts: dict[str, dict[str, Any]] = {}  # by tenant
     disagreements = []
     for agent in agents:
@@ -135,7 +135,7 @@ def _tenants(
 
 
 def _differences(agent: dict[str, Any], other: dict[str, Any]) -> list[str]:
-    """Return the settings of an agent's tenant in which another agent or a tenant differs."""
+    """Return the tenant settings in which an agent differs from another agent or the cluster."""
     is_equal = {
         "overlay": _by_family(agent["overlay"]) == _by_family(other["overlay"]),
         "domain": agent["domain"] == (other["domain"] or DEFAULT_DOMAIN),
@@ -147,7 +147,7 @@ def _differences(agent: dict[str, Any], other: dict[str, Any]) -> list[str]:
 def _policies(
     agents: list[dict[str, Any]], rows: dict[str, dict[str, Any]]
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Return the policy file of each tenant, and a sentence for each host that names another."""
+    """Return each tenant's policy file, and an error for each host that names a different one."""
     policies: dict[str, dict[str, Any]] = {}  # by tenant
     conflicts = []
     for agent in agents:
@@ -163,7 +163,10 @@ def _policies(
 
 
 def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str]) -> str:
-    """Return why an agent cannot be enrolled, or "". ``homes`` are the tenants with its name."""
+    """Return why an agent cannot be enrolled, or "".
+
+    ``homes`` are the tenants that have a peer of its name.
+    """
     if peer is not None and peer["revoked"]:
         return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"
     if peer is not None and peer["control_key"] != agent["control_key"] and _changes(agent, peer):
@@ -181,7 +184,7 @@ def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str
 
 
 def _tenant_refusal(agent: dict[str, Any], tenant: dict[str, Any] | None) -> str:
-    """Return why the tenant with the name of an agent's is not the inventory's, or ""."""
+    """Return why the cluster's tenant is not the inventory's tenant of that name, or ""."""
     if tenant is None or "instance_id" not in _differences(agent, tenant):
         return ""
     return (
@@ -234,7 +237,7 @@ def _networks(prefixes: list[str]) -> set[Any]:
 
 
 def _by_family(prefixes: list[str]) -> list[Any]:
-    """Return the distinct prefixes in their order within each family, whose first is the pool."""
+    """Return the distinct prefixes by address family, in order; each family's first is its pool."""
     networks = dict.fromkeys(map(ipaddress.ip_network, prefixes))
     return sorted(networks, key=lambda network: network.version)
 

@@ -56,7 +56,7 @@ def prefixes_of(decision: Decision) -> str:
     return " ".join(map(str, decision.config.agent.prefixes))
 
 
-def test_a_host_takes_all_its_settings() -> None:
+def test_a_host_accepts_every_setting_of_a_valid_assignment() -> None:
     moved = replace(assignment("172.16.0.9/32", "172.16.0.0/16"), moved_from=(0,))
     decision = follow(
         replace(moved, name="cpe", tenant="acme", instance_id=7, domain="acme.example")
@@ -70,7 +70,7 @@ def test_a_host_takes_all_its_settings() -> None:
 
 
 @pytest.mark.parametrize("moved_from", [(), (5,)])
-def test_a_tenant_that_enrols_a_former_key_of_another_does_not_get_the_host(
+def test_a_host_refuses_another_tenant_that_has_only_enrolled_its_key(
     moved_from: tuple[int, ...],
 ) -> None:
     decision = follow(
@@ -85,7 +85,9 @@ def test_a_tenant_that_enrols_a_former_key_of_another_does_not_get_the_host(
 @pytest.mark.parametrize(
     "overlay", ["0.0.0.0/0", "0.0.0.0/1 128.0.0.0/1", "::/0", "8.8.8.0/24", "192.168.1.0/25"]
 )
-def test_an_overlay_that_captures_other_traffic_changes_nothing(overlay: str) -> None:
+def test_an_overlay_that_would_capture_other_traffic_is_refused_with_the_whole_assignment(
+    overlay: str,
+) -> None:
     decision = follow(assignment("10.66.0.3/32", f"{OVERLAY} {overlay}"))
     assert decision.files.identity == IDENTITY
     (refusal,) = decision.refusals
@@ -101,12 +103,14 @@ def test_a_refused_prefix_leaves_the_others_in_use(prefix: str) -> None:
 
 
 @pytest.mark.parametrize("consent", [{"routes": ["192.168.0.0/23"]}, {"managed_routes": True}])
-def test_a_host_takes_a_network_with_its_consent(consent: dict[str, Any]) -> None:
+def test_a_host_accepts_an_assigned_lan_that_its_configuration_offers(
+    consent: dict[str, Any],
+) -> None:
     decision = follow(assignment(f"{ADDRESS} {LAN}", f"{OVERLAY} {LAN}"), **consent)
     assert (prefixes_of(decision), decision.refusals) == (f"{ADDRESS} {LAN}", [])
 
 
-def test_a_wider_overlay_takes_a_local_network_only_if_the_file_has_decided() -> None:
+def test_an_overlay_over_a_connected_network_is_refused_unless_local_networks_names_it() -> None:
     wider = assignment(ADDRESS, f"{OVERLAY} 192.168.0.0/16")
     (refusal,) = follow(wider).refusals
     assert f"would hide the local network {LAN}; name it in underlay.local_networks" in refusal
@@ -114,7 +118,7 @@ def test_a_wider_overlay_takes_a_local_network_only_if_the_file_has_decided() ->
     assert decide(files, files.combine(), wider, [ip_network(LAN)]).refusals == []
 
 
-def test_a_network_in_an_invitation_needs_consent_too() -> None:
+def test_a_routed_network_from_an_invitation_is_used_only_if_the_host_offers_it() -> None:
     identity = {**IDENTITY, "agent": {**AGENT, "prefixes": [ADDRESS, "10.66.50.0/24"]}}
     assert Files(Path(), {}, identity).combine().agent.prefixes == (ip_network(ADDRESS),)
     identity = {**IDENTITY, "agent": {**AGENT, "prefixes": ["10.66.50.0/24"]}}
@@ -122,7 +126,7 @@ def test_a_network_in_an_invitation_needs_consent_too() -> None:
         Files(Path(), {}, identity).combine()
 
 
-def test_the_hosts_own_overlay_and_domain_stay_and_the_report_says_so() -> None:
+def test_a_locally_configured_overlay_and_domain_override_the_assignment_and_are_reported() -> None:
     own = {"agent": {"overlay": [OVERLAY]}, "names": {"domain": "mine"}}
     files = Files(Path("agent.toml"), own, IDENTITY)
     assert decide(files, files.combine(), replace(assignment(), domain="mine"), []).overrides == []
@@ -153,12 +157,12 @@ def test_the_override_of_a_servers_endpoint_outlasts_a_new_identity() -> None:
     assert decision.files.identity["server"] == [SERVER]
 
 
-def test_any_reason_fits_into_a_report() -> None:
+def test_a_report_with_a_long_non_ascii_refusal_is_still_decodable() -> None:
     report = make_report(follow(assignment()).config, bytes(16), ["ü\n" * 400])
     assert decode_report(encode(report)) == report
 
 
-def test_an_older_answer_counts_only_from_a_restored_cluster_or_much_later() -> None:
+def test_an_older_assignment_is_accepted_only_from_a_restored_cluster_or_after_a_timeout() -> None:
     newest = NewestAnswer()
     answer = Answer(0, b"lost", 100, assignment(), is_recorded=False)
     assert newest.accept(0.0, answer)

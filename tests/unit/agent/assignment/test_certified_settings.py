@@ -1,4 +1,4 @@
-"""A signed host takes only the settings in its certificate. An unsigned one takes each lie."""
+"""A signed host accepts only the settings in its certificate. An unsigned one accepts any."""
 
 from ipaddress import ip_network
 from pathlib import Path
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from support.builders.proofs import OTHER_SIGNER, SERIAL
-from support.builders.signed_host import ADDRESS, OVERLAY, Follower, identity, own_trust, packed
+from support.builders.signed_host import ADDRESS, OVERLAY, Host, identity, own_trust, packed
 from wgmap.errors import ConfigError
 from wgmap.protocol.assignments import Membership
 from wgmap_agent.assignment.assignments import SIGNED_FIX, UNSIGNED, Assignments
@@ -33,9 +33,11 @@ def newer(**fields: Any) -> bytes:
 
 
 @pytest.mark.parametrize("reason", LIES)
-def test_a_lie_is_refused_and_named_until_the_truth_returns(reason: str) -> None:
-    assert Follower(None).assign(**LIES[reason]).identity is not None
-    host = Follower(own_trust())
+def test_an_uncertified_assignment_is_refused_and_reported_until_a_valid_one_arrives(
+    reason: str,
+) -> None:
+    assert Host(None).assign(**LIES[reason]).identity is not None
+    host = Host(own_trust())
     assert host.assign(**LIES[reason]).identity is None
     assert host.assignments.config == host.files.combine()
     [problem] = host.problems.all(0.0)
@@ -47,10 +49,12 @@ def test_a_lie_is_refused_and_named_until_the_truth_returns(reason: str) -> None
 
 
 @pytest.mark.parametrize("network", ["10.66.2.0/24", POOL, "10.66.8.0/25"])
-def test_a_group_routes_neither_peers_nor_its_own_devices_to_a_link(network: str) -> None:
+def test_a_signed_member_refuses_a_group_network_that_is_not_certified_as_routed(
+    network: str,
+) -> None:
     trust = own_trust(group_prefixes=packed(POOL), pools=packed(POOL))
-    unsigned = Follower(None)
-    signed = Follower(trust)
+    unsigned = Host(None)
+    signed = Host(trust)
     for host, expected in ((unsigned, (ip_network(network),)), (signed, ())):
         host.assign(group=Membership("gw", packed(network)))
         assert host.group is not None
@@ -69,7 +73,7 @@ def test_a_member_takes_the_certified_address_in_a_pool_and_none_in_a_site(
 ) -> None:
     resolver, router = (str(ip_network(each)[1]) for each in (pool, site))
     pools = packed(pool, site)
-    host = Follower(own_trust(group_prefixes=pools + packed(resolver), pools=pools))
+    host = Host(own_trust(group_prefixes=pools + packed(resolver), pools=pools))
     host.assign(group=Membership("gw", pools + packed(resolver, router), pools=pools))
     assert host.group is not None
     assert host.group.prefixes == tuple(map(ip_network, (pool, site, resolver)))
@@ -77,9 +81,9 @@ def test_a_member_takes_the_certified_address_in_a_pool_and_none_in_a_site(
     assert f"does not have {router}/" in host.assignments.report.refusal
 
 
-def test_a_forged_address_does_not_let_a_site_overlap_a_link() -> None:
+def test_a_site_that_overlaps_a_local_network_is_refused_despite_a_forged_gateway_address() -> None:
     pools = packed("10.66.60.0/24")
-    host = Follower(own_trust(group_prefixes=pools, pools=pools))
+    host = Host(own_trust(group_prefixes=pools, pools=pools))
     forged = Membership("gw", pools + packed("10.66.60.1"), pools=pools)
     host.assign(ip_network("10.0.0.0/8"), group=forged)  # A pool may overlap this link.
     assert host.group is not None
@@ -88,7 +92,7 @@ def test_a_forged_address_does_not_let_a_site_overlap_a_link() -> None:
 
 
 def test_only_a_newer_certificate_of_the_same_signer_brings_new_settings() -> None:
-    host = Follower(own_trust())
+    host = Host(own_trust())
     assert not host.assign(domain="a", certificate=newer(domain="a", signer=OTHER_SIGNER)).identity
     outcome = host.assign(domain="a", certificate=newer(domain="a"))
     assert outcome.credentials is not None
@@ -99,23 +103,23 @@ def test_only_a_newer_certificate_of_the_same_signer_brings_new_settings() -> No
     host.core.on_certificate.assert_called_once()
 
 
-def test_a_lease_keeps_no_new_part_of_the_certified_overlay() -> None:
+def test_a_network_from_dhcp_does_not_keep_a_signed_host_from_a_wider_certified_overlay() -> None:
     lease = ip_network("10.77.1.0/24")
     for trust in (None, own_trust()):
-        host = Follower(trust)
+        host = Host(trust)
         host.assign(lease, overlay=WIDER, certificate=newer(overlay=WIDER))
         assert (ip_network("10.77.0.0/16") in host.assignments.config.agent.overlay) == bool(trust)
 
 
-def test_a_new_certificate_counts_even_with_the_former_assignment() -> None:
-    host = Follower(own_trust())
+def test_the_overlay_of_a_new_certificate_applies_even_with_the_previous_assignment() -> None:
+    host = Host(own_trust())
     host.assign(certificate=newer(overlay=WIDER))
     assert ip_network("10.77.0.0/16") in host.assignments.config.agent.overlay
 
 
-def test_a_stored_identity_yields_to_the_certificate() -> None:
-    host = Follower(own_trust(), name="db", prefixes=["10.66.0.3/32"], overlay=["10.66.0.0/24"])
-    assert host.assignments.config == Follower(own_trust()).assignments.config
+def test_the_certificate_overrides_a_stored_identity_that_contradicts_it() -> None:
+    host = Host(own_trust(), name="db", prefixes=["10.66.0.3/32"], overlay=["10.66.0.0/24"])
+    assert host.assignments.config == Host(own_trust()).assignments.config
 
 
 def test_a_stored_identity_that_the_certificate_cannot_repair_stops_the_agent() -> None:
@@ -126,6 +130,6 @@ def test_a_stored_identity_that_the_certificate_cannot_repair_stops_the_agent() 
 
 
 def test_a_host_that_has_joined_without_its_certificate_is_not_healthy() -> None:
-    host = Follower(None)
+    host = Host(None)
     host.assign(certificate=newer())
     assert [problem.what for problem in host.problems.all(0.0)] == [UNSIGNED]

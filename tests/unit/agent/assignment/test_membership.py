@@ -12,7 +12,7 @@ from wgmap.protocol.assignments import Membership
 from wgmap_agent.assignment.membership import Role, decide, still_accepted
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.gateway.settings import make_settings
-from wgmap_agent.gateway.table import arrival_chains, outer_chains
+from wgmap_agent.gateway.table import outer_chains, prerouting_chains
 
 LAN = "10.66.50.0/24"
 POOL = "10.66.128.0/24"
@@ -42,7 +42,7 @@ def membership(*others: str, pool: str = POOL) -> Membership:
     return Membership("access", prefixes, bytes((192, 0, 2, 100)), b"k" * 32, pools=prefixes[:1])
 
 
-def test_a_member_takes_what_it_offers_and_gives_it_up_without_any_server() -> None:
+def test_a_member_accepts_offered_prefixes_and_drops_withdrawn_ones_without_a_server() -> None:
     group, refusals = decide(configured(), membership(RESOLVER, LAN, SERVICE), LOCAL)
     assert group is not None
     assert (len(group.prefixes), group.is_complete, refusals) == (4, True, [])
@@ -67,7 +67,7 @@ def test_a_member_takes_what_it_offers_and_gives_it_up_without_any_server() -> N
         ("10.66.50.128/25", True, f"overlaps {LAN}"),
     ],
 )
-def test_the_servers_cannot_reach_into_other_networks_through_a_group(
+def test_a_member_refuses_a_group_prefix_that_its_configuration_does_not_allow(
     prefix: str, is_pool: bool, reason: str
 ) -> None:
     assigned = membership(SERVICE, pool=prefix) if is_pool else membership(SERVICE, prefix)
@@ -85,7 +85,9 @@ def test_a_malformed_group_is_refused() -> None:
 
 
 @pytest.mark.parametrize("set_source", [True, False])
-def test_a_gateway_can_leave_the_source_address_to_a_nat(set_source: bool) -> None:
+def test_a_gateway_rewrites_its_source_to_the_floating_address_only_with_set_source(
+    set_source: bool,
+) -> None:
     config = configured(set_source=set_source)
     group, _ = decide(config, membership(), LOCAL)
     settings = make_settings(Role(config, group, is_holder=True))
@@ -104,11 +106,13 @@ def test_the_gateway_has_no_resolver_in_a_site() -> None:
     assert settings is not None
     assert ip_network("10.66.60.0/24") in settings.pools
     assert [str(each.address) for each in settings.resolvers] == ["10.66.128.1"]
-    assert "10.66.60.1" not in arrival_chains(settings)
+    assert "10.66.60.1" not in prerouting_chains(settings)
 
 
 @pytest.mark.parametrize("site", [LAN, "10.66.50.0/25", "10.66.7.0/24", "10.66.70.0/25"])
-def test_a_site_takes_no_link_server_or_local_network_of_a_member(site: str) -> None:
+def test_a_site_that_overlaps_a_members_link_map_server_or_local_network_is_refused(
+    site: str,
+) -> None:
     config = configured()
     named = {"local_networks": (ip_network("10.66.70.0/24"),)}
     config = config.model_copy(update={"underlay": config.underlay.model_copy(update=named)})
@@ -119,7 +123,7 @@ def test_a_site_takes_no_link_server_or_local_network_of_a_member(site: str) -> 
 
 
 @pytest.mark.parametrize("addresses", [[RESOLVER], []], ids=["as a pool", "as a site"])
-def test_a_pool_takes_no_local_network_of_a_member(addresses: list[str]) -> None:
+def test_a_pool_that_overlaps_a_members_local_network_is_refused(addresses: list[str]) -> None:
     config = configured()
     named = {"local_networks": (ip_network("10.66.128.128/25"),)}
     config = config.model_copy(update={"underlay": config.underlay.model_copy(update=named)})

@@ -34,7 +34,9 @@ def findings(*connected: str, **own: Any) -> tuple[list[Note], list[Note]]:
         pytest.param("fd66::50:0/120", "fd66::50:0/120", id="IPv6"),
     ],
 )
-def test_a_hidden_network_is_a_problem_that_names_both_choices(connected: str, lost: str) -> None:
+def test_a_lan_shadowed_by_the_overlay_is_a_problem_that_names_both_fixes(
+    connected: str, lost: str
+) -> None:
     [problem], notes = findings(connected, "192.0.2.0/24", underlay={"table": 999})
     assert f"hides the machines in {lost} on eth0, and underlay.local_networks" in problem.what
     assert "name them in underlay.local_networks" in problem.fix
@@ -46,21 +48,23 @@ def test_a_hidden_network_is_a_problem_that_names_both_choices(connected: str, l
     ("choice", "note"),
     [([], f"hides the machines in {OFFICE}"), ([OFFICE], f"{OFFICE} hides the peers")],
 )
-def test_either_choice_leaves_only_a_note(choice: list[str], note: str) -> None:
+def test_setting_local_networks_either_way_turns_the_overlap_problem_into_a_note(
+    choice: list[str], note: str
+) -> None:
     problems, [said] = findings(OFFICE, underlay={"local_networks": choice})
     assert problems == []
     assert note in said.what
 
 
-def test_a_router_loses_no_network_that_it_offers() -> None:
+def test_a_network_that_a_router_offers_is_not_reported_as_shadowed() -> None:
     assert findings(OFFICE, agent={"routes": [OFFICE]}) == ([], [])
 
 
-def test_the_route_to_an_own_address_hides_no_machine() -> None:
+def test_the_host_route_of_an_own_address_is_not_reported_as_a_shadowed_network() -> None:
     assert findings("fd66::53/128") == ([], [])
 
 
-def test_countless_networks_are_one_short_problem() -> None:
+def test_many_shadowed_networks_are_reported_as_one_short_problem() -> None:
     """A neighbour's advertisements must not push the other problems out."""
     [problem], _ = findings(*(f"fd66::{n:x}:0/120" for n in range(overlaps.MAX_NAMED + 100)))
     assert problem.what.count("eth0") == overlaps.MAX_NAMED

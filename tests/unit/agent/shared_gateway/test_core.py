@@ -23,7 +23,7 @@ def core_with(count: int) -> Core:
     return core
 
 
-def test_only_a_list_removes_a_tenant() -> None:
+def test_no_tenant_is_removed_until_a_list_from_the_servers_omits_it() -> None:
     assert Core().removals(versions(3)) == []
     assert core_with(2).removals(versions(3)) == [2]
 
@@ -32,7 +32,7 @@ def test_a_new_supervisor_starts_only_the_programs_that_have_ended() -> None:
     assert core_with(3).starts(0, versions(3), running={0, 2}) == {1: Start.RESUME}
 
 
-def test_a_tenant_never_inherits_the_content_of_a_slot() -> None:
+def test_a_slot_is_emptied_before_a_new_tenant_starts_in_it() -> None:
     core = core_with(2)
     installed = {0: Version("former", "new"), 1: Version("", "")}
     assert core.removals(installed) == [0, 1]
@@ -78,7 +78,7 @@ def test_an_agent_that_stays_silent_is_restarted() -> None:
     assert restarts == {limit: {0: Start.RESTART}, 2 * limit + 1: {0: Start.RESTART}}
 
 
-def test_a_failure_is_named_until_it_is_retried() -> None:
+def test_a_failed_start_is_the_tenants_problem_until_it_is_retried() -> None:
     core = core_with(1)
     core.starts(0, {}, ())
     core.on_failure(0, "no memory")
@@ -89,7 +89,7 @@ def test_a_failure_is_named_until_it_is_retried() -> None:
     assert core.problem(0) == STARTING
 
 
-def test_a_refused_tenant_is_named_and_left_as_it_is() -> None:
+def test_a_tenant_with_a_refused_list_entry_is_reported_and_keeps_running() -> None:
     core = Core()
     core.on_list(versions(2), {0: "other keys"})
     installed = versions(1, "old")

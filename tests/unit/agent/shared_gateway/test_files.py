@@ -57,13 +57,13 @@ def make(
     return files.make_files(tenant, 2, key, (), max_age_hours)
 
 
-def test_the_machines_bound_on_rights_reaches_a_tenants_agent() -> None:
+def test_the_machines_enforced_max_age_is_written_to_each_tenants_configuration() -> None:
     assert "cache" not in tomllib.loads(make()["agent.toml"])
     settings = tomllib.loads(make(max_age_hours=12.0)["agent.toml"])
     assert settings["cache"] == {"max_age_hours": 12.0, "enforce_max_age": True}
 
 
-def test_the_version_of_a_tenant_without_files_follows_the_machines_bound() -> None:
+def test_the_version_of_a_refused_tenant_changes_with_the_machines_enforced_max_age() -> None:
     def version(max_age_hours: float | None) -> Version:
         machine = Mock(_config=Mock(enforced_max_age_hours=max_age_hours), _next_plan=None)
         listed = Mock(tenants=[Mock(id="a", slot=0, members=())])
@@ -74,11 +74,11 @@ def test_the_version_of_a_tenant_without_files_follows_the_machines_bound() -> N
     assert version(None) == version(None) != version(12.0)
 
 
-def test_a_tenants_agent_keeps_the_port_that_the_machines_table_knows() -> None:
+def test_a_tenants_agent_is_configured_never_to_change_its_control_port() -> None:
     assert tomllib.loads(make()["agent.toml"])["control"]["change_port"] is False
 
 
-def test_other_keys_and_foreign_settings_are_refused() -> None:
+def test_a_list_entry_with_wrong_keys_or_injected_settings_is_refused() -> None:
     assert make()["control.key"] == KEYS.control[2].encode()
     with pytest.raises(ConfigError, match="do not follow from this machine's key"):
         make(key=PrivateKey.generate())
@@ -98,7 +98,9 @@ def test_other_keys_and_foreign_settings_are_refused() -> None:
         {"fence": "\x9b2J"},
     ],
 )
-def test_a_tenants_signature_excuses_no_invalid_field(fields: dict[str, object]) -> None:
+def test_a_correctly_signed_certificate_with_an_invalid_field_is_rejected(
+    fields: dict[str, object],
+) -> None:
     secret = bytes(32)
     signer = trust.public_key(secret)
     valid = trust.Certificate(trust.Kind.HOST, signer, "edge-2", ())
@@ -152,7 +154,7 @@ def test_a_slot_gets_its_credentials_only_once(tmp_path: Path) -> None:
     assert (tmp_path / "0/state/trust.key").read_text() == "new"
 
 
-def test_other_certified_values_empty_a_slot_unless_they_are_refused() -> None:
+def test_a_change_of_certified_settings_empties_a_slot_unless_the_entry_is_refused() -> None:
     core = Core()
     installed = {0: Version("a", "files", "signer")}
     core.on_list({0: Version("a", "other files")}, {0: "its certificate has another domain"})

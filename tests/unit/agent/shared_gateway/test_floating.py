@@ -13,7 +13,7 @@ SLOW = 0
 QUICK = 1
 
 
-async def test_a_slow_slot_delays_no_failover_and_catches_up() -> None:
+async def test_a_slow_slot_does_not_delay_the_failover_of_others_and_catches_up() -> None:
     given: dict[int, IPv4Address | None] = {}
     released = threading.Event()
 

@@ -275,7 +275,7 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
 ) -> None:
     monkeypatch.setattr("wgmap_cluster.state.events.MAX_EVENTS", MAX_RECENT)
     async with http.get("/v1/events?follow=1") as response:
-        await eventually(lambda: cluster.api.events.followers.total() == 1)
+        await eventually(lambda: cluster.api.events.open_streams.total() == 1)
         for nonce in range(1, 9 * MAX_RECENT):
             await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
         async with asyncio.timeout(TIMEOUT_S):
@@ -283,7 +283,7 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
     last = json.loads(lines[-1])
     assert (last["event"], "list again" in last["detail"]) == ("dropped", True)
     assert 1 < len(lines) < 9 * MAX_RECENT
-    await eventually(lambda: cluster.api.events.followers.total() == 0)
+    await eventually(lambda: cluster.api.events.open_streams.total() == 0)
 
 
 async def test_a_client_that_reads_nothing_is_cut_off(

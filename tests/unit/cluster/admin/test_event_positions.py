@@ -209,7 +209,7 @@ async def test_the_command_prints_each_event_once_across_restarts(tmp_path: Path
     )
     assert process.stdout is not None
     try:
-        await eventually(lambda: cluster.api.events.followers.total() == 1)
+        await eventually(lambda: cluster.api.events.open_streams.total() == 1)
         for subject in ("first", "second"):
             await server.stop()
             await note(cluster, 0, subject)

@@ -18,7 +18,7 @@ from wgmap.errors import GoneError, UnavailableError
 from wgmap_cluster.admin import recent
 from wgmap_cluster.admin.api.events import MAX_PER_CALLER
 from wgmap_cluster.admin.api.root import AdminApi
-from wgmap_cluster.admin.api.route import Pieces
+from wgmap_cluster.admin.api.route import Chunks
 from wgmap_cluster.state.commands import Expire, Origin, Renew
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.proposer import Proposer
@@ -86,7 +86,7 @@ async def test_streams_are_limited_for_each_caller_and_no_limit_is_shared(cluste
                 assert b"started" in await anext(first)
             with pytest.raises(UnavailableError, match="close one"):
                 await anext(hub.stream_events(caller, follow=True))
-    assert hub.followers.total() == 0
+    assert hub.open_streams.total() == 0
 
 
 async def test_events_and_charts_survive_a_restart(cluster: Cluster, tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path:
         session = aiohttp.ClientSession("http://localhost", connector=connector)
         response = await session.get("/v1/events?follow=1")
         assert response.content_type == "application/jsonl"
-        await eventually(lambda: cluster.api.events.followers.total() == 1)
+        await eventually(lambda: cluster.api.events.open_streams.total() == 1)
         await cluster.apply(state_machine.enrol("a1", 1, "10.66.1.0/24"))
         lines: list[dict[str, str]] = []
         while not any(line.get("event") == "enrolled" for line in lines):
@@ -129,13 +129,13 @@ async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path:
     async with asyncio.timeout(TIMEOUT_S), session:
         await response.content.read()
         response.close()
-    assert cluster.api.events.followers.total() == 0
+    assert cluster.api.events.open_streams.total() == 0
 
 
 async def test_restored_rows_are_no_events(cluster: Cluster, tmp_path: Path) -> None:
     pieces = [piece async for piece in cluster.api.backups.take_backup(state_machine.ORIGIN)]
 
-    async def body() -> Pieces:
+    async def body() -> Chunks:
         yield json.dumps({"digest": "d" * 64}).encode() + b"\n"
         for piece in pieces:
             yield piece

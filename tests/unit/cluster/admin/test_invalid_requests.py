@@ -68,11 +68,11 @@ async def test_every_body_that_makes_no_sense(
     cluster: Cluster, http: aiohttp.ClientSession, body: bytes
 ) -> None:
     routes = cluster.api.routes()
-    wanting = [route for route in routes if route.hints.keys() & {"body", "pieces"}]
+    wanting = [route for route in routes if route.hints.keys() & {"body", "chunks"}]
     assert len(wanting) >= 6
     for route in wanting:
         # A restore is a line of JSON, and then the backup.
-        data = body.replace(b"\n", b"") + b"\n" if "pieces" in route.hints else body
+        data = body.replace(b"\n", b"") + b"\n" if "chunks" in route.hints else body
         await refused(cluster, http, route.method, path(route), data)
 
 

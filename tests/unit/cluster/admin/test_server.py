@@ -18,7 +18,7 @@ from support.builders.admin_cluster import Cluster, found, serving
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES
-from wgmap_cluster.admin.http.routing import ROWS_PER_PIECE
+from wgmap_cluster.admin.http.routing import ROWS_PER_CHUNK
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Enrol
@@ -214,7 +214,7 @@ async def test_bad_resolve(http: aiohttp.ClientSession, query: str, detail: str)
 
 
 async def test_a_long_list_arrives_whole(cluster: Cluster, http: aiohttp.ClientSession) -> None:
-    count = 2 * ROWS_PER_PIECE + 1
+    count = 2 * ROWS_PER_CHUNK + 1
     for number in range(count):
         peer = state_machine.new(f"p{number:04}", 1, f"10.66.{number >> 8}.{number & 255}/32")
         peer = replace(peer, control_key=number.to_bytes(32))

@@ -230,6 +230,6 @@ async def test_no_step_sorts_a_whole_table(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 async def test_long_rows_make_short_pieces() -> None:
-    rows = iter(["x" * routing.PIECE_BYTES] * 3)
+    rows = iter(["x" * routing.CHUNK_BYTES] * 3)
     pieces = [piece async for piece in routing._encode_array(rows)]
-    assert max(map(len, pieces)) < 2 * routing.PIECE_BYTES
+    assert max(map(len, pieces)) < 2 * routing.CHUNK_BYTES

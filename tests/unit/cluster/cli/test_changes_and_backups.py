@@ -319,7 +319,7 @@ async def test_events_of_before_and_those_that_come(cluster: Cluster) -> None:
     try:
         hub = cluster.api.events
         async with asyncio.timeout(TIMEOUT_S):
-            while not hub.followers:  # noqa: ASYNC110  # there is no event to wait for
+            while not hub.open_streams:  # noqa: ASYNC110  # there is no event to wait for
                 await asyncio.sleep(0.01)
             await cluster.api.revocations.revoke_peer("a1", state_machine.ORIGIN)
             event = json.loads(await process.stdout.readline())

@@ -10,7 +10,7 @@ import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
-from support.builders.signed_host import OVERLAY, Follower, packed
+from support.builders.signed_host import OVERLAY, AssignedHost, packed
 from support.documents import pages
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import site_warnings
@@ -94,7 +94,7 @@ async def test_members_and_hosts_that_refuse_are_named_but_not_quoted(
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
     await run(cluster, "peer set gw1 --group access")
     await report(cluster, "gw1", "")
-    home = Follower(None)  # The servers must recognize the words of a real agent.
+    home = AssignedHost(None)  # The servers must recognize the words of a real agent.
     home.assign(ip_network(LAN), overlay=packed(*OVERLAY, "192.168.0.0/16"))
     await report(cluster, "home", f"{home.assignments.report.refusal} [Peer]")
     warnings = (await run(cluster, f"device add branch --route {LAN}")).err

@@ -86,7 +86,7 @@ async def test_a_seat_has_a_share_of_the_log(
     await post("devices", name="phone", tenant="acme", key=new_key())
     placement = cluster.machine.state.tenants[7].placement
     assert placement is not None
-    monkeypatch.setattr(log_share, "ENTRY_PRICE", 10**6)
+    monkeypatch.setattr(log_share, "ENTRY_COST", 10**6)
     handlers = Gateways(
         cluster.machine, cluster.log, Executor("ms1", cluster.machine, cluster.log).execute
     )

@@ -28,7 +28,7 @@ KEY = ClusterKey.of(1, SECRET)
         pytest.param((1,), SECRET, 2, False, id="retired key"),
     ],
 )
-async def test_only_a_signed_list_without_it_shows_a_removal(
+async def test_a_server_counts_as_removed_only_if_a_validly_signed_server_list_omits_it(
     listed: tuple[int, ...],
     secret: bytes,
     successor: int,

@@ -1,6 +1,6 @@
 """The cost of a contact between ordinary hosts: a tenant's, with two addresses, behind a NAT.
 
-Python's calls are counted, because their number is the same on every machine. So drift shows.
+Function calls are counted, because their number is the same on every machine and shows regressions.
 """
 
 import sys

@@ -216,7 +216,7 @@ def measured() -> list[tuple[type, Work, Work]]:
 
 
 @pytest.mark.parametrize("kind", rules.RULES)
-def test_the_work_of_a_command_does_not_depend_on_the_tables(
+def test_the_cpu_and_memory_cost_of_a_command_does_not_grow_with_the_tables(
     measured: list[tuple[type, Work, Work]], kind: type
 ) -> None:
     cases = [(small, large) for other, small, large in measured if other is kind]

@@ -78,7 +78,7 @@ def change(driver: Driver, name: str, *prefixes: str, **settings: int) -> Comman
 
 
 @pytest.mark.parametrize("end", [Revoke, DeletePeer])
-def test_the_end_of_a_device_frees_its_site(driver: Driver, end: type) -> None:
+def test_revoking_or_deleting_a_device_frees_its_site(driver: Driver, end: type) -> None:
     assert sites(driver) == [LAN]
     driver.done(end(name="branch", tenant=0, origin=ORIGIN))
     assert sites(driver) == []
@@ -143,7 +143,7 @@ def test_a_change_of_the_group_keeps_its_sites(driver: Driver) -> None:
     )
 
 
-def test_a_wider_pool_takes_a_site_in(driver: Driver) -> None:
+def test_a_site_inside_a_widened_pool_is_no_longer_listed_as_a_site(driver: Driver) -> None:
     driver.done(add(device("d", 11, "10.66.2.0/24")))
     driver.done(change(driver, "gw", "10.66.0.0/22"))
     assert sites(driver) == [LAN]
@@ -164,7 +164,7 @@ def test_a_site_moves_to_another_group_in_two_steps(driver: Driver) -> None:
         ("10.66.0.0/16", {POOL, "10.66.2.0/24"}),  # The group's own LAN is not for devices.
     ],
 )
-def test_a_wide_rule_is_one_flow_only_if_it_selects_nothing_but_sites(
+def test_an_acl_rule_for_a_wide_prefix_stays_one_flow_only_if_it_covers_only_sites(
     driver: Driver, selector: str, destinations: set[str]
 ) -> None:
     driver.done(add(device("d", 11, "192.168.2.0/24", "10.66.2.0/24", tags=("branch",))))

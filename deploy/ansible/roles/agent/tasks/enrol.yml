@@ -1,6 +1,6 @@
 ---
 # Changes the cluster as compare.yml has found. This comes before a host's configuration is written,
-# because the cluster refuses an overlay that would strand a peer.
+# because the cluster refuses an overlay that does not cover every peer's prefixes.
 - name: Add or update the tenants that differ from the inventory
   ansible.builtin.command:
     argv: "{{ ['wgmap', 'tenant'] + item }}"

@@ -1,5 +1,5 @@
 ---
-# Puts one entry of agent_todo.policies, agent_wanted, in force.
+# Applies one entry of agent_todo.policies, agent_wanted.
 - name: Bring the policy of a tenant in line with its file
   vars:
     agent_policy_options: ["-", "--tenant={{ agent_wanted.tenant }}"]

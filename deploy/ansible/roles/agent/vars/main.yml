@@ -22,7 +22,7 @@ agent_wgmap: >-
 agent_has_devices: "{{ agent_group != '' and agent_group_key_file != '' }}"
 agent_has_vrrp: "{{ agent_group != '' and agent_group_interface != '' }}"
 agent_offers_exit: "{{ agent_exit | bool or (agent_group != '' and agent_group_exit | bool) }}"
-# A host takes a network from the map servers only if its own file offers it.
+# A host accepts a network from the map servers only if its own file offers it.
 agent_offered_routes: >-
   {{ agent_prefixes | wgmap.rollout.offered_routes
      + (agent_group_prefixes if agent_group else []) | wgmap.rollout.offered_routes(agent_has_devices) }}
@@ -32,7 +32,7 @@ agent_forwarded_versions: >-
      | wgmap.rollout.network_versions }}
 agent_gateway_key: /etc/wgmap/gateway.key
 
-# The parts of agent.toml, by the variable that decides each. An empty string says nothing.
+# The parts of agent.toml, by the variable that decides each. An empty string means unset.
 agent_settings:
   agent_overlay: {agent: {overlay: "{{ agent_overlay }}"}}
   agent_prefixes: {agent: {routes: "{{ agent_offered_routes or '' }}"}}

@@ -17,7 +17,7 @@
          if 'etcd' in common_machine.server.settings else '' }}
   when: common_machine.server.is_member and common_machine.server.settings | length > 0
 
-# `make ansible` in another clone makes another key, which the operator's safe copy is not.
+# `make ansible` in another clone generates another key, of which the operator has no safe copy.
 - name: Refuse another key for the backups
   ansible.builtin.fail:
     msg: >-

@@ -322,7 +322,7 @@ groups:
           description: It drops packets to new destinations. Established tunnels keep working.
           runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/operate/runbooks.md#wgmapagentlimitreached
 
-      # Critical, so that it takes the route that wakes somebody.
+      # Critical, so that it takes the Alertmanager route that pages the on-call engineer.
       - alert: WgmapTestAlert
         expr: wgmap_server_test_alert == 1
         for: 0s

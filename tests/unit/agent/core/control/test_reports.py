@@ -1,4 +1,4 @@
-"""The agent repeats its report until the log has it."""
+"""The agent retransmits its report to the map servers until it is committed."""
 
 import random
 

@@ -22,7 +22,7 @@ from wgmap_cluster.supervisor.supervisor import reload
 
 
 @pytest.mark.slow
-def test_a_certificate_is_renewed_without_a_restart_and_its_end_is_announced(
+def test_a_certificate_is_reloaded_without_a_restart_and_its_expiry_is_reported(
     tmp_path: Path,
 ) -> None:
     def served() -> str:

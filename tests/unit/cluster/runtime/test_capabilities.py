@@ -1,4 +1,4 @@
-"""Dropped capabilities do not come back with the next program."""
+"""Dropped capabilities are not regained by executing another program."""
 
 import os
 import subprocess
@@ -22,7 +22,7 @@ DAC_OVERRIDE = 2
 
 
 @pytest.mark.parametrize(("owner", "kept"), [(0, 0), (NOBODY, DAC_OVERRIDE)])
-def test_root_keeps_only_the_way_into_another_users_directory(
+def test_root_keeps_only_cap_dac_override_and_only_for_another_users_directory(
     tmp_path: Path, owner: int, kept: int
 ) -> None:
     home = tmp_path / "home"

@@ -34,7 +34,7 @@ def remove(driver: Driver, name: str) -> None:
 
 def assert_is_chain(driver: Driver, *numbers: int) -> None:
     """Assert that each key signs the next, and that only the last has its private key."""
-    rows = list(driver.machine.state.signing_keys.values())
+    rows = list(driver.machine.state.cluster_keys.values())
     keys = [ClusterKey(row.number, row.public) for row in rows]
     assert tuple(key.number for key in keys) == numbers
     for predecessor, key, row in zip(keys, keys[1:], rows[1:], strict=False):
@@ -71,7 +71,7 @@ def test_a_key_that_was_proposed_before_another_removal_is_refused(driver: Drive
     assert driver.refused(command) is Reason.CHANGED
 
 
-def test_a_restore_continues_the_chain_of_the_backup(driver: Driver) -> None:
+def test_a_restored_cluster_continues_the_backups_chain_of_cluster_keys(driver: Driver) -> None:
     remove(driver, "ms3")
     driver.done(rotation(driver))
     frames = backup.read(backup.write(driver.machine.state, 1, "", "ms1", None))
@@ -85,7 +85,7 @@ def test_a_restore_continues_the_chain_of_the_backup(driver: Driver) -> None:
     restored.done(RestoreEnd(DIGEST, 1, "", ORIGIN))
     restored.done(rotation(restored))
     assert_is_chain(restored, 1, 2, 2 + backup.AHEAD)
-    assert restored.machine.state.signing_keys[1] == driver.machine.state.signing_keys[1]
+    assert restored.machine.state.cluster_keys[1] == driver.machine.state.cluster_keys[1]
 
 
 def test_neither_the_command_nor_the_row_prints_the_private_key() -> None:

@@ -65,7 +65,9 @@ def forge(directory: Path, host: str) -> None:
     (directory / "api.crt").write_bytes(forged.public_bytes(Encoding.PEM))
 
 
-async def test_one_file_verifies_all_servers_and_none_can_pose_as_another(tmp_path: Path) -> None:
+async def test_one_trust_file_verifies_all_servers_and_none_can_impersonate_another(
+    tmp_path: Path,
+) -> None:
     hosts = ("192.0.2.1", "2001:db8::2", "ms3.example.net")
     configs = {host: stopped_server(tmp_path / host, host) for host in hosts}
     opened = [api_setup.prepare(config, None, ()) for config in configs.values()]
@@ -79,7 +81,9 @@ async def test_one_file_verifies_all_servers_and_none_can_pose_as_another(tmp_pa
     assert not await is_accepted(configs[hosts[0]], hosts[2], trusted)
 
 
-def test_a_repetition_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_repeating_open_api_changes_nothing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     config = stopped_server(tmp_path, "192.0.2.1:443")
     service_user = os.geteuid() or NOBODY
     os.chown(tmp_path / "state", service_user, -1)
@@ -119,7 +123,7 @@ def test_the_operators_certificate_is_not_extended(tmp_path: Path) -> None:
     assert (tmp_path / "api.crt").read_bytes() == operators.certificate.read_bytes()
 
 
-def test_no_reload_leaves_a_running_server_alone(
+def test_the_no_reload_option_leaves_a_running_server_alone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("wgmap_cluster.runtime.state_dir.is_locked", lambda _: True)
