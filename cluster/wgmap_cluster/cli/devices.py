@@ -27,7 +27,7 @@ from wgmap_cluster.cli.command import (
     yes_option,
 )
 from wgmap_cluster.cli.peers import list_options, list_report
-from wgmap_cluster.cli.registrar import registrar_for
+from wgmap_cluster.cli.trust.environment import registrar_for
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.devices import DeviceView

@@ -22,9 +22,10 @@ from wgmap_cluster.cli.command import (
     yes_option,
 )
 from wgmap_cluster.cli.peers import revision_option
-from wgmap_cluster.cli.registrar import group_path, peer_path, registrar_for
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
+from wgmap_cluster.cli.trust.environment import registrar_for
+from wgmap_cluster.cli.trust.registrar import group_path, peer_path
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.groups import ChangedGroupView, GroupView

@@ -16,8 +16,8 @@ from wgmap_cluster.cli.command import (
     with_client,
 )
 from wgmap_cluster.cli.peers import shared_settings
-from wgmap_cluster.cli.registrar import registrar_for
 from wgmap_cluster.cli.tables import Row, format_duration, format_table
+from wgmap_cluster.cli.trust.environment import registrar_for
 
 COLUMNS = {
     "id": "id",

@@ -28,9 +28,10 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.registrar import peer_path, registrar_for
 from wgmap_cluster.cli.tables import Columns, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
+from wgmap_cluster.cli.trust.environment import registrar_for
+from wgmap_cluster.cli.trust.registrar import peer_path
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView

@@ -24,8 +24,8 @@ from wgmap.errors import ConflictError, UnavailableError
 from wgmap.protocol import joining, trust
 from wgmap.protocol.trust import Certificate, Credentials
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.cli import renewal
-from wgmap_cluster.cli.signing import unix_time
+from wgmap_cluster.cli.trust import renewal
+from wgmap_cluster.cli.trust.signing import unix_time
 from wgmap_cluster.signing import directory
 from wgmap_cluster.state.commands import Join
 from wgmap_cluster.state.prefixes import text

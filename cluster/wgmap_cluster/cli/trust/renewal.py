@@ -11,7 +11,7 @@ from typing import NamedTuple
 from wgmap.errors import ConflictError, UnavailableError, WgmapError
 from wgmap.protocol.trust import Certificate, Kind
 from wgmap_cluster.cli.peers import PAGE_SIZE, fetch_peer, fetch_peers
-from wgmap_cluster.cli.signing import SigningRegistrar, decode, unix_time
+from wgmap_cluster.cli.trust.signing import SigningRegistrar, decode, unix_time
 from wgmap_cluster.signing.ledger import Entry
 from wgmap_cluster.signing.signer import Change
 

@@ -8,8 +8,14 @@ from wgmap.cli.api_client import path_segment
 from wgmap.errors import ConflictError, NotFoundError, UnavailableError, WgmapError
 from wgmap.protocol.shared_gateways import SIGNED_GROUP
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster.cli.registrar import peer_path
-from wgmap_cluster.cli.signing import SigningRegistrar, encode, parse_key, parse_prefixes, unix_time
+from wgmap_cluster.cli.trust.registrar import peer_path
+from wgmap_cluster.cli.trust.signing import (
+    SigningRegistrar,
+    encode,
+    parse_key,
+    parse_prefixes,
+    unix_time,
+)
 from wgmap_cluster.signing.shared_gateway import sign_managed_peers
 from wgmap_cluster.signing.signer import Signed
 from wgmap_cluster.state.placements import default_pool

@@ -8,8 +8,9 @@ import click
 from wgmap.cli.api_client import Client
 from wgmap.errors import ConfigError, ExitCode
 from wgmap_cluster.cli.command import Report, given, tenant_option, with_client
-from wgmap_cluster.cli.registrar import TRUST_VARIABLE, trust_directory
 from wgmap_cluster.cli.tables import format_fields
+from wgmap_cluster.cli.trust.environment import trust_directory
+from wgmap_cluster.cli.trust.registrar import TRUST_VARIABLE
 
 INIT_FIELDS = {name: name for name in ("tenant", "key", "overlay", "pool", "domain", "fence")}
 MAX_NAMES = 10  # in a line; --json has all
@@ -56,16 +57,16 @@ def init(
     The first run takes those from the servers. After you have changed one, run this again with
     the new value, and then `wgmap trust renew`. The key stays.
     """
-    from wgmap_cluster.cli import signing, trust_gateway, trust_settings  # noqa: PLC0415  # slow
+    from wgmap_cluster.cli.trust import gateway, settings, signing  # noqa: PLC0415  # slow
 
     if device_pool and gateway_key is None:
         raise ConfigError("--device-pool needs --gateway-key")
     path = _directory()
-    view = trust_settings.initialize(client, path, given(options))
+    view = settings.initialize(client, path, given(options))
     warnings = []
     if gateway_key is not None:
         registrar = signing.open_registrar(client, path, None)
-        warnings = trust_gateway.place(registrar, gateway_key, device_pool)
+        warnings = gateway.place(registrar, gateway_key, device_pool)
     notice = f"check these values, which certificates will have, and back {path} up"
     return Report(view, format_fields(view, INIT_FIELDS), notice=notice, warnings=warnings)
 
@@ -79,12 +80,12 @@ def renew(client: Client, yes: bool) -> Report:
     Peers that the servers no longer list are forgotten. Run it first after a restore of the ledger
     or of the cluster. The exit code is 1 if the servers have refused or withheld a certificate.
     """
-    from wgmap_cluster.cli import renewal, signing, trust_settings  # noqa: PLC0415  # slow
+    from wgmap_cluster.cli.trust import renewal, settings, signing  # noqa: PLC0415  # slow
 
     registrar = signing.open_registrar(client, _directory(), None)
     registrar.check_tenant()
-    settings = registrar.signer.ledger.settings
-    trust_settings.check_agreement(settings, trust_settings.fetch_settings(client, settings.tenant))
+    own = registrar.signer.ledger.settings
+    settings.check_agreement(own, settings.fetch_settings(client, own.tenant))
     outcome = renewal.Renewal(registrar).run(may_forget_many=yes)
     view = vars(outcome)
     lines = [f"{outcome.renewed} renewed"]

@@ -28,7 +28,13 @@ from wgmap.protocol import joining
 from wgmap.protocol.trust import Certificate, Credentials, Kind
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_cluster.cli.command import resources
-from wgmap_cluster.cli.registrar import TRUST_VARIABLE, Fields, Registrar, group_path, peer_path
+from wgmap_cluster.cli.trust.registrar import (
+    TRUST_VARIABLE,
+    Fields,
+    Registrar,
+    group_path,
+    peer_path,
+)
 from wgmap_cluster.peer_config import device_file
 from wgmap_cluster.signing import directory
 from wgmap_cluster.signing.ledger import Entry, Settings

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from wgmap.cli.api_client import Client, path_segment
 from wgmap.errors import ConfigError, ConflictError
 from wgmap_cluster.cli.peers import PAGE_SIZE, fetch_peers
-from wgmap_cluster.cli.registrar import Fields
-from wgmap_cluster.cli.signing import check_same_tenant, decode, encode, parse_prefixes
+from wgmap_cluster.cli.trust.registrar import Fields
+from wgmap_cluster.cli.trust.signing import check_same_tenant, decode, encode, parse_prefixes
 from wgmap_cluster.signing import directory
 from wgmap_cluster.signing.ledger import Settings
 from wgmap_cluster.signing.signer import Signer

@@ -4,9 +4,7 @@ Commands make them only through a ``Registrar``. This one sends them as they are
 the one in ``signing`` adds certificates, so all arguments must be typed values, never a server's.
 """
 
-import os
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, TypeAlias
 
 from wgmap.cli.api_client import Client, path_segment, with_query
@@ -90,19 +88,3 @@ def _limit_warnings(answer: Fields) -> Fields:
     if len(warnings) <= MAX_WARNINGS and sum(map(len, warnings)) <= MAX_WARNING_TEXT:
         return answer
     return {**answer, "warnings": [one_line("; ".join(warnings), MAX_WARNING_TEXT)]}
-
-
-def trust_directory() -> Path | None:
-    """Return the directory of the signing key, if the commands shall sign."""
-    name = os.environ.get(TRUST_VARIABLE)
-    return Path(name) if name else None
-
-
-def registrar_for(client: Client, tenant: str | None) -> Registrar:
-    """Return the registrar for the running command. Raises ConfigError."""
-    directory = trust_directory()
-    if directory is None:
-        return Registrar(client, tenant)
-    from wgmap_cluster.cli.signing import open_registrar  # noqa: PLC0415  # slow to import
-
-    return open_registrar(client, directory, tenant)

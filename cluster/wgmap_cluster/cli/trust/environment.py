@@ -1,0 +1,23 @@
+"""Chooses a command's registrar: the signing one if $WGMAP_TRUST is set, or else the plain one."""
+
+import os
+from pathlib import Path
+
+from wgmap.cli.api_client import Client
+from wgmap_cluster.cli.trust.registrar import TRUST_VARIABLE, Registrar
+
+
+def trust_directory() -> Path | None:
+    """Return the directory of the signing key, if the commands shall sign."""
+    name = os.environ.get(TRUST_VARIABLE)
+    return Path(name) if name else None
+
+
+def registrar_for(client: Client, tenant: str | None) -> Registrar:
+    """Return the registrar for the running command. Raises ConfigError."""
+    directory = trust_directory()
+    if directory is None:
+        return Registrar(client, tenant)
+    from wgmap_cluster.cli.trust.signing import open_registrar  # noqa: PLC0415  # slow to import
+
+    return open_registrar(client, directory, tenant)
