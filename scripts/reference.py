@@ -34,7 +34,6 @@ from wgmap_agent.host import metrics as agent_metrics
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_cluster import main as server_main
 from wgmap_cluster.admin import metrics as server_metrics
-from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.admin.replica import Replica
@@ -168,7 +167,7 @@ def metrics() -> str:
     gateway = agent_metrics.gateway_page(GatewayStatus("", "", 0, False, 0, 0, {}))
     replica = Replica(Path())
     fleet = Fleet(replica.machine)
-    server = server_metrics.families(replica, {}, None, TestAlert(has_metrics=True), fleet, {})
+    server = server_metrics.families(replica, {}, None, fleet, {})
     servers = (server_metrics.RESPONDER, server_metrics.REPLICA, server_metrics.RAFT)
     return (
         GENERATED_NOTICE

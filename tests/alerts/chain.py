@@ -72,16 +72,11 @@ def query(expression: str) -> Any:
         return json.load(answer)["data"]["result"]
 
 
-def silence(name: str) -> None:
-    """Silence an alert in Alertmanager."""
-    body = {
-        "matchers": [{"name": "alertname", "value": name, "isRegex": False}],
-        "startsAt": "2000-01-01T00:00:00Z",
-        "endsAt": "2200-01-01T00:00:00Z",
-        "createdBy": "test",
-        "comment": "forgotten after maintenance",
-    }
-    url = f"http://{ALERTMANAGER}/api/v2/silences"
+def post_alert(name: str) -> None:
+    """Post a critical alert to Alertmanager, with the request that ``amtool alert add`` makes."""
+    labels = {"alertname": name, "severity": "critical"}
+    body = [{"labels": labels, "annotations": {"summary": "A test of the route to the receiver."}}]
+    url = f"http://{ALERTMANAGER}/api/v2/alerts"
     headers = {"Content-Type": "application/json"}
     urlopen(Request(url, json.dumps(body).encode(), headers)).close()
 

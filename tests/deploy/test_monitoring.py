@@ -108,7 +108,6 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
         A + "queue_dropped_total": ("0+1", "7"),
         A + "icmp_unreachable_rate_limited_total": ("0", "0"),
     },
-    "WgmapTestAlert": {S + "test_alert": ("1", "_")},
 }
 ON_ETCD: dict[str, dict[str, tuple[str, str]]] = {
     "WgmapNoLeader": {S + "has_leader": ("0", "0"), S + "etcd_writable": ("_", "0")},

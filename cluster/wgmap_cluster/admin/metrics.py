@@ -13,7 +13,6 @@ from wgmap.config import Listen
 from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.metrics.listener import Health, MetricsServer
-from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import DEVICES, HOSTS, HOSTS_OFFLINE, HOSTS_ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.gateway_health import GatewayHealth
@@ -211,14 +210,7 @@ async def serve(
     server = MetricsServer(
         listen,
         lambda: chain(
-            families(
-                replica,
-                replica.relay_counters,
-                relay_limit,
-                api.test_alert,
-                api.fleet,
-                api.counters,
-            ),
+            families(replica, replica.relay_counters, relay_limit, api.fleet, api.counters),
             gateway_families(api.gateway_health()),
         ),
         lambda: ready(replica),
@@ -247,7 +239,6 @@ def families(
     replica: Replica,
     relay: Mapping[str, int],
     relay_limit: int | None,
-    test_alert: TestAlert,
     fleet: Fleet,
     admin: Mapping[str, int],
 ) -> Iterator[Metric]:
@@ -273,8 +264,6 @@ def families(
         ("disk_free_bytes", "Free space in the state directory.", replica.free_bytes()),
     ):
         yield gauge(f"{PREFIX}_{name}", text, value)
-    tests = test_alert.scrape()
-    yield gauge(f"{PREFIX}_test_alert", "1 after `wgmap test-alert`, else absent.", tests, "test")
     tenants = [number for number, peers in state.peer_counts.most_common(MAX_TENANTS) if peers]
     for name, text, sizes in (
         ("peers", "Enrolled peers that are not revoked, by tenant.", state.peer_counts),

@@ -44,8 +44,6 @@ CLOSED_ROUTES = (
     "GET /v1/servers",
     "DELETE /v1/servers/{name}",
     "GET /v1/status",
-    "GET /v1/test-alert",
-    "POST /v1/test-alert",
     "GET /v1/tokens",
     "POST /v1/tokens",
     "DELETE /v1/tokens/{name}",

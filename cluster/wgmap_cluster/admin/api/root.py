@@ -8,7 +8,6 @@ from contextlib import suppress
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.api import openapi
-from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.audit import AuditTrail
 from wgmap_cluster.admin.api.backup import Backups
 from wgmap_cluster.admin.api.barrier import ReadBarrier
@@ -97,7 +96,6 @@ class AdminApi:
         self.contacts = Contacts(self.name, machine, log, responders)
         self.events = EventHub(machine, log, self.barrier, self.is_current)
         self.history = History(counters, self.time)
-        self.test_alert = TestAlert(has_metrics=config.metrics.listen is not None)
 
     async def is_current(self) -> bool:
         """Return whether a quorum confirms this server's state. Raises UnavailableError."""
@@ -136,6 +134,5 @@ class AdminApi:
                 *self.contacts.routes(),
                 *self.events.routes(),
                 *self.history.routes(),
-                *self.test_alert.routes(),
             ]
         )

@@ -97,8 +97,6 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("POST", "/v1/server-invitations"): (ADMINS, 400, 403),
     ("DELETE", "/v1/servers/{name}"): (ADMINS, 404, 403),
     ("GET", "/v1/status"): (READERS, 200, 403),
-    ("GET", "/v1/test-alert"): (READERS, 200, 403),
-    ("POST", "/v1/test-alert"): (OPERATORS, 409, 403),  # this server has no metrics
     ("GET", "/v1/tokens"): (ADMINS, 200, 403),
     ("POST", "/v1/tokens"): (ADMINS, 400, 403),
     ("DELETE", "/v1/tokens/{name}"): (ADMINS, 404, 403),
@@ -539,10 +537,9 @@ REPEATED_ELSEWHERE = {
     ("DELETE", "/v1/servers/{name}"),  # test_servers.py
     ("POST", "/v1/placements"),  # cli/test_gateways.py
     ("POST", "/v1/restore"),  # cli/test_changes_and_backups.py
-    ("POST", "/v1/leader"),  # These four change no table.
+    ("POST", "/v1/leader"),  # These three change no table.
     ("POST", "/v1/peers/{name}/diff"),
     ("POST", "/v1/policy/diff"),
-    ("POST", "/v1/test-alert"),
 }
 
 

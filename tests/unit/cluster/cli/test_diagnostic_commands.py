@@ -1,4 +1,4 @@
-"""The commands `mapping`, `trace`, `doctor`, `test-alert` and `ui`, and coloured output."""
+"""The commands `mapping`, `trace`, `doctor` and `ui`, and coloured output."""
 
 import asyncio
 import json
@@ -217,13 +217,6 @@ async def test_a_clone_is_a_warning_that_no_other_tenant_sees(cluster: Cluster) 
     assert ended.code == 0
     assert "warning: a2 is cloned; two hosts have its keys: 192.0.2.12" in ended.out
     assert [len(cluster.api.fleet_summary.summarize(n)["warnings"]) for n in (0, 7)] == [1, 0]
-
-
-async def test_a_test_alert_that_cannot_work_says_why(cluster: Cluster) -> None:
-    ended = await wgmap(cluster, "test-alert")
-    assert (ended.code, "set metrics.listen" in ended.err) == (1, True)
-    ended = await wgmap(cluster, "test-alert", "--alertmanager", "http://127.0.0.1:1")
-    assert (ended.code, "cannot read alerts" in ended.err) == (1, True)
 
 
 async def test_doctor_finds_what_is_wrong_with_a_server(tmp_path: Path) -> None:

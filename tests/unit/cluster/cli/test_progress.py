@@ -25,7 +25,6 @@ COMMANDS = {
     "status": ("", "waiting for the server"),
     "resolve": ("10.66.1.1", "waiting for the server"),
     "trace": ("10.66.1.1", "waiting for the server"),
-    "test-alert": ("", "waiting for the server"),
     "usage": ("", "waiting for the server"),
     "audit": ("", "waiting for the server"),
     "events": ("--follow", "waiting for events"),

@@ -321,13 +321,3 @@ groups:
           summary: "{{ $labels.instance }} has reached a limit."
           description: It drops packets to new destinations. Established tunnels keep working.
           runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/operate/runbooks.md#wgmapagentlimitreached
-
-      # Critical, so that it takes the route that wakes somebody.
-      - alert: WgmapTestAlert
-        expr: wgmap_server_test_alert == 1
-        for: 0s
-        labels: {severity: critical}
-        annotations:
-          summary: "An operator ran wgmap test-alert on {{ $labels.instance }}."
-          description: Nothing is wrong. This alert resolves by itself.
-          runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/operate/runbooks.md#wgmaptestalert
