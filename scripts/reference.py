@@ -23,7 +23,7 @@ from sections import ROOT, fill_sections, table
 
 from wgmap.addresses import Endpoint, HostPort
 from wgmap.cli.exit import EPILOG
-from wgmap.cli.program import parameter_help, walk
+from wgmap.cli.program import format_examples, parameter_help, walk
 from wgmap.daemon.metrics.families import Catalogue
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
@@ -271,12 +271,15 @@ def cli() -> str:
 
 def _describe_command(context: click.Context) -> Iterator[str]:
     rows = [(f"`{usage}`", text) for usage, text in parameter_help(context)]
-    if isinstance(context.command, click.Group) and not rows:
+    examples = format_examples(context)
+    if isinstance(context.command, click.Group) and not (rows or examples):
         return
     level = "##" if context.parent is None else "###"
     yield f"{level} {context.command_path}\n\n{inspect.cleandoc(context.command.help or '')}\n"
     if rows:
         yield table(("argument", "meaning"), rows)
+    if examples:
+        yield f"```text\n{examples}\n```\n"
 
 
 # ------------------------------------------------------------------------------------- Ansible

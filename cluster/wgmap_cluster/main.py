@@ -13,7 +13,7 @@ import click
 from wgmap.addresses import Endpoint, HostPort, IPNetwork, parse_network
 from wgmap.cli import unit
 from wgmap.cli.api_client import Client
-from wgmap.cli.program import JSON_OPTION, PATH, finalize, print_result, run
+from wgmap.cli.program import JSON_OPTION, PATH, Example, Program, finalize, print_result, run
 from wgmap.cli.progress import Progress
 from wgmap.clock import now
 from wgmap.errors import ConflictError, ExitCode, NotFoundError, UnavailableError, WgmapError
@@ -49,8 +49,33 @@ endpoint_option = click.option(
 )
 no_start_option = click.option("--no-start", is_flag=True, help="Do not start the service.")
 
+SECTIONS = {
+    "Set up a map server": ("init", "join", "restore", "open-api"),
+    "Run and maintain it": ("run", "reload", "check-config", "check-state"),
+}
+_INIT = Example("Create a cluster on this machine", "wgmap-server init --endpoint 192.0.2.1")
+_JOIN = Example(
+    "Add this machine to the cluster of ms1",
+    "ssh ms1 sudo wgmap server invite ms2 | wgmap-server join",
+)
+_OPEN_API = Example(
+    "Serve the API and the web UI, and save the certificate for clients",
+    "wgmap-server open-api > api.crt",
+)
+_RESTORE = Example(
+    "Rebuild a lost cluster from an encrypted backup",
+    "wgmap-server restore wgmap.backup --decrypt-with backup.key",
+)
+EXAMPLES = {
+    "": (_INIT, _JOIN, _OPEN_API),
+    "init": (_INIT,),
+    "join": (_JOIN,),
+    "open-api": (_OPEN_API,),
+    "restore": (_RESTORE,),
+}
 
-@click.group("wgmap-server")
+
+@click.group("wgmap-server", cls=Program, sections=SECTIONS, examples=EXAMPLES)
 def program() -> None:
     """Set up and run a wgmap map server."""
 
@@ -88,7 +113,7 @@ def init_cluster(
     config: Path,
     no_start: bool,
 ) -> None:
-    """Found a new cluster, with this machine as its first server.
+    """Create a new cluster, with this machine as its first server.
 
     The configuration file is written if it is missing. Keys in the state directory are kept.
     """
@@ -134,7 +159,7 @@ def restore_cluster(
     config: Path,
     yes: bool,
 ) -> None:
-    """Found a new cluster from a backup, with this machine as its first server.
+    """Create a new cluster from a backup, with this machine as its first server.
 
     A server that runs here is stopped, and its state is kept aside. The configuration file is
     written if it is missing. Open invitations are not restored.

@@ -17,6 +17,7 @@ from wgmap.cli.output import echo
 from wgmap.cli.program import (
     JSON_OPTION,
     PATH,
+    Program,
     finalize,
     global_option,
     global_value,
@@ -28,6 +29,7 @@ from wgmap.cli.progress import Progress
 from wgmap.errors import ExitCode
 from wgmap_agent import paths
 from wgmap_agent.cli import formatting
+from wgmap_agent.cli.help import EXAMPLES, SECTIONS
 from wgmap_agent.host import control_client
 from wgmap_agent.host.control_client import Json
 from wgmap_agent.shared_gateway.launcher import PROGRAMS
@@ -63,7 +65,7 @@ tenants_dir_option = click.option(
 address_argument = click.argument("address", help="An overlay address, or the name of a peer.")
 
 
-@click.group("wgmap-agent")
+@click.group("wgmap-agent", cls=Program, sections=SECTIONS, examples=EXAMPLES)
 def program() -> None:
     """Run and query the wgmap agent, which sets up this host's tunnels on demand."""
 
@@ -136,7 +138,7 @@ def check_config(file: Path, tenants: bool) -> None:
     "routes",
     multiple=True,
     metavar="PREFIX",
-    help="Offer a network behind this host, for an operator to approve. Repeatable. It is saved as"
+    help="Offer a LAN (site-to-site), for an operator to approve. Repeatable. It is saved as"
     " agent.routes.",
 )
 @click.option(
@@ -148,8 +150,7 @@ def check_config(file: Path, tenants: bool) -> None:
 @click.option(
     "--masquerade",
     is_flag=True,
-    help="Forward with this host's own address, for networks without a route back. It is saved as"
-    " agent.masquerade.",
+    help="Use source NAT, for networks without a return route. It is saved as agent.masquerade.",
 )
 @click.option(
     "--exit",
@@ -348,7 +349,7 @@ def disable_tenants(config: Path) -> None:
     print_result({"running": False}, "This machine serves no tenants, also after a reboot.")
 
 
-@program.command("supervise")
+@program.command("supervise", hidden=True)
 @tenants_config_option
 def supervise_tenants(config: Path) -> None:
     """Run the supervisor of a shared gateway's tenants in the foreground."""
@@ -382,7 +383,7 @@ def _show_tenants(directory: Path, *, check: bool) -> ExitCode:
     return ExitCode.FAILED if check and not machine.is_healthy else ExitCode.OK
 
 
-@program.command("run-tenant")
+@program.command("run-tenant", hidden=True)
 @click.argument("slot", type=int, help="The tenant's slot.")
 @click.argument("name", metavar="PROGRAM", type=click.Choice(PROGRAMS), help="agent or resolver.")
 @tenants_dir_option
@@ -398,7 +399,7 @@ def run_tenant(slot: int, name: str, directory: Path) -> None:
 
 @program.group("exit-node")
 def exit_node() -> None:
-    """Reach the Internet through another peer."""
+    """Reach the Internet through a peer (full tunnel)."""
 
 
 @exit_node.command("use")
@@ -423,7 +424,7 @@ def show_exit_node() -> ExitCode:
     return _query_exit_node({"op": "exit-node"})
 
 
-@exit_node.command("guard")
+@exit_node.command("guard", hidden=True)
 @config_option
 def guard_exit_node(config: Path) -> None:
     """Block the paths around the chosen exit, before the agent runs.
@@ -463,7 +464,7 @@ def generate_keys(state_dir: Path) -> None:
     " cannot be reached do not count.",
 )
 def show_status(show_all: bool, check: bool) -> ExitCode:
-    """Show this host's name, addresses, state, problems, servers and peers.
+    """Show this host's addresses, health and tunnels.
 
     On a shared gateway's machine without an agent of its own, this is `wgmap-agent tenants`.
     """

@@ -50,7 +50,7 @@ def parse_since(text: str) -> dict[str, int]:
 @tenant_filter
 @with_client
 def audit(client: Client, since: dict[str, int] | None, **query: Any) -> Report:
-    """Show the changes that operators have made."""
+    """Show the audit log of changes by operators."""
     entries = client.get("/v1/audit", given(query) | (since or {}))
     notice = ""
     if since and entries and len(entries) == query["limit"]:

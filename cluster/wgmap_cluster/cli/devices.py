@@ -69,7 +69,7 @@ file_options = combine(
 
 @click.group()
 def device() -> None:
-    """Add, list and show devices with stock WireGuard, and replace their keys.
+    """Manage phones and routers that run stock WireGuard.
 
     A device is a peer, so `wgmap peer` renames, tags, suspends, revokes and deletes it.
     """
@@ -90,9 +90,11 @@ def device() -> None:
     "routes",
     multiple=True,
     metavar="PREFIX",
-    help="Network behind the device, such as its LAN, in the tenant's overlay. Repeatable.",
+    help="LAN behind the device (site-to-site), in the tenant's overlay. Repeatable.",
 )
-@click.option("--exit", is_flag=True, help="Send all of its traffic through the gateway.")
+@click.option(
+    "--exit", is_flag=True, help="Send all of its traffic through the gateway (full tunnel)."
+)
 @click.option(
     "--group", metavar="GROUP", help="Its gateway. Default: the only group with a gateway key."
 )

@@ -41,7 +41,7 @@ limit_option = click.option(
 
 @click.group()
 def gateway() -> None:
-    """Add, list, show, change and delete shared gateways.
+    """Manage shared gateways, which serve many tenants' devices.
 
     A shared gateway is a pair of machines. A tenant is placed on one by its first device.
     """

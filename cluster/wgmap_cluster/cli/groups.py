@@ -103,7 +103,7 @@ settings = combine(
 
 @click.group()
 def group() -> None:
-    """Add, change, list, show and delete groups: gateways, and routers in pairs."""
+    """Manage groups: routers and gateways with failover."""
 
 
 @group.command("add")
@@ -160,7 +160,7 @@ def set_group(
 @tenant_filter
 @with_client
 def list_groups(client: Client, **filters: Any) -> Report:
-    """List the groups, and the members that hold them."""
+    """List the groups and their active members."""
     views: list[GroupView] = client.get("/v1/groups", given(filters))
     return Report(views, format_table(map(_row, views), LIST_COLUMNS))
 
@@ -170,7 +170,7 @@ def list_groups(client: Client, **filters: Any) -> Report:
 @tenant_option
 @with_client
 def show_group(client: Client, name: str, tenant: str | None) -> Report:
-    """Show a group with its members, and the room for devices."""
+    """Show a group with its members, and its capacity for devices."""
     view = fetch_group(client, name, tenant)
     return Report(view, _format_group(view))
 

@@ -170,7 +170,7 @@ revision_option = click.option(
 
 @click.group()
 def peer() -> None:
-    """Enrol, change, list, show, suspend, revoke and delete peers."""
+    """Manage peers: hosts, their routes, tags and access."""
 
 
 @peer.command("add")
@@ -202,7 +202,7 @@ def add_peer(client: Client, **options: Any) -> Report:
     "routes",
     multiple=True,
     metavar="PREFIX",
-    help="Network behind the peer; its addresses stay. Its host must offer it. Repeatable.",
+    help="LAN behind the peer (site-to-site), which its host must offer. Repeatable.",
 )
 @click.option("--no-routes", is_flag=True, help="Remove all networks behind the peer.")
 @click.option("--no-allowed-endpoints", is_flag=True, help="Clear the list of allowed endpoints.")
@@ -316,7 +316,7 @@ target_options = combine(name_argument, tenant_option, revision_option)
 @target_options
 @with_client
 def suspend_peer(client: Client, name: str, tenant: str | None, revision: int | None) -> Report:
-    """Cut a peer off until it is resumed.
+    """Disconnect a peer until it is resumed.
 
     It keeps its name and addresses. The exit code is 3 if a server has not confirmed it in time.
     """
@@ -328,7 +328,7 @@ def suspend_peer(client: Client, name: str, tenant: str | None, revision: int | 
 @target_options
 @with_client
 def resume_peer(client: Client, name: str, tenant: str | None, revision: int | None) -> Report:
-    """Let a suspended peer take part again."""
+    """Let a suspended peer connect again."""
     result = client.change("POST", peer_path(name, tenant, "/resume"), {}, revision)
     return confirmed_report(result, "resumed")
 
@@ -340,7 +340,7 @@ def resume_peer(client: Client, name: str, tenant: str | None, revision: int | N
 def revoke_peer(
     client: Client, name: str, tenant: str | None, revision: int | None, yes: bool
 ) -> Report:
-    """Cut a peer off, and bar its key permanently.
+    """Disconnect a peer, and block its key permanently.
 
     Its name and addresses become free. The exit code is 3 if a server has not confirmed the
     revocation in time.
@@ -358,7 +358,7 @@ def revoke_peer(
 def delete_peer(
     client: Client, name: str, tenant: str | None, revision: int | None, yes: bool
 ) -> Report:
-    """Cut a peer off, and free its name and addresses.
+    """Disconnect a peer, and free its name and addresses.
 
     Its host can join again with a new invitation. The exit code is 3 if a server has not confirmed
     the deletion in time.

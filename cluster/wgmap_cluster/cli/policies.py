@@ -32,7 +32,7 @@ file_argument = click.argument("file", type=PATH, help="The policy in TOML; - is
 
 @click.group("policy")
 def policy() -> None:
-    """Decide which peers may connect to which.
+    """Manage the ACL: which peers may connect to which.
 
     Without a policy every peer of a tenant reaches every other. With one, only what a rule
     allows.
@@ -54,7 +54,7 @@ def check_policy(file: Path) -> None:
 @tenant_option
 @with_client
 def diff_policy(client: Client, file: Path, tenant: str | None) -> Report:
-    """Show the rules that a file would change, and the pairs in contact that it would cut."""
+    """Show the rules that a file would change, and the connected peers that it would cut off."""
     view = _diff(client, _read(file).document.text, tenant)
     return Report(view, "\n".join(_format_diff(view)))
 
@@ -65,7 +65,7 @@ def diff_policy(client: Client, file: Path, tenant: str | None) -> Report:
 @yes_option
 @with_client
 def apply_policy(client: Client, file: Path, tenant: str | None, yes: bool) -> Report:
-    """Check a file, show its differences, and put it in force.
+    """Check a policy file, show its differences, and apply it.
 
     Nothing is changed if another policy was applied since the comparison. The exit code is 3 if a
     server has not confirmed the change.

@@ -45,7 +45,7 @@ SERVER_COLUMNS = {
 )
 @with_client
 def status(client: Client, check: bool, servers_only: bool) -> Report:
-    """Show the cluster as this server sees it."""
+    """Show the cluster's health, as this server sees it."""
     view: StatusView = client.get("/v1/status", {"servers_only": "true"} if servers_only else None)
     fields = CLUSTER_FIELDS | ({"signed": "signed"} if view["signed"] else {})
     paragraphs = (

@@ -30,7 +30,7 @@ DEVICE_FIELDS = ("device", "tenant", "reported_in", "reported_out", "reported_by
 @tenant_filter
 @with_client
 def usage(client: Client, tenant: str | None, *, devices: bool) -> Report:
-    """Show each tenant's bytes through shared gateways, their exits, and relays.
+    """Show each tenant's traffic, for billing.
 
     The totals only grow. "In" is towards the operator's machines. --json has the exact numbers.
     """

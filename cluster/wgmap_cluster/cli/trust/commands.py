@@ -26,7 +26,7 @@ LISTS = {
 
 @click.group()
 def trust() -> None:
-    """Make and use the key by which hosts know each other without trusting the servers.
+    """Manage a tenant's CA, so hosts need not trust the servers.
 
     The key and its ledger are in the directory $WGMAP_TRUST. Keep it off the map servers.
     """
