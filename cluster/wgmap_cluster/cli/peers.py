@@ -86,6 +86,14 @@ FIELDS_OF_KIND = {
     "group": _COMMON_FIELDS,
     "device": _COMMON_FIELDS | {"device_key", "group"},
 }
+# The fields of a peer that show the effect of a change, if they are named unlike the request's.
+FIELDS_OF_CHANGE = {
+    "routes": ("prefixes",),
+    "add_tags": ("tags",),
+    "remove_tags": ("tags",),
+    "move_to": ("tenant", "prefixes"),
+    "lisp_key": ("lisp_auth",),
+}
 MAPPING_COLUMNS = {
     "mapping": "prefix",
     "version": "version",
@@ -224,7 +232,8 @@ def set_peer(
     """Change the settings of a peer.
 
     A repeatable option replaces the whole list. A new control key removes the peer's mappings until
-    the peer registers again. A change of tags first shows the pairs in contact that it cuts.
+    the peer registers again. A change of tags first lists the connected peers that the ACL
+    would then cut off.
     """
     registrar = registrar_for(client, tenant)
     no_routes = options.pop("no_routes")
@@ -243,7 +252,7 @@ def set_peer(
     confirm_tags(client, peer_path(current_name, registrar.tenant, "/diff"), changes, yes=yes)
     result: SetView = registrar.set_peer(current_name, changes, revision)
     value = {**result["peer"], "changed": result["changed"]}
-    return Report(value, _format_peer(result["peer"]), warnings=result["warnings"])
+    return Report(value, _format_change(result, changes), warnings=result["warnings"])
 
 
 # `peer list` and `device list` take these:
@@ -445,13 +454,23 @@ def _format_peer(view: "PeerDetailView") -> str:
     fields = {title: field for title, field in DETAIL_FIELDS.items() if field in shown}
     if view["signed"] or view["signing_problem"]:
         fields["signed"] = "signed"
-    paragraphs = [format_fields(view, fields)]
-    if view["signing_problem"]:
-        paragraphs.append(bad(view["signing_problem"]))
-    if view["refusal"]:
-        paragraphs.append(bad(f"its host says: {view['refusal']}"))
-    if view["cloned"]:
-        paragraphs.append(bad(view["cloned"]))
+    paragraphs = [format_fields(view, fields), *_format_problems(view)]
     if view["mappings"]:
         paragraphs.append(format_table(view["mappings"], MAPPING_COLUMNS))
     return "\n\n".join(paragraphs)
+
+
+def _format_change(result: "SetView", changes: Mapping[str, Any]) -> str:
+    """Say whether the peer has changed, and show the new values of the settings in the request."""
+    view = result["peer"]
+    lines = [f"{view['name']} is {'updated' if result['changed'] else 'unchanged'}"]
+    affected = {field for name in changes for field in FIELDS_OF_CHANGE.get(name, (name,))}
+    fields = {title: field for title, field in DETAIL_FIELDS.items() if field in affected}
+    if values := format_fields(view, fields):  # An empty description is left out.
+        lines.append(values)
+    return "\n".join([*lines, *_format_problems(view)])
+
+
+def _format_problems(view: "PeerDetailView") -> list[str]:
+    refusal = view["refusal"] and f"its host says: {view['refusal']}"
+    return [bad(text) for text in (view["signing_problem"], refusal, view["cloned"]) if text]

@@ -61,9 +61,12 @@ class Caller(NamedTuple):
         return peers[0]
 
     def forbid_tenant(self, what: str) -> None:
-        """Raise ForbiddenError for a tenant. ``what`` completes "it may not"."""
+        """Raise ForbiddenError for a tenant. ``what`` completes "only the operators can"."""
         if self.is_tenant:
-            raise ForbiddenError(f"this token is limited to one tenant, so it may not {what}")
+            raise ForbiddenError(
+                f"only the cluster's operators can {what}, so ask your provider;"
+                " this token is limited to one tenant"
+            )
 
 
 ROOT = Caller(Role.ADMIN)

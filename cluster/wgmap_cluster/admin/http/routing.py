@@ -106,7 +106,7 @@ def _check_rights(route: Route, request: web.Request) -> None:
     if request.app[LOG_LIMIT].allows(caller.tenant, now()):
         _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
     if not route.is_for_tenants:
-        caller.forbid_tenant(f"{route.method} {route.path}")
+        caller.forbid_tenant("do this")
     if caller.role is route.role is Role.GATEWAY:
         raise ForbiddenError("this token is for another gateway or seat; see wgmap token list")
     raise ForbiddenError(

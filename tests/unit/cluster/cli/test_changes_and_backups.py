@@ -43,6 +43,18 @@ def check_refused(ended: Ended, code: int, text: str) -> None:
 # ------------------------------------------------------------------------------------ peer set
 
 
+async def test_set_prints_only_the_settings_that_were_given(cluster: Cluster) -> None:
+    async def printed(*options: str) -> str:
+        return (await wgmap(cluster, "peer", "set", "a1", *options)).out
+
+    tags = "--add-tag", "db", "--add-tag", "env=prod"
+    assert await printed(*tags) == "a1 is updated\ntags:  db env=prod\n"
+    assert await printed(*tags) == "a1 is unchanged\ntags:  db env=prod\n"
+    assert await printed("--description", "") == "a1 is unchanged\n"
+    endpoints = await printed("--allowed-endpoint", "198.51.100.0/24")
+    assert endpoints == "a1 is updated\nendpoints allowed:  198.51.100.0/24\n"
+
+
 async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> None:
     view = await json_of(
         cluster,

@@ -244,6 +244,8 @@ async def test_a_tenant_sees_a_suspension_and_cannot_undo_it(opened: Opened) -> 
     assert re.search(r"acme .* suspended", (await wgmap(cluster, "tenant", "list")).out)
     assert (await opened.ask("GET", "/v1/tenants/acme", token))[1]["state"] == "suspended"
     assert (await opened.ask("GET", "/v1/fleet", token))[1]["suspended"] == 1
+    _, refusal = await opened.ask("POST", "/v1/tenants/acme/resume", token, json={})
+    assert refusal["detail"].startswith("only the cluster's operators can do this, so ask your")
     for path in ("/v1/tenants/acme/resume", "/v1/peers/h2/revoke"):
         assert (await opened.ask("POST", path, token, json={}))[0] == 403
 

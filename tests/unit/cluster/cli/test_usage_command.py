@@ -38,6 +38,12 @@ def new_key() -> str:
     return str(PrivateKey.generate().public)
 
 
+async def test_the_text_says_what_to_bill_and_json_is_silent(cluster: Cluster) -> None:
+    assert "bill GATEWAY and RELAY" in (await wgmap(cluster, "usage")).err
+    assert "do not bill" in (await wgmap(cluster, "usage", "--devices")).err
+    assert not (await wgmap(cluster, "usage", "--json")).err
+
+
 async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None:
     await cluster.apply(RecordUsage("ms1", (Reading(7, b"", Traffic(2048, 2, 3, 4, 5, 6, 7, 8)),)))
     lines = (await wgmap(cluster, "usage")).out.splitlines()
