@@ -201,7 +201,7 @@ def restore_cluster(
 
 
 def _stop_last_server(path: Path, *, yes: bool) -> None:
-    """Stop this machine's service. Raises ConflictError if it reaches other servers."""
+    """Stop this machine's server for a restore. Raises ConflictError if others are reachable."""
     from wgmap.config import load  # noqa: PLC0415  # slow to import
     from wgmap_cluster.config import ServerConfig  # noqa: PLC0415  # slow to import
 
@@ -339,7 +339,8 @@ def _start_api(path: Path, opened: "Opened") -> None:
                 problem = f"{opened.listen} does not answer with this server's certificate"
                 raise UnavailableError(f"{problem}; see wgmap status and {JOURNAL}")
             time.sleep(POLL_INTERVAL_S)
-    # The next server is often opened at once, and two that reload together may be the majority.
+    # Operators often run this on the next server at once, and two reloading servers may break the
+    # quorum.
     _wait_until_serving(opened.config, "opened its API")
 
 

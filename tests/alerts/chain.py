@@ -38,7 +38,7 @@ ROUTING = {
 
 
 class Chain(HTTPServer):
-    """The receiver at the end of the chain."""
+    """The webhook that records the alerts which Alertmanager delivers."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(WEBHOOK, _Webhook)
@@ -83,7 +83,7 @@ def post_alert(name: str) -> None:
 
 @contextmanager
 def watching(lab: Lab, directory: Path) -> Iterator[Chain]:
-    """Monitor all servers, and the agents that are not behind a NAT."""
+    """Run Prometheus and Alertmanager for all servers, and for agents that are not behind a NAT."""
     servers = {server.name: f"{server.underlay}:9342" for server in lab.file.servers}
     agents = {agent.name: f"{agent.underlay[0]}:9343" for agent in lab.file.agents if not agent.nat}
     _export_metrics(lab, servers | agents)

@@ -115,7 +115,7 @@ CASES = {
 
 
 def expect_status(lab: Lab, host: str, pattern: str) -> None:
-    """Wait until the first line of a host's status matches; all of it must fit a screen."""
+    """Wait until the first line of a host's status matches; the status must fit one screen."""
     if host.startswith("ms"):
         name = "wgmap"
         socket = lab.file.server(host).admin_socket
@@ -133,13 +133,15 @@ def expect_status(lab: Lab, host: str, pattern: str) -> None:
     assert sum(len(line) // 80 + 1 for line in text.splitlines()) <= 24
 
 
-def test_every_alert_has_a_fault() -> None:
+def test_every_alert_rule_has_a_fault_that_triggers_it() -> None:
     caused = {alert for case in CASES.values() for alert in case.alerts}
     assert caused | set(faults.ETCD_FAULTS) == set(RULES)
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
-def test_a_fault_alerts_until_it_is_fixed(lab: Lab, chain: Chain, case: Case) -> None:
+def test_each_fault_fires_its_alert_until_the_fault_is_fixed(
+    lab: Lab, chain: Chain, case: Case
+) -> None:
     def received() -> list[bool]:
         return [bool(chain.firing(alert, host)) for alert, host in case.alerts.items()]
 
@@ -161,8 +163,8 @@ def test_a_fault_alerts_until_it_is_fixed(lab: Lab, chain: Chain, case: Case) ->
     wait_until(lambda: not any(received()), f"{case.alerts} are resolved", TIMEOUT_S)
 
 
-def test_every_query_of_the_dashboard_has_shown_a_number(chain: Chain) -> None:
-    """Needs the tests above: some panels are empty without a fault."""
+def test_every_dashboard_query_has_returned_data(chain: Chain) -> None:
+    """Runs after the fault tests above, because some panels have no data without a fault."""
     panels = json.loads((chain.directory / "wgmap/wgmap.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     assert len(queries) > 30
@@ -173,7 +175,7 @@ def test_every_query_of_the_dashboard_has_shown_a_number(chain: Chain) -> None:
     ] == []
 
 
-def test_an_alert_that_is_posted_as_by_amtool_reaches_the_receiver(chain: Chain) -> None:
+def test_a_test_alert_posted_like_amtool_reaches_the_webhook(chain: Chain) -> None:
     assert not chain.firing("Test")
     post_alert("Test")
     [alert] = wait_until(lambda: chain.firing("Test"), "it is received")

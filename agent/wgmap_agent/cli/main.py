@@ -247,9 +247,9 @@ def join_cluster(  # noqa: PLR0913  # one argument for each option
     help="Save the settings in this directory.",
 )
 def enable_forwarding(versions: tuple[str, ...], directory: Path) -> None:
-    """Switch IP forwarding on, also after a reboot.
+    """Enable IP forwarding, also after a reboot.
 
-    An uplink that takes router advertisements keeps taking them.
+    An uplink that accepts IPv6 router advertisements continues to accept them.
     """
     from wgmap_agent.host import forwarding  # noqa: PLC0415
 
@@ -390,7 +390,7 @@ def _show_tenants(directory: Path, *, check: bool) -> ExitCode:
 def run_tenant(slot: int, name: str, directory: Path) -> None:
     """Run a program of one tenant of a shared gateway, in the tenant's namespaces.
 
-    The supervisor, `wgmap-agent supervise`, has this run for each tenant.
+    The supervisor, `wgmap-agent supervise`, starts this command for each tenant.
     """
     from wgmap_agent.shared_gateway import sandbox  # noqa: PLC0415
 
@@ -405,29 +405,30 @@ def exit_node() -> None:
 @exit_node.command("use")
 @click.argument("name", help="The name of a peer or a group.")
 def use_exit_node(name: str) -> ExitCode:
-    """Send all packets for the Internet through an exit, also after a reboot.
+    """Route all Internet traffic through an exit node, also after a reboot.
 
-    While it does not work, this host has no Internet. The exit code is 1 if it does not work now.
+    While the exit node does not work, this host has no Internet access. The exit code is 1 if it
+    does not work now.
     """
     return _query_exit_node({"op": "exit-node use", "name": name})
 
 
 @exit_node.command("off")
 def leave_exit_node() -> ExitCode:
-    """Reach the Internet directly again."""
+    """Stop using the exit node, and reach the Internet directly."""
     return _query_exit_node({"op": "exit-node off"})
 
 
 @exit_node.command("show")
 def show_exit_node() -> ExitCode:
-    """Show the exit that this host uses. The exit code is 1 if it does not work."""
+    """Show the exit node that this host uses. The exit code is 1 if it does not work."""
     return _query_exit_node({"op": "exit-node"})
 
 
 @exit_node.command("guard", hidden=True)
 @config_option
 def guard_exit_node(config: Path) -> None:
-    """Block the paths around the chosen exit, before the agent runs.
+    """Block traffic that would bypass the exit node (kill switch), before the agent runs.
 
     The unit wgmap-agent-guard.service runs this during a boot.
     """
@@ -482,8 +483,9 @@ def show_status(show_all: bool, check: bool) -> ExitCode:
 def show_readiness() -> ExitCode:
     """Check that this host can serve its networks and its group, for keepalived.
 
-    The exit code is 0 if the agent runs, IP forwarding is on, and links with a carrier lead to all
-    that the host offers. A member of a group also needs one to the map servers.
+    The exit code is 0 if the agent runs, IP forwarding is on, and every network that the host
+    offers is routed over a link with a carrier. A member of a group also needs such a link to the
+    map servers.
     """
     response = _ask_agent({"op": "ready"})
     print_result(response, "\n".join(response["obstacles"]) or "ready")

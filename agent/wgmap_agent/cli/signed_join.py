@@ -1,6 +1,7 @@
-"""Decides with which credentials a host joins, and whether they allow the servers' answer.
+"""Chooses the credentials for a signed join, and checks the servers' answer against them.
 
-A host keeps its signer, or its lack of one, until ``join --new`` discards its tunnels and state.
+A host keeps its signer (CA), or stays unsigned, until ``join --new`` discards its tunnels and
+state.
 """
 
 import tomllib
@@ -20,8 +21,10 @@ JOIN_ANEW = "wgmap-agent join --new, with an invitation from `wgmap invite NAME 
 
 
 def is_signed(path: Path) -> bool:
-    """Return whether the host with this configuration file has joined signed, or must do so."""
-    return (config.place(path).state_dir / store.TRUST).exists() or config.says_signed(path)
+    """Return whether the host has joined with a signed invitation, or is configured to need one."""
+    return (config.place(path).state_dir / store.TRUST).exists() or config.is_configured_as_signed(
+        path
+    )
 
 
 def candidates(invitation: Invitation, path: Path, *, new: bool, force: bool) -> list[Credentials]:
@@ -57,7 +60,10 @@ def candidates(invitation: Invitation, path: Path, *, new: bool, force: bool) ->
 
 
 def accept(answer: str, usable: list[Credentials], path: Path) -> tuple[str, Credentials | None]:
-    """Return the identity to save, and the first credentials that allow it. Raises ConfigError."""
+    """Check the identity in a join answer against the host's certificates. Raises ConfigError.
+
+    Returns the identity to save, and the first credentials whose certificate covers it.
+    """
     claims = certified.Claims.of(parse(answer.encode(), config.Identity, "the map server's answer"))
     if not usable:
         return answer, None
@@ -71,7 +77,10 @@ def accept(answer: str, usable: list[Credentials], path: Path) -> tuple[str, Cre
 
 
 def _check_control_prefix(prefix: IPNetwork, path: Path) -> None:
-    """Refuse a prefix of the servers' choice: they would get the host's packets to that network."""
+    """Raise ConfigError unless the servers' control prefix is the configured one.
+
+    The prefix is routed to the servers, so a free choice would let them capture the host's traffic.
+    """
     if prefix != config.control_prefix(path):
         raise ConfigError(
             f"the map servers want {prefix} in their tunnels, which no certificate covers."
@@ -86,5 +95,5 @@ def _certificate(credentials: Credentials) -> Certificate:
 def _refused(reason: str) -> ConfigError:
     return ConfigError(
         f"this host refuses the map servers' settings: {reason}. If the tenant was changed, repeat"
-        " `wgmap trust init` and invite the host again; if not, a map server may be stolen"
+        " `wgmap trust init` and invite the host again; if not, a map server may be compromised"
     )

@@ -29,9 +29,9 @@ _PACKAGES = {"dnsmasq": "dnsmasq-base", "ip": "iproute2", "unshare": "util-linux
 
 
 def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
-    """Write and return the configuration, and start its unit if it has one. Raises WgmapError.
+    """Save and return the supervisor's settings; start its unit, if any. Raises WgmapError.
 
-    ``options`` are keys of that file. The token and the certificates are copied next to it.
+    ``options`` are keys of the file. The token and the certificates are copied next to it.
     """
     try:
         key = PrivateKey.parse(key_text)
@@ -65,7 +65,7 @@ def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
 
 
 def disable(path: Path) -> None:
-    """Stop the supervisor for good, and remove its tenants. Raises WgmapError."""
+    """Stop and disable the supervisor, and remove the tenants' namespaces. Raises WgmapError."""
     config = load(path, TenantsConfig)
     _mark_disabled(path, is_disabled=True)
     if config.launcher == "systemd":
@@ -99,7 +99,7 @@ def _check_machine(path: Path, config: TenantsConfig) -> None:
 
 
 def _save(path: Path, text: str) -> str:
-    """Write a file for root alone, and return its path. Raises ConfigError."""
+    """Write a file that only root can read, and return its path. Raises ConfigError."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         if path.exists() and path.read_bytes().strip() == text.encode():
@@ -123,7 +123,7 @@ def _wait_for_supervisor(directory: Path) -> None:
     deadline = now() + START_TIMEOUT_S
     problems = [f"run systemctl status {status.UNIT}"]
     while now() < deadline:
-        with suppress(UnavailableError):  # It is starting.
+        with suppress(UnavailableError):  # The supervisor is starting.
             problems = status.read(directory).problems
             if not problems:
                 return

@@ -23,12 +23,15 @@ def check(path: Path) -> list[Finding]:
 
 
 def check_reachability(config: TenantsConfig) -> list[Finding]:
-    """Report the two obstacles to customers' packets that a new machine may have."""
+    """Check the forward chain and the client networks, which can block customers' packets."""
     return [_check_firewall(), _check_clients(config)]
 
 
 def _check_firewall() -> Finding:
-    """Look for a closed forward chain. Its rules may admit the tenants by address, so only warn."""
+    """Warn if a forward chain drops by default and has no rule for the tenants' interfaces.
+
+    This is not a failure, because other rules may admit the tenants by address.
+    """
     with named_errors("netlink"), closing(Netlink(NETLINK_NETFILTER)) as connection:
         chain = closed_chains.find(connection, LINK_PREFIX)
     if chain is None:
@@ -42,7 +45,10 @@ def _check_firewall() -> Finding:
 
 
 def _check_exit() -> Finding:
-    """Look for the machine's default route. A tenant's agent sees only that of its namespace."""
+    """Check that the machine has the IPv4 default route that the tenants' exits need.
+
+    A tenant's agent cannot check this, because it sees only the routes of its own namespace.
+    """
     if any(route.prefix.version == 4 for route in reach.routes_to_internet()):
         return passed("exit", "tenants with --gateway-exit reach the Internet by IPv4, never IPv6")
     detail = "this machine has no IPv4 route to the Internet, so its tenants' exits forward nothing"

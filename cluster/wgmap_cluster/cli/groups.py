@@ -1,4 +1,4 @@
-"""``wgmap group``: prefixes that one of several hosts holds, such as a gateway's or a LAN's."""
+"""``wgmap group``: failover groups, whose active member serves a gateway's or a LAN's prefixes."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -69,7 +69,7 @@ settings = combine(
     click.option(
         "--address",
         metavar="ADDRESS",
-        help="Floating address in the underlay. The member that has it holds the prefixes.",
+        help="Floating address in the underlay. The member that has it is the active one.",
     ),
     click.option(
         "--prefix",

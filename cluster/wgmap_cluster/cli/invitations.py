@@ -105,7 +105,7 @@ def withdraw_invitation(client: Client, invitation_id: str | None, person: str |
 
 
 def _reminders(withdrawn: Sequence[Row]) -> list[str]:
-    """Return a warning for each signed invitation, whose certificate no server can end."""
+    """Warn of each signed invitation: its certificate stays valid after the withdrawal."""
     return [
         f"the certificate in the invitation of {view['name']} stays valid; if it has leaked, delete"
         " or replace that peer with the signing key, and run wgmap trust renew twice"

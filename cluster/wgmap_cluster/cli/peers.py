@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
 
 PAGE_SIZE = 1000  # the API's maximum
-TERMINAL_ROWS = 100  # of a list, unless --limit is given
+TERMINAL_ROWS = 100  # rows that a list shows on a terminal, unless --limit is given
 LIST_COLUMNS = {
     "name": "name",
     "tenant": "tenant",
@@ -354,7 +354,7 @@ def revoke_peer(
     Its name and addresses become free. The exit code is 3 if a server has not confirmed the
     revocation in time.
     """
-    confirm(client, f"Cut {name} off, and bar its key permanently?", yes=yes)
+    confirm(client, f"Disconnect {name}, and block its key permanently?", yes=yes)
     client.progress.say(f"waiting until every server has revoked {name}")
     result = registrar_for(client, tenant).end(name, revision, revokes=True)
     return confirmed_report(result, "revoked")
@@ -372,7 +372,7 @@ def delete_peer(
     Its host can join again with a new invitation. The exit code is 3 if a server has not confirmed
     the deletion in time.
     """
-    confirm(client, f"Cut {name} off, and delete it?", yes=yes)
+    confirm(client, f"Disconnect {name}, and delete it?", yes=yes)
     result = registrar_for(client, tenant).end(name, revision)
     return confirmed_report(result, "deleted")
 
@@ -422,7 +422,7 @@ def fetch_peers(client: Client, filters: dict[str, Any], page_size: int) -> "Ite
 
 
 def _cursor(view: "PeerView") -> str:
-    """Return a peer's position in a list. A bare name would skip those in later tenants."""
+    """Return the pagination cursor after a peer; a bare name would skip later tenants' peers."""
     return f"{view['name']},{view['tenant']}"
 
 

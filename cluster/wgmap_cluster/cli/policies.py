@@ -128,7 +128,7 @@ def explain_connection(
 
 
 def describe_decision(view: "WhyView") -> list[str]:
-    """Return the verdict about a connection, and then its exception or the nearest rules."""
+    """Format the ACL's verdict on a connection, with its exception or the nearest rules."""
     if not view["has_policy"]:
         return ["allowed: this tenant has no policy"]
     if view["allowed"]:
@@ -183,7 +183,7 @@ def _format_diff(view: "DiffView") -> Iterator[str]:
 
 
 def format_losses(view: "DiffView | TagDiffView") -> Iterator[str]:
-    """Yield a line for each pair that a change would cut, and for each warning."""
+    """Yield a line for each pair of peers that would lose access, and for each warning."""
     for loss in view["losses"][:MAX_PRINTED]:
         keeps = f", keeps {' '.join(loss['keeps'])}" if loss["keeps"] else ""
         pair = f"{loss['source']} -> {loss['destination']}"

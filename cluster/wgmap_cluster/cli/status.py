@@ -41,7 +41,7 @@ SERVER_COLUMNS = {
 @click.option(
     "--servers-only",
     is_flag=True,
-    help="Judge only the map servers. The outage of a shared gateway or a group is then a warning.",
+    help="Check only the map servers. The outage of a shared gateway or a group is then a warning.",
 )
 @with_client
 def status(client: Client, check: bool, servers_only: bool) -> Report:
@@ -59,7 +59,7 @@ def status(client: Client, check: bool, servers_only: bool) -> Report:
 
 
 def _server_rows(view: "StatusView") -> Iterator[Row]:
-    """Yield each server with the number of log entries by which it trails the most advanced."""
+    """Yield a table row for each server, with its replication lag in log entries."""
     newest_index = max(server["applied_index"] or 0 for server in view["servers"])
     for server in view["servers"]:
         index = server["applied_index"]

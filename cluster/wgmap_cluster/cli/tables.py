@@ -81,7 +81,7 @@ def _format_scalar(field: str, value: Any) -> str:
 
 
 def format_age(time: str) -> str:
-    """Format the duration since a time of RFC 3339."""
+    """Format the time that has passed since an RFC 3339 timestamp."""
     age = datetime.now(UTC) - datetime.fromisoformat(time)
     return format_duration(max(0, int(age.total_seconds())))
 

@@ -233,7 +233,7 @@ def delete_tenant(client: Client, tenant: str, with_peers: bool, yes: bool) -> R
 
 
 def _name_unconfirmed(report: Report, gateway: str | None, seats: list[int]) -> Report:
-    """Add a warning for each machine that may have kept the tenant, and the exit code for that."""
+    """Add a warning and exit code 3 if a shared gateway's machine may still serve the tenant."""
     warnings = [
         f"the machine in seat {seat} of gateway {gateway} has not confirmed this, and may"
         " still serve the tenant, with its exit. Stop it, or restore its access to the API"

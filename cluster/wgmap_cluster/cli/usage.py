@@ -1,4 +1,4 @@
-"""``wgmap usage``: the bytes of tenants and devices."""
+"""``wgmap usage``: traffic accounting for tenants and devices, in bytes."""
 
 import click
 

@@ -207,7 +207,7 @@ def test_a_clock_that_is_wrong_is_named(lab: Lab, tmp_path: Path, off_s: int, wh
 @pytest.mark.parametrize(
     ("host", "hook", "rule", "why"),
     [
-        ("a1", "output", "udp dport 51822", "this host's firewall lets nothing out"),
+        ("a1", "output", "udp dport 51822", "this host's firewall blocks outgoing packets"),
         ("a1", "input", "udp sport 51822", "this host's firewall drops the answers"),
         ("ms1", "input", "udp dport 51822", "no answer"),
     ],

@@ -33,13 +33,13 @@ def trust() -> None:
 
 
 @trust.command("init")
-@click.option("--fence", metavar="KEY", help="Keep peers apart whose values of this tag differ.")
+@click.option("--fence", metavar="KEY", help="Isolate peers whose values of this tag differ.")
 @click.option(
     "--overlay", multiple=True, metavar="PREFIX", help="The tenant's overlay. Repeatable."
 )
 @click.option("--pool", multiple=True, metavar="PREFIX", help="The tenant's pool. Repeatable.")
 @click.option("--domain", metavar="DOMAIN", help="The tenant's domain. Empty is the default.")
-@click.option("--new-key", is_flag=True, help="Go on although another key has signed its peers.")
+@click.option("--new-key", is_flag=True, help="Continue although another key has signed peers.")
 @click.option("--gateway-key", metavar="KEY", help="Use the shared gateway with this public key.")
 @click.option(
     "--device-pool",
@@ -52,10 +52,10 @@ def trust() -> None:
 def init(
     client: Client, gateway_key: str | None, device_pool: tuple[str, ...], **options: Any
 ) -> Report:
-    """Make a signing key, and record the tenant's overlay, pool and domain.
+    """Create a signing key, and record the tenant's overlay, pool and domain.
 
-    The first run takes those from the servers. After you have changed one, run this again with
-    the new value, and then `wgmap trust renew`. The key stays.
+    The first run takes these settings from the servers. After you have changed one, run this again
+    with the new value, and then `wgmap trust renew`. The key is kept.
     """
     from wgmap_cluster.cli.trust import gateway, settings, signing  # noqa: PLC0415  # slow
 
@@ -75,10 +75,11 @@ def init(
 @click.option("--yes", is_flag=True, help="Forget even more than a tenth of the ledger's peers.")
 @with_client
 def renew(client: Client, yes: bool) -> Report:
-    """Sign all peers again. After two runs, hosts reject every former certificate.
+    """Renew all peers' certificates. After two runs, hosts reject every older certificate.
 
-    Peers that the servers no longer list are forgotten. Run it first after a restore of the ledger
-    or of the cluster. The exit code is 1 if the servers have refused or withheld a certificate.
+    Peers that the servers no longer list are removed from the ledger. Run this first after a
+    restore of the ledger or of the cluster. The exit code is 1 if the servers have refused or
+    withheld a certificate.
     """
     from wgmap_cluster.cli.trust import renewal, settings, signing  # noqa: PLC0415  # slow
 

@@ -8,13 +8,13 @@ from wgmap_cluster.cli.trust.registrar import TRUST_VARIABLE, Registrar
 
 
 def trust_directory() -> Path | None:
-    """Return the directory of the signing key, if the commands shall sign."""
+    """Return the signing key's directory from $WGMAP_TRUST, or None if that is not set."""
     name = os.environ.get(TRUST_VARIABLE)
     return Path(name) if name else None
 
 
 def registrar_for(client: Client, tenant: str | None) -> Registrar:
-    """Return the registrar for the running command. Raises ConfigError."""
+    """Return the signing registrar if $WGMAP_TRUST is set, or the plain one. Raises ConfigError."""
     directory = trust_directory()
     if directory is None:
         return Registrar(client, tenant)

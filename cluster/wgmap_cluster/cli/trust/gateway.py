@@ -1,7 +1,7 @@
 """``wgmap trust init --gateway-key``: put a signed tenant on a shared gateway.
 
-The key and the device pool are typed, and the peers' names are fixed. The servers choose only the
-ports and the members' control keys.
+The operator supplies the key and the device pool, and the peers' names are fixed. The servers
+choose only the ports and the members' control keys.
 """
 
 from wgmap.cli.api_client import path_segment
@@ -23,13 +23,16 @@ from wgmap_cluster.state.prefixes import Prefixes, text
 
 
 def place(registrar: SigningRegistrar, typed_key: str, typed_pools: tuple[str, ...]) -> list[str]:
-    """Place the tenant unless it has its place, and return warnings. Raises WgmapError."""
+    """Put a signed tenant on a shared gateway, unless it is on one already. Raises WgmapError.
+
+    Returns warnings for the operator.
+    """
     key = parse_key("gateway_key", typed_key)
     signer = registrar.signer
     pools = parse_prefixes("device_pool", typed_pools) or default_pool(
         signer.ledger.settings.overlay
     )
-    with registrar.turn():
+    with registrar.locked():
         if _is_placed(registrar):
             return [f"--gateway-key is not used, because the group {SIGNED_GROUP} exists already"]
         _check_pools(registrar, pools)
@@ -48,7 +51,7 @@ def _is_placed(registrar: SigningRegistrar) -> bool:
 
 
 def _check_pools(registrar: SigningRegistrar, pools: Prefixes) -> None:
-    """Refuse pools other than those which the servers would give the group."""
+    """Raise ConflictError if the operator's device pools differ from those on the servers."""
     tenant = registrar.signer.ledger.settings.tenant
     view = registrar.client.get(f"/v1/tenants/{path_segment(tenant)}")
     overlay = parse_prefixes("the server's overlay", view["overlay"])

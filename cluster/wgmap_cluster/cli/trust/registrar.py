@@ -1,7 +1,8 @@
-"""The requests that give a peer a name, a prefix or a key, or that end it.
+"""The API requests that set a peer's name, prefixes or key, or that delete or revoke it.
 
-Commands make them only through a ``Registrar``. This one sends them as they are. With $WGMAP_TRUST,
-the one in ``signing`` adds certificates, so all arguments must be typed values, never a server's.
+Commands make them only through a ``Registrar``. This one sends them unchanged. With $WGMAP_TRUST,
+the one in ``signing`` adds certificates, so all arguments must come from the operator, never from a
+server.
 """
 
 from collections.abc import Mapping
@@ -28,7 +29,10 @@ def group_path(name: str, tenant: str | None) -> str:
 
 
 class Registrar:
-    """The requests for one tenant. Each returns the API's response, or raises its error."""
+    """Sends the API requests that enrol, change and remove the peers of one tenant.
+
+    Each method returns the API's response, or raises its error.
+    """
 
     def __init__(self, client: Client, tenant: str | None) -> None:
         self.client = client
@@ -55,7 +59,7 @@ class Registrar:
         return _limit_warnings(self._post("/v1/devices", fields))
 
     def show_device(self, name: str, endpoint: str | None) -> Any:
-        """Fetch a device with the values of its file."""
+        """Fetch a device with the values for its WireGuard configuration."""
         query = given({"tenant": self.tenant, "endpoint": endpoint})
         return _limit_warnings(self.client.get(f"/v1/devices/{path_segment(name)}", query))
 
@@ -79,10 +83,11 @@ class Registrar:
 
 
 def _limit_warnings(answer: Fields) -> Fields:
-    """Join an excess of warnings into one line, in an answer that precedes a device's QR code.
+    """Join excess warnings into one line, so that a server cannot draw a fake QR code with them.
 
-    Any two characters can draw a code, but one with a device's file needs over 40 rows. Honest
-    answers are within the limits, and the signer's own warnings are added afterwards.
+    This applies to answers that precede a device's QR code. Any two characters can draw a code, but
+    one with a device's file needs over 40 rows. Honest answers are within the limits, and the
+    signer's own warnings are added afterwards.
     """
     warnings = [one_line(str(warning)) for warning in answer.get("warnings", ())]
     if len(warnings) <= MAX_WARNINGS and sum(map(len, warnings)) <= MAX_WARNING_TEXT:

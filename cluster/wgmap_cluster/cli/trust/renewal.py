@@ -1,8 +1,9 @@
-"""``wgmap trust renew``: sign all peers again, and make the servers' peers equal to the ledger's.
+"""``wgmap trust renew``: reissue all certificates, and sync the servers' peers to the ledger.
 
-The servers' lists can make the ledger forget a peer, which a thief could cut off anyway. They add
-only certificates of the ledger's own key. A run can be interrupted and repeated at any point.
-It renews or names every peer, because one that it skipped would keep all later certificates valid.
+The servers' lists can remove a peer from the ledger, but a compromised server could disconnect that
+peer anyway. They add only certificates that the ledger's own key has signed. A run can be
+interrupted and repeated at any point. It renews or reports every peer, because one that it skipped
+would keep all later certificates valid.
 """
 
 from dataclasses import dataclass, field
@@ -15,15 +16,15 @@ from wgmap_cluster.cli.trust.signing import SigningRegistrar, decode, unix_time
 from wgmap_cluster.signing.ledger import Entry
 from wgmap_cluster.signing.signer import Change
 
-FORGOTTEN_SHARE = 10  # To forget more than one peer in so many needs --yes.
+FORGOTTEN_SHARE = 10  # Removing more than 1 in this many peers from the ledger needs --yes.
 
 
 @dataclass
 class Outcome:
-    """The result of a run. The lists have names."""
+    """The result of a certificate renewal: the number renewed, and peers' names by outcome."""
 
     renewed: int = 0
-    invited: list[str] = field(default_factory=list)  # Their invitations hold the floor down.
+    invited: list[str] = field(default_factory=list)  # Open invitations keep the floor low.
     forgotten: list[str] = field(default_factory=list)
     taken_back: list[str] = field(default_factory=list)
     unknown: list[str] = field(default_factory=list)  # at the servers, but not in the ledger
@@ -33,7 +34,7 @@ class Outcome:
 
 
 class _Listed(NamedTuple):
-    """A peer or an open invitation at the servers."""
+    """A peer or an open invitation as the servers list it, with its certificate."""
 
     name: str
     certificate: Certificate | None
@@ -51,13 +52,16 @@ class Renewal:
         self._outcome = Outcome()
 
     def run(self, *, may_forget_many: bool) -> Outcome:
-        """Renew. Raises WgmapError if the servers cannot be reached, or lack too many peers."""
-        with self._registrar.turn():
+        """Renew the certificates of all peers.
+
+        Raises WgmapError if the servers are unreachable, or lack too many of the ledger's peers.
+        """
+        with self._registrar.locked():
             last_serial = self._ledger.serial
         # Invitations come first, so that a host that joins meanwhile is in one of the lists.
         invitations = self._list_invitations()
         peers = self._list_peers()
-        with self._registrar.turn(), self._ledger.transaction():
+        with self._registrar.locked(), self._ledger.transaction():
             entries = self._ledger.entries()
             # Other signers have changed these meanwhile, so the lists may lack them.
             recent = {each.number for each in entries if each.certificate.serial > last_serial}
@@ -67,7 +71,7 @@ class Renewal:
             if len(gone) * FORGOTTEN_SHARE > len(entries) and not may_forget_many:
                 raise ConflictError(
                     f"nothing was renewed: the servers lack {len(gone)} of the ledger's"
-                    f" {len(entries)} peers, such as {gone[0].name}; --yes forgets them for good"
+                    f" {len(entries)} peers, such as {gone[0].name}; --yes forgets them permanently"
                 )
             self._signer.raise_floor(gone)
         self._outcome.forgotten = [entry.name for entry in gone]
@@ -104,7 +108,7 @@ class Renewal:
                 self._outcome.taken_back.append(certificate.name)
 
     def _match(self, peers: list[_Listed]) -> dict[int, str]:
-        """Return the servers' name for each peer of the ledger that has joined, by its number."""
+        """Map the ledger number of each peer that has joined to its name on the servers."""
         present = {}
         for name, certificate, _ in peers:
             number = self._number_of(certificate) if certificate else 0
@@ -116,12 +120,18 @@ class Renewal:
         return present
 
     def _number_of(self, certificate: Certificate) -> int:
-        """Find a certificate's peer. A restored cluster may have one that ended long ago."""
+        """Return the ledger number of a certificate's peer.
+
+        A restored cluster may have a certificate that was superseded long ago.
+        """
         serial = certificate.serial
         return self._ledger.peer_of(serial) or self._ledger.peer_named(certificate.name, serial)
 
     def _find_gone(self, kept: set[int], invitations: list[_Listed]) -> list[Entry]:
-        """Return the other peers without an invitation. The ledger knows when that expires."""
+        """Return the ledger's peers that are not in ``kept`` and have no open invitation.
+
+        An invitation's expiry is taken from the ledger, so that no server can extend it.
+        """
         open_certificates = {each.certificate for each in invitations}
         gone = []
         for entry in self._ledger.entries():
@@ -136,14 +146,14 @@ class Renewal:
     def _renew(self, number: int, name: str) -> None:
         view = fetch_peer(self._client, name, self._registrar.tenant)
         shown = self._registrar.certificate_in(view)
-        with self._registrar.turn():
+        with self._registrar.locked():
             entry = self._ledger.entry(number)
             if entry is None:
-                return  # Another signer has just ended it.
+                return  # Another signer has just removed the peer.
             if not self._registrar.has_joined(entry, shown):
                 raise ConflictError(
                     f"the servers no longer show the certificate of {entry.name}; unless its host"
-                    " was just invited again, a map server may be stolen"
+                    " was just invited again, a map server may be compromised"
                 )
             proof = decode(view["proof"])
             signed = self._signer.renew(entry.name, unix_time(), proof, decode(view["data_key"]))
@@ -156,7 +166,10 @@ class Renewal:
 
 
 def _order(listed: _Listed) -> tuple[bool, int]:
-    """Put groups first, and then the oldest, which an interrupted run has not reached."""
+    """Return the sort key for renewal: groups first, then the oldest certificates.
+
+    The oldest are those that an interrupted run has not reached.
+    """
     if listed.certificate is None:
         return True, 0
     return listed.certificate.kind is not Kind.GROUP, listed.certificate.serial

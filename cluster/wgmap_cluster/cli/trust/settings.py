@@ -1,7 +1,8 @@
-"""``wgmap trust init``: make a signing key, and record the settings of its tenant.
+"""``wgmap trust init``: create a signing key, and record the settings of its tenant.
 
-The first run takes from the servers the values that were not typed, and shows them. Later runs take
-none: with a smaller overlay, a thief would lead traffic around the tunnels.
+The first run takes the values that the operator did not give from the servers, and shows them.
+Later runs take none: with a smaller overlay, a compromised server could make traffic bypass the
+tunnels.
 """
 
 import re
@@ -24,7 +25,10 @@ from wgmap_cluster.state.prefixes import is_covered, text
 
 
 def initialize(client: Client, path: Path, typed: Fields) -> dict[str, Any]:
-    """Make or update a directory, and return its public key and settings. Raises WgmapError."""
+    """Create or update a signing directory; return its public key and the tenant's settings.
+
+    Raises WgmapError.
+    """
     if typed.get("fence") and not re.fullmatch(NAME_PATTERN, typed["fence"]):
         raise ConfigError("fence: must be the KEY of a tag KEY=VALUE")
     directory.create(path)
@@ -57,7 +61,10 @@ def fetch_settings(client: Client, tenant: str) -> Settings:
 
 
 def check_agreement(own: Settings, shown: Settings) -> None:
-    """Raise ConflictError if the servers have other settings, which hosts might then refuse."""
+    """Raise ConflictError if the tenant's settings on the servers differ from the ledger's.
+
+    Hosts might refuse settings that their certificates do not cover.
+    """
     options = []
     if set(own.overlay) != set(shown.overlay):
         options += [f"--overlay {text(prefix)}" for prefix in shown.overlay]
@@ -80,7 +87,10 @@ def _callers_tenant(client: Client) -> str:
 
 
 def _check_no_other_signer(client: Client, signer: Signer, tenant: str) -> None:
-    """Guard against a mistyped directory, whose hosts would meet none of the others."""
+    """Refuse to create a signing key for a tenant whose peers another key has signed.
+
+    The directory may be mistyped, and hosts under two keys would reject each other.
+    """
     views = fetch_peers(client, {"tenant": tenant}, PAGE_SIZE)
     first = next((view for view in views if view["signed"] and not view["revoked"]), None)
     if first and signer.read(decode(first["certificate"])) is None:

@@ -1,7 +1,8 @@
 """The registrar of a signed tenant: it adds a certificate to each request that needs one.
 
-Typed fields reach the signer only through ``_typed``. A server's answer can stop a command or
-cause a warning, but gives no value to a certificate, and only the endpoint to a device's file.
+The operator's input reaches the signer only through ``_typed``. A server's answer can stop a
+command or cause a warning, but supplies no value of a certificate, and only the endpoint of a
+device's file.
 """
 
 import re
@@ -53,9 +54,9 @@ _REFUSED_FIELDS = {
 
 
 def open_registrar(client: Client, path: Path, tenant: str | None) -> "SigningRegistrar":
-    """Open a directory until the running command ends. Raises ConfigError for another tenant.
+    """Open a signing directory for the running command. Raises ConfigError for another tenant's.
 
-    It makes no request, because a server that fails one must not keep ``end`` from the ledger.
+    It sends no request, so that a failing server cannot keep ``end`` from updating the ledger.
     """
     signer = resources().enter_context(directory.opened(path))
     own = signer.ledger.settings
@@ -66,7 +67,7 @@ def open_registrar(client: Client, path: Path, tenant: str | None) -> "SigningRe
 
 
 def check_same_tenant(path: Path, own: Settings, instance_id: int) -> None:
-    """Raise ConflictError unless a directory was made for the tenant with this instance ID.
+    """Raise ConflictError unless the signing directory belongs to this instance ID's tenant.
 
     A name can pass to another customer, whose hosts would then trust the former one's certificates.
     """
@@ -78,15 +79,15 @@ def check_same_tenant(path: Path, own: Settings, instance_id: int) -> None:
 
 
 class SigningRegistrar(Registrar):
-    """The requests for the tenant of a signer."""
+    """A registrar that signs a certificate for each enrolment or change of the tenant's peers."""
 
     def __init__(self, client: Client, signer: Signer, path: Path) -> None:
         super().__init__(client, signer.ledger.settings.tenant)
         self.signer = signer
         self._path = path
 
-    def turn(self) -> AbstractContextManager[None]:
-        """Keep other signers waiting. Every change of the ledger needs this."""
+    def locked(self) -> AbstractContextManager[None]:
+        """Lock the signing directory against other signers, as every ledger change requires."""
         return directory.turn(self._path)
 
     def check_tenant(self) -> None:
@@ -96,7 +97,7 @@ class SigningRegistrar(Registrar):
         check_same_tenant(self._path, own, view["instance_id"])
 
     def tenant_of_group(self, name: str) -> str | None:
-        """Ask the servers only about a group that the ledger does not have."""
+        """Return a group's tenant, and query the servers only if the ledger lacks the group."""
         entry = self.signer.ledger.find(name)
         is_signed = entry is not None and entry.certificate.kind is Kind.GROUP
         return self.tenant if is_signed else super().tenant_of_group(name)
@@ -117,7 +118,7 @@ class SigningRegistrar(Registrar):
             raise ConfigError("name: a certificate needs the whole name, without {host} or {n}")
         change = _typed(fields)._replace(name=None)
         secret = secrets.token_bytes(KEY_BYTES)
-        with self.turn():
+        with self.locked():
             view = self._look_up(name)
             replaces = fields["replace"] and self.signer.ledger.find(name) is not None
             if fields["replace"]:
@@ -151,13 +152,13 @@ class SigningRegistrar(Registrar):
         view = self._add(Kind.DEVICE, super().add_device, fields)
         device = self.signer.require(fields["name"], Kind.DEVICE)
         if not all(map(is_host, device.certificate.prefixes)):
-            with self.turn():
+            with self.locked():
                 view = _warn(view, self._sign_sites(device))
             view = _warn(view, self._refusals(device.name, known=view["warnings"]))
         return self._with_own_values(view, fields["name"], fields.get("endpoint"))
 
     def show_device(self, name: str, endpoint: str | None) -> Any:
-        """Fetch a device, and take the values of its file from the ledger."""
+        """Fetch a device, and take the values for its configuration from the signer's ledger."""
         return self._with_own_values(super().show_device(name, endpoint), name, endpoint)
 
     def set_peer(self, name: str, fields: Fields, revision: int | None = None) -> Any:
@@ -166,16 +167,17 @@ class SigningRegistrar(Registrar):
         return self._set(name, kind, partial(super().set_peer, name, revision=revision), fields)
 
     def set_group(self, name: str, fields: Fields, revision: int | None = None) -> Any:
-        """Change a group, and sign for its members again."""
+        """Change a group, and reissue the certificates of its members."""
         send = partial(super().set_group, name, revision=revision)
         return self._set(name, Kind.GROUP, send, fields)
 
     def end(self, name: str, revision: int | None, *, revokes: bool = False) -> Any:
-        """End a peer in the ledger first, so that no server can keep it renewed by refusing.
+        """Delete or revoke a peer, first in the ledger and then on the servers.
 
-        The deletion of a peer that only the ledger has succeeds, because it frees the name.
+        In this order, no server can keep the certificate renewed by refusing the request. The
+        deletion of a peer that only the ledger has succeeds, because it frees the name.
         """
-        with self.turn():
+        with self.locked():
             if revision is not None:
                 current = self.client.get(peer_path(name, self.tenant))["revision"]
                 if current != revision:
@@ -201,7 +203,7 @@ class SigningRegistrar(Registrar):
         except WgmapError as error:
             error.args = (f"{error}; the ledger has ended {name} all the same, but {reminder}",)
             raise
-        with self.turn():
+        with self.locked():
             return _warn(result, [reminder, *self._sign_sites(entry)])
 
     def certificate_in(self, view: Fields | None) -> Certificate | None:
@@ -209,11 +211,11 @@ class SigningRegistrar(Registrar):
         return self.signer.read(decode(view.get("certificate"))) if view else None
 
     def has_joined(self, entry: Entry, shown: Certificate | None) -> bool:
-        """Return whether a peer's last invitation is used, given its certificate at the servers."""
+        """Return whether a peer has used its last invitation, by the certificate on the servers."""
         return not entry.invited_until or bool(shown and shown.holder == entry.certificate.holder)
 
     def deliver(self, signed: Signed, name: str) -> None:
-        """Give the servers' peer of this name a certificate, with all the values in it."""
+        """Upload a peer's new certificate to the servers, with the settings that it certifies."""
         is_group = signed.entry.certificate.kind is Kind.GROUP
         send = super().set_group if is_group else super().set_peer
         fields = self._values(signed.entry) | _key_field(signed.entry.certificate)
@@ -221,7 +223,7 @@ class SigningRegistrar(Registrar):
         self.signer.delivered(signed)
 
     def _look_up(self, name: str) -> Fields | None:
-        """Fetch a peer before a signature, and take back a certificate that the ledger has lost."""
+        """Fetch a peer before signing, and recover its certificate if the ledger has lost it."""
         self.check_tenant()
         try:
             view: Fields = self.client.get(peer_path(name, self.tenant))
@@ -232,7 +234,7 @@ class SigningRegistrar(Registrar):
         return view
 
     def _check_replacement(self, name: str, change: Change, view: Fields | None) -> None:
-        """Refuse a certificate that lacks the values which the peer keeps at the servers."""
+        """Refuse ``invite --replace`` if the certificate would not match the peer's settings."""
         if view is None:
             raise NotFoundError(f"tenant {self.tenant} has no peer named {name}")
         is_known = self.signer.ledger.find(name) is not None
@@ -257,7 +259,7 @@ class SigningRegistrar(Registrar):
     def _add(self, kind: Kind, send: Callable[[Fields], Any], fields: Fields) -> Any:
         name = fields["name"]
         change = _typed(fields)
-        with self.turn():
+        with self.locked():
             view = self._look_up(name)
             with self.signer.ledger.transaction():
                 signed = self.signer.add(kind, name, change, unix_time())
@@ -271,7 +273,7 @@ class SigningRegistrar(Registrar):
         self, name: str, kind: Kind | None, send: Callable[[Fields], Any], fields: Fields
     ) -> Any:
         change = _typed(fields)
-        with self.turn():
+        with self.locked():
             view = self._look_up(name)
             entry = self.signer.ledger.find(name)
             if not self._needs_signer(entry, fields):
@@ -315,9 +317,10 @@ class SigningRegistrar(Registrar):
             raise ConflictError(f"the last invitation of {entry.name} is unused; {advice}")
 
     def _sign_sites(self, *peers: Entry | None) -> list[str]:
-        """Put the sites of these devices' groups into the members' certificates; return warnings.
+        """Reissue gateway members' certificates with these devices' site LANs; return warnings.
 
-        The device has changed already, and its file may be yet to print, so no error is raised.
+        No error is raised, because the device has changed already and its file may not be printed
+        yet.
         """
         devices = (peer for peer in peers if peer and peer.certificate.kind is Kind.DEVICE)
         routers = (each for each in devices if not all(map(is_host, each.certificate.prefixes)))
@@ -329,14 +332,14 @@ class SigningRegistrar(Registrar):
             return [f"the members need wgmap trust renew for the networks of devices: {error}"]
 
     def _refusals(self, device: str, known: list[str]) -> list[str]:
-        """Return the servers' further warnings about a device whose members are certified."""
+        """Fetch the servers' new warnings about members or hosts that refuse a device's LANs."""
         path = f"/v1/devices/{path_segment(device)}?tenant={self.tenant}&wait=true"
         with suppress(WgmapError):
             return [each for each in self.client.get(path)["warnings"] if each not in known]
         return [f"refusals of its networks are unknown; see wgmap device show {device}"]
 
     def _sign_members(self, members: Iterable[Entry]) -> list[str]:
-        """Put their group's prefixes into the certificates of members; return warnings."""
+        """Reissue members' certificates with their group's prefixes, and return warnings."""
         warnings = []
         for member in members:
             try:
@@ -365,7 +368,10 @@ class SigningRegistrar(Registrar):
         return fields
 
     def _with_own_values(self, view: Fields, name: str, typed_endpoint: str | None) -> Any:
-        """Replace the values of a device's file. A false endpoint lacks the gateway's key."""
+        """Replace the server's values in a device's configuration with those of the ledger.
+
+        Only the endpoint is the server's: a false one does not have the gateway's private key.
+        """
         device = self.signer.require(name, Kind.DEVICE)
         group = self.signer.group_of(device).certificate
         settings = self.signer.ledger.settings
@@ -390,7 +396,7 @@ class SigningRegistrar(Registrar):
 
 
 def unix_time() -> float:
-    """Return the time for serials and invitations."""
+    """Return the wall-clock time, for certificate serial numbers and the expiry of invitations."""
     return time.time()  # noqa: TID251  # It must go on across reboots and restores.
 
 
@@ -400,7 +406,7 @@ def encode(data: bytes) -> str:
 
 
 def decode(value: object) -> bytes:
-    """Return the bytes of a server's base64, or none if it is absent or damaged."""
+    """Decode a base64 value from a server; return empty bytes if it is absent or invalid."""
     try:
         return b64decode(value) if isinstance(value, str) else b""
     except ValueError:
@@ -443,14 +449,15 @@ def _typed(fields: Fields) -> Change:
 
 
 def _without_routes(fields: Fields) -> dict[str, Any]:
-    """Leave out the routes: a request has the certificate's prefixes, so the servers merge none."""
+    """Remove ``routes`` from a request, so that the servers store only the certified prefixes."""
     return {key: value for key, value in fields.items() if key != "routes"}
 
 
 def _refuse_takeover(signed: Signed) -> None:
-    """Raise ConflictError if a new peer would supersede one that only the servers call gone.
+    """Raise ConflictError if a new peer would take a name that the ledger has for another peer.
 
-    A command that ended before its delivery has printed nothing, so its repetition may go on.
+    The servers' claim that the other peer is gone is not trusted. A command that ended before it
+    delivered its certificate has printed nothing, so it may be repeated.
     """
     previous = signed.previous
     if previous is None or not previous.delivered:
@@ -462,7 +469,7 @@ def _refuse_takeover(signed: Signed) -> None:
     raise ConflictError(
         f"the ledger has the name {previous.name} for {owner}, but the servers show no such peer;"
         f" if it is gone or never joined, run wgmap peer delete {previous.name} with this signing"
-        " directory; if not, a map server may be stolen"
+        " directory; if not, a map server may be compromised"
     )
 
 

@@ -45,13 +45,13 @@ def test_no_summary_is_cut_on_a_narrow_terminal(program: Program) -> None:
 
 
 @each_program
-def test_every_visible_command_is_in_one_section(program: Program) -> None:
+def test_every_visible_command_is_in_exactly_one_help_section(program: Program) -> None:
     listed = [name for names in program.sections.values() for name in names]
     visible = [name for name, command in program.commands.items() if not command.hidden]
     assert sorted([*listed, "completion", "manual"]) == sorted(visible)
 
 
-def test_the_commands_that_only_units_call_are_hidden() -> None:
+def test_commands_that_only_systemd_units_call_are_hidden_from_the_help() -> None:
     hidden = {each.command_path for root in PROGRAMS for each in walk(root) if each.command.hidden}
     assert hidden == {
         f"wgmap-agent {name}" for name in ("supervise", "run-tenant", "exit-node guard")

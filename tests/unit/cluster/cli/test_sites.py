@@ -49,7 +49,7 @@ async def report(cluster: Cluster, name: str, refusal: str) -> None:
     await cluster.apply(RecordReports(((peer.control_address, sent),)))
 
 
-async def test_the_guides_commands_work_at_a_shared_gateway(
+async def test_the_stock_router_guides_commands_work_on_a_shared_gateway(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     guide = pages.read("customers/stock-routers")
@@ -67,7 +67,9 @@ async def test_the_guides_commands_work_at_a_shared_gateway(
     await run(cluster, f"group set {group['name']} --tenant acme --prefix 10.66.128.0/17")
 
 
-async def test_a_refusal_prints_the_command_that_extends_the_overlay(cluster: Cluster) -> None:
+async def test_a_route_outside_the_overlay_is_rejected_with_the_command_to_extend_it(
+    cluster: Cluster,
+) -> None:
     await add_group(cluster)
     await run(cluster, "device add phone")
     refused = await wgmap(cluster, "device", "add", "branch", "--route", LAN)
@@ -83,7 +85,7 @@ async def test_a_refusal_prints_the_command_that_extends_the_overlay(cluster: Cl
     assert (group["prefixes"], group["sites"]) == (["10.66.128.0/24", "10.66.128.1/32"], [LAN])
 
 
-async def test_members_and_hosts_that_refuse_are_named_but_not_quoted(
+async def test_warnings_name_hosts_that_refuse_a_site_without_quoting_their_text(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(site_warnings, "REPORT_WAIT_S", 0)

@@ -28,7 +28,7 @@ async def empty(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 def entries_of(*commands: Command) -> list[bytes]:
-    """Return the entries that found a cluster and run these commands."""
+    """Return the log entries that bootstrap a cluster and then apply these commands."""
     machine = Machine()
     entries = []
     for index, command in enumerate((bootstrap(), *commands), FIRST_INDEX):
@@ -127,7 +127,7 @@ async def test_the_directory_of_a_running_server_is_refused(empty: Cluster, tmp_
     assert (await wgmap(empty, "restore", str(old))).code == 0
 
 
-async def test_directories_without_a_whole_state_are_refused(
+async def test_incomplete_or_corrupt_state_directories_are_rejected(
     empty: Cluster, tmp_path: Path
 ) -> None:
     (tmp_path / "other").mkdir()
