@@ -23,7 +23,7 @@ from sections import ROOT, fill_sections, table
 
 from wgmap.addresses import Endpoint, HostPort
 from wgmap.cli.exit import EPILOG
-from wgmap.cli.program import parameter_help, walk
+from wgmap.cli.program import format_examples, parameter_help, walk
 from wgmap.daemon.metrics.families import Catalogue
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
@@ -34,7 +34,6 @@ from wgmap_agent.host import metrics as agent_metrics
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_cluster import main as server_main
 from wgmap_cluster.admin import metrics as server_metrics
-from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.admin.replica import Replica
@@ -169,7 +168,7 @@ def metrics() -> str:
     gateway = agent_metrics.gateway_page(GatewayStatus("", "", 0, False, 0, 0, {}))
     replica = Replica(Path())
     fleet = Fleet(replica.machine)
-    server = server_metrics.families(replica, {}, None, TestAlert(has_metrics=True), fleet, {})
+    server = server_metrics.families(replica, {}, None, fleet, {})
     servers = (server_metrics.RESPONDER, server_metrics.REPLICA, server_metrics.RAFT)
     return (
         GENERATED_NOTICE
@@ -278,12 +277,15 @@ def cli() -> str:
 
 def _describe_command(context: click.Context) -> Iterator[str]:
     rows = [(f"`{usage}`", text) for usage, text in parameter_help(context)]
-    if isinstance(context.command, click.Group) and not rows:
+    examples = format_examples(context)
+    if isinstance(context.command, click.Group) and not (rows or examples):
         return
     level = "##" if context.parent is None else "###"
     yield f"{level} {context.command_path}\n\n{inspect.cleandoc(context.command.help or '')}\n"
     if rows:
         yield table(("argument", "meaning"), rows)
+    if examples:
+        yield f"```text\n{examples}\n```\n"
 
 
 # ------------------------------------------------------------------------------------- Ansible

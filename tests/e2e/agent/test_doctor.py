@@ -209,7 +209,7 @@ def test_doctor_reports_a_wrong_wall_clock(
 @pytest.mark.parametrize(
     ("host", "hook", "rule", "why"),
     [
-        ("a1", "output", "udp dport 51822", "this host's firewall lets nothing out"),
+        ("a1", "output", "udp dport 51822", "this host's firewall blocks outgoing packets"),
         ("a1", "input", "udp sport 51822", "this host's firewall drops the answers"),
         ("ms1", "input", "udp dport 51822", "no answer"),
     ],
