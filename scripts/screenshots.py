@@ -35,7 +35,7 @@ def exchange_packets(lab: Inventory) -> None:
 def photograph_fleet(window: Browser) -> None:
     """Take the first page, the tenants, the contacts, and the dialog that invites a host."""
     window.says("#health", "healthy")
-    window.says("h1", "8 of 8 hosts online")
+    window.says("h1", "8 of 8 peers online")
     window.wait_for(".timeline [data-event]")
     window.shot(PICTURES / "fleet.png")
     window.go("tenants")

@@ -27,7 +27,7 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
     with browser() as window, proxied(first.admin_socket) as proxy:
         window.open(proxy.address)
         window.says("#health", "healthy")
-        window.says("h1", "4 of 4 hosts online")
+        window.says("h1", "4 of 4 peers online")
         window.go("cluster")
         window.until(lambda: window.count(".server") == 3, "three servers")
         kill(*last.pids.values())

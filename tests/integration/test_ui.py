@@ -22,6 +22,8 @@ from wgmap_cluster.cli.main import main as wgmap
 from wgmap_cluster.state.rows import Role
 
 MANY = 100_000
+REPOSITORY = Path(__file__).parents[2]
+STAFF_VIEWS = ["fleet", "tenants", "peers", "invitations", "rules", "audit", "contacts", "cluster"]
 # Returns the sizes in bytes of all answers about peers that the page has loaded.
 PEER_ANSWER_SIZES = """
 return performance.getEntriesByType("resource")
@@ -30,6 +32,9 @@ return performance.getEntriesByType("resource")
 """
 REQUESTED_PATHS = """
 return performance.getEntriesByType("resource").map((entry) => new URL(entry.name).pathname);
+"""
+EVENT_SUBJECTS = """
+return [...document.querySelectorAll(".timeline .detail b")].map((subject) => subject.textContent);
 """
 CLIPBOARD = ["clipboardReadWrite", "clipboardSanitizedWrite"]
 ESCAPE = "\ue00c"
@@ -169,7 +174,7 @@ def open_berlin(window: Browser) -> None:
 @pytest.mark.drill
 def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, MANY) as server:
-        window.says("h1", "90,004 of 100,004 hosts online")
+        window.says("h1", "90,004 of 100,004 peers online")
         window.go("peers")
         wait_for_count(window, "100,004 peers, and 1 revoked")
         assert window.count("tbody tr") <= 200
@@ -185,10 +190,8 @@ def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
         wait_for_count(window, "0 peers")
         window.says(".empty", "No peers to show")
         leave_search(window)
-        window.go("mappings")
-        search(window, "192.0.2.22")
-        wait_for_count(window, "1 mapping")
-        window.says("tbody tr", "cpe-hamburg-02")
+        window.go("peers", peer="default/cpe-hamburg-02")
+        window.says("#panel .card", "192.0.2.22")
         server.do("enrol new-one 77")
         window.go("peers")
         search(window, "new-")
@@ -207,11 +210,14 @@ def test_rows_come_as_one_scrolls(window: Browser, tmp_path: Path) -> None:
 
 def test_filters_and_the_choice_of_a_tenant(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 10) as server:
-        window.says("h1", "13 of 14 hosts online")
+        window.says("h1", "13 of 14 peers online")
         window.click("[data-figure=offline]")
         wait_for_rows(window, "cpe-000009,default")
-        window.choose("#online", "online or not")
-        window.choose("#kind", "any kind")
+        assert window.count("tbody .chip") == 1, "one state for a peer"
+        window.says("tbody time", "years ago")
+        window.choose("#state", "online")
+        window.says(row("router-office"), "onlinerouter-office.wgmap")
+        window.says(row("router-office"), "public")
         window.choose("#state", "revoked")
         wait_for_rows(window, "build-farm-7,default")
         window.choose("#state", "any state")
@@ -231,9 +237,9 @@ def test_filters_and_the_choice_of_a_tenant(window: Browser, tmp_path: Path) -> 
         window.go("fleet")
         window.says("#warnings", "The pool of tenant globex")
         window.type("#tenant", "acme\ue007")
-        window.says("h1", "0 of 4 hosts online")
+        window.says("h1", "0 of 4 peers online")
         assert not window.count("#warnings *")
-        window.click("[data-figure=never_joined]")
+        window.click("[data-figure=never_connected]")
         wait_for_rows(
             window, "cpe-9,acme", "cpe-10,acme", "router-office,acme", f"{LONG_NAME},acme"
         )
@@ -266,12 +272,12 @@ def test_a_thousand_tenants_are_searched_and_pages_have_addresses(
         wait_for_value(window, "#order", "peers")
 
         window.go("peers", tenant="default")
-        window.choose("#online", "offline")
+        window.choose("#state", "offline")
         window.click(row("cpe-000009"))
-        assert window.address().endswith("?tenant=default&online=false&peer=default/cpe-000009")
+        assert window.address().endswith("?tenant=default&status=offline&peer=default/cpe-000009")
         window.reload()
         wait_for_rows(window, "cpe-000009,default")
-        window.says("#panel .facts", "last seen2023-11-1")
+        assert window.attribute("#panel time", "title").startswith("2023-11-1")
 
         window.go("audit", search="enrol berlin")  # A thousand rows are newer.
         wait_for_count(window, "1 change")
@@ -379,7 +385,7 @@ def test_a_tenant_does_its_daily_work_and_sees_nothing_else(
             window.troubles()
             window.open(server.url)
             window.type("dialog[open] #token", server.do("token operate 1") + "\ue007")
-            window.says("h1", "0 of 4 hosts online")
+            window.says("h1", "0 of 4 peers online")
             window.says("#own-tenant", "acme")
             _invite_and_withdraw(window)
             _suspend_resume_and_delete(window)
@@ -428,7 +434,7 @@ def _suspend_resume_and_delete(window: Browser) -> None:
     window.says(row("router-office", "acme"), "suspended")
     window.click("#resume")
     submit(window, "router-office is resumed")
-    window.says("#panel .status", "enrolled")
+    window.says("#panel .status", "never connected")
     window.click("#delete")
     window.type("#sure", "router-office")
     submit(window, "router-office is deleted")
@@ -739,7 +745,12 @@ def test_the_bytes_of_a_tenant_and_of_a_device(window: Browser, tmp_path: Path) 
         server.do("usage d1")
         window.go("tenants")
         window.click('[data-key="default"]')
-        window.says("#usage", "1.5 KiB in, 3 GiB out")
+        window.says("#usage", "gateway, for devices1.5 KiB in, 3 GiB out")
+        window.says("#billable", "2 KiB in, 3 GiB out")
+        assert not re.search("other|5 MiB", window.text("#usage"))
+        links = window.attributes("#guide, #usage a", "href")
+        pages = [urlsplit(link).path.removeprefix("/wgmap/wgmap/blob/main/") for link in links]
+        assert [(REPOSITORY / page).is_file() for page in pages] == [True, True]
         window.go("peers")
         window.click(row("d1"))
         window.says("#panel", "7 B in, 2 KiB out, as reported by its gateway")
@@ -766,11 +777,55 @@ def test_a_tenant_adds_its_first_devices_on_a_shared_gateway(
             window.open("about:blank")
 
 
+def test_a_shared_gateways_peers_are_in_no_list_event_or_count(
+    window: Browser, tmp_path: Path
+) -> None:
+    client = Client(tmp_path / "admin.sock")
+    gateway = {"name": "edge", "address": "192.0.2.100", "key": str(PrivateKey.generate().public)}
+    phone = {"name": "phone", "tenant": "acme", "key": str(PrivateKey.generate().public)}
+    with opened(window, tmp_path, 0) as server:
+        server.do("tenants")
+        client.change("PATCH", "/v1/tenants/acme", {"domain": "acme.example"})
+        client.change("POST", "/v1/gateways", gateway)
+        client.change("POST", "/v1/devices", phone)
+        client.change("POST", "/v1/peers/cpe-9/suspend?tenant=acme", {})
+        server.do("drop edge-1 1")
+        server.do("drop phone 1")
+        assert len(client.get("/v1/peers?tenant=acme")) == 8, "the API still lists them"
+
+        window.go("fleet", tenant="acme")
+        for _ in ("from the stream", "from the list of recent events"):
+            window.says('.timeline [data-event="offline"]', "phone last seen 3 hours ago")
+            subjects = window.run(EVENT_SUBJECTS)
+            assert not [subject for subject in subjects if subject.startswith("edge")]
+            window.reload()
+        window.says("h1", "0 of 5 peers online")
+        window.says(".figures", "0online1offline3never connected1suspended0revoked")
+        window.says("#sum", "5 peers: 4 hosts, 1 device and 0 groups.")
+        window.says("#tenant-facts", "peers5 of at most")
+        window.click("[data-figure=offline]")
+        wait_for_rows(window, "phone,acme")
+        window.says(row("phone", "acme"), "phone.acme.example")
+        window.choose("#state", "any state")
+        wait_for_count(window, "5 peers")
+        window.choose("#kind", "shared gateways")
+        wait_for_rows(window, "edge,acme", "edge-1,acme", "edge-2,acme")
+
+        window.go("tenants")
+        window.choose("#order", "most offline")
+        window.says('tr:first-child[data-key="acme"] [data-label=Offline]', "1")
+        window.go("fleet")
+        window.says("h1", "4 of 10 peers online")
+        window.go("cluster")
+        window.says(".figures", "10peers")
+
+
 def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
         open_berlin(window)
         assert window.attributes("#panel .actions button", "id") == ["contacts", "history"]
         assert not window.count("#invite, #add-device, #add-group, [data-view=tokens]")
+        assert window.attributes("nav a", "data-view") == STAFF_VIEWS
         window.go("rules")
         window.says("#policy", "There is no policy")
         assert not window.count("#policy button")
@@ -830,7 +885,6 @@ def test_on_a_phone(tmp_path: Path) -> None:
             for view, content in (
                 ("tenants", "tbody tr"),
                 ("cluster", ".line"),
-                ("mappings", "tbody tr"),
                 ("contacts", "tbody tr"),
             ):
                 _assert_fits_a_phone(window, view, content)

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from itertools import islice, product
 from operator import attrgetter
 from typing import Literal, NamedTuple, NoReturn, TypeAlias
@@ -50,8 +50,11 @@ HOSTS_OFFLINE = "hosts offline"
 DEVICES = "devices"  # those that are not revoked
 GATEWAY = "gateway"  # a group with a gateway key that is not revoked
 UNHELD = "unheld"  # an active group without a holder, or whose holder is offline
+MANAGED = "managed"  # the group and the two members that a shared gateway has in each tenant
+UNMANAGED = "unmanaged"  # all other peers
 # Groups and devices never register, so they are "active" in place of the first two.
 PeerState: TypeAlias = Literal["registered", "enrolled", "active", "suspended", "revoked"]
+PeerStatus: TypeAlias = Literal["online", "offline", "never_connected", "suspended", "revoked"]
 _ListKey: TypeAlias = tuple[str, int | None]  # a facet, and a tenant or None for the cluster
 _PoolKey: TypeAlias = tuple[int, int]  # a tenant, and a group or 0 for the pool of its hosts
 _DIGITS = re.compile("[0-9]+")
@@ -66,6 +69,27 @@ def peer_state(state: State, peer: Peer) -> PeerState:
         return "active"
     registration = state.registrations.get(peer.number)
     return "registered" if registration and registration.ttl_minutes else "enrolled"
+
+
+def peer_status(state: State, peer: Peer) -> PeerStatus:
+    """Combine a peer's state and its presence, so that each peer has exactly one status.
+
+    A group is online while it has an active member that is not offline.
+    """
+    if not state.is_active(peer):
+        return "revoked" if peer.revoked else "suspended"
+    if peer.spec.as_group is not None:
+        return "online" if state.living_holder(peer) else "offline"
+    is_online = state.is_online(peer.number)
+    if is_online is None:
+        return "never_connected"
+    return "online" if is_online else "offline"
+
+
+@cache  # All entries of the index share one string.
+def status_facet(status: PeerStatus, *, only_managed: bool = False) -> str:
+    """Return the facet of all peers with a status, or of the shared gateways' peers among them."""
+    return f"{MANAGED} status {status}" if only_managed else f"status {status}"
 
 
 def tag_facet(tag: str) -> str:
@@ -263,6 +287,10 @@ class Fleet:
         yield from map(tag_facet, peer.spec.tag_filters())
         if peer.spec.group:
             yield group_facet(peer.spec.group)
+        is_own = not state.is_managed(peer)
+        status = peer_status(state, peer)
+        yield status_facet(status)
+        yield from (UNMANAGED,) if is_own else (MANAGED, status_facet(status, only_managed=True))
         if peer.revoked:
             return
         is_online = state.is_online(peer.number)
@@ -271,7 +299,6 @@ class Fleet:
         else:
             yield GROUPS if peer.spec.as_group else NEVER_HEARD
         # A shared gateway has alerts of its own, and must not raise or hide those of its tenants.
-        is_own = not state.is_managed(peer)
         if is_own and peer.spec.is_host:
             yield HOSTS
             if is_online is not None:
@@ -325,6 +352,11 @@ class Fleet:
     def count(self, facet: str, tenant: int | None = None) -> int:
         """Return the number of peers with a facet."""
         return len(self._lists.get((facet, tenant), ()))
+
+    def count_unmanaged(self, status: PeerStatus, tenant: int | None = None) -> int:
+        """Return the number of peers with a status, without the peers of shared gateways."""
+        managed = self.count(status_facet(status, only_managed=True), tenant)
+        return self.count(status_facet(status), tenant) - managed
 
     def tenants_with(self, facet: str) -> list[int]:
         """Return the tenants that have a peer with a facet."""

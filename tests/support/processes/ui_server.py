@@ -4,7 +4,8 @@ It prints its URL, and then answers each command of its standard input with one 
 and ``hear NAME`` disconnect and reconnect a server, ``enrol NAME NUMBER`` enrols a peer,
 ``tag NAME TAG`` tags it, and ``tell AGENT SUBJECT STATE`` records a notification. ``tenants`` adds
 the tenants acme and globex, ``customers COUNT`` many empty ones, and
-``token ROLE TENANT`` prints a new token.
+``token ROLE TENANT`` prints a new token. ``drop NAME TENANT`` makes a peer come online and go
+offline, last seen three hours ago.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ from support.builders.admin_cluster import Cluster
 from support.builders.tls_api import issue, opening
 from support.fakes.contacts import Responders
 from wgmap_cluster.admin.api.history import SAMPLE_S, Sample
-from wgmap_cluster.state.commands import Reading, RecordUsage, Revoke
+from wgmap_cluster.state.commands import Reading, RecordUsage, Revoke, SetPresence
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Presence, Registration, Role, Traffic
 from wgmap_cluster.state.state import State
@@ -83,10 +84,20 @@ def past(minutes: int = 60) -> list[Sample]:
 
 async def add_usage(cluster: Cluster, name: str) -> None:
     """Give bytes to the default tenant, and to one of its devices."""
-    await cluster.apply(RecordUsage("ms1", (Reading(0, b"", Traffic(1536, 3 << 30)),)))
+    traffic = Traffic(1536, 3 << 30, 1 << 20, 700, 512, 512, other_in=5 << 20, other_out=5 << 20)
+    await cluster.apply(RecordUsage("ms1", (Reading(0, b"", traffic),)))
     device = cluster.machine.state.peer(name)
     assert device is not None
     cluster.responders.device_usage[device.number] = DeviceUsage(device.spec.group, 7, 2048, 0.0)
+
+
+async def drop(cluster: Cluster, name: str, tenant: int) -> None:
+    """Let a peer come online, and go offline as last seen three hours ago."""
+    number = cluster.machine.state.names[tenant][name]
+    now_s = int(datetime.now(UTC).timestamp())
+    for is_online in (True, False):
+        presence = Presence(number, is_online, now_s - 3 * 3600)
+        await cluster.apply(SetPresence((presence,), wall_s=now_s))
 
 
 async def add_tenants(cluster: Cluster) -> None:
@@ -121,6 +132,8 @@ async def _obey(cluster: Cluster, line: str) -> str:  # noqa: C901  # a case for
             return await issue(cluster, f"{role}-{tenant}", Role[role.upper()], int(tenant))
         case ["usage", device]:
             await add_usage(cluster, device)
+        case ["drop", name, tenant]:
+            await drop(cluster, name, int(tenant))
         case ["lose", name]:
             cluster.log.lose(name)
         case ["hear", name]:

@@ -11,6 +11,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from itertools import filterfalse
 from operator import itemgetter
 from typing import Annotated, NamedTuple, TypeAlias
 
@@ -41,6 +42,21 @@ POLL_S = 0.2  # between two checks of the log's status
 Follow: TypeAlias = Annotated[
     bool, Field(description="Keep the connection open and stream new events.")
 ]
+HideManaged: TypeAlias = Annotated[
+    bool, Field(description="Leave out the events about the current peers of shared gateways.")
+]
+# The subject of these events is a peer. A tenant or a token may have the same name as a peer.
+_PEER_EVENTS = {
+    "enrolled",
+    "changed",
+    "suspended",
+    "resumed",
+    "online",
+    "offline",
+    "registered",
+    "withdrawn",
+    "expired",
+}
 
 
 class EventView(TypedDict):
@@ -103,10 +119,11 @@ class EventHub:
     def _feed(self, tenant: int | None) -> Feed:
         return Feed(self._machine.state, tenant)
 
-    def recent(self, tenant: int | None = None) -> list[EventView]:
+    def recent(self, tenant: int | None = None, *, hide_managed: bool = False) -> list[EventView]:
         """Return the last events of a tenant, or those of the cluster with the observations."""
         feed = self._feed(tenant)
-        numbered = [(event.number, _view(feed, event)) for event in feed.last(MAX_RECENT)]
+        events = _visible(feed, feed.last(MAX_RECENT), hide_managed=hide_managed)
+        numbered = [(event.number, _view(feed, event)) for event in events]
         if tenant is None:
             numbered += self.observations
         return [view for _, view in sorted(numbered, key=itemgetter(0))]
@@ -118,6 +135,7 @@ class EventHub:
         tenant: TenantRef | None = None,
         last_event_id: str | None = None,
         caller: Caller = ROOT,
+        hide_managed: HideManaged = False,
     ) -> Pieces:
         """Return the recent events as JSON lines, or stream new events.
 
@@ -132,24 +150,26 @@ class EventHub:
             await self._barrier.attempt()  # Another server may just have made the tenant.
         selected = caller.select_tenant(self._machine.state, tenant)
         if follow:
-            pieces = self._follow(origin, selected, last_event_id)
+            pieces = self._follow(origin, selected, last_event_id, hide_managed=hide_managed)
         elif last_event_id is not None:
-            pieces = self._replay(selected, last_event_id)
+            pieces = self._replay(selected, last_event_id, hide_managed=hide_managed)
         else:
-            yield _json_lines(self.recent(selected))
+            yield _json_lines(self.recent(selected, hide_managed=hide_managed))
             return
         async with aclosing(pieces):
             async for piece in pieces:
                 yield piece
 
-    async def _replay(self, tenant: int | None, position: str) -> Pieces:
+    async def _replay(self, tenant: int | None, position: str, *, hide_managed: bool) -> Pieces:
         feed = self._feed(tenant)
-        events = feed.after(position)
+        events = _visible(feed, feed.after(position), hide_managed=hide_managed)
         for start in range(0, len(events), EVENTS_PER_PIECE):
             piece = events[start : start + EVENTS_PER_PIECE]
             yield _json_lines(_view(feed, event) for event in piece)
 
-    async def _follow(self, origin: Origin, tenant: int | None, given: str | None) -> Pieces:
+    async def _follow(
+        self, origin: Origin, tenant: int | None, given: str | None, *, hide_managed: bool
+    ) -> Pieces:
         name = origin.operator
         follower = origin.person or name  # People of two tenants may have one name.
         if self.followers[follower] >= MAX_PER_CALLER:
@@ -165,6 +185,7 @@ class EventHub:
                 feed = self._feed(tenant)
                 if events := feed.after(position, EVENTS_PER_PIECE):
                     position = feed.position(events[-1])
+                    events = _visible(feed, events, hide_managed=hide_managed)
                     yield _json_lines(_view(feed, event) for event in events)
                 elif tenant is None and observed < self._observed:
                     unsent = list(self.observations)[observed - self._observed :]
@@ -246,6 +267,17 @@ class EventHub:
         return EventView(
             id=None, time=time, event=event, subject=subject, detail=detail, tenant=None
         )
+
+
+def _visible(feed: Feed, events: list[Event], *, hide_managed: bool) -> list[Event]:
+    """Return all events, or with ``hide_managed`` those that are not about a managed peer."""
+
+    def is_about_managed_peer(event: Event) -> bool:
+        if event.tenant is None or event.kind not in _PEER_EVENTS:
+            return False
+        return any(peer.name == event.subject for peer in feed.state.managed_peers(event.tenant))
+
+    return list(filterfalse(is_about_managed_peer, events)) if hide_managed else events
 
 
 def _view(feed: Feed, event: Event) -> EventView:

@@ -38,6 +38,27 @@ class WarningView(TypedDict):
     fix: str
 
 
+class StatusCountsView(TypedDict):
+    """The numbers of hosts, devices and groups by ``status``, without shared gateways' peers."""
+
+    online: int
+    offline: int
+    never_connected: int
+    suspended: int
+    revoked: int
+
+
+def status_counts(fleet: Fleet, tenant: int | None) -> StatusCountsView:
+    """Count the peers of one tenant, or with None of all tenants, by their status."""
+    return {
+        "online": fleet.count_unmanaged("online", tenant),
+        "offline": fleet.count_unmanaged("offline", tenant),
+        "never_connected": fleet.count_unmanaged("never_connected", tenant),
+        "suspended": fleet.count_unmanaged("suspended", tenant),
+        "revoked": fleet.count_unmanaged("revoked", tenant),
+    }
+
+
 class FleetView(TypedDict):
     """The numbers of peers. ``peers`` counts hosts, and is the sum of the next three."""
 
@@ -49,6 +70,7 @@ class FleetView(TypedDict):
     groups: int  # likewise
     suspended: int
     revoked: int
+    by_status: StatusCountsView
     warnings: list[WarningView]  # the most urgent first
 
 
@@ -117,6 +139,7 @@ class FleetSummary:
             "groups": fleet.count(GROUPS, tenant),
             "suspended": fleet.count("suspended", tenant),
             "revoked": fleet.count("revoked", tenant),
+            "by_status": status_counts(fleet, tenant),
             "warnings": warnings,
         }
 

@@ -27,6 +27,7 @@ from wgmap_cluster.admin.api.fields import (
     format_prefixes,
     pack_prefixes,
 )
+from wgmap_cluster.admin.api.fleet import StatusCountsView, status_counts
 from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, scan
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import (
@@ -71,8 +72,10 @@ Search: TypeAlias = Annotated[
 ]
 TenantState: TypeAlias = Literal["active", "suspended", "deleting"]
 Order: TypeAlias = Annotated[
-    Literal["name", "peers", "offline", "pool_free"],
-    Field(description="By name, most peers, most offline hosts, or fewest free addresses."),
+    Literal["name", "peers", "offline", "offline_peers", "pool_free"],
+    Field(
+        description="By name, most peers, most offline hosts or peers, or fewest free addresses."
+    ),
 ]
 Count: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 32)]
 Bytes: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 53)]
@@ -146,6 +149,7 @@ class TenantView(TypedDict):
     unsigned_peers: int  # that its signed hosts reject; 0 unless it is signed
     online: int  # hosts
     offline: int  # hosts, without those that never joined
+    by_status: StatusCountsView
     max_peers: int | None  # null if there is no limit
     bytes: int  # of each server's memory that its rows can take
     max_bytes: int | None  # null if there is no limit
@@ -272,6 +276,8 @@ class Tenants:
                 return -self._machine.state.own_peer_count(number)
             case "offline":
                 return -self._fleet.count(HOSTS_OFFLINE, number)
+            case "offline_peers":
+                return -self._fleet.count_unmanaged("offline", number)
             case "pool_free":
                 return self._fleet.pool_usage(number).free
 
@@ -448,6 +454,7 @@ class Tenants:
             "unsigned_peers": state.unsigned_count(number),
             "online": self._fleet.count(HOSTS_ONLINE, number),
             "offline": self._fleet.count(HOSTS_OFFLINE, number),
+            "by_status": status_counts(self._fleet, number),
             "max_peers": peer_limit(row),
             "bytes": state.footprint(number).size,
             "max_bytes": byte_limit(row),

@@ -155,7 +155,7 @@ function withOwnFile({ name, warnings, file }) {
 
 function listOfWords(...values) {
   if (values.every((value) => WORD.test(value))) return values.join(", ");
-  throw new Error("No file is shown, because the server's answer is invalid. Examine the server for a break-in.");
+  throw new Error("No file is shown, because the server's answer is invalid. Check whether the server is compromised.");
 }
 
 function reveal({ name, config, warnings, hints }, privateKey) {

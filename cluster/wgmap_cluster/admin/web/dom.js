@@ -100,6 +100,18 @@ export function dateAndTime(time) {
   return time ? new Date(time).toLocaleString("sv-SE") : "–";
 }
 
+const RELATIVE = new Intl.RelativeTimeFormat("en");
+const UNITS_S = [["year", 365 * 86400], ["month", 30 * 86400], ["day", 86400], ["hour", 3600], ["minute", 60]];
+
+// Show a time as "3 hours ago" or "in 30 days", with the exact time as its tooltip.
+// Seconds are left out, because the text would change in every redraw, which closes the tooltip.
+export function relativeTime(time) {
+  const seconds = (Date.parse(time) - Date.now()) / 1000;
+  const [unit, size] = UNITS_S.find(([, length]) => Math.abs(seconds) >= length) ?? [];
+  const text = unit ? RELATIVE.format(Math.round(seconds / size), unit) : "just now";
+  return make("time", { datetime: time, title: dateAndTime(time) }, text);
+}
+
 export function took(seconds) {
   if (seconds === null || seconds === undefined) return "–";
   return seconds < 0.001 ? `${Math.round(seconds * 1e6)} µs` : `${SHORT.format(seconds * 1e3)} ms`;

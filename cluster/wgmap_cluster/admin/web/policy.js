@@ -2,7 +2,7 @@
 
 import { change, get } from "./api.js";
 import { outcome } from "./dialogs.js";
-import { counted, dateAndTime, make, update } from "./dom.js";
+import { counted, make, relativeTime, update } from "./dom.js";
 import { confirmApply, confirmRemove } from "./policy_changes.js";
 import * as session from "./session.js";
 import { Why } from "./why.js";
@@ -87,8 +87,7 @@ class PolicyPage {
       update(this.viewer, [make("div", { class: "sheet empty" }, "There is no policy, so every peer reaches every other."), this.buttons()]);
       return;
     }
-    const when = make("time", { datetime: time, title: time }, dateAndTime(time));
-    const origin = make("p", { id: "origin", class: "soft" }, `${counted(rules, "rule")}, applied by ${operator} at `, when, ". Everything else is denied.");
+    const origin = make("p", { id: "origin", class: "soft" }, `${counted(rules, "rule")}, applied by ${operator} `, relativeTime(time), ". Everything else is denied.");
     update(this.viewer, [origin, make("pre", { class: "sheet mono", tabindex: 0 }, text), this.buttons()]);
   }
 

@@ -8,7 +8,7 @@ import * as session from "./session.js";
 
 const PAGE_SIZE = 60;
 const MAX_PAGE_SIZE = 1000; // of the API
-const WAIT_MS = 200; // after the last key, before the server is asked
+const WAIT_MS = 200; // after the last key, before the server is queried
 
 // A column is [heading, function from a row to its cell, optional class]. A tenant needs no column of tenants.
 export function tenantColumn(tenantOf = (row) => row.tenant) {
@@ -126,7 +126,7 @@ export class List {
     this.request = null;
     if (!(answer instanceof Error)) return answer;
     this.next = null;
-    this.body.replaceChildren(); // The old rows would pass for the answer.
+    this.body.replaceChildren(); // The old rows would be mistaken for the response.
     this.count.replaceChildren();
     this.foot.replaceChildren(make("div", { class: "empty" }, answer.message));
     return null;

@@ -2,13 +2,13 @@
 
 import { change, get } from "./api.js";
 import { ask, confirmations, field, outcome, secretText, tell, textInput } from "./dialogs.js";
-import { chip, dateAndTime, make, select } from "./dom.js";
+import { chip, make, relativeTime, select } from "./dom.js";
 import * as session from "./session.js";
 import { List } from "./tables.js";
 import { tenantInput } from "./tenant_input.js";
 
 const DAY_S = 86400;
-const VALIDITIES = [[30 * DAY_S, "30 days"], [365 * DAY_S, "1 year"], ["", "ever"]];
+const VALIDITIES = [[30 * DAY_S, "30 days"], [365 * DAY_S, "1 year"], ["", "no expiry"]];
 const ROLES = ["read", "operate", "admin"].map((role) => [role, role]);
 
 export class Tokens extends List {
@@ -40,7 +40,7 @@ export class Tokens extends List {
 
 function expiry(row) {
   if (row.expired) return chip("expired", "warn");
-  return row.expires ? dateAndTime(row.expires) : "never";
+  return row.expires ? relativeTime(row.expires) : "never";
 }
 
 function create() {

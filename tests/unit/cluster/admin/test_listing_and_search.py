@@ -234,7 +234,7 @@ async def test_tenants_are_ordered_and_paged(cluster: Cluster) -> None:
     state.put(Presence(state.names[11]["till"], online=False, seen_s=1))
     path = "/v1/tenants?search=shop&limit=2"
     assert await pages(cluster, path, "name") == [["shop-9", "shop-10"], ["shop-11"]]
-    for order in ("peers", "offline", "pool_free"):
+    for order in ("peers", "offline", "offline_peers", "pool_free"):
         found = await pages(cluster, f"{path}&order={order}", "name")
         assert found == [["shop-11", "shop-9"], ["shop-10"]], order
     assert await pages(cluster, f"{path}&state=suspended", "name") == [[]]

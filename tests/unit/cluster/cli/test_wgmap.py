@@ -169,6 +169,8 @@ async def test_peer_list(cluster: Cluster) -> None:
             "signed": False,
             "certificate": None,
             "signing_problem": None,
+            "dns_name": "a1.wgmap",
+            "status": "never_connected",
             "revoked": False,
             "ephemeral": False,
             "state": "registered",
