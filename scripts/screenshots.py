@@ -43,6 +43,8 @@ def photograph_fleet(window: Browser) -> None:
     window.shot(PICTURES / "tenants.png")
     window.click('tr[data-key="acme"]')
     window.says("#tenant-facts", COMPANIES["acme"])
+    window.wait_for("#billable")
+    window.run("document.getElementById('usage').scrollIntoView(false); scrollBy(0, 16)")
     window.shot(PICTURES / "tenant.png")
     window.go("contacts")
     window.wait_for('.map [data-peer="cpe-berlin-01"]')

@@ -25,7 +25,7 @@ function details(peer) {
   const membership = peer.group && `${peer.kind === "device" ? "device of" : "member of"} ${peer.group}`;
   const connection = peer.status === "online" && CONNECTIONS[peer.connection]; // A mapping outlasts its host by hours.
   const texts = [peer.kind === "group" && "group", connection, membership, peer.version && `agent ${peer.version}`];
-  return texts.filter(Boolean).join(" · ") || null;
+  return words(texts.filter(Boolean), "soft");
 }
 
 export class Peers extends List {
@@ -35,10 +35,10 @@ export class Peers extends List {
       ["Name", (peer) => described(peer.name, peer.description), "name"],
       ...tenantColumn(),
       ["State", statusChip, "bare"],
-      ["DNS name", (peer) => mono(peer.dns_name), "bare line"],
+      ["DNS name", (peer) => mono(peer.dns_name), "bare line dns"],
       ["Prefixes", (peer) => words(peer.prefixes, "mono", MAX_WORDS), "bare line"],
       ["Tags", (peer) => words(peer.tags, "tag", MAX_WORDS), "bare line"],
-      ["Details", details, "bare soft"],
+      ["Details", details, "bare details"],
       ["Last seen", lastSeen, "short"],
     ];
     const filters = {
