@@ -171,6 +171,8 @@ async def test_peer_list_prints_the_peers_as_json_and_as_a_table(cluster: Cluste
             "signed": False,
             "certificate": None,
             "signing_problem": None,
+            "dns_name": "a1.wgmap",
+            "status": "never_connected",
             "revoked": False,
             "ephemeral": False,
             "state": "registered",
