@@ -79,7 +79,7 @@ def peer_status(state: State, peer: Peer) -> PeerStatus:
     if not state.is_active(peer):
         return "revoked" if peer.revoked else "suspended"
     if peer.spec.as_group is not None:
-        return "online" if state.living_holder(peer) else "offline"
+        return "online" if state.online_holder(peer) else "offline"
     is_online = state.is_online(peer.number)
     if is_online is None:
         return "never_connected"

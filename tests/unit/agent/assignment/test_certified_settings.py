@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from support.builders.proofs import OTHER_SIGNER, SERIAL
-from support.builders.signed_host import ADDRESS, OVERLAY, Host, identity, own_trust, packed
+from support.builders.signed_host import ADDRESS, OVERLAY, AssignedHost, identity, own_trust, packed
 from wgmap.errors import ConfigError
 from wgmap.protocol.assignments import Membership
 from wgmap_agent.assignment.assignments import SIGNED_FIX, UNSIGNED, Assignments
@@ -36,8 +36,8 @@ def newer(**fields: Any) -> bytes:
 def test_an_uncertified_assignment_is_refused_and_reported_until_a_valid_one_arrives(
     reason: str,
 ) -> None:
-    assert Host(None).assign(**LIES[reason]).identity is not None
-    host = Host(own_trust())
+    assert AssignedHost(None).assign(**LIES[reason]).identity is not None
+    host = AssignedHost(own_trust())
     assert host.assign(**LIES[reason]).identity is None
     assert host.assignments.config == host.files.combine()
     [problem] = host.problems.all(0.0)
@@ -53,8 +53,8 @@ def test_a_signed_member_refuses_a_group_network_that_is_not_certified_as_routed
     network: str,
 ) -> None:
     trust = own_trust(group_prefixes=packed(POOL), pools=packed(POOL))
-    unsigned = Host(None)
-    signed = Host(trust)
+    unsigned = AssignedHost(None)
+    signed = AssignedHost(trust)
     for host, expected in ((unsigned, (ip_network(network),)), (signed, ())):
         host.assign(group=Membership("gw", packed(network)))
         assert host.group is not None
@@ -73,7 +73,7 @@ def test_a_member_takes_the_certified_address_in_a_pool_and_none_in_a_site(
 ) -> None:
     resolver, router = (str(ip_network(each)[1]) for each in (pool, site))
     pools = packed(pool, site)
-    host = Host(own_trust(group_prefixes=pools + packed(resolver), pools=pools))
+    host = AssignedHost(own_trust(group_prefixes=pools + packed(resolver), pools=pools))
     host.assign(group=Membership("gw", pools + packed(resolver, router), pools=pools))
     assert host.group is not None
     assert host.group.prefixes == tuple(map(ip_network, (pool, site, resolver)))
@@ -83,7 +83,7 @@ def test_a_member_takes_the_certified_address_in_a_pool_and_none_in_a_site(
 
 def test_a_site_that_overlaps_a_local_network_is_refused_despite_a_forged_gateway_address() -> None:
     pools = packed("10.66.60.0/24")
-    host = Host(own_trust(group_prefixes=pools, pools=pools))
+    host = AssignedHost(own_trust(group_prefixes=pools, pools=pools))
     forged = Membership("gw", pools + packed("10.66.60.1"), pools=pools)
     host.assign(ip_network("10.0.0.0/8"), group=forged)  # A pool may overlap this link.
     assert host.group is not None
@@ -92,7 +92,7 @@ def test_a_site_that_overlaps_a_local_network_is_refused_despite_a_forged_gatewa
 
 
 def test_only_a_newer_certificate_of_the_same_signer_brings_new_settings() -> None:
-    host = Host(own_trust())
+    host = AssignedHost(own_trust())
     assert not host.assign(domain="a", certificate=newer(domain="a", signer=OTHER_SIGNER)).identity
     outcome = host.assign(domain="a", certificate=newer(domain="a"))
     assert outcome.credentials is not None
@@ -106,20 +106,20 @@ def test_only_a_newer_certificate_of_the_same_signer_brings_new_settings() -> No
 def test_a_network_from_dhcp_does_not_keep_a_signed_host_from_a_wider_certified_overlay() -> None:
     lease = ip_network("10.77.1.0/24")
     for trust in (None, own_trust()):
-        host = Host(trust)
+        host = AssignedHost(trust)
         host.assign(lease, overlay=WIDER, certificate=newer(overlay=WIDER))
         assert (ip_network("10.77.0.0/16") in host.assignments.config.agent.overlay) == bool(trust)
 
 
 def test_the_overlay_of_a_new_certificate_applies_even_with_the_previous_assignment() -> None:
-    host = Host(own_trust())
+    host = AssignedHost(own_trust())
     host.assign(certificate=newer(overlay=WIDER))
     assert ip_network("10.77.0.0/16") in host.assignments.config.agent.overlay
 
 
 def test_the_certificate_overrides_a_stored_identity_that_contradicts_it() -> None:
-    host = Host(own_trust(), name="db", prefixes=["10.66.0.3/32"], overlay=["10.66.0.0/24"])
-    assert host.assignments.config == Host(own_trust()).assignments.config
+    host = AssignedHost(own_trust(), name="db", prefixes=["10.66.0.3/32"], overlay=["10.66.0.0/24"])
+    assert host.assignments.config == AssignedHost(own_trust()).assignments.config
 
 
 def test_a_stored_identity_that_the_certificate_cannot_repair_stops_the_agent() -> None:
@@ -130,6 +130,6 @@ def test_a_stored_identity_that_the_certificate_cannot_repair_stops_the_agent() 
 
 
 def test_a_host_that_has_joined_without_its_certificate_is_not_healthy() -> None:
-    host = Host(None)
+    host = AssignedHost(None)
     host.assign(certificate=newer())
     assert [problem.what for problem in host.problems.all(0.0)] == [UNSIGNED]
