@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Log, child_environment
 from wgmap.errors import ConfigError, ExitCode, WgmapError
 from wgmap_cluster.runtime import watchdog
 
@@ -111,7 +111,7 @@ class Child:
                 *self._command,
                 stdin=DEVNULL,
                 pass_fds=(*self._descriptors, write_end),
-                env=os.environ | {watchdog.PIPE_VARIABLE: str(write_end)},
+                env=os.environ | child_environment() | {watchdog.PIPE_VARIABLE: str(write_end)},
                 # A terminal's signals must reach only the supervisor, which passes them on.
                 process_group=0,
             )

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import errno
+import logging
 import os
 import shutil
 import signal
@@ -53,6 +54,26 @@ async def test_a_process_that_hangs_is_killed_and_started_again(
         await keeping
     assert pids[0] != pids[1]
     assert not any(map(alive, pids))
+
+
+@pytest.mark.parametrize("level", [logging.INFO, logging.DEBUG])
+async def test_a_child_logs_debug_messages_only_if_the_supervisor_does(
+    level: int,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", TESTS, prepend=os.pathsep)
+    caplog.set_level(level, "wgmap")
+    child = Child("it", "support.fakes.debugging_child")
+    supervising = asyncio.create_task(child.supervise(lambda: None))
+    await eventually(child.ready.is_set)
+    supervising.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await supervising
+    logged = capfd.readouterr().err
+    assert "an event" in logged
+    assert ("a detail" in logged) == (level == logging.DEBUG)
 
 
 async def test_a_once_ready_child_is_restarted_even_if_it_refuses_its_configuration(
