@@ -427,7 +427,7 @@ def inside(narrow: str, wide: str) -> bool:
 
 
 class Registry(RuleBasedStateMachine):
-    """Enrolment, registration and the life cycle compared with a model of the rules of WIRE.md."""
+    """Enrolment, registration and the life cycle compared with a model of their rules."""
 
     def __init__(self) -> None:
         super().__init__()
