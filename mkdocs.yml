@@ -19,7 +19,9 @@ theme:
       accent: teal
       toggle: {icon: material/weather-sunny, name: Light}
   features: [content.code.copy, navigation.tabs, navigation.top, toc.follow, search.highlight]
-plugins: [search]
+plugins:
+  - search:
+      separator: '[\s\-(),:]+'  # By default, a search for SSO does not match "(SSO)".
 hooks: [scripts/mkdocs_hooks.py]
 extra_css: [site.css]
 markdown_extensions:
