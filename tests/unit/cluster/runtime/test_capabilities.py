@@ -12,7 +12,7 @@ from support.waiting import TIMEOUT_S
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs capabilities")
 PROGRAM = """
 import os, pathlib, sys
-from wgmap_cluster import capabilities
+from wgmap_cluster.runtime import capabilities
 capabilities.drop({pathlib.Path(sys.argv[1]): os.W_OK})
 os.makedirs(sys.argv[1])
 os.execv("/bin/cat", ["cat", "/proc/self/status"])
