@@ -78,7 +78,7 @@ export async function get(path, options) {
   return (await request(path, options)).json();
 }
 
-// Make a change. With a revision, the server refuses it (412) unless that is still the current one.
+// Send a write request. A revision goes into If-Match, so a stale one gets 412 Precondition Failed.
 export async function change(method, path, body = {}, revision = null) {
   const headers = { "Content-Type": "application/json" };
   if (revision !== null) headers["If-Match"] = `"${revision}"`;

@@ -22,11 +22,11 @@ import { Tokens } from "./tokens.js";
 
 const STATUS_MS = 1000;
 const HISTORY_MS = 5000;
-const REFRESH_MS = 5000; // without events
+const REFRESH_MS = 5000; // the polling interval when no events arrive
 const MIN_PAUSE_MS = 400; // between two refreshes, because events come in bursts
 const PAUSE_FACTOR = 4; // A page pauses this many times as long as its refresh took, to spare a busy server.
 const MAX_EVENTS = 1000; // events that are kept
-const HOUR_MS = 3_600_000; // of samples
+const HOUR_MS = 3_600_000; // how long chart samples are kept
 
 const main = document.getElementById("view");
 const chip = document.getElementById("health");
@@ -102,7 +102,8 @@ function draw() {
   if (known.status !== undefined) {
     const [kind, word] = cluster.health(known.status);
     chip.className = `chip ${kind}`;
-    if (chip.textContent !== word) chip.textContent = word; // A screen reader announces each assignment.
+    // A screen reader announces every write, even of the same text.
+    if (chip.textContent !== word) chip.textContent = word;
   }
   chooser.hidden = session.isTenant() || !(session.seesSeveral || session.chosen());
   views[viewName()].draw?.();

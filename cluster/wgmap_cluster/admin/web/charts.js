@@ -30,7 +30,8 @@ export function show(samples) {
   return make("div", { class: "charts" }, CHARTS.map((chart) => figure(chart, drawn)));
 }
 
-// Reduce each run of samples to one point: the worst latency and the mean rate, or null without data.
+// Downsample each bucket of samples to one point: the worst latency and the mean rate, or null
+// without data.
 function thinned(samples) {
   const run = Math.ceil(samples.length / POINTS) || 1;
   const points = [];

@@ -12,7 +12,8 @@ export function make(name, attributes = {}, ...children) {
   return element;
 }
 
-// Give an element these children. It keeps those that look the same, with their focus, selection and listeners.
+// Replace an element's children. Unchanged children are kept, with their focus, selection and
+// listeners.
 export function update(parent, children) {
   children.forEach((child, index) => {
     const old = parent.children[index];
@@ -95,7 +96,8 @@ export function ago(seconds) {
   return seconds === null || seconds === undefined ? "never" : `${duration(seconds)} ago`;
 }
 
-// Format a time as 2026-12-28 09:30:00, which is the Swedish way, in the browser's time zone.
+// Format a time as 2026-12-28 09:30:00, in the browser's time zone. The locale sv-SE has this
+// format.
 export function dateAndTime(time) {
   return time ? new Date(time).toLocaleString("sv-SE") : "–";
 }

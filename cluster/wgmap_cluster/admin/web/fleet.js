@@ -1,4 +1,4 @@
-// The first page: how many peers are online, what needs an operator, and the recent events.
+// The overview page: how many peers are online, what needs an operator, and the recent events.
 
 import * as address from "./address.js";
 import { get } from "./api.js";
@@ -66,7 +66,8 @@ export class Fleet {
     if (asked === this.asked) update(this.usage, totals ? usageFacts(totals) : []);
   }
 
-  // Show what the page follows anyway. `trouble` is a sentence about an unhealthy cluster, or null.
+  // Draw the data that app.js polls for all views. `trouble` is a sentence about an unhealthy
+  // cluster, or null.
   draw(trouble, events) {
     update(this.cluster, trouble ? [make("a", { class: "outcome bad", href: "#cluster" }, `Cluster: ${trouble}`)] : []);
     const changes = events.filter((event) => event.tenant !== null && session.includes(event.tenant) && !timeline.ROUTINE.has(event.event));

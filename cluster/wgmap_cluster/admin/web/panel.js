@@ -14,11 +14,11 @@ import { isInSignedTenant } from "./signing.js";
 import { fetchDeviceUsage } from "./usage.js";
 
 const panel = document.getElementById("panel");
-let details = null; // the last answer about the peer
-let asked = 0; // the number of requests; only the last one's answer is shown
+let details = null; // the last response about the peer
+let asked = 0; // a request counter; only the latest request's response is shown
 let opener = null; // the element that gets the focus back
 
-// Return the peer that the page's address names, or null.
+// Return the peer that the URL names, or null.
 function shown() {
   const [tenant, name] = address.get("peer").split("/");
   return name ? { name, tenant } : null;

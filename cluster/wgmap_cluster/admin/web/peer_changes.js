@@ -1,4 +1,5 @@
-// The dialogs that change a peer. Each request names the revision that the operator saw.
+// The dialogs that change a peer. Each request sends the revision that the operator saw as
+// If-Match.
 //
 // The texts follow the table in state/life_cycle.py.
 

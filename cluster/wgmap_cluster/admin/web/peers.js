@@ -47,14 +47,15 @@ export class Peers extends List {
       tags: textInput("tag", { placeholder: "With tags", "aria-label": "With all of these tags" }),
     };
     super({ title: "Peers", noun: "peer", hint: "Search by name, description, tag, address or key", columns, filters, open });
-    this.revoked = 0; // the number of listed peers that are counted apart
+    this.revoked = 0; // the number of listed peers that are counted separately
   }
 
   action() {
     return [addGroupButton(), addDeviceButton(), inviteButton()];
   }
 
-  // No other page counts revoked peers among the peers, so a list that one may compare with them counts them apart.
+  // Other pages leave revoked peers out of their totals, so this list counts them separately to
+  // stay comparable.
   async fetchRows(limit, signal) {
     const isWhole = Object.keys(this.wanted()).every((name) => name === "kind");
     const [loaded, revoked] = await Promise.all([super.fetchRows(limit, signal), isWhole ? page(`${this.path(1)}&status=revoked`, { signal }) : null]);
@@ -76,7 +77,7 @@ export class Peers extends List {
     const { tags = "", kind, ...filters } = this.wanted();
     const query = session.query({ limit, managed: kind === MANAGED, ...filters });
     if (kind && kind !== MANAGED) query.set("kind", kind);
-    // "site=" is on the way to "site=berlin", and the API would refuse it.
+    // "site=" is a half-typed "site=berlin", and the API would refuse it.
     for (const tag of splitWords(tags)) query.append("tag", tag.replace(/=$/, ""));
     return `/v1/peers?${query}`;
   }

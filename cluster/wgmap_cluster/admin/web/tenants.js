@@ -1,4 +1,4 @@
-// The list of tenants, the facts of one, and the dialogs that add and change one.
+// The list of tenants, the details of one, and the dialogs that add and change one.
 
 import * as address from "./address.js";
 import { change, get, tenantPath } from "./api.js";
@@ -49,7 +49,7 @@ export function fetchTenant(name) {
   return get(tenantPath(name));
 }
 
-// Return the elements that describe a tenant on its first page.
+// Return the elements that describe a tenant on its overview page.
 export function tenantFacts(row) {
   const pairs = [
     ["description", row.description ? make("bdi", {}, row.description) : null],

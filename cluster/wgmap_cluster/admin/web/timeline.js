@@ -3,7 +3,7 @@
 import { make, number, relativeTime } from "./dom.js";
 import * as session from "./session.js";
 
-const MAX_RUN = 4; // events of one kind in a row that get a line each
+const MAX_RUN = 4; // the most consecutive events of one kind that get a line each
 const KINDS = {
   "leader elected": "good",
   reachable: "good",

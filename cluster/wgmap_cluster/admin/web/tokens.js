@@ -47,7 +47,8 @@ function create() {
   const name = textInput("name", { required: true });
   const role = select({ id: "role" }, ROLES);
   const validity = select({ id: "valid" }, VALIDITIES);
-  // A forgotten field must not give a customer the whole cluster, so that takes a tick.
+  // A forgotten field must not give a customer the whole cluster, so a cluster-wide token needs a
+  // ticked checkbox.
   const [tenant, suggestions] = tenantInput("into", { required: true, value: session.chosen() });
   const everywhere = make("input", { id: "everywhere", type: "checkbox", onchange: () => (tenant.disabled = everywhere.checked) });
   ask({

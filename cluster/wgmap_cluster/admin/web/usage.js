@@ -1,4 +1,4 @@
-// The bytes of a tenant, and those of a device.
+// The traffic counters of a tenant and of a device.
 
 import { get } from "./api.js";
 import { facts, make, number } from "./dom.js";
@@ -35,7 +35,7 @@ function usageRows(totals) {
   ];
 }
 
-// Return a device's bytes as a text, or null if its gateway has reported none.
+// Return a device's traffic counters as text, or null if its gateway has reported none.
 export async function fetchDeviceUsage({ name, tenant }) {
   const [row] = await get(`/v1/usage/devices?${new URLSearchParams({ tenant, name })}`).catch(() => []);
   return row?.reported_by ? `${inAndOut(row.reported_in, row.reported_out)}, as reported by its gateway` : null;
