@@ -58,7 +58,7 @@ class Workloads:
         self._machine = machine
         self._device = device
         self._control = ControlPeers(self._open_wireguard, machine, directory / "endpoints")
-        self._pieces: list[bytes] = []
+        self._chunks: list[bytes] = []
 
     async def run_all(self) -> dict[str, float]:
         """Run each operation, and return its longest event loop stall in seconds."""
@@ -96,11 +96,11 @@ class Workloads:
             await asyncio.sleep(2 * TURN_S)
 
     async def _write_snapshot(self) -> None:
-        self._pieces = await asyncio.to_thread(list, self._machine.snapshot())
+        self._chunks = await asyncio.to_thread(list, self._machine.snapshot())
 
     async def _load_snapshot(self) -> None:
         previous = self._machine.state
-        install = await asyncio.to_thread(self._machine.load, iter(self._pieces))
+        install = await asyncio.to_thread(self._machine.load, iter(self._chunks))
         install()
         await asyncio.to_thread(previous.free_peers)
 

@@ -203,14 +203,14 @@ def restored(opened: backup_file.Opened) -> State:
     converter = backup.RowConverter(0.0, ())
     frames = [frame for frame in backup.read(opened.chunks) if isinstance(frame, backup.Rows)]
     converted = converter.convert(row for frame in frames for row in frame.rows())
-    pieces = list(rows.pack(converted, backup.ROWS_BYTES))
-    pieces += rows.pack(converter.finish(), backup.ROWS_BYTES)
+    chunks = list(rows.pack(converted, backup.ROWS_BYTES))
+    chunks += rows.pack(converter.finish(), backup.ROWS_BYTES)
     new = Driver()
     digest = b"d" * 32
     new.done(commands.RestoreBegin(digest, new.machine.state.cluster.control_prefix, ORIGIN))
-    for number, piece in enumerate(pieces, 1):
-        new.done(commands.RestoreRows(digest, number, piece))
-    new.done(commands.RestoreEnd(digest, len(pieces), "", ORIGIN))
+    for number, chunk in enumerate(chunks, 1):
+        new.done(commands.RestoreRows(digest, number, chunk))
+    new.done(commands.RestoreEnd(digest, len(chunks), "", ORIGIN))
     return new.machine.state
 
 

@@ -264,8 +264,8 @@ async def test_only_one_of_two_concurrent_snapshots_succeeds_and_no_stale_chunks
     await two.settled()
     results = await asyncio.gather(*(log.take_snapshot() for log in two.logs.values()))
     assert sorted(results) == [False, True]
-    pieces = (await two.ctl("get", "--prefix", "--keys-only", f"{two.prefix}snapshots/")).split()
-    assert len(pieces) == 600 // 50
+    chunks = (await two.ctl("get", "--prefix", "--keys-only", f"{two.prefix}snapshots/")).split()
+    assert len(chunks) == 600 // 50
     await two.stop("ms2")
     await two.start("ms2")
     await two.settled()

@@ -134,16 +134,16 @@ async def imported(trio: Trio, name: str, count: int) -> None:
 
 
 async def backup_of(api: AdminApi) -> list[bytes]:
-    return [piece async for piece in api.backups.take_backup(WHO)]
+    return [chunk async for chunk in api.backups.take_backup(WHO)]
 
 
-async def body(pieces: list[bytes], *revoked: str, half: asyncio.Event | None = None) -> Chunks:
+async def body(chunks: list[bytes], *revoked: str, half: asyncio.Event | None = None) -> Chunks:
     """Yield the body of a restore request; ``half`` is set before its middle chunk."""
     yield json.dumps({"digest": "d" * 64, "revoke": revoked}).encode() + b"\n"
-    for number, piece in enumerate(pieces):
-        if number == len(pieces) // 2 and half is not None:
+    for number, chunk in enumerate(chunks):
+        if number == len(chunks) // 2 and half is not None:
             half.set()
-        yield piece
+        yield chunk
 
 
 async def test_a_backup_from_a_follower_has_all_writes_that_the_leader_acknowledged(
@@ -151,7 +151,7 @@ async def test_a_backup_from_a_follower_has_all_writes_that_the_leader_acknowled
 ) -> None:
     await imported(trio, await trio.leader(), 300)
     backup = await backup_of(trio.apis[await trio.follower()])
-    assert sum(piece.count(b"\xa4p299") for piece in backup) > 0
+    assert sum(chunk.count(b"\xa4p299") for chunk in backup) > 0
 
 
 async def test_a_follower_without_a_quorum_reports_no_leader(trio: Trio) -> None:
@@ -166,8 +166,8 @@ async def test_a_backup_without_a_quorum_is_not_confirmed(trio: Trio) -> None:
     last = await trio.follower()
     await imported(trio, last, 3)
     await trio.stop(*(name for name in list(trio.logs) if name != last))
-    pieces = await backup_of(trio.apis[last])
-    head, *_ = read(pieces)
+    chunks = await backup_of(trio.apis[last])
+    head, *_ = read(chunks)
     assert isinstance(head, Head)
     assert (head.confirmed, head.index) == (False, trio.machines[last].index)
 

@@ -1,6 +1,6 @@
 """``python -m wgmap_cluster.admin --config FILE``; started by the supervisor.
 
-Ends with 0 after SIGTERM, 2 for a configuration that is wrong.
+The exit status is 0 after SIGTERM, and 2 for an invalid configuration.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Writes each entry of the audit trail to this server's journal, whichever server made it.
 
-The entries come from the table, and a file has the number of the last one that was written. So a
-restart loses none, and a crash at most repeats a few.
+The entries come from the table, and a file has the number of the last entry written. So a restart
+loses no entry, and a crash at most repeats a few.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from wgmap_cluster.state.rows import Audit
 
 FILE = "audit-position.json"  # in the state directory
 POLL_S = 1.0
-ENTRIES_PER_TURN = 100  # Then requests are served.
+ENTRIES_PER_BATCH = 100  # API requests are served between batches.
 _LOG = Log("audit")
 
 
@@ -47,19 +47,19 @@ class AuditJournal:
     async def catch_up(self) -> None:
         """Write all new entries, and save the position."""
         saved = self._position
-        while self._write_some():  # noqa: ASYNC110  # It works, and waits for nothing.
+        while self._write_batch():  # noqa: ASYNC110  # The sleep only yields between batches.
             await asyncio.sleep(0)
         if self._position != saved:
             text = msgspec.json.encode(self._position).decode()
             await asyncio.to_thread(state_dir.write, self._path, text, durable=False)
 
-    def _write_some(self) -> bool:
+    def _write_batch(self) -> bool:
         state = self._machine.state
         if state.cluster.restoring:
             return False
         trail = state.cluster.id + state.cluster.restored_from
         after = self._position.number if trail == self._position.trail else 0
-        rows = state.audit_trail(after).first(ENTRIES_PER_TURN)
+        rows = state.audit_trail(after).first(ENTRIES_PER_BATCH)
         for row in rows:
             _write(row)
             self._position = _Position(trail, row.number)

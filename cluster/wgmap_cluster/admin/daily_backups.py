@@ -1,7 +1,8 @@
 """Each server's daily backups, in the folder ``backups`` of its state directory.
 
-The files are the only record: a backup is due unless the link ``latest`` leads to one that is less
-than a day old and belongs to the current series. So a restart neither skips nor repeats a backup.
+The files are the only record: a backup is due unless the link ``latest`` leads to a backup that is
+less than a day old and belongs to the current series. So a restart neither skips nor repeats a
+backup.
 """
 
 import asyncio
@@ -27,7 +28,7 @@ _LOG = Log("admin.backup")
 
 
 class DailyBackups:
-    """Writes a backup whenever one is due, and deletes the oldest."""
+    """Writes the daily backup when it is due, and deletes the oldest backups."""
 
     def __init__(
         self, config: ServerConfig, machine: Machine, is_current: Callable[[], bool]
@@ -51,7 +52,7 @@ class DailyBackups:
             await asyncio.sleep(CHECK_S)
 
     async def take_if_due(self, time: datetime) -> None:
-        """Take a backup if one is due and the state is whole. Raises OSError, WgmapError."""
+        """Take a backup if one is due and the state is complete. Raises OSError, WgmapError."""
         state = self._machine.state
         is_whole = state.cluster.id and not state.cluster.restoring and self._is_current()
         if not is_whole or not self._is_due(time):
@@ -64,7 +65,7 @@ class DailyBackups:
         _LOG.info("backup written", path=path)
 
     def _series(self) -> str:
-        """Return a label that changes with the cluster, a restore or the recipient."""
+        """Return the backup series: a label that changes with cluster, restore or recipient."""
         cluster = self._machine.state.cluster
         recipient = bytes(self._settings.encrypt_to or b"")
         kind = "encrypted" if recipient else "plain"
@@ -90,7 +91,7 @@ class DailyBackups:
             old.unlink()
 
     def _while_space_is_left(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the chunks, but raise WgmapError before they take the space that the log needs."""
+        """Yield a backup's chunks; raise WgmapError before they use the log's disk reserve."""
         for chunk in chunks:
             free_bytes = state_dir.free_bytes(self._folder)
             if free_bytes is not None and free_bytes < MIN_FREE_BYTES:

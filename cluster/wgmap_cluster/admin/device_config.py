@@ -1,4 +1,4 @@
-"""Derives the values of a device's file from the state. Its private key never reaches a server."""
+"""Derives a device's WireGuard config from the state. Its private key never reaches a server."""
 
 from ipaddress import ip_address
 
@@ -10,12 +10,12 @@ from wgmap_cluster.state.state import State
 
 
 def render(device: Peer, state: State, endpoint: HostPort | None = None) -> str:
-    """Return the file with the ``values`` of a device, for clients that trust this server."""
+    """Return the text of a device's WireGuard config, for clients that trust this server."""
     return DeviceFile.model_validate(values(device, state, endpoint)).render()
 
 
 def values(device: Peer, state: State, endpoint: HostPort | None = None) -> FileView:
-    """Return the values for the file of a device that is not revoked.
+    """Return the values for the WireGuard config of a device that is not revoked.
 
     ``endpoint`` replaces the group's address, and its port if it has one.
     """

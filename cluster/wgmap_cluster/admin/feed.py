@@ -1,7 +1,8 @@
 """Reads a feed of events (``state.events``) by positions, which are the same on every server.
 
-A *position* is an event's number in the feed, and a hash of the event and the cluster. So it does
-not fit another feed, a restored cluster, or a log that has lost its end and gone on differently.
+A *position* is an event's number in the feed, and a hash of the event and the cluster. So a
+position is invalid in another feed, in a restored cluster, and in a log that was truncated and has
+diverged.
 """
 
 from hashlib import blake2b
@@ -63,7 +64,7 @@ class Feed(NamedTuple):
             )
 
     def after(self, position: str, limit: int | None = None) -> list[Event]:
-        """Return the next events. Raises GoneError."""
+        """Return the events after a position. Raises GoneError."""
         self.check(position)
         return self._events(range(_number_in(position) + 1, self._numbers().stop)[:limit])
 

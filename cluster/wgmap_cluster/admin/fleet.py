@@ -6,7 +6,7 @@ the size of the fleet. Only a search for a text or a wide prefix, or a combinati
 a whole list.
 
 The index is computed from the tables and follows their changes.
-Changed peers wait by tenant, so that no tenant waits or pays for the indexing of another.
+Changed peers are queued per tenant, so no tenant is delayed by, or charged for, another's indexing.
 """
 
 import asyncio
@@ -36,8 +36,8 @@ from wgmap_cluster.state.rows import (
 from wgmap_cluster.state.state import State
 
 SETTLE_S = 1.0
-PEERS_PER_TURN = 100  # Then other requests are served.
-ENTRIES_PER_TURN = 500  # likewise in a scan, which does far less for each peer
+PEERS_PER_BATCH = 100  # Other requests are served between batches.
+ENTRIES_PER_BATCH = 500  # likewise in a scan, which does far less for each peer
 LOW_POOL_PERCENT = 10  # of its addresses are free
 ALL = "all"
 ONLINE = "online"
@@ -150,14 +150,14 @@ class PoolUsage(NamedTuple):
 
 
 class Fleet:
-    """The index. Call ``settle`` before a query that must reflect all changes."""
+    """The peer index. Call ``settle`` before a query that must reflect all changes."""
 
     def __init__(
         self,
         machine: Machine,
         measure: Callable[[int], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        """``measure`` is ``Meter.measure``."""
+        """``measure`` charges a block's CPU time to a tenant (``Meter.measure``)."""
         self._measure = measure
         self._machine = machine
         self._state: State | None = None  # the one that was indexed
@@ -169,19 +169,19 @@ class Fleet:
         self._pools: dict[int, Pool] = {}  # by tenant
         self._pool_used = Counter[_PoolKey]()
 
-    # Following.
+    # Updates of the index.
 
     async def run(self) -> NoReturn:
-        """Follow the changes until cancelled."""
+        """Keep the index up to date with the state, until cancelled."""
         while True:
             await self.settle()
             await asyncio.sleep(SETTLE_S)
 
     async def settle(self, tenant: int | None = None) -> None:
-        """Index the changes so far, of one tenant or of all. Later ones cannot prolong this."""
+        """Index all pending changes, of one tenant or of all. Later changes are not awaited."""
         self._read_changes()
         entries = None
-        while entries is not self._entries:  # The index may start again meanwhile.
+        while entries is not self._entries:  # The index may be rebuilt meanwhile.
             entries = self._entries
             await self._update_all_marked(tenant)
             await self._update_all_marked(tenant)  # An update may mark further peers.
@@ -189,7 +189,7 @@ class Fleet:
     async def _update_all_marked(self, tenant: int | None) -> None:
         for owner in list(self._dirty) if tenant is None else [tenant]:
             numbers = iter(list(self._dirty.get(owner, ())))
-            while batch := list(islice(numbers, PEERS_PER_TURN)):
+            while batch := list(islice(numbers, PEERS_PER_BATCH)):
                 # A tenant's own request is measured as a whole.
                 with self._measure(owner) if tenant is None else nullcontext():
                     self._update_marked(owner, batch)
@@ -197,9 +197,9 @@ class Fleet:
                 self._read_changes()
 
     def step(self, tenant: int | None = None) -> None:
-        """Index a few changed peers, of one tenant or of any."""
+        """Index one batch of changed peers, of one tenant or of any, without yielding."""
         self._read_changes()
-        left = PEERS_PER_TURN
+        left = PEERS_PER_BATCH
         for owner in list(self._dirty) if tenant is None else [tenant]:
             while batch := list(islice(self._dirty.get(owner, ()), left)):
                 self._update_marked(owner, batch)
@@ -222,16 +222,16 @@ class Fleet:
     def _read_changes(self) -> None:
         state = self._machine.state
         if state is not self._state or state.cluster.overlay != self._overlay:
-            self._start_again(state)
+            self._rebuild(state)
         while self._index < self._machine.index:
-            change = self._machine.changes.since(self._index, PEERS_PER_TURN)
+            change = self._machine.changes.since(self._index, PEERS_PER_BATCH)
             if change is None:
-                self._start_again(state)
+                self._rebuild(state)
                 return
             self._index = change.index
             self._mark(state, change.rows)
 
-    def _start_again(self, state: State) -> None:
+    def _rebuild(self, state: State) -> None:
         self._state = state
         self._index = self._machine.index
         self._overlay = state.cluster.overlay
@@ -264,14 +264,14 @@ class Fleet:
         order = "" if peer is None else natural_order(peer.name, peer.tenant)
         self._mark_related(entry.peer if entry else None, peer)
         if entry is not None and entry.order != order:
-            self._file(entry, (), entry.pool, 0)
+            self._reindex(entry, (), entry.pool, 0)
             del self._entries[number]
         if peer is None:
             return
         entry = self._entries.setdefault(number, Entry(order, peer))
         entry.peer = peer
         entry.text = search_text(peer.name, *peer.spec.tags, peer.spec.description)
-        self._file(entry, tuple(self._facets(peer)), *self._count_used(peer))
+        self._reindex(entry, tuple(self._facets(peer)), *self._count_used(peer))
 
     def _mark_related(self, old: Peer | None, new: Peer | None) -> None:
         """Mark the groups that a host joins or leaves, and the devices in pools that change."""
@@ -322,12 +322,14 @@ class Fleet:
         used = 0 if peer.revoked else pool.count_used(peer.spec.prefixes)
         return (peer.tenant, group.number if group else 0), used
 
-    def _file(self, entry: Entry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int) -> None:
+    def _reindex(
+        self, entry: Entry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int
+    ) -> None:
         """Move an entry to the lists of these facets, and count its addresses."""
         tenant = entry.peer.tenant
         for key in product(set(entry.facets).difference(facets), (tenant, None)):
             entries = self._lists[key]
-            # While names change hands, two entries may have the same order.
+            # While a name moves to another peer, two entries may have the same order.
             del entries[entries.index(entry, bisect_left(entries, entry.order, key=_BY_ORDER))]
             if not entries:
                 del self._lists[key]
@@ -380,7 +382,7 @@ class Fleet:
     def select_among(
         self, numbers: Iterable[int], facets: Collection[str], tenant: int | None
     ) -> list[Entry]:
-        """Like ``select``, but only among a few peers, which need not exist."""
+        """Return the sorted entries of the given peers that have all facets; skip unknown peers."""
         entries = (
             entry
             for entry in filter(None, map(self._entries.get, set(numbers)))
@@ -423,7 +425,7 @@ async def narrow(entries: list[Entry], keep: Callable[[list[Entry]], list[Entry]
     """
     kept: list[Entry] = []
     start = 0
-    while batch := entries[start : start + ENTRIES_PER_TURN]:
+    while batch := entries[start : start + ENTRIES_PER_BATCH]:
         kept += keep(batch)
         await asyncio.sleep(0)
         start = bisect_right(entries, batch[-1].order, key=_BY_ORDER)  # The list may have changed.

@@ -1,11 +1,12 @@
 """Finds the tenants that a shared gateway does not serve, and the reasons.
 
-A tenant is served if its group has a living holder, and the machine of that member reports, without
-a problem for this tenant. A suspended tenant needs no service.
+A tenant is served if its group has an online holder, and the machine of that member sends reports
+without a problem for this tenant. A suspended tenant needs no service.
 
 A tenant can make its own agents fail, so its faults are only warnings. An *outage* of the whole
-gateway is a problem of the cluster. It is judged by two facts on which no tenant has an influence:
-whether a machine's supervisor reports, and whether that machine has the floating address.
+gateway is a problem of the cluster. An outage is detected from two facts that no tenant can
+influence: whether a machine's supervisor reports, and whether that machine has the floating
+address.
 """
 
 from collections.abc import Iterator
@@ -37,7 +38,7 @@ class Fault(NamedTuple):
 
 
 def seat_state(seat: Seat | None, unix_time: float) -> SeatState:
-    """Return the word for a seat."""
+    """Return whether a seat is empty, or its machine is silent or reporting."""
     if seat is None:
         return "empty"
     return "silent" if is_silent(seat, unix_time) else "reporting"
@@ -66,7 +67,7 @@ class GatewayHealth:
                 self._failures.setdefault(group, {})[seat.number] = f"seat {seat.number}: {text}"
 
     def faults(self) -> dict[str, Fault]:
-        """Return the faults by the names of their tenants. An absent standby is no tenant's."""
+        """Return the faults by tenant name. A missing standby machine is no tenant's fault."""
         return {
             tenant.name: fault
             for tenant, placement in placed_tenants(self._state, self._name)
@@ -96,7 +97,7 @@ class GatewayHealth:
         return Fault("unheld", f"no machine has the address {address} and a running agent")
 
     def serves(self, tenant: Tenant, placement: Placement) -> bool:
-        """Return whether one tenant has all the service that it needs."""
+        """Return whether the gateway serves a tenant, or the tenant needs no service."""
         fault = self._fault(tenant, placement)
         return fault is None or fault.is_served
 
@@ -119,7 +120,7 @@ class GatewayHealth:
         )
 
     def silence(self) -> dict[int, bool]:
-        """Return for each seat that has had a machine whether that is silent."""
+        """Return, for each seat that has had a machine, whether its reports have stopped."""
         seats = self._state.seats_of(self._name)
         return {number: number in self._absent for number, seat in seats.items() if seat}
 

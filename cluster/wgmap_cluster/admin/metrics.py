@@ -101,7 +101,7 @@ RESPONDER = (
     MetricSpec("lookup.traced", "Traced Map-Requests, answered with a report."),
     MetricSpec("backlog.replaced", "Repeated datagrams whose first copy was still waiting."),
     MetricSpec("shed.", "Datagrams dropped: more came than could be served.", "class"),
-    MetricSpec("subscriptions.evicted", "Subscriptions that made room for newer ones."),
+    MetricSpec("subscriptions.evicted", "Subscriptions evicted in favour of newer ones."),
     MetricSpec("subscriptions.refused", "Subscriptions of agents that have too many."),
     MetricSpec(
         "subscriptions.full",
@@ -313,13 +313,13 @@ def families(
 
 
 def _unheld_groups(state: State, fleet: Fleet) -> dict[str, float]:
-    """Count by tenant, so that the alert for a tenant's group does not mask any other."""
+    """Count the groups without a holder by tenant, so that one tenant's alert masks no other."""
     tenants = sorted({0, *fleet.tenants_with(UNHELD)})
     return {state.tenant_label(tenant): fleet.count(UNHELD, tenant) for tenant in tenants}
 
 
 def usage_family(state: State) -> Metric:
-    """Return the totals of all tenants. Most tenants use few paths, so zeros are left out."""
+    """Return each tenant's traffic totals. Most tenants use few paths, so zeros are left out."""
     family = CounterMetricFamily(
         f"{PREFIX}_tenant_usage_bytes",
         "Bytes through shared gateways, exits and relays; equal on all servers, absent while 0.",
@@ -334,7 +334,7 @@ def usage_family(state: State) -> Metric:
 
 
 def _presence_families(fleet: Fleet, state: State) -> Iterator[Metric]:
-    """Count for every tenant, however small: the alerts must miss no customer."""
+    """Yield the online and offline host counts of every tenant, so that alerts miss no customer."""
     tenants = fleet.tenants_with(HOSTS)
     for name, facet in (("online", HOSTS_ONLINE), ("offline", HOSTS_OFFLINE)):
         counts = {state.tenant_label(tenant): fleet.count(facet, tenant) for tenant in tenants}

@@ -1,4 +1,4 @@
-"""Compares the rules of two policies, and the rights of pairs before and after a change."""
+"""Compares the rules of two policies, and the grants of peer pairs before and after a change."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -15,10 +15,10 @@ from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import PairsQuery, PairsReply
 
-MAX_LISTED = 1000  # pairs that lose something; further ones are only counted
+MAX_LISTED = 1000  # pairs that lose access; further ones are only counted
 MAX_LISTED_GRANTS = 20_000  # of those pairs together; one pair can have thousands
 MAX_WARNED = 10  # names in one warning
-PAIRS_PER_TURN = 64  # Then other requests are served.
+PAIRS_PER_BATCH = 64  # Other requests are served between batches.
 ITEMS_PER_JOB = 40_000  # peers, prefixes and tags of the pairs that one child compares
 
 
@@ -70,7 +70,7 @@ def _abridged(names: list[str]) -> str:
 
 
 def retagged(state: State, peer: Peer, tags: tuple[str, ...]) -> NewTags:
-    """Return the tags by which rules would judge a peer with these, or a group's members."""
+    """Return the effective ACL tags of a peer, or of a group's members, after a change of tags."""
     if peer.spec.as_group is None:
         group = represented_group(state, peer)
         return {peer.name: judged_tags(tags, group.spec.tags if group and group.is_active else ())}
@@ -81,7 +81,7 @@ def retagged(state: State, peer: Peer, tags: tuple[str, ...]) -> NewTags:
 
 
 class Losses:
-    """Collects the pairs in contact that lose something by a new policy or by new tags.
+    """Collects the peer pairs in contact that lose access through a new policy or new tags.
 
     Servers know which pairs have looked each other up within the TTL, but not the ports in use.
 
@@ -142,7 +142,7 @@ class Losses:
             self._batch_items += sum(1 + len(each.prefixes) + len(each.tags) for each in subjects)
             if self._batch_items >= ITEMS_PER_JOB:
                 await self._compare_batch()
-            if len(self._seen) % PAIRS_PER_TURN == 0:
+            if len(self._seen) % PAIRS_PER_BATCH == 0:
                 await asyncio.sleep(0)
 
     def _member(self, number: int) -> Peer | None:
@@ -157,7 +157,7 @@ class Losses:
             query = PairsQuery(0, self._tenant, after)
             try:
                 replies = await responders.ask(payer, [server], query, PairsReply)
-            except TooFastError:  # The limit must not keep anybody from taking a right away.
+            except TooFastError:  # The query quota must not block the removal of access.
                 replies = {}
             page = replies.get(server)
             if page is None:

@@ -1,7 +1,8 @@
-"""The work on policies that runs in a child of the admin process, and that child's program.
+"""The policy jobs (parse, explain, compare), and the child process that runs them.
 
-It reads a job from its input, limits itself, and writes an ``Answer``. A policy is passed as the
-bytes of ``Document.encode``. Each job pays for this module's imports, so they are few.
+The child reads a job from stdin, sets its own CPU and memory limits, and writes an ``Answer``. A
+policy is passed as the bytes of ``Document.encode``. Every job loads this module's imports again,
+so they are few.
 """
 
 import os
@@ -31,7 +32,7 @@ EXITS_AT_A_LIMIT = (_OUT_OF_MEMORY, -signal.SIGPROF)
 
 
 class Allowance(NamedTuple):
-    """The limits of one job."""
+    """The CPU time limit, memory limit and nice value of one job."""
 
     cpu_time_s: float
     memory_bytes: int
@@ -43,7 +44,7 @@ class Answer(Struct):
 
     result: bytes = b""
     error: str = ""
-    used_s: float = 0.0  # processor time
+    used_s: float = 0.0  # CPU time
 
 
 class Subject(NamedTuple):
@@ -57,17 +58,17 @@ class Subject(NamedTuple):
 
     @classmethod
     def of(cls, end: End) -> Self:
-        """Convert an end."""
+        """Return the subject for one end of a connection."""
         return cls(end.name, end.spec.prefixes, end.spec.tags, end.spec.is_exit, end.address)
 
     def end(self) -> End:
-        """Convert it back."""
+        """Return the connection's end that this subject describes."""
         spec = PeerSpec(self.prefixes, tags=self.tags, is_exit=self.is_exit)
         return End(self.name, spec, self.address)
 
 
 class LossView(TypedDict):
-    """A pair in contact whose source may open less than before."""
+    """A pair of peers in contact, whose source loses some grants towards the destination."""
 
     source: str
     destination: str
@@ -76,7 +77,7 @@ class LossView(TypedDict):
 
 
 class Compared(NamedTuple):
-    """The first losses, and the number of all."""
+    """The result of a comparison: the first pairs that lose access, and their total number."""
 
     listed: list[LossView]
     total: int
@@ -94,7 +95,7 @@ class Parse(Struct, tag=True):
 
 
 class Explain(Struct, tag=True):
-    """Find the rules that allow a connection, or the nearest ones."""
+    """The job that finds the ACL rules that allow a connection, or the closest matches."""
 
     policy: bytes
     source: Subject
@@ -102,7 +103,7 @@ class Explain(Struct, tag=True):
     service: Service | None
 
     def run(self) -> Explanation:
-        """Return those rules."""
+        """Return the rules that allow the connection, or the closest matches."""
         return explain(
             _access(self.policy), self.source.end(), self.destination.end(), self.service
         )
@@ -119,7 +120,7 @@ class Compare(Struct, tag=True):
     new_tags: dict[str, tuple[str, ...]]  # by the names of the peers whose tags change
 
     def run(self) -> Compared:
-        """Return the losses."""
+        """Return the pairs that lose access, with the grants that each loses and keeps."""
         old = None if self.old is None else _access(self.old)
         new = _access(self.new)
         listed: list[LossView] = []
@@ -167,7 +168,7 @@ def _all_flows(source: Party, destination: Party) -> tuple[Flow, ...]:
 
 
 def _is_kept(flow: Flow, kept: tuple[Flow, ...]) -> bool:
-    """Return whether flows allow all of one, also if its ports are now spread over several."""
+    """Return whether the ``kept`` flows together cover the whole port range of ``flow``."""
     low = flow.service.low
     for other in sorted(kept, key=lambda other: other.service.low):
         if other.covers(flow._replace(service=flow.service._replace(low=low, high=low))):

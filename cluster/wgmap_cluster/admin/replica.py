@@ -59,7 +59,7 @@ class Replica:
         self._calls: dict[int, asyncio.Future[Returned]] = {}
 
     async def run(self) -> NoReturn:
-        """Follow the replica until cancelled, and reconnect when it restarts.
+        """Consume the replica's stream until cancelled, and reconnect when it restarts.
 
         Raises ValueError for a malformed message.
         """
@@ -183,7 +183,7 @@ class Replica:
     async def _wait_for_answer(
         self, answer: asyncio.Future[Returned], timeout_s: float
     ) -> Returned:
-        """Wait for ``timeout_s``, and then for the log's extension. Raises TimeoutError."""
+        """Await a reply for ``timeout_s`` plus the log's slow-disk extension, or TimeoutError."""
         await asyncio.wait([answer], timeout=timeout_s)
         # The extension is read only now, because the disks may have slowed down during the call.
         extension_s = self.last_status.status.extension_s if self.last_status else 0.0

@@ -1,7 +1,8 @@
 """Finds the members and hosts that cannot reach a device's site, from their own reports (ADR 39).
 
-Only a host knows its links. A member refuses a site that overlaps one, and any host refuses an
-overlay that does. The servers accept the site all the same, so the operator must be told.
+Only a host knows its links. A group member refuses a site that overlaps one of its links, and any
+host refuses an overlay that does. The servers accept the site all the same, so the operator must be
+told.
 
 No warning quotes a report: it is printed beside a router's file, where a hostile host's text could
 pass for a part of that file.
@@ -41,7 +42,7 @@ async def wait_for_members(machine: Machine, device: Peer) -> None:
 
 
 def of_members(state: State, device: Peer) -> Iterator[str]:
-    """Yield a warning for each member that may not pass packets on to a device's sites."""
+    """Yield a warning for each member that may not forward packets to a device's sites."""
     networks = " ".join(map(text, sites_of(state, device)))
     for member in _members(state, device):
         if is_outdated(member, state):
@@ -78,6 +79,6 @@ async def of_hosts(machine: Machine, fleet: Fleet, device: Peer) -> list[str]:
 
 
 def _members(state: State, device: Peer) -> list[Peer]:
-    """Return the registered members that must take a device's sites; none if it has no site."""
+    """Return the registered members that must route a device's sites; none if it has no site."""
     numbers = state.groups.members(device.spec.group) if sites_of(state, device) else ()
     return [state.peers[number] for number in sorted(numbers) if number in state.peer_mappings]

@@ -23,13 +23,13 @@ def is_complete(state: State, tenant: Tenant) -> bool:
 
 
 class TenantLists:
-    """Builds the lists. Machines ask every second, so only changed tenants are rendered again."""
+    """Builds each gateway's tenant list. Machines poll every second, so entries are cached."""
 
     def __init__(self) -> None:
         self._entries: dict[str, dict[object, ListedTenant]] = {}  # by gateway, then by sources
 
     def build(self, state: State, gateway: Gateway) -> TenantList:
-        """Return the list of a gateway."""
+        """Return the list of tenants that a shared gateway must serve."""
         known = self._entries.get(gateway.name, {})
         cluster = frozenset((*state.servers.values(), state.last_cluster_key()))
         entries: dict[object, ListedTenant] = {}

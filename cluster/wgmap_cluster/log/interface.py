@@ -130,7 +130,7 @@ class StateMachine(Protocol):
         """
         ...
 
-    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
         """Read the chunks that ``snapshot`` produced, in any thread, without changing the state.
 
         Returns a function for the event loop, which replaces the whole state with them at once.

@@ -64,7 +64,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.LeaveGateway: gateways.leave_gateway,
     commands.CreateToken: tokens.create_token,
     commands.RevokeToken: tokens.revoke_token,
-    commands.PutPolicyPiece: policies.put_piece,
+    commands.PutPolicyPiece: policies.put_chunk,
     commands.SetPolicy: policies.set_policy,
     commands.Enrol: peers.enrol,
     commands.SetPeer: peers.set_peer,

@@ -130,9 +130,9 @@ def set_peer(
     return SetPeer(peer.number, new_name or name, control_key, spec, ORIGIN, if_match, move_to)
 
 
-def load_snapshot(machine: Machine, pieces: Iterable[bytes]) -> None:
+def load_snapshot(machine: Machine, chunks: Iterable[bytes]) -> None:
     """Replace a machine's state at once. Raises SnapshotError, and then changes nothing."""
-    install = machine.load(iter(pieces))
+    install = machine.load(iter(chunks))
     install()
 
 

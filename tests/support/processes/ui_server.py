@@ -177,7 +177,7 @@ async def run(directory: Path, count: int) -> None:
         for number in state.peer_mappings:
             state.put(Presence(number, online=True, seen_s=SEEN_S))
         fill(state, count)
-        cluster.api.fleet._start_again(state)  # No command has told the index of these rows.
+        cluster.api.fleet._rebuild(state)  # No command has told the index of these rows.
         await cluster.api.fleet.settle()
         talk(cluster.responders)
         cluster.log.hear("ms2", cluster.log.index, agents=4)

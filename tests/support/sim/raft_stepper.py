@@ -36,8 +36,8 @@ class RecordingMachine:
     def snapshot(self) -> Iterable[bytes]:
         return [msgpack.packb(row) for row in self.rows]
 
-    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
-        rows = [tuple(msgpack.unpackb(piece)) for piece in pieces]
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        rows = [tuple(msgpack.unpackb(chunk)) for chunk in chunks]
 
         def install() -> None:
             self.rows = rows

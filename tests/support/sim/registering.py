@@ -71,7 +71,7 @@ class Registering:
     def copy(self) -> None:
         """Feed a snapshot of all rows to the service."""
         machine = self.driver.machine
-        rows = tuple(row for piece in machine.state.walk(RESPONDER_TABLES, 1000) for row in piece)
+        rows = tuple(row for chunk in machine.state.walk(RESPONDER_TABLES, 1000) for row in chunk)
         self.index = machine.index
         self.service.on_replica_message(Frame(self.index, rows, begins=True), self.now)
         self.service.on_replica_message(Frame(self.index, ends=True), self.now)

@@ -98,10 +98,9 @@ class Backups:
         """Take a backup. With ``encrypt_to`` it is encrypted, and has this server's keys.
 
         The backup has every change that was acknowledged before the request, including the secrets
-        of plain LISP clients. The audit trail, also the one in the backup, records who took it.
-
-        Without a quorum the backup has the changes that this server has applied, and its head says
-        that it is not confirmed. Then only this server's journal records who took it.
+        of plain LISP clients. The audit trail, also the one in the backup, records who took the
+        backup. Without a quorum the backup has the changes that this server has applied, and its
+        head says that it is not confirmed. Then only this server's journal records who took it.
         """
         if self._running_backups >= MAX_BACKUPS:
             raise UnavailableError(f"{MAX_BACKUPS} backups are being taken already")
@@ -143,8 +142,8 @@ class Backups:
         """Restore a backup into an empty cluster. The body is a line of JSON, then the backup.
 
         Repeating an interrupted request continues the restore. The status is 409 if the cluster is
-        not empty, and 400 if the backup is damaged or incomplete. A part of it may then have been
-        restored, and agents cannot register until a restore has finished.
+        not empty, and 400 if the backup is damaged or incomplete. A part of the backup may then
+        have been restored, and agents cannot register until a restore has finished.
         """
         line, data = await _split_first_line(chunks)
         options = parse(line, RestoreOptions)
@@ -180,7 +179,7 @@ class Backups:
         return self._restored_view(head, converter.revoked_names, unknown)
 
     async def _execute_with_retry(self, command: Command) -> Done:
-        """Retry while there is no quorum. Each command of a restore takes effect only once."""
+        """Execute a restore command, and retry while there is no quorum. It is idempotent."""
         for _ in range(MAX_ATTEMPTS - 1):
             try:
                 return await self._execute(command)

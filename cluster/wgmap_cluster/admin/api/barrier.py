@@ -1,10 +1,11 @@
-"""The read barrier before a request's handler, with which a client reads its writes at any server.
+"""The read barrier before a request's handler, which gives read-your-writes on every server.
 
-Without a quorum, a request that only reads goes on with a state that may be stale. It does not even
-wait if a barrier has failed since the lease was last renewed: the replica keeps trying anyway.
+Without a quorum, a request that only reads goes on with a state that may be stale. Such a request
+does not even wait if a barrier has failed since the lease was last renewed: the replica keeps
+trying anyway.
 
 A barrier writes nothing to the log, and concurrent ones share a round of heartbeats, in etcd as in
-``log.raft.reads``. The limits of a caller's requests (``http.auth``) also limit its barriers.
+``log.raft.reads``. The rate limits on a caller's requests (``http.auth``) also limit its barriers.
 """
 
 from collections.abc import Callable
@@ -43,13 +44,13 @@ class ReadBarrier:
         return index is not None
 
     async def attempt(self) -> bool:
-        """Like ``wait``, but raise nothing, and return False at once during a known outage."""
+        """Try a read barrier without raising errors; return False at once in a known outage."""
         with suppress(UnavailableError, LogError):
             return self._failed_lease != self._lease_until() and await self.wait()
         return False
 
     async def require(self, caller: Caller, *, during_restore: bool = False) -> None:
-        """Like ``wait``, but raise UnavailableError without a quorum or a complete state."""
+        """Run a read barrier; raise UnavailableError without a quorum or a complete state."""
         if await self.wait():
             if not during_restore:
                 require_complete(self._machine.state)

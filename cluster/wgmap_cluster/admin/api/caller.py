@@ -1,7 +1,7 @@
 """The caller of a request, and the part of the cluster that it may see.
 
 A token can be bound to one tenant. Handlers find tenants and peers only through the
-``Caller``, to which another tenant's look exactly like those that do not exist.
+``Caller``, which reports other tenants and their peers as not found.
 """
 
 from typing import NamedTuple
@@ -16,7 +16,7 @@ class Caller(NamedTuple):
     """The rights of a request. Clients give a tenant by name, and handlers also by number."""
 
     role: Role
-    tenant: int | None = None  # the only one that it sees; None: the whole cluster
+    tenant: int | None = None  # the only tenant that the caller sees; None: the whole cluster
 
     @property
     def is_tenant(self) -> bool:
@@ -44,7 +44,7 @@ class Caller(NamedTuple):
     def find_peer(
         self, state: State, name: str, given: int | str | None, kind: PeerKind | None = None
     ) -> Peer:
-        """Return a peer. The tenant may be left out if only one has a peer of that name.
+        """Return a peer. The tenant may be left out if the name is unique in the cluster.
 
         With ``kind``, other peers are ignored. Raises NotFoundError, or ConflictError if the name
         is ambiguous.

@@ -16,10 +16,11 @@ RETRY_S = 0.1
 
 
 async def current_key(machine: Machine, log: OperatorsLog, execute: Execute) -> ClusterKey:
-    """Return a key that no former server knows. Raises UnavailableError.
+    """Return a cluster key that no removed server knows. Raises UnavailableError.
 
-    Just after the cluster's start or a server's removal there is none, and it is made here instead
-    of waiting for the leader. A former server could otherwise answer the invited host.
+    Just after the cluster's start or a server's removal there is no such key, so this function
+    rotates the key without waiting for the leader. A removed server could otherwise answer the
+    invited host.
     """
     for attempt in range(MAX_ATTEMPTS):
         require_complete(machine.state)

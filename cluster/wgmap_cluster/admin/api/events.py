@@ -1,8 +1,8 @@
 """The stream of events, which a client can continue on any server.
 
 A stream is a position in a ``Feed``, so clients never delay the server. The cluster's stream also
-has this server's *observations* of the leader and of the other servers. They matter most while
-nothing can enter the log, so they are local, and have no ID.
+has this server's *observations* of the leader and of the other servers. Observations matter most
+while the log accepts no writes, so they are local, and have no ID.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from wgmap_cluster.stream.watch import follow
 MAX_RECENT = 1000  # events in the answer to a request without a position
 MAX_OBSERVATIONS = 200
 EVENTS_PER_CHUNK = 100  # Other requests are served between the chunks.
-MAX_PER_CALLER = 8  # streams of one token or user. No limit is shared, so none can be used up.
+MAX_PER_CALLER = 8  # streams per token or user. No global limit exists that one could exhaust.
 KEEPALIVE_S = 5.0  # without events a blank line is sent, which detects a client that has gone
 POLL_S = 0.2  # between two checks of the log's status
 
@@ -71,14 +71,14 @@ class EventView(TypedDict):
 
 
 class Observation(NamedTuple):
-    """A change that only this server may have seen."""
+    """A local event: a change of the leader or of a server's reachability, as seen from here."""
 
     after: int  # the number of the cluster's last event at that time
     view: EventView
 
 
 class EventHub:
-    """Handles /v1/events, and wakes the streams of the feeds that grow."""
+    """Handles /v1/events, and wakes the open streams when their feed has new events."""
 
     def __init__(
         self,
@@ -107,7 +107,7 @@ class EventHub:
         return [Route("GET", "/v1/events", self.stream_events, Role.READ, lines, media=JSON_LINES)]
 
     def with_positions(self, routes: Iterable[Route]) -> list[Route]:
-        """Return a resource's routes, of which the reading ones name a position in the stream."""
+        """Return the routes, with a Last-Event-ID header added to the responses of GET routes."""
         return [
             replace(route, position=self._end) if route.method == "GET" else route
             for route in routes
@@ -139,10 +139,10 @@ class EventHub:
     ) -> Chunks:
         """Return the recent events as JSON lines, or stream new events.
 
-        With ``Last-Event-ID`` they begin after that event; the status 410 says to list again. A
-        stream without it begins with "started", which has an ID. A client that reads too slowly
-        gets "dropped", and must list again too. Each line is one item of the schema's array, or
-        is blank.
+        With ``Last-Event-ID`` the events begin after that event; the status 410 says to list again.
+        A stream without that header begins with "started", which has an ID. A client that reads too
+        slowly gets "dropped", and must list again too. Each line is one item of the schema's array,
+        or is blank.
         """
         if last_event_id is not None:
             await self._barrier.require(caller)  # The client may have been at a faster server.
@@ -180,7 +180,7 @@ class EventHub:
         self.open_streams[stream_owner] += 1
         try:
             # Even an empty chunk sends the headers, so the client knows that it was admitted.
-            yield b"" if given else _json_lines([self._own_line("started") | {"id": position}])
+            yield b"" if given else _json_lines([self._local_event("started") | {"id": position}])
             while True:
                 feed = self._feed(tenant)
                 if events := feed.after(position, EVENTS_PER_CHUNK):
@@ -198,7 +198,7 @@ class EventHub:
                         return  # A client over TCP gets its events from another server.
                     yield b"\n"
         except GoneError as error:
-            yield _json_lines([self._own_line("dropped", detail=str(error))])
+            yield _json_lines([self._local_event("dropped", detail=str(error))])
         finally:
             self.open_streams -= Counter([stream_owner])  # This also deletes entries that reach 0.
 
@@ -208,7 +208,7 @@ class EventHub:
         return True
 
     async def _wait(self, tenant: int | None) -> bool:
-        """Wait for news in a feed; return False after KEEPALIVE_S without any."""
+        """Wait for new events in a feed; return False after KEEPALIVE_S without any."""
         try:
             async with asyncio.timeout(KEEPALIVE_S):
                 return await self._wakeups[tenant].wait()
@@ -258,11 +258,11 @@ class EventHub:
 
     def _observe(self, event: str, subject: str, detail: str = "") -> None:
         after = self._machine.state.event_index.last_number
-        self.observations.append(Observation(after, self._own_line(event, subject, detail)))
+        self.observations.append(Observation(after, self._local_event(event, subject, detail)))
         self._observed += 1
         self._wake([None])
 
-    def _own_line(self, event: str, subject: str = "", detail: str = "") -> EventView:
+    def _local_event(self, event: str, subject: str = "", detail: str = "") -> EventView:
         time = self._time.isoformat()
         return EventView(
             id=None, time=time, event=event, subject=subject, detail=detail, tenant=None

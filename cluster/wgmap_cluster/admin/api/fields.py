@@ -84,7 +84,7 @@ Certificate: TypeAlias = Annotated[
 
 
 def validity(max_days: int) -> AfterValidator:
-    """Return the validator of a period in seconds, whose error counts in days as people do."""
+    """Return the validator of a validity period in seconds. Its error gives the limit in days."""
 
     def check(seconds: int) -> int:
         if not 0 < seconds <= max_days * 86400:

@@ -1,4 +1,4 @@
-"""The fleet in figures, for the first page of the web UI and for ``wgmap status``."""
+"""Peer counts and warnings, for the first page of the web UI and for ``wgmap status``."""
 
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -31,7 +31,7 @@ MAX_WARNINGS = 20
 
 
 class WarningView(TypedDict):
-    """Something that needs an operator soon, although the cluster is healthy."""
+    """A warning: a condition that needs an operator soon, although the cluster is healthy."""
 
     tenant: str
     what: str
@@ -97,9 +97,9 @@ class FleetSummary:
         return self.summarize(caller.select_tenant(self._machine.state, tenant))
 
     def outages(self) -> list[Problem]:
-        """Describe the shared gateways without an active machine, and the groups that nobody holds.
+        """Describe the shared gateways without an active machine, and groups without a holder.
 
-        Tenants' groups and empty ones are only warnings.
+        Groups outside the default tenant, and groups without members, cause only warnings.
         """
         gateways = filter(None, (health.outage() for health in self._gateways().values()))
         self._fleet.step(0)
@@ -108,7 +108,7 @@ class FleetSummary:
         return [*gateways, *(unheld_problem(self._machine.state, group) for group in used)]
 
     def summarize(self, tenant: int | None = None) -> FleetView:
-        """Return the figures without waiting. Just after a start they may be incomplete."""
+        """Return peer counts and warnings at once. Just after a start they may be incomplete."""
         fleet = self._fleet
         fleet.step(tenant)
         warnings = list(self._gateway_warnings() if tenant is None else self._outage_of(tenant))
@@ -163,7 +163,7 @@ class FleetSummary:
                 yield {"tenant": tenant, "what": what, "fix": fix}
 
     def _outage_of(self, number: int) -> Iterator[WarningView]:
-        """Warn a tenant that is not served. The reason concerns the operator's machines."""
+        """Warn a tenant that its shared gateway is not serving it. Only operators see why."""
         tenant = self._machine.state.tenant(number)
         if tenant is None or tenant.placement is None:
             return
@@ -175,7 +175,7 @@ class FleetSummary:
             yield {"tenant": tenant.name, "what": what, "fix": fix}
 
     def _clone_warnings(self, tenant: int | None) -> list[WarningView]:
-        """Describe cloned hosts. They are no problem of the cluster: any host can claim that."""
+        """Warn of cloned hosts. Any host can fake a clone, so the cluster's health ignores them."""
         state = self._machine.state
         warnings: list[WarningView] = []
         for (number, name), detail in sorted(clones(state, tenant=tenant).items()):

@@ -62,7 +62,7 @@ class History:
         return [sample for sample in self._samples if sample["number"] > after]
 
     def resume(self, samples: Iterable[Sample]) -> None:
-        """Continue after the samples of the previous process, unless the host has rebooted."""
+        """Load the samples of the previous admin process, unless the host has rebooted."""
         self._samples.extend(sample for sample in samples if sample["number"] <= now() * 1000)
 
     async def run(self) -> NoReturn:

@@ -87,7 +87,7 @@ class Problem(TypedDict):
 
 
 def with_document(routes: Iterable[Route]) -> list[Route]:
-    """Return the routes, and one more that serves the document of all of them."""
+    """Return the routes, plus the route that serves their OpenAPI document."""
 
     @cache  # Generating the document blocks the process for a tenth of a second.
     def describe(*, for_tenant: bool) -> Json:
@@ -164,7 +164,7 @@ def _parameters(route: Route) -> list[Json]:
 
 
 def _parameter_schema(schema: Json) -> Json:
-    """Remove null, which a query cannot express, and the title, which repeats the name."""
+    """Return a parameter's schema without null (a query cannot express it), title and default."""
     choices = [choice for choice in schema.pop("anyOf", ()) if choice.get("type") != "null"]
     result = {key: value for key, value in schema.items() if key not in ("title", "default")}
     if len(choices) == 1:

@@ -105,7 +105,7 @@ class AdminApi:
         return await self.barrier.wait()
 
     def gateway_health(self) -> dict[str, GatewayHealth]:
-        """Judge the shared gateways, unless this server lacks the quorum to get their reports."""
+        """Return each shared gateway's health; none without a quorum, as reports may be stale."""
         with suppress(UnavailableError):  # The replica is starting.
             if now() < self._lease_until() and self._note().authoritative:
                 return of_all_gateways(self.machine.state, self.time.unix_time())

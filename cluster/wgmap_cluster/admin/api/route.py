@@ -6,13 +6,13 @@ the names of its parameters say where their values come from:
 - ``body``: the request's JSON, validated by the parameter's type;
 - ``chunks``: the request's body as a stream of bytes;
 - ``origin``: the caller, for the audit trail;
-- ``caller``: its rights. Only a handler with this parameter is open to tenants' tokens;
+- ``caller``: the caller's rights. Only a handler with this parameter is open to tenants' tokens;
 - ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
 - ``last_event_id``: the value of Last-Event-ID, or None;
 - any other name: the path or the query, in which a parameter of type ``tuple`` may be repeated.
 
-It returns a JSON value, an iterator of values (streamed as an array), a ``Page``, ``Chunks`` or
-``Polled``. A WgmapError that it raises becomes application/problem+json (RFC 9457).
+A handler returns a JSON value, an iterator of values (streamed as an array), a ``Page``, ``Chunks``
+or ``Polled``. A WgmapError that it raises becomes application/problem+json (RFC 9457).
 
 The command line imports request models, so this module must not import aiohttp, which loads slowly.
 """
@@ -43,7 +43,7 @@ LAST_EVENT_ID = "Last-Event-ID"
 IF_MATCH = re.compile(r'^(?:(?:W/)?"([0-9]{1,18})"|\*)$')
 MAX_BODY_BYTES = 64 * 1024
 # These show a server's own view, so they wait for no other server. Without a quorum a server cannot
-# know that a token is still valid, and shows it nothing else.
+# know that a token is still valid, and serves no other path to a token's user.
 DIAGNOSTIC_PATHS = frozenset(
     f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
 )
@@ -54,7 +54,7 @@ Chunks: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request 
 
 @dataclass(frozen=True)
 class Polled:
-    """Encoded JSON that clients ask for again and again. With its ETag they get only a 304."""
+    """An encoded JSON response that clients poll. A request with its ETag gets the status 304."""
 
     data: bytes
 
@@ -65,7 +65,7 @@ class Barrier(Enum):
     REQUIRED = auto()  # 503 without a quorum, or during a restore. The default, except of GET.
     RECOVERY = auto()  # 503 without a quorum. The handler also runs during a restore.
     OPTIONAL = auto()  # Without a quorum the handler reads a stale state. The default of GET.
-    OWN = auto()  # The handler runs one itself, because its answer says whether that succeeded.
+    OWN = auto()  # The handler runs the barrier itself, and reports the outcome in its answer.
 
 
 @dataclass(frozen=True)

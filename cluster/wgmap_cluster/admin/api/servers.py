@@ -178,7 +178,7 @@ class Servers:
             )
 
     async def _answers_now(self, name: str) -> bool:
-        """Ask a server an empty question, since a dead one counts as connected for a moment."""
+        """Probe a server with an empty request, because a dead one briefly stays "connected"."""
         if name == self._name:
             return True
         if not self._is_connected(name, self._log.status()):

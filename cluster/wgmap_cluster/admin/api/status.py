@@ -94,7 +94,7 @@ class Status:
         ]
 
     def watch(self, port: Port) -> None:
-        """Report a problem for as long as another program has this port."""
+        """Monitor a TCP port, and report a problem while another program has bound it."""
         self._ports.append(port)
 
     def show_status(self, servers_only: bool = False) -> StatusView:
@@ -151,7 +151,7 @@ class Status:
         return {"applied_index": applied_index, "digest": value.hex()}
 
     def collect_notes(self) -> dict[str, ServerNote | None]:
-        """Return the last note of each server, or None, in the order of their names.
+        """Return each server's last status (``ServerNote``) or None, sorted by server name.
 
         Raises UnavailableError while this server's replica is starting.
         """

@@ -40,7 +40,7 @@ from wgmap_cluster.admin.api.route import (
     Route,
     parse_body,
 )
-from wgmap_cluster.admin.tokens import Holder, Person
+from wgmap_cluster.admin.tokens import Person, Principal
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.rows import Author, Role, Token
@@ -53,7 +53,9 @@ READ_BYTES = 64 * 1024
 READ_S = 60.0  # timeout for reading one chunk of a request
 # A tenant's policy fits with JSON's escapes. Validation can take a hundred times a body's size.
 MAX_TENANT_BODY_BYTES = 400 * 1024
-HOLDER: web.RequestKey[Holder] = web.RequestKey("holder")  # set if the request has a valid token
+PRINCIPAL: web.RequestKey[Principal] = web.RequestKey(
+    "principal"
+)  # set if the request has a valid token
 CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler runs without them
 # The last check of a token, just before the handler runs. It is told whether a barrier succeeded.
 AUTHORIZE: web.RequestKey[Callable[[bool], Awaitable[None]]] = web.RequestKey("authorize")
@@ -66,7 +68,7 @@ _LOG = Log("admin")
 def make_handler(route: Route, barrier: ReadBarrier) -> Handler:
     """Return the aiohttp handler of a route, which lets WgmapErrors pass to ``problems``.
 
-    It is the only way to the route's function, and the only check of rights on any listener.
+    This handler is the only caller of the route's function, and authorises on every listener.
     """
 
     async def handle(request: web.Request) -> web.StreamResponse:
@@ -118,9 +120,9 @@ def _has_role(route: Route, request: web.Request) -> bool:
     role = request[CALLER].role
     if route.role is not Role.GATEWAY or role is Role.ADMIN:
         return role >= route.role
-    holder = request.get(HOLDER)
+    principal = request.get(PRINCIPAL)
     place = request.match_info["gateway"], request.match_info["seat"]
-    return isinstance(holder, Token) and (holder.gateway, str(holder.seat)) == place
+    return isinstance(principal, Token) and (principal.gateway, str(principal.seat)) == place
 
 
 def _url_arguments(route: Route, request: web.Request) -> dict[str, Any]:
@@ -167,15 +169,15 @@ def _body_limit(route: Route, caller: Caller) -> int:
 
 
 def _origin(request: web.Request) -> Origin:
-    holder = request.get(HOLDER)
+    principal = request.get(PRINCIPAL)
     return Origin(
         server=request.app[SERVER],
         operator=_caller_name(request),
         wall=request.app[TIME].isoformat(),
         address=request.remote or "",
         author=Author.TENANT if request[CALLER].is_tenant else Author.OPERATOR,
-        token=holder.id if isinstance(holder, Token) else None,
-        person=holder.id if isinstance(holder, Person) else None,
+        token=principal.id if isinstance(principal, Token) else None,
+        person=principal.id if isinstance(principal, Person) else None,
         role=request[CALLER].role,
     )
 
@@ -185,8 +187,8 @@ def _caller_name(request: web.Request) -> str:
 
     The name is for the audit trail and grants nothing. It is empty if the client has hung up.
     """
-    if HOLDER in request:
-        return request[HOLDER].operator
+    if PRINCIPAL in request:
+        return request[PRINCIPAL].operator
     connection = request.get_extra_info("socket")
     if connection is None:
         return ""

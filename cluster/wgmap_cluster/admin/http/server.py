@@ -37,7 +37,7 @@ SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
 MAX_HEADER_BYTES = len("Authorization: Bearer \r\n") + MAX_ID_TOKEN_BYTES  # of one header
 LOGGED_LINES = (0.1, 100)  # per second and burst
-_HTTP_ERRORS = RateLimiter(0.1, 10)  # in the journal; strangers can cause errors inside aiohttp
+_HTTP_ERRORS = RateLimiter(0.1, 10)  # log lines; any client can cause errors inside aiohttp
 _LOG = Log("admin")
 
 

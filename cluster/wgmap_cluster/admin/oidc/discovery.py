@@ -1,4 +1,4 @@
-"""The addresses of a provider (OpenID Connect Discovery 1.0). No I/O, and no slow imports."""
+"""The endpoint URLs of an identity provider (OIDC Discovery 1.0). No I/O, and no slow imports."""
 
 import json
 import re

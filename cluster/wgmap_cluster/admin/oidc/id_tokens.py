@@ -17,7 +17,7 @@ from wgmap_cluster.state.state import State
 
 ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA")
 MAX_SKEW_S = 60  # by which the provider's clock may be ahead
-MAX_LIFETIME_S = 86_400  # No ID token can be revoked, so none counts for longer.
+MAX_LIFETIME_S = 86_400  # No ID token can be revoked, so none is accepted for longer.
 Keys: TypeAlias = Mapping[str | None, jwt.PyJWK]  # by their IDs
 Claims: TypeAlias = Mapping[str, Any]
 
@@ -134,7 +134,7 @@ def _claim(claims: Claims, name: str) -> object:
 
 
 def _describe_absence(claims: Claims, name: str) -> str:
-    """Return why a claim is of no use, as the predicate of a sentence about the ID token."""
+    """Return why a claim is unusable, as the predicate of a sentence about the ID token."""
     if name == "email" and claims.get(name):
         return "has no verified email (its claim email_verified is not true)"
     return f"lacks the claim {name}"
@@ -157,7 +157,7 @@ def _name(claims: Claims, claim: str) -> str:
 
 
 def _find_rule(name: str, claims: Claims, rules: Sequence[OidcRole]) -> OidcRole:
-    """Return the first entry that matches the person ``name``. Raises TokenError."""
+    """Return the first entry of ``admin.oidc.roles`` that fits the claims. Raises TokenError."""
     for rule in rules:
         if _matches(rule, claims):
             return rule

@@ -30,7 +30,7 @@ from wgmap_cluster.log.etcd.position import Position
 HEAD = "head"
 LOG = "log"
 SNAPSHOT = "snapshot"
-PIECES = "snapshots"
+CHUNKS = "snapshots"
 LOST = "lost"
 PROBE = "probe"
 NOTE = "note"
@@ -99,7 +99,7 @@ class Keys:
         """Build a watch request for all keys except snapshot chunks, which sort last."""
         return rpc.WatchCreateRequest(
             key=self._key(""),
-            range_end=self._key(PIECES),
+            range_end=self._key(CHUNKS),
             start_revision=after_revision + 1,
             filters=[rpc.WatchCreateRequest.NODELETE],
         )
@@ -129,9 +129,9 @@ class Keys:
         """Write a note, a request, a reply, or one of the keys ``probe`` and ``lost``."""
         return self._write([self._put(key, value)])
 
-    def put_chunks(self, pieces: Iterable[tuple[str, bytes]], generation: int) -> rpc.TxnRequest:
+    def put_chunks(self, chunks: Iterable[tuple[str, bytes]], generation: int) -> rpc.TxnRequest:
         """Build a write of snapshot chunks, which fails once ``generation`` has ended."""
-        operations = [self._put(key, chunk) for key, chunk in pieces]
+        operations = [self._put(key, chunk) for key, chunk in chunks]
         return self._write(operations, self._is_generation(generation))
 
     def commit_snapshot(self, snapshot: Snapshot, generation: int) -> rpc.TxnRequest:
@@ -139,8 +139,8 @@ class Keys:
         oldest_kept = max(0, oldest_generation(generation + 1))
         operations = [
             self._put(SNAPSHOT, msgspec.msgpack.encode(snapshot)),
-            self._delete(f"{PIECES}/", f"{PIECES}/{snapshot.name}/"),
-            self._delete(f"{PIECES}/{snapshot.name}0", f"{PIECES}0"),
+            self._delete(f"{CHUNKS}/", f"{CHUNKS}/{snapshot.name}/"),
+            self._delete(f"{CHUNKS}/{snapshot.name}0", f"{CHUNKS}0"),
             self._delete(f"{LOG}/", _generation_prefix(oldest_kept)),
         ]
         return self._write(operations, self._is_generation(generation))
@@ -198,7 +198,7 @@ def _generation_prefix(generation: int) -> str:
 
 def chunk_key(snapshot_name: str, number: int) -> str:
     """Return the etcd key of a snapshot chunk; the first has the number 0."""
-    return f"{PIECES}/{snapshot_name}/{number:08x}"
+    return f"{CHUNKS}/{snapshot_name}/{number:08x}"
 
 
 def pairs_of(response: rpc.TxnResponse) -> list[rpc.KeyValue]:

@@ -26,10 +26,10 @@ async def write(
     deletes the chunks of the loser, and the loser can add none after that.
     """
     name = secrets.token_hex(8)
-    pieces = iter(state)
+    chunks = iter(state)
     count = 0
     size = 0
-    while batch := await asyncio.to_thread(list, islice(pieces, CHUNKS_PER_WRITE)):
+    while batch := await asyncio.to_thread(list, islice(chunks, CHUNKS_PER_WRITE)):
         named = [(keys.chunk_key(name, number), chunk) for number, chunk in enumerate(batch, count)]
         if not await _write_with_retry(client, layout.put_chunks(named, generation)):
             return False
@@ -55,10 +55,10 @@ async def read(client: Client, layout: Keys, summary: Summary) -> list[bytes]:
     """Return the chunks of the summary's snapshot. Raises EtcdError and HistoryError."""
     snapshot = summary.snapshot
     names = (keys.chunk_key(snapshot.name, number) for number in range(snapshot.pieces))
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
     while batch := list(islice(names, CHUNKS_PER_READ)):
         response = await client.transact(layout.read_keys(batch, summary.revision))
-        pieces += (pair.value for pair in keys.pairs_of(response))
-    if (len(pieces), sum(map(len, pieces))) != (snapshot.pieces, snapshot.size):
+        chunks += (pair.value for pair in keys.pairs_of(response))
+    if (len(chunks), sum(map(len, chunks))) != (snapshot.pieces, snapshot.size):
         raise HistoryError("its snapshot is incomplete")
-    return pieces
+    return chunks

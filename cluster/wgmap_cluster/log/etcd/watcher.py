@@ -211,9 +211,9 @@ class Watcher:
         is_log_enough = self.generation > keys.oldest_generation(summary.generation)
         needs_snapshot = not is_log_enough or not self.position.entries
         if needs_snapshot and snapshot.position.entries > self.position.entries:
-            pieces = await snapshots.read(self._client, self._keys, summary)
+            chunks = await snapshots.read(self._client, self._keys, summary)
             try:
-                install = await asyncio.to_thread(self._machine.load, iter(pieces))
+                install = await asyncio.to_thread(self._machine.load, iter(chunks))
             except ValueError as error:
                 raise LogError(f"the snapshot in etcd: {error}") from error
             install()

@@ -169,7 +169,7 @@ def replay(state_dir: Path, machine: StateMachine) -> int:
     entries = wal.entries
     snapshots = SnapshotStore(disk, state_dir / SNAPSHOT_NAME)
     if (meta := snapshots.meta) is not None:
-        install = machine.load(snapshots.pieces())
+        install = machine.load(snapshots.chunks())
         install()
         # As in align_with_snapshot, a log without the snapshot's last entry is obsolete.
         is_aligned = any((index, term) == (meta.index, meta.term) for _, index, term in entries)

@@ -66,11 +66,11 @@ def _write_frame(file: OutFile, data: bytes, crc: int) -> int:
     return crc
 
 
-def write(file: OutFile, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
+def write(file: OutFile, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
     """Write and sync a snapshot file. Raises LogError."""
     file.write(_MAGIC)
     crc = _write_frame(file, meta.pack(), 0)
-    for chunk in pieces:
+    for chunk in chunks:
         if not 0 < len(chunk) <= MAX_CHUNK_BYTES:
             msg = f"a snapshot chunk has {len(chunk)} bytes; it must have 1 to {MAX_CHUNK_BYTES}"
             raise LogError(msg)
@@ -107,7 +107,7 @@ class SnapshotReader:
         self._offset += _FRAME_HEADER.size + length
         return data
 
-    def pieces(self) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[bytes]:
         """Yield the serialized state machine, chunk by chunk."""
         while chunk := self._read_frame():
             yield chunk
@@ -122,7 +122,7 @@ def read_meta(disk: Disk, path: Path) -> SnapshotMeta | None:
         return None
     with file:
         reader = SnapshotReader(path, file)
-        for _ in reader.pieces():
+        for _ in reader.chunks():
             pass
         return reader.meta
 
@@ -186,13 +186,13 @@ class SnapshotStore:
         """Whether a snapshot is being written."""
         return self._saving is not None
 
-    def pieces(self) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[bytes]:
         """Yield the serialized state in the current snapshot, chunk by chunk. Raises LogError."""
         with self.open() as file:
-            yield from SnapshotReader(self.path, file).pieces()
+            yield from SnapshotReader(self.path, file).chunks()
 
     # Writing.
-    def save(self, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
+    def save(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
         """Start writing a snapshot in the background, unless another is being written."""
         if self._saving is not None:
             return
@@ -201,7 +201,7 @@ class SnapshotStore:
         def work() -> None:
             file = self._disk.create(path)
             try:
-                write(file, meta, pieces)
+                write(file, meta, chunks)
             finally:
                 file.close()
 
@@ -294,7 +294,7 @@ class SnapshotStore:
             raise CorruptError(path, 0, "the received snapshot is gone")
         with file:
             reader = SnapshotReader(path, file)
-            incoming.loaded = LoadedSnapshot(reader.meta, machine.load(reader.pieces()))
+            incoming.loaded = LoadedSnapshot(reader.meta, machine.load(reader.chunks()))
 
     def drop_incoming(self) -> None:
         """Stop receiving the current transfer, if any, and close its file."""

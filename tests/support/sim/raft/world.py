@@ -54,8 +54,8 @@ class Machine:
         rows = list(self.rows)
         return (msgpack.packb(rows[start : start + 7]) for start in range(0, len(rows), 7))
 
-    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
-        rows = [tuple(row) for piece in pieces for row in msgpack.unpackb(piece)]
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        rows = [tuple(row) for chunk in chunks for row in msgpack.unpackb(chunk)]
 
         def install() -> None:
             self.rows = rows

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, set_tenant
 from support.builders.tls_api import issue, opening
-from wgmap_cluster.admin.audit_journal import ENTRIES_PER_TURN, AuditJournal
+from wgmap_cluster.admin.audit_journal import ENTRIES_PER_BATCH, AuditJournal
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.state.commands import Note
 from wgmap_cluster.state.rows import Role
@@ -36,7 +36,7 @@ async def test_each_entry_is_one_line_of_the_journal_across_restarts(
     driver = Driver()
     note = Note("note", "a b=c", '"\n<3>forged', replace(ORIGIN, address="192.0.2.7"), 0)
     for _ in range(2):
-        for _ in range(ENTRIES_PER_TURN):
+        for _ in range(ENTRIES_PER_BATCH):
             driver.done(note)
         await AuditJournal(driver.machine, tmp_path).catch_up()
     lines = [record.getMessage() for record in caplog.records if record.name == "wgmap.audit"]

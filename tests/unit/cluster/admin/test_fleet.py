@@ -195,7 +195,7 @@ def test_the_index_agrees_with_a_scan_of_the_tables(
                 world.take(step)
         await world.check(queries)
 
-    with patch.multiple(fleet, PEERS_PER_TURN=2, ENTRIES_PER_TURN=2):
+    with patch.multiple(fleet, PEERS_PER_BATCH=2, ENTRIES_PER_BATCH=2):
         asyncio.run(play())
 
 
@@ -215,7 +215,7 @@ def test_numbers_in_names_are_ordered_by_their_values(names: list[str]) -> None:
 async def test_a_peer_that_moves_away_during_a_search_is_not_shown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fleet, "ENTRIES_PER_TURN", 1)
+    monkeypatch.setattr(fleet, "ENTRIES_PER_BATCH", 1)
     world = World()
     world.start()
     for name in ("cpe-1", "cpe-7"):

@@ -15,7 +15,7 @@ from support.builders.admin_cluster import Cluster, serving
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import audit
 from wgmap_cluster.admin.api.paging import Page
-from wgmap_cluster.admin.fleet import ENTRIES_PER_TURN
+from wgmap_cluster.admin.fleet import ENTRIES_PER_BATCH
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Mapping, Peer, Presence
@@ -165,7 +165,7 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
     assert isinstance(peers, Page)
     assert isinstance(mappings, Page)
     assert (peers.total, mappings.total) == (1, 1)
-    assert beats_for_peers >= MANY / ENTRIES_PER_TURN
+    assert beats_for_peers >= MANY / ENTRIES_PER_BATCH
     assert beats - beats_for_peers > MANY / 1000
 
 
@@ -219,8 +219,8 @@ async def test_the_whole_audit_trail_is_searched_in_bounded_steps(
     found = await pages(cluster, f"{path}CPE+enrol&limit=3", "subject")
     assert found == [["cpe-7", "cpe-6", "cpe-5"], ["cpe-4", "cpe-3", "cpe-2"], ["cpe-1"]]
     assert await pages(cluster, f"{path}cpe&without=enrol", "action") == [["revoke"]]
-    monkeypatch.setattr(audit, "ROWS_PER_TURN", 2)
-    monkeypatch.setattr(audit, "MAX_SEARCH_TURNS", 2)
+    monkeypatch.setattr(audit, "ROWS_PER_BATCH", 2)
+    monkeypatch.setattr(audit, "MAX_SEARCH_BATCHES", 2)
     found = await pages(cluster, f"{path}cpe-1", "subject")
     assert found[0] == []
     assert [page for page in found if page] == [["cpe-1"]]

@@ -74,7 +74,7 @@ async def test_debt_stops_the_requests_that_are_under_way(monkeypatch: pytest.Mo
     steps: list[str] = []
     monkeypatch.setattr(token_bucket, "MAX_DEBT_S", 1e6)
     monkeypatch.setattr(rate_limit, "thread_time", lambda: 1000.0 * steps.count("h"))
-    monkeypatch.setattr(metering, "TOTAL_PROCESSOR", (1.0, 1e6))
+    monkeypatch.setattr(metering, "TOTAL_CPU", (1.0, 1e6))
     meter = Meter()
     hostile = asyncio.gather(*(meter.run(HOSTILE, work(steps, "h", 5)) for _ in range(10)))
     await meter.run(VICTIM, work(steps, "v", 10))
@@ -205,7 +205,7 @@ async def test_each_tenant_pays_for_the_index_of_its_own_peers() -> None:
 async def test_endless_changes_do_not_hold_up_an_operators_list(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fleet, "PEERS_PER_TURN", 1)
+    monkeypatch.setattr(fleet, "PEERS_PER_BATCH", 1)
     driver = Driver()
     settling = asyncio.create_task(Fleet(driver.machine).settle())
     for number in range(1, 30):
@@ -216,7 +216,7 @@ async def test_endless_changes_do_not_hold_up_an_operators_list(
 
 
 async def test_no_step_sorts_a_whole_table(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paging, "ROWS_PER_TURN", 10)
+    monkeypatch.setattr(paging, "ROWS_PER_BATCH", 10)
     steps: list[str] = []
 
     def sort_key(row: int) -> int:

@@ -266,7 +266,7 @@ async def test_a_tenant_sees_a_suspension_and_cannot_undo_it(opened: Opened) -> 
 async def test_hosts_are_deleted_only_after_they_have_closed_their_tunnels(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tenants, "PATIENCE_S", math.inf)
+    monkeypatch.setattr(tenants, "IDLE_WAIT_S", math.inf)
     await add_acme(cluster)
     state = cluster.machine.state
     deletion = asyncio.create_task(
@@ -282,7 +282,7 @@ async def test_hosts_are_deleted_only_after_they_have_closed_their_tunnels(
 async def test_an_interrupted_deletion_is_finished_although_hosts_are_silent(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tenants, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(tenants, "IDLE_WAIT_S", 0.0)
     await add_acme(cluster, hosts=3)
     await cluster.apply(SuspendTenant(7, True, state_machine.ORIGIN))
     await cluster.apply(DeleteTenant(7, state_machine.ORIGIN, with_peers=True, max_rows=1))

@@ -99,7 +99,7 @@ def test_a_table_scan_during_a_restore_finds_the_mappings_of_peers_not_yet_resto
         rows.append(Mapping(0, b"\x20" + address, number, b"", (), 1, 1))
     for row in rows:
         state.put(row)
-    walked = [row for piece in state.walk(TABLES, 256) for row in piece]
+    walked = [row for chunk in state.walk(TABLES, 256) for row in chunk]
     assert [row for row in rows if row not in walked] == []
 
 

@@ -76,12 +76,12 @@ def test_a_restored_cluster_continues_the_backups_chain_of_cluster_keys(driver: 
     driver.done(rotation(driver))
     frames = backup.read(backup.write(driver.machine.state, 1, "", "ms1", None))
     rows = [row for frame in frames if isinstance(frame, backup.Rows) for row in frame.rows()]
-    (piece,) = pack(backup.RowConverter(0.0, ()).convert(rows), backup.ROWS_BYTES)
+    (chunk,) = pack(backup.RowConverter(0.0, ()).convert(rows), backup.ROWS_BYTES)
     restored = Driver()
     restored.done(rotation(restored))
     restored.done(RestoreBegin(DIGEST, prefix(str(CONTROL)), ORIGIN))
     assert due_rotation(restored.machine.state, ()) is None
-    restored.done(RestoreRows(DIGEST, 1, piece))
+    restored.done(RestoreRows(DIGEST, 1, chunk))
     restored.done(RestoreEnd(DIGEST, 1, "", ORIGIN))
     restored.done(rotation(restored))
     assert_is_chain(restored, 1, 2, 2 + backup.AHEAD)

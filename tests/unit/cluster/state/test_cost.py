@@ -159,15 +159,15 @@ def gateway_script() -> Iterator[Command]:
 def restore_script(driver: Driver, size: int) -> Iterator[Command]:
     """Yield the commands that only a new cluster takes. Its tables grow during the restore."""
 
-    def piece(number: int) -> Command:
+    def chunk(number: int) -> Command:
         peer = Peer(number, f"p{number}", key(1000 + number), number.to_bytes(16), 0, PeerSpec())
         return commands.RestoreRows(key(1), number, msgspec.msgpack.encode([peer]))
 
     yield bootstrap()
     yield commands.RestoreBegin(key(1), bootstrap().control_prefix, ORIGIN)
     for number in range(1, size):
-        driver.done(piece(number))
-    yield piece(size)
+        driver.done(chunk(number))
+    yield chunk(size)
     yield commands.RestoreEnd(key(1), size, "", ORIGIN)
 
 

@@ -290,11 +290,11 @@ def test_a_backup_restores_groups(driver: Driver, revoked: list[str]) -> None:
     state = driver.machine.state
     converter = RowConverter(0.0, revoked)
     rows = [row for kind in KEPT for row in state.tables[table_of(kind)].values()]
-    (piece,) = pack([*converter.convert(rows), *converter.finish()], ROWS_BYTES)
+    (chunk,) = pack([*converter.convert(rows), *converter.finish()], ROWS_BYTES)
     restored = Driver()
     digest = bytes(32)
     restored.done(RestoreBegin(digest, state.cluster.control_prefix, ORIGIN))
-    restored.done(RestoreRows(digest, 1, piece))
+    restored.done(RestoreRows(digest, 1, chunk))
     restored.done(RestoreEnd(digest, 1, "", ORIGIN))
     assert holders(restored) == ({} if revoked else holders(driver))
     assert restored.machine.state.groups.device_keys == {key(10): 4}

@@ -217,16 +217,16 @@ def test_a_restore_keeps_tenants_suspensions_barred_keys_and_ephemeral_expiry(
     tables = driver.machine.copies()
     converter = RowConverter(0.0, ["acme/stolen", "stolen"])
     converted = converter.convert(row for kind in KEPT for row in tables[table_of(kind)])
-    pieces = [*pack(converted, ROWS_BYTES), *pack(converter.finish(), ROWS_BYTES)]
+    chunks = [*pack(converted, ROWS_BYTES), *pack(converter.finish(), ROWS_BYTES)]
     assert converter.revoked_names == {"acme/stolen"}
 
     restored = Driver()
     state = restored.machine.state
     digest = b"d" * 32
     restored.done(RestoreBegin(digest, state.cluster.control_prefix, ORIGIN))
-    for number, piece in enumerate(pieces, 1):
-        restored.done(RestoreRows(digest, number, piece))
-    restored.done(RestoreEnd(digest, len(pieces), "", ORIGIN))
+    for number, chunk in enumerate(chunks, 1):
+        restored.done(RestoreRows(digest, number, chunk))
+    restored.done(RestoreEnd(digest, len(chunks), "", ORIGIN))
     old = driver.machine.state
     assert (state.tenants, state.tokens) == (old.tenants, old.tokens)
     assert restored.refused(REGISTER) is Reason.SUSPENDED

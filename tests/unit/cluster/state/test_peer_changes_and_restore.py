@@ -273,7 +273,7 @@ def test_revocations_after_a_number_are_listed_oldest_first_up_to_a_limit(driver
 # Restore.
 
 
-def piece(*rows: Row) -> bytes:
+def chunk(*rows: Row) -> bytes:
     (data,) = pack(rows, 24_000)
     return data
 
@@ -291,12 +291,12 @@ def restoring() -> Driver:
 
 def test_backup_chunks_are_restored_exactly_once_and_in_order() -> None:
     driver = restoring()
-    first = RestoreRows(DIGEST, 1, piece(Cluster(last_audit=40)))
+    first = RestoreRows(DIGEST, 1, chunk(Cluster(last_audit=40)))
     assert driver.refused(replace(first, number=2)) is Reason.INVALID
     assert driver.done(first).count == 1
     assert driver.done(replace(first, rows=b"whatever")).count == 1, "it is in"
     assert driver.done(RestoreBegin(DIGEST, CONTROL, ORIGIN)).count == 1
-    driver.done(RestoreRows(DIGEST, 2, piece(a_peer("a1", 1, "10.66.1.0/24"))))
+    driver.done(RestoreRows(DIGEST, 2, chunk(a_peer("a1", 1, "10.66.1.0/24"))))
     assert driver.refused(RestoreEnd(DIGEST, 3, "", ORIGIN)) is Reason.INVALID
     end = RestoreEnd(DIGEST, 2, "from there", ORIGIN)
     assert driver.done(end).count
@@ -309,7 +309,7 @@ def test_backup_chunks_are_restored_exactly_once_and_in_order() -> None:
 
 def test_registrations_and_operator_changes_are_refused_during_a_restore() -> None:
     driver = restoring()
-    driver.done(RestoreRows(DIGEST, 1, piece(a_peer("a1", 1, "10.66.1.0/24"))))
+    driver.done(RestoreRows(DIGEST, 1, chunk(a_peer("a1", 1, "10.66.1.0/24"))))
     for command in (
         register(1, 1, "10.66.1.1/32"),
         enrol("b", 2, "10.66.2.0/24"),
@@ -348,12 +348,12 @@ def test_only_an_empty_cluster_with_the_same_control_prefix_takes_a_backup(
 )
 def test_a_backup_chunk_with_an_invalid_row_is_refused_entirely(bad: Row) -> None:
     driver = restoring()
-    data = piece(Cluster(last_audit=40), bad)
+    data = chunk(Cluster(last_audit=40), bad)
     driver.refused(RestoreRows(DIGEST, 1, data))
 
 
 def test_a_backup_chunk_with_two_peers_of_the_same_prefix_is_refused() -> None:
-    data = piece(a_peer("a1", 1, "10.66.1.0/24"), a_peer("a2", 2, "10.66.1.0/24"))
+    data = chunk(a_peer("a1", 1, "10.66.1.0/24"), a_peer("a2", 2, "10.66.1.0/24"))
     assert restoring().refused(RestoreRows(DIGEST, 1, data)) is Reason.PREFIX_TAKEN
 
 
@@ -364,7 +364,7 @@ def test_after_a_restore_map_versions_start_above_the_prefixs_or_the_clusters_fl
         VersionFloor(0, prefix("10.66.1.0/24"), 3500),
         a_peer("a1", 1, "10.66.1.0/24", "fd66::1/128"),
     )
-    driver.done(RestoreRows(DIGEST, 1, piece(*rows)))
+    driver.done(RestoreRows(DIGEST, 1, chunk(*rows)))
     driver.done(RestoreEnd(DIGEST, 1, "", ORIGIN))
     done = driver.registered(register(1, 1, "10.66.1.1/32", "fd66::1/128"))
     assert [row.version for row in done.mappings] == [3501, 1025]

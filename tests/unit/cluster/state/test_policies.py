@@ -36,7 +36,7 @@ def test_an_unfinished_policy_upload_has_no_effect_and_the_next_upload_discards_
     assert in_force(driver) == SMALL
 
     apply(driver, "")
-    assert len([*driver.machine.state.pieces_of(0)]) == 1
+    assert len([*driver.machine.state.policy_chunks_of(0)]) == 1
     driver.done(missing)
     assert driver.refused(switch) is Reason.CHANGED
     apply(driver, LARGE)
@@ -60,4 +60,4 @@ def test_deleting_a_tenant_deletes_its_policy() -> None:
     apply(driver, SMALL, 7)
     driver.done(DeleteTenant(7, ORIGIN))
     state = driver.machine.state
-    assert (state.policies, [*state.pieces_of(7)]) == ({}, [])
+    assert (state.policies, [*state.policy_chunks_of(7)]) == ({}, [])

@@ -61,7 +61,7 @@ from wgmap_cluster.state.commands import (
     decode,
     encode,
 )
-from wgmap_cluster.state.machine import PIECE_BYTES, Machine, SnapshotError, digest
+from wgmap_cluster.state.machine import CHUNK_BYTES, Machine, SnapshotError, digest
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.registration import sorted_mappings
@@ -360,12 +360,12 @@ def test_a_snapshot_has_bounded_chunks_and_excludes_later_changes() -> None:
         address = struct.pack(">I", 0x0A000000 + number)
         client = commands.NewPeer(f"p{number}", 0, PeerSpec(), control_address=address)
         driver.done(Enrol((client,), ORIGIN))
-    pieces = driver.machine.snapshot()
+    chunks = driver.machine.snapshot()
     before = driver.machine.copies()
     driver.done(Expire(5.0))
-    drawn = list(pieces)
+    drawn = list(chunks)
     assert len(drawn) >= 5
-    assert max(map(len, drawn)) <= PIECE_BYTES + 5
+    assert max(map(len, drawn)) <= CHUNK_BYTES + 5
     restored = Machine()
     load_snapshot(restored, drawn)
     assert restored.copies() == before
@@ -375,7 +375,7 @@ HEAD = msgspec.msgpack.encode((2, 0))
 
 
 @pytest.mark.parametrize(
-    "pieces",
+    "chunks",
     [
         [],
         [b"\xc1"],
@@ -386,19 +386,19 @@ HEAD = msgspec.msgpack.encode((2, 0))
         [HEAD, msgspec.msgpack.encode([[0, "x"]])],
     ],
 )
-def test_a_bad_snapshot_is_refused_and_changes_nothing(pieces: list[bytes]) -> None:
+def test_a_bad_snapshot_is_refused_and_changes_nothing(chunks: list[bytes]) -> None:
     driver = Driver()
     before = driver.machine.copies()
     with pytest.raises(SnapshotError):
-        load_snapshot(driver.machine, pieces)
+        load_snapshot(driver.machine, chunks)
     assert driver.machine.copies() == before
 
 
 def test_a_row_larger_than_the_chunk_size_gets_a_chunk_of_its_own() -> None:
     rows = [VersionFloor(0, prefix(f"10.{n}.0.0/16"), 1) for n in range(3)]
-    pieces = list(pack(rows, 10))
-    assert len(pieces) == 3
-    assert [row for piece in pieces for row in unpack(piece)] == rows
+    chunks = list(pack(rows, 10))
+    assert len(chunks) == 3
+    assert [row for chunk in chunks for row in unpack(chunk)] == rows
 
 
 @given(st.integers(1, 4095), st.integers(1, 4095))

@@ -171,13 +171,13 @@ SHAPES: dict[str, Callable[[int], Iterator[Row]]] = {
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_charged_footprint_covers_the_measured_memory_of_worst_case_rows(shape: str) -> None:
     made = [row for number in range(1000, 1022) for row in SHAPES[shape](number)]
-    (piece,) = rows.pack(made, 1 << 30)
+    (chunk,) = rows.pack(made, 1 << 30)
     replica, admin, responder = Driver().machine, Driver().machine, Tables()
     fleet = Fleet(admin)
     tracemalloc.start()
     try:
         for state in (replica.state, admin.state, responder):
-            for row in rows.unpack(piece):
+            for row in rows.unpack(chunk):
                 if state is not responder or not isinstance(row, rows.VersionFloor):
                     state.put(row)
         fleet.step()

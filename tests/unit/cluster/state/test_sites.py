@@ -219,19 +219,19 @@ def test_a_tenant_neither_adds_nor_frees_a_site_of_a_locked_group(end: type) -> 
     driver.done(grow)
 
 
-@pytest.mark.parametrize("piece_bytes", [ROWS_BYTES, 200], ids=["together", "apart"])
+@pytest.mark.parametrize("chunk_bytes", [ROWS_BYTES, 200], ids=["together", "apart"])
 @pytest.mark.parametrize("revoked", [[], ["branch"]])
 def test_a_restore_keeps_a_site_unless_it_revokes_the_device(
-    driver: Driver, revoked: list[str], piece_bytes: int
+    driver: Driver, revoked: list[str], chunk_bytes: int
 ) -> None:
     state = driver.machine.state
     converter = RowConverter(0.0, revoked)
     rows = [row for kind in KEPT for row in state.tables[table_of(kind)].values()]
-    pieces = [*pack(converter.convert(rows), ROWS_BYTES), *pack(converter.finish(), piece_bytes)]
+    chunks = [*pack(converter.convert(rows), ROWS_BYTES), *pack(converter.finish(), chunk_bytes)]
     restored = Driver()
     digest = bytes(32)
     restored.done(RestoreBegin(digest, state.cluster.control_prefix, ORIGIN))
-    for number, piece in enumerate(pieces, 1):
-        restored.done(RestoreRows(digest, number, piece))
-    restored.done(RestoreEnd(digest, len(pieces), "", ORIGIN))
+    for number, chunk in enumerate(chunks, 1):
+        restored.done(RestoreRows(digest, number, chunk))
+    restored.done(RestoreEnd(digest, len(chunks), "", ORIGIN))
     assert sites(restored) == ([] if revoked else [LAN])

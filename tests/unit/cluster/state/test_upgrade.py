@@ -109,8 +109,8 @@ def mapping(private_address: bytes) -> rows.Mapping:
 
 
 def restore_rows(private_address: bytes) -> commands.Command:
-    [piece] = rows.pack([mapping(private_address)], 1000)
-    return commands.RestoreRows(bytes(32), 1, piece)
+    [chunk] = rows.pack([mapping(private_address)], 1000)
+    return commands.RestoreRows(bytes(32), 1, chunk)
 
 
 @pytest.mark.parametrize(

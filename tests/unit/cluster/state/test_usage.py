@@ -78,10 +78,10 @@ def test_after_a_restore_a_machine_adds_only_what_the_backup_lacks(driver: Drive
     state = driver.machine.state
     frames = backup.read(backup.write(state, 1, "", "ms1", None))
     rows = [row for frame in frames if isinstance(frame, backup.Rows) for row in frame.rows()]
-    [piece] = pack(backup.RowConverter(0.0, ()).convert(rows), backup.ROWS_BYTES)
+    [chunk] = pack(backup.RowConverter(0.0, ()).convert(rows), backup.ROWS_BYTES)
     restored = Driver()
     restored.done(commands.RestoreBegin(bytes(32), state.cluster.control_prefix, ORIGIN))
-    restored.done(commands.RestoreRows(bytes(32), 1, piece))
+    restored.done(commands.RestoreRows(bytes(32), 1, chunk))
     restored.done(commands.RestoreEnd(bytes(32), 1, "", ORIGIN))
     restored.done(report(1, 1, 130))
     assert totals(restored) == Traffic(135)

@@ -21,7 +21,7 @@ from wgmap_cluster.log.voters import Member
 PATH = Path("raft.snapshot")
 SMALL = Settings(snapshot_entries=20, retain_entries=2, chunk_bytes=64, install_timeout_s=2.0)
 OURS = (3, 50)  # a leader's term, and the index
-PIECES = [bytes([number]) * 100 for number in range(1, 20)]
+CHUNKS = [bytes([number]) * 100 for number in range(1, 20)]
 
 
 class LaterJob(Future[None]):
@@ -48,8 +48,8 @@ class Background:
 class PieceMachine(RecordingMachine):
     """A state machine that accepts any chunks as a snapshot."""
 
-    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
-        self.pieces = list(pieces)
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        self.chunks = list(chunks)
         return super().load(iter(()))
 
 
@@ -71,14 +71,14 @@ def install(store: SnapshotStore) -> SnapshotMeta:
     background.jobs[0].finish()
     loaded = store.install(machine)
     assert loaded is not None
-    assert machine.pieces == list(store.pieces())
+    assert machine.chunks == list(store.chunks())
     return loaded.meta
 
 
 def saved(disk: SimDisk, index: int = 10) -> SnapshotStore:
     background = Background()
     store = SnapshotStore(disk, PATH, background)
-    store.save(meta(index), PIECES)
+    store.save(meta(index), CHUNKS)
     background.jobs[0].finish()
     assert store.poll()
     return store
@@ -89,7 +89,7 @@ def test_a_saved_snapshot_is_read_back_with_its_metadata_and_chunks() -> None:
     saved(disk)
     again = SnapshotStore(disk, PATH)
     assert again.meta == meta(10)
-    assert list(again.pieces()) == PIECES
+    assert list(again.chunks()) == CHUNKS
 
 
 def test_any_corrupt_byte_or_truncation_of_a_snapshot_is_detected() -> None:
@@ -113,7 +113,7 @@ def test_reordered_chunks_in_a_snapshot_file_are_detected() -> None:
     disk = SimDisk()
     saved(disk)
     data = disk.files[PATH].data
-    first = data.index(PIECES[3]) - 8
+    first = data.index(CHUNKS[3]) - 8
     data[first : first + 216] = data[first + 108 : first + 216] + data[first : first + 108]
     with pytest.raises(CorruptError):
         read_meta(disk, PATH)
@@ -127,7 +127,7 @@ def test_a_crash_while_writing_a_snapshot_keeps_the_previous_snapshot() -> None:
         disk.fail_writes_after = disk.written + rng.randint(0, 1500)
         background = Background()
         store = SnapshotStore(disk, PATH, background)
-        store.save(meta(20), PIECES)
+        store.save(meta(20), CHUNKS)
         with pytest.raises(LogError):
             background.jobs[0].finish()
         disk.crash(rng)
@@ -140,7 +140,7 @@ def test_a_local_snapshot_is_discarded_if_a_newer_one_was_installed_meanwhile() 
     saved(other, 50)
     background = Background()
     store = SnapshotStore(disk, PATH, background)
-    store.save(meta(20), PIECES)
+    store.save(meta(20), CHUNKS)
     whole = other.read(PATH) or b""
     assert store.receive(OURS, len(whole), 0, whole) == len(whole)
     assert install(store) == meta(50)
@@ -162,7 +162,7 @@ def test_snapshot_chunks_that_arrive_out_of_order_are_ignored() -> None:
     assert store.receive((3, 40), len(whole), 300, whole[300:400]) == 0  # of another snapshot
     assert store.receive(OURS, len(whole), 300, whole[300:]) == len(whole)
     assert install(store) == meta(50)
-    assert list(store.pieces()) == PIECES
+    assert list(store.chunks()) == CHUNKS
 
 
 def test_snapshot_chunks_from_two_leaders_are_never_mixed() -> None:
@@ -173,7 +173,7 @@ def test_snapshot_chunks_from_two_leaders_are_never_mixed() -> None:
     saved(first_disk, 50)
     background = Background()
     other = SnapshotStore(second_disk, PATH, background)
-    other.save(meta(50), [piece[:50] for piece in PIECES])
+    other.save(meta(50), [chunk[:50] for chunk in CHUNKS])
     background.jobs[0].finish()
     assert other.poll()
     first = first_disk.read(PATH) or b""
@@ -184,7 +184,7 @@ def test_snapshot_chunks_from_two_leaders_are_never_mixed() -> None:
     assert store.receive((4, 50), len(second), 0, second[:300]) == 300
     assert store.receive((4, 50), len(second), 300, second[300:]) == len(second)
     assert install(store) == meta(50)
-    assert list(store.pieces()) == [piece[:50] for piece in PIECES]
+    assert list(store.chunks()) == [chunk[:50] for chunk in CHUNKS]
 
 
 def test_an_error_in_the_snapshot_writer_thread_is_raised_by_poll() -> None:
@@ -192,9 +192,9 @@ def test_an_error_in_the_snapshot_writer_thread_is_raised_by_poll() -> None:
         yield b"x"
         raise LogError("x: cannot write: No space left on device")
 
-    for pieces, text in ((full(), "No space left"), ([7], "TypeError")):
+    for chunks, text in ((full(), "No space left"), ([7], "TypeError")):
         store = SnapshotStore(SimDisk(), PATH)
-        store.save(meta(10), pieces)  # type: ignore[arg-type]
+        store.save(meta(10), chunks)  # type: ignore[arg-type]
         assert store._saving is not None
         wait(store._saving[:1])
         with pytest.raises(LogError, match=text):
