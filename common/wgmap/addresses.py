@@ -93,7 +93,10 @@ class HostPort(NamedTuple):
 def expand(
     endpoints: Iterable[HostPort], resolved: Mapping[str, Iterable[IPAddress]]
 ) -> tuple[Endpoint, ...]:
-    """Replace each DNS name with its addresses in ``resolved``, if any, and drop duplicates."""
+    """Convert hosts with ports to distinct IP endpoints, looking DNS names up in ``resolved``.
+
+    A name that is not in ``resolved`` is left out.
+    """
     expanded: list[Endpoint] = []
     for endpoint in endpoints:
         address = literal_address(endpoint.host)
@@ -185,16 +188,16 @@ def control_address(prefix: IPv6Network, control_key: bytes) -> IPv6Address:
 
 
 def relay_range(server_key: bytes) -> IPv6Network:
-    """Return the /32 that contains a map server's relay prefixes of all tenants."""
+    """Return the IPv6 /32 that contains the addresses at which a map server relays any tenant."""
     return relay_prefix(server_key).supernet(new_prefix=32)
 
 
 @lru_cache(1024)
 def relay_prefix(server_key: bytes, tenant: int = 0) -> IPv6Network:
-    """Return the /64 in which a map server, given by its control key, relays for a tenant.
+    """Return the IPv6 /64 with the addresses at which a map server relays one tenant's traffic.
 
-    Bytes 4 to 7 differ between any two tenants, so the server separates them by comparing source
-    and destination, without a table of peers.
+    It is derived from the server's public control key. Bytes 4 to 7 differ between any two tenants,
+    so the server separates them by comparing source and destination, without a table of peers.
     """
     digest = hashlib.sha256(b"wgmap relay" + server_key).digest()
     network = int.from_bytes(b"\xfd" + digest[:7]) ^ tenant

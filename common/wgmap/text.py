@@ -22,9 +22,9 @@ _NOT_ASCII_OR_LATIN = re.compile(r"[^ -~\u00c0-\u017f]")
 
 
 def loads(data: bytes) -> Any:
-    """Decode JSON in UTF-8, with ``escape_controls`` for all keys and values. Raises ValueError.
+    """Decode UTF-8 JSON, and escape control characters in all its strings. Raises ValueError.
 
-    The value of a key that holds a file keeps its tabs and line ends.
+    Fields that hold the content of a file keep their tabs and line ends.
     """
     text = data.decode()
     try:

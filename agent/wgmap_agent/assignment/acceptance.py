@@ -50,7 +50,7 @@ class NewestAnswer:
         self._received_at = -inf
 
     def accept(self, now: float, answer: Answer) -> bool:
-        """Keep an answer unless it is older, and return whether it was kept.
+        """Keep a server's assignment unless it is older than the last; return whether it was kept.
 
         The answers of a restored cluster have another cluster ID, and count as newer.
         """
@@ -163,7 +163,10 @@ def _check_overlay(
 def invaded_network(
     config: AgentConfig, prefix: IPNetwork, local: Collection[IPNetwork]
 ) -> IPNetwork | None:
-    """Return the local network that contains a prefix, unless the overlay already covers it."""
+    """Return the directly connected network that contains a prefix, or None.
+
+    A prefix in a part of that network that the overlay already covers does not count.
+    """
     for network in local:
         ceded = (
             part for part in config.agent.overlay if part != network and is_inside(part, network)
@@ -179,7 +182,7 @@ def _identity(
     prefixes: tuple[IPNetwork, ...],
     overlay: tuple[IPNetwork, ...],
 ) -> dict[str, Any]:
-    """Return the content of the identity file. The servers in it stay as they were at first."""
+    """Return the identity file's content for an assignment, with the old list of map servers."""
     agent = {
         "name": assigned.name,
         "tenant": assigned.tenant,
@@ -196,7 +199,7 @@ def _identity(
 def _overridden(
     files: Files, config: AgentConfig, overlay: tuple[IPNetwork, ...], domain: str
 ) -> Iterator[str]:
-    """Yield each key that the operator's file keeps different from the assigned value."""
+    """Yield the names of the settings in which the configuration file overrides the assignment."""
     if files.sets("agent", "overlay") and set(config.agent.overlay) != set(overlay):
         yield "agent.overlay"
     if files.sets("names", "domain") and domain not in {"", config.names.domain}:

@@ -48,14 +48,14 @@ class Assignments:
     """
 
     def __init__(self, files: Files, problems: Problems, trust: Trust | None = None) -> None:
-        """Raise ConfigError if the files are invalid."""
+        """Start from the configuration and identity files. Raises ConfigError if invalid."""
         self._problems = problems
         self.trust = trust
         self._newest = acceptance.NewestAnswer()
         self.use(files, files.combine())
 
     def use(self, files: Files, config: AgentConfig) -> None:
-        """Continue with files that were read again; ``config`` is their combination.
+        """Switch to reloaded configuration and identity files; ``config`` is their merged result.
 
         Raises ConfigError if they contradict the host's certificate beyond repair.
         """
@@ -77,9 +77,9 @@ class Assignments:
         return None if self.trust is None else self.trust.own.certificate
 
     def _conform(self) -> list[str]:
-        """Make the settings fit the certificate, and return the reasons why they cannot.
+        """Adjust the host's settings to its certificate; return the reasons if that fails.
 
-        The host then keeps those that a former certificate allowed, so that it can get the next.
+        After a failure the old settings stay, so that the host can still get a new certificate.
         """
         if self._certificate is None:
             return []

@@ -35,7 +35,7 @@ class Claims(NamedTuple):
 
 
 def overlay_of(certificate: Certificate) -> list[IPNetwork]:
-    """Return the certified overlay."""
+    """Return the overlay prefixes that a certificate lists."""
     return [*map(prefix_from_bytes, certificate.overlay)]
 
 
@@ -66,7 +66,8 @@ def stored_refusal(certificate: Certificate, files: Files) -> str:
 def conform(certificate: Certificate, files: Files) -> Files:
     """Return the host's files, with the certificate's settings in place of uncertified ones.
 
-    A new certificate may come without a usable assignment, and a crash may save only the former.
+    The two can differ if a new certificate came without a usable assignment, or if the agent
+    crashed after it had saved only the certificate.
     """
     if not stored_refusal(certificate, files):
         return files

@@ -60,7 +60,7 @@ def decide(
 def still_accepted(
     config: AgentConfig, group: Group | None, certificate: Certificate | None = None
 ) -> Group | None:
-    """Return a saved group without the prefixes that the host's files no longer allow."""
+    """Return the host's saved group without the prefixes that its settings no longer allow."""
     if group is None:
         return None
     return _without(group, dict(_refusals(config, group, (), certificate)))
@@ -115,18 +115,18 @@ def _overlapped(
 
 
 def _is_certified(certificate: Certificate, prefix: IPNetwork, *, is_pool: bool) -> bool:
-    """Return whether a member's certificate has a prefix of its group in this role.
+    """Return whether the host's certificate lists a prefix of its group.
 
-    If a pool or a part of it passed for a routed network, a link would get the devices' packets.
-    An address must be listed itself, because a site with its first address passes for a pool. A
-    pool without that address passes for a site, which only loses its resolver.
+    A certified device pool is accepted only as a pool: as a routed network, it would send the
+    devices' packets to a local link. The gateway's address in a pool must be listed separately,
+    because adding such an address would turn a site into a pool.
     """
     packed = prefix_to_bytes(prefix)
     return packed in certificate.group_prefixes and (is_pool or packed not in certificate.pools)
 
 
 def _without(group: Group, refused: Collection[IPNetwork]) -> Group:
-    """Return a group without the refused prefixes, and the gateway's addresses in such pools."""
+    """Return a group without the refused prefixes, and without its addresses in refused pools."""
     if not refused:
         return group
     refused_pools = [pool for pool in group.pools if pool in refused]

@@ -66,7 +66,10 @@ def describe(networks: Mapping[IPNetwork, str]) -> str:
 
 
 def problems(config: AgentConfig, networks: Mapping[IPNetwork, str]) -> Iterator[Note]:
-    """Yield one problem for all shadowed local networks, unless the configuration decides."""
+    """Yield a status problem if the overlay hides local networks, unless the operator has chosen.
+
+    The operator chooses by setting ``underlay.local_networks``, even to an empty list.
+    """
     if networks and not config.underlay.has_chosen:
         fix = (
             f"to reach them, such as a DNS server, name them in {SETTING}; to reach the peers with"
@@ -76,7 +79,7 @@ def problems(config: AgentConfig, networks: Mapping[IPNetwork, str]) -> Iterator
 
 
 def notes(config: AgentConfig, networks: Mapping[IPNetwork, str]) -> Iterator[Note]:
-    """Yield notes on the local networks that the overlay hides, and on peers that they hide."""
+    """Yield status notes on local networks that the overlay hides, or that hide peers."""
     if networks and config.underlay.has_chosen:
         fix = f"to reach them, such as a DNS server, name them in {SETTING}"
         yield Note(describe(networks), fix)

@@ -202,9 +202,10 @@ def _check_servers(
 def _probe_all(
     mark: int, servers: Sequence[ServerInfo], resolved: Resolved, port: int | None
 ) -> tuple[list[str], list[Reflection | str]]:
-    """Probe all servers at ``port`` (None: their own). Return an endpoint and a result for each.
+    """Send NAT probes to all map servers; return the list of endpoints and the list of results.
 
-    The endpoint is the first that has answered, or else the server's first.
+    ``port`` replaces the servers' own ports, unless it is None. A server's endpoint is the first
+    that has answered, or else its first one.
     """
     with ThreadPoolExecutor(len(servers)) as pool:
         results = list(pool.map(partial(_probe_server, mark, resolved, port), servers))

@@ -28,9 +28,10 @@ def is_signed(path: Path) -> bool:
 
 
 def candidates(invitation: Invitation, path: Path, *, new: bool, force: bool) -> list[Credentials]:
-    """Return the credentials that the host may use, the newest first; none for an unsigned join.
+    """Return the credentials (certificates) with which the host may join, the newest first.
 
-    Raises ConfigError if the host must not use the invitation, which is then still unused.
+    The list is empty for an unsigned join. Raises ConfigError if the host must not use the
+    invitation, which is then still unused.
     """
     offered = invitation.credentials
     if offered is None:

@@ -29,9 +29,10 @@ _PACKAGES = {"dnsmasq": "dnsmasq-base", "ip": "iproute2", "unshare": "util-linux
 
 
 def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
-    """Save and return the supervisor's settings; start its unit, if any. Raises WgmapError.
+    """Set this machine up for a shared gateway, and return its settings. Raises WgmapError.
 
-    ``options`` are keys of the file. The token and the certificates are copied next to it.
+    This saves the supervisor's configuration file, with ``options`` as settings, and starts its
+    systemd unit, if any. The API token and the CA certificates are copied next to the file.
     """
     try:
         key = PrivateKey.parse(key_text)
@@ -112,7 +113,7 @@ def _save(path: Path, text: str) -> str:
 
 
 def _is_active(config: TenantsConfig) -> bool:
-    """Return whether a supervisor runs already, and has the floating address."""
+    """Return whether the shared gateway already runs here, and has the floating (VRRP) address."""
     try:
         return status.read(config.directory).has_address
     except UnavailableError:

@@ -166,8 +166,8 @@ class ServerQueues(FairQueues[Message]):
     def drop_overtaken(self, source: IPv6Address) -> None:
         """Drop a server's queued messages that arrived before the last dequeued one.
 
-        Call this if that message showed a restart. The older ones would look like new
-        subscriptions.
+        Call this when the dequeued message shows that the server has restarted. The older ones
+        would suggest subscriptions that the server no longer has.
         """
         for key, queue in tuple(self._queues.items()):
             for message, arrival in tuple(queue.messages.items()):
@@ -176,17 +176,20 @@ class ServerQueues(FairQueues[Message]):
 
 
 class DataPortQueues(FairQueues[Received]):
-    """The messages of the data port, in two queues for each source.
+    """The fair queues of messages received on the data port: two for each source.
 
-    One is for syncs. They bring the tunnel up, which ends the early packets in the other. A queue
-    may take the whole capacity, because its source may be the NAT or the relay of many peers.
+    Tunnel reset (sync) messages have their own, so that they do not wait behind early packets. A
+    queue may take the whole capacity, because its source may be the NAT or the relay of many peers.
     """
 
     _max_wait_s = MAX_WAIT_S
     _overhead_bytes = MESSAGE_OVERHEAD_BYTES
 
     def __init__(self, counters: Counter[str], secret: bytes) -> None:
-        """``secret`` has up to 32 bytes, and keeps senders from choosing whose queue they share."""
+        """Create empty queues for the data port's messages.
+
+        ``secret`` has up to 32 bytes, and keeps senders from choosing whose queue they share.
+        """
         super().__init__(counters)
         self._secret = secret
 

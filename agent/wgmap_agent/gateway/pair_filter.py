@@ -52,7 +52,7 @@ log = Log("agent.gateway")
 def layout_of(
     interface: str, overlay: Collection[IPNetwork], pools: Collection[IPNetwork]
 ) -> Layout:
-    """Return the filter's ``Layout`` for a device interface, with names unique to this agent."""
+    """Return the names and numbers that the devices' ACL rules use, unique to this agent."""
     digest = zlib.crc32(interface.encode())
     return Layout(interface, f"wgm-p{digest:08x}", group_of(interface), overlay, pools)
 
@@ -78,7 +78,10 @@ class PairFilter(BaseFilter):
         counters: Counter[str],
         flush: Callable[[], None],
     ) -> None:
-        """``flush`` sends the client's queries, and calls ``apply``. Raises NetworkError."""
+        """Open the sockets of the devices' ACL filter. Raises NetworkError.
+
+        ``flush`` sends the pending lookups to the map servers, and calls ``apply``.
+        """
         super().__init__(pairs)
         self._layout = layout
         self._problems = problems
@@ -93,9 +96,9 @@ class PairFilter(BaseFilter):
         self._path_error: NetworkError | UnavailableError | None = None
 
     async def start(self, network: Network, *, has_policy: bool) -> None:
-        """Take over the tables of a former run. Raises NetworkError.
+        """Take over the nftables ACL tables of the previous run. Raises NetworkError.
 
-        ``has_policy`` is the host's last knowledge, which counts until a server answers.
+        ``has_policy`` says whether the tenant last had a policy, and holds until a server answers.
         """
         self.adopt(self._tables.read_grants(), has_policy=has_policy)
         await self._repair_path(network)
@@ -108,14 +111,14 @@ class PairFilter(BaseFilter):
         self._problems.remove(NO_FILTER)
 
     async def maintain(self, network: Network) -> NoReturn:
-        """Repair the ACL tables and the first packets' path, and expire idle address pairs."""
+        """Keep the ACL tables and packet reinjection working, and expire idle pairs, forever."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._tables.keep(self._repair_tables, log.warning))
             await self._check_forever(network)
         raise AssertionError
 
     async def repair_before_stop(self) -> None:
-        """See ``TableOwner.repair_before_stop``."""
+        """Repair the ACL tables at shutdown, or a recent flush would outlast the agent."""
         await self._tables.repair_before_stop()
 
     async def _repair_tables(self) -> None:
@@ -155,11 +158,14 @@ class PairFilter(BaseFilter):
     # The state of the tables
 
     def is_ready(self) -> bool:
-        """See ``DeviceFilter.is_ready``."""
+        """Return whether the kernel enforces the latest ACL, or the tenant has no policy."""
         return not self._has_policy or (self._is_current and self._path_error is None)
 
     def apply(self) -> None:
-        """Write the changed address pairs, and reinject their packets. Later calls retry."""
+        """Write changed address pairs to the ACL tables, and reinject the packets that waited.
+
+        After a failure, the next call tries again.
+        """
         changed, muted, packets = self._pairs.take_output()
         if muted is not None:
             self._tables.mute(muted)

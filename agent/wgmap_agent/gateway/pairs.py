@@ -121,7 +121,10 @@ class Pairs:
         overlay: Collection[IPNetwork],
         host_at: Callable[[IPAddress], Owner],
     ) -> None:
-        """``host_at`` returns the owner of an address that no device has, or NOBODY."""
+        """Create an empty cache of the ACL's address pairs.
+
+        ``host_at`` returns the owner of an address that no device has, or NOBODY.
+        """
         self.grants: dict[Pair, str] = {}
         self._client = client
         self._timers = timers
@@ -199,7 +202,7 @@ class Pairs:
         return self._host_at(address) if key is None else Owner(key, self._devices[key].prefixes)
 
     def _admit(self, now: float, owner: Owner) -> bool:
-        """Charge a sender for a packet, and return whether it is within its limits."""
+        """Count a packet against its sender's rate and queue limits; return whether it may wait."""
         if not self._packet_limit.allows(owner.name, now):
             self._mute(now, owner)
             return False
@@ -220,7 +223,7 @@ class Pairs:
     # Queries
 
     def _ask(self, now: float) -> None:
-        """Send the queries that the rate limits allow, in round robin over the senders."""
+        """Send the ACL lookups that the rate limits allow, in round robin over the senders."""
         while self._unasked:
             if len(self._asked) >= MAX_QUERIES or not self._query_limit.allows(None, now):
                 if not self._timers.is_set(self._ask):
@@ -263,11 +266,11 @@ class Pairs:
     # Devices
 
     def adopt_device(self, key: bytes, prefixes: Prefixes) -> None:
-        """Take over a device that a former run has admitted. It keeps its pairs."""
+        """Take over a device that the previous run has admitted, keeping its cached grants."""
         self._store_device(key, _Device(prefixes, None))
 
     def set_device(self, key: bytes, prefixes: Prefixes, exit_grants: str) -> None:
-        """Add or change a device. An address that is new to it starts without any pair."""
+        """Add or change a device, and drop the cached grants of addresses that are new to it."""
         former = self._devices.get(key)
         self._forget(set(prefixes).symmetric_difference(former.prefixes if former else ()))
         self._drop_device(key)
@@ -277,7 +280,7 @@ class Pairs:
                 self._judge_exit(pair)
 
     def remove_device(self, key: bytes) -> None:
-        """Remove a device, with the pairs at the addresses that no other device has taken."""
+        """Remove a device, and the cached grants of its addresses that no other device has."""
         self._forget(self._drop_device(key))
 
     def _store_device(self, key: bytes, device: _Device) -> None:
@@ -314,7 +317,7 @@ class Pairs:
             entry.matches = count
 
     def clear(self) -> None:
-        """Forget all pairs."""
+        """Forget all cached address pairs and their grants."""
         for pair in list(self._entries):
             self._remove(pair)
 
@@ -323,7 +326,7 @@ class Pairs:
             self._remove(pair)
 
     def _pairs_in(self, prefixes: Iterable[IPNetwork]) -> list[Pair]:
-        """Return the pairs with an address in some prefixes, in a deterministic order."""
+        """Return the (client, server) pairs with an address in these prefixes, in a fixed order."""
         found = (pairs for prefix in prefixes for _, pairs in self._by_address.inside(prefix))
         return sorted(set(chain.from_iterable(found)))
 

@@ -126,7 +126,10 @@ class Resolver(DnsSockets):
         self._relay.send(relay_id + data[_ID_BYTES:], (str(self._address), DNS_PORT))
 
     def _on_relayed_reply(self, data: bytes, source: udp.SocketAddress) -> None:
-        """Pass on a reply from the DNS port, from which no ordinary user can send."""
+        """Pass the local resolver's DNS reply on to the device that asked.
+
+        It must come from port 53, from which no ordinary user can send.
+        """
         if source[1] == DNS_PORT and (relayed := self._relayed.pop(data[:_ID_BYTES], None)):
             client, query_id = relayed
             self._send(query_id + data[_ID_BYTES:], client)

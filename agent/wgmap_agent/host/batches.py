@@ -14,9 +14,9 @@ T = TypeVar("T")
 
 
 def read_batch(receive: Callable[[], T | None]) -> Iterator[T]:
-    """Yield items until ``receive`` returns None, or the batch reaches a limit.
+    """Yield items from ``receive`` until it returns None, or a count or CPU time limit is reached.
 
-    The caller's work on the items counts. The first item is always read.
+    The CPU time includes the caller's work on the items. The first item is always read.
     """
     end = thread_time() + MAX_CPU_S
     for _ in range(MAX_ITEMS):
@@ -50,17 +50,17 @@ class Readers:
         self._first_batch_at: float | None = None  # of this iteration, if a pause follows it
 
     def add(self, source: Source, read: Callable[[], None]) -> None:
-        """Watch a source. ``read`` handles one batch."""
+        """Watch a socket or device, and call ``read`` to handle a batch whenever it has input."""
         self._reads[source] = read
         self._loop.add_reader(source, self._on_input, read)
 
     def remove(self, source: Source) -> None:
-        """Stop watching a source, also during a pause."""
+        """Stop watching a socket or device for input, even while reading is paused."""
         del self._reads[source]
         self._loop.remove_reader(source)
 
     def close(self) -> None:
-        """Stop watching all sources."""
+        """Stop watching all sockets and devices for input."""
         for source in tuple(self._reads):
             self.remove(source)
 

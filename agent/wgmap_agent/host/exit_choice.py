@@ -50,7 +50,10 @@ class ExitChooser:
     """Selects or clears the host's exit node. Nothing else writes that choice."""
 
     def __init__(self, store: Store, running: Callable[[], Loop]) -> None:
-        """Keep ``running``, which returns the current loop or raises UnavailableError."""
+        """Store the state directory, and a function that returns the agent's current ``Loop``.
+
+        That function, ``running``, raises UnavailableError while no loop runs.
+        """
         self._store = store
         self._running = running
         self._lock = asyncio.Lock()
@@ -88,7 +91,7 @@ class ExitChooser:
     async def follow(self) -> NoReturn:
         """Re-resolve the exit node's name regularly, since an operator may give it to another peer.
 
-        The name is resolved at once when another peer has the address.
+        The name is also resolved at once when the exit's address passes to another peer.
         """
         asked_at = -inf
         asked_about = None

@@ -46,19 +46,19 @@ class PacketPath(Protocol):
     apply_lock: asyncio.Lock
 
     def flush(self) -> None:
-        """Send the core's replies, and schedule its effects."""
+        """Send the core's packets and messages now, and schedule its kernel and disk changes."""
 
     async def apply(self) -> None:
-        """Apply the core's effects, and pass the slow ones to ``KernelSync.queue``."""
+        """Apply the core's pending changes, but only queue those of links, routes and rules."""
 
     def follow_deadline(self) -> None:
         """Set the timer for the core's next deadline."""
 
     def report_failure(self, *changes: StateChange) -> AbstractContextManager[None]:
-        """Tell the core if the block fails to apply these changes."""
+        """Return a context manager that tells the core if applying these kernel changes fails."""
 
     def end_if_interface_is_gone(self, code: int | None) -> None:
-        """End the loop if an ``errno`` says that one of its interfaces was removed."""
+        """End the agent's loop if an ``errno`` says that one of its interfaces was removed."""
 
 
 class KernelSync:
@@ -81,7 +81,11 @@ class KernelSync:
         compute_base: Callable[[], Awaitable[tuple[desired.Underlay, State]]],
         on_role: Callable[[membership.Role], None],
     ) -> None:
-        """``on_role`` gets each new role of the host, once the kernel has been set up for it."""
+        """Store the arguments; ``open`` does the first read of the kernel.
+
+        ``on_role`` is called with each new role of the host (its group, and whether it is the
+        holder or an exit node), once the kernel has been set up for it.
+        """
         self._path = path
         self._config = config
         self._kernel = kernel
@@ -105,7 +109,10 @@ class KernelSync:
         self._next_scan_at = self._next_full_read_at
 
     async def open(self) -> None:
-        """Compute the first base state, with which the core is made. Raises NetworkError."""
+        """Compute, before the core starts, the links, routes and rules needed without any tunnel.
+
+        Raises NetworkError.
+        """
         self.underlay, self.base = await self._compute_base()
 
     async def run(self) -> NoReturn:
@@ -128,17 +135,17 @@ class KernelSync:
             self._path.follow_deadline()
 
     def is_busy(self) -> bool:
-        """Return whether a scan or a change is in progress."""
+        """Return whether the kernel's links, routes or rules are being read or changed now."""
         return self._lock.locked()
 
     def has_work(self) -> bool:
-        """Return whether a scan or a change is in progress, or about to begin."""
+        """Return whether a read or change of the kernel's network state is running or about to."""
         return self.is_busy() or self._work_due.is_set()
 
     # Changes
 
     def queue(self, changes: list[StateChange]) -> None:
-        """Queue changes of links, routes and rules. Each replaces an older change of its entry."""
+        """Queue changes of links, routes and rules, replacing older ones of the same object."""
         for change in order_changes(changes):
             entry = change.kind, change.name
             # The newer change takes its own place in the order.
@@ -151,16 +158,17 @@ class KernelSync:
             self._work_due.set()
 
     async def apply_everything(self) -> None:
-        """Apply the core's pending output, and wait for the slow changes too."""
+        """Apply the core's pending changes, and also wait for those of links, routes and rules."""
         async with self._lock:
             await self._path.apply()
             await self._apply_changes()
             await self._apply_tunnel_routes(len(self._tunnel_routes))
 
     async def repair_before_stop(self) -> None:
-        """Scan at once if another program has changed our state. ``apply_everything`` must follow.
+        """Before the agent stops, plan repairs if another program has changed its kernel state.
 
-        The owned twins end with the process, so a flushed table must be back before that.
+        ``apply_everything`` must follow. The flush-proof copies of the nftables tables vanish with
+        the process, so a flushed table must be restored before that.
         """
         async with self._lock:
             self.on_kernel_event()
@@ -172,7 +180,7 @@ class KernelSync:
             await self._apply_oldest(self._changes)
 
     async def _apply_tunnel_routes(self, limit: int) -> None:
-        """Apply up to ``limit`` of the queued routes, and leave the rest to the next round."""
+        """Apply up to ``limit`` queued changes of tunnel routes; ``run`` does the rest later."""
         for _ in range(limit):
             if self._tunnel_routes:
                 await self._apply_oldest(self._tunnel_routes)
@@ -193,7 +201,7 @@ class KernelSync:
             self.schedule_scan(changed)
 
     def schedule_scan(self, changed: Changed) -> None:
-        """Scan soon; ``changed`` says how much of the kernel's state has to be read."""
+        """Schedule a re-read of the kernel's network state. ``changed`` says how much to read."""
         self._changed = max(self._changed, changed)
         delay_s = SETTLE_S
         if changed is Changed.FOREIGN_ROUTES:
@@ -202,12 +210,12 @@ class KernelSync:
         asyncio.get_running_loop().call_later(delay_s, self._work_due.set)
 
     def follow_config(self, config: AgentConfig) -> None:
-        """Schedule a scan and a role update after ``control.port`` has changed."""
+        """Adopt a configuration with a new ``control.port``, and schedule the kernel's update."""
         self._config = config
         self.schedule_scan(Changed.STATE)
 
     def follow_core(self) -> None:
-        """Schedule the work that is due if the core has learned of servers, a policy or a role."""
+        """Schedule a kernel update if the map servers, the policy or the group's holder changed."""
         # Each server needs a relay address and route, and the route to it ranks our addresses.
         inputs = self._saved.servers, self._saved.resolved, self._saved.has_policy
         if inputs != self._inputs or self._is_base_for_holder != self._saved.is_holder:
@@ -217,7 +225,7 @@ class KernelSync:
             self._work_due.set()  # Each round of ``run`` reports the role.
 
     async def _scan(self) -> None:
-        """Recompute the base state, and pass the kernel's state to the core.
+        """Recompute the desired links, routes and rules, and pass the kernel's state to the core.
 
         If only other programs' routes have changed, just the underlay is read.
         """
@@ -270,12 +278,15 @@ class KernelSync:
     # The host's role
 
     def follow_floating_address(self) -> None:
-        """Tell the core whether the host has its group's address, after each new base state."""
+        """Tell the core whether this host currently has its group's floating (VRRP) address."""
         self._path.agent.on_group_address(now(), has_address=self.underlay.has_floating_address)
         self._is_base_for_holder = self._saved.is_holder
 
     def report_role(self) -> None:
-        """Call ``on_role`` if the role has changed. The queued changes must be applied before."""
+        """Call ``on_role`` if the host's group, holder or exit status, or configuration changed.
+
+        The queued kernel changes must have been applied before.
+        """
         agent = self._path.agent
         group = agent.identity.group
         is_holder = group is not None and self._is_base_for_holder

@@ -43,7 +43,7 @@ def first_priority(host_rules: Iterable[Rule]) -> int:
 
 
 def server_interfaces(host_rules: Iterable[Rule]) -> set[str]:
-    """Return the interfaces of a map server on this host, which has a blackhole rule for each."""
+    """Return the interfaces of a map server on this same host, found by its blackhole ip rules."""
     return {
         rule.input_interface
         for rule in host_rules

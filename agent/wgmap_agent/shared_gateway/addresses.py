@@ -31,7 +31,7 @@ class Link(NamedTuple):
     tenant_address: IPv4Address
 
     def machine_commands(self, namespace: str) -> list[str]:
-        """Return the lines for ``ip -batch`` that create the link, to a namespace's name or PID."""
+        """Return the ``ip -batch`` lines that link the machine to a namespace, by name or PID."""
         inner = f"{self.name}-in"
         peer = f"name {inner} address {HARDWARE_ADDRESS}"
         return [
@@ -42,7 +42,7 @@ class Link(NamedTuple):
         ]
 
     def tenant_commands(self) -> list[str]:
-        """Return the lines for ``ip -batch`` that then set up the inside of the namespace."""
+        """Return the ``ip -batch`` lines that configure the link inside the tenant's namespace."""
         return [
             "link set lo up",
             f"link set {_NEW_INTERFACE} name {TENANT_INTERFACE}",

@@ -22,7 +22,10 @@ class Api:
     """A blocking client of the map servers' API, for one thread. Its methods raise WgmapError."""
 
     def __init__(self, config: TenantsConfig, key: PublicKey) -> None:
-        """``key`` is the public half of the machine's secret. Raises ConfigError."""
+        """Create the HTTP client for the map servers' API. Raises ConfigError.
+
+        ``key`` is the public key of the secret from which the machine derives its tenants' keys.
+        """
         self._config = config
         self._key = key
         targets = url_targets(config.servers, config.ca_file)

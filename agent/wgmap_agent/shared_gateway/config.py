@@ -15,7 +15,7 @@ _SHARES = Shares()
 
 
 class TenantsConfig(DocumentedSection):
-    """The whole file."""
+    """All settings in the configuration file of a shared gateway's machine."""
 
     gateway: NameField
     """Name of the shared gateway."""

@@ -50,8 +50,8 @@ class _Tenant:
     def can_use(self, installed: Version) -> bool:
         """Return whether a slot may keep its namespace and state for this tenant.
 
-        A tenant can cause its own refusal, and gets no new files then. Its old ones must outlast
-        neither a release nor a setting of the machine, such as the bound on rights.
+        A tenant can make its entry in the servers' list unusable, and then gets no new files. It
+        keeps its old ones only until the software release or a setting of the machine changes.
         """
         if installed.tenant != self.wanted.tenant:
             return False
@@ -61,14 +61,21 @@ class _Tenant:
 
 
 class Core:
-    """Decides which tenants to start, check and remove. It removes none before it has a list."""
+    """Decides which tenants to start, check and remove on a shared gateway's machine.
+
+    It removes none before it has the map servers' list of tenants.
+    """
 
     def __init__(self) -> None:
         self._tenants: dict[int, _Tenant] = {}
         self._has_list = False
 
     def on_list(self, wanted: Mapping[int, Version], refusals: Mapping[int, str]) -> None:
-        """Adopt a new list of tenants. A refused tenant keeps its slot while its basis stays."""
+        """Adopt the map servers' new list of the tenants that this machine must serve.
+
+        ``refusals`` says, by slot, why a tenant's entry is unusable. Such a tenant keeps what is
+        installed until the software release or the machine's settings change.
+        """
         known = self._tenants
         self._tenants = {}
         self._has_list = True
@@ -81,7 +88,7 @@ class Core:
             self._tenants[slot] = tenant
 
     def removals(self, installed: Mapping[int, Version]) -> list[int]:
-        """Return the slots to empty, because they hold anything but their listed tenant."""
+        """Return the slots to empty: their tenant is no longer listed, or needs a fresh slot."""
         if not self._has_list:
             return []
         return [

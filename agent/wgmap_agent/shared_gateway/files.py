@@ -40,9 +40,11 @@ def make_files(
     resolvers: Iterable[IPAddress],
     max_age_hours: float | None = None,
 ) -> Files:
-    """Return a tenant's files for one seat. Raises ConfigError if its entry cannot be used.
+    """Return the configuration and key files of a tenant's gateway on the machine in ``seat``.
 
-    ``max_age_hours`` is the bound on the rights of its peers and devices, if they have one.
+    ``max_age_hours``, if set, limits how long its peers and devices keep their access without
+    confirmation by a map server. Raises ConfigError if the servers' entry for the tenant is
+    unusable.
     """
     credentials = None
     try:
@@ -84,7 +86,7 @@ def make_files(
 def _settings(identity: Identity, domain: str, *, is_signed: bool) -> dict[str, Any]:
     """Return the configuration of a tenant's agent.
 
-    Its namespace has no other traffic to protect, so it consents to public prefixes in tunnels.
+    It allows public prefixes in the overlay, since the namespace has no other traffic to hijack.
     """
     agent = {
         "state_dir": str(HOME / STATE),
@@ -107,7 +109,10 @@ def _settings(identity: Identity, domain: str, *, is_signed: bool) -> dict[str, 
 def _check_certificate(
     credentials: Credentials, control_key: PrivateKey, config: AgentConfig
 ) -> None:
-    """Refuse files with which the agent would not start, so that a running one stays."""
+    """Raise ConfigError if a tenant's agent would refuse to start with this certificate.
+
+    The new files are then not installed, so a running agent keeps running.
+    """
     try:
         own = Trust(credentials, control_key.reveal()).own
     except UntrustedError as error:
@@ -117,11 +122,11 @@ def _check_certificate(
 
 
 def certified_digest(files: Files) -> str:
-    """Return a value that changes whenever a slot must be emptied; "" for an unsigned tenant.
+    """Return a hash of a signed tenant's certified settings; "" for an unsigned tenant.
 
-    A slot's data key has a proof, so no agent with another signer, with none, or with an older
-    certificate may inherit it. Hence a slot gets its credentials only once, and settings that
-    may need another certificate get a new slot. The gateway key follows from the signer.
+    When it changes, the slot is emptied and made anew. The slot's data key is signed under the
+    host's certificate, so no agent with another signer, with none, or with an older certificate may
+    inherit that key. The hash covers the signer through the gateway key, which is derived from it.
     """
     if TRUST not in files:
         return ""
@@ -132,7 +137,7 @@ def certified_digest(files: Files) -> str:
 
 
 def settings_digest(resolvers: Sequence[IPAddress], max_age_hours: float | None) -> str:
-    """Return a value that changes with the machine's settings that ``make_files`` takes."""
+    """Return a hash of the machine's own settings that go into every tenant's files."""
     return hashlib.sha256(repr((resolvers, max_age_hours)).encode()).hexdigest()
 
 

@@ -50,7 +50,7 @@ class FloatingAddress:
         await self._pass_on()
 
     async def follow_change(self) -> None:
-        """Start to update all slots, and return after the machine's next network change."""
+        """Start to mirror the floating address into all slots; then wait for a network change."""
         with ChangeListener() as changes:
             await self._pass_on()
             await asyncio.sleep(GAP_S)

@@ -79,7 +79,10 @@ class Tenant(NamedTuple):
 
 
 class Shares(NamedTuple):
-    """The limits of each tenant. The rates hold for each port and the exit, in each direction."""
+    """The limits on each tenant's bandwidth, packet rate and connections to the Internet.
+
+    The rates apply separately to each of its UDP ports and its Internet exit, in each direction.
+    """
 
     megabits_per_s: int = 200
     packets_per_s: int = 25_000
@@ -90,7 +93,7 @@ DNS_SHARES = Shares(megabits_per_s=5, packets_per_s=1_000)
 
 
 class Machine(NamedTuple):
-    """The addresses and settings of a machine.
+    """The addresses and settings of a shared gateway's machine that its nftables rules need.
 
     In private and connected networks, the tenants' ports reach only the ``servers`` and the
     ``client_networks``. A packet from there opens no return path, because its source may be forged.
@@ -111,7 +114,10 @@ def render(
     connected: Collection[IPNetwork],
     limits: connections.Limits,
 ) -> str:
-    """Return the machine's table as nft text, without counters. ``epochs`` has all tenants."""
+    """Return the machine's nftables table as nft text, without the counters' declarations.
+
+    ``epochs`` maps every tenant to the random ID that is part of its counters' names.
+    """
     floating = ip_network(machine.floating_address)
     closed = [each for each in (*NON_PUBLIC, *connected, floating) if each.version == 4]
     return (
@@ -150,7 +156,11 @@ def counter_name(counter: str, tenant_id: str, epoch: str) -> str:
 
 
 def unknown_sessions(tenants: Iterable[Tenant]) -> str:
-    """Return the set of tenants whose WireGuard sessions may predate the table's records."""
+    """Return the nft text of a set of tenants whose WireGuard sessions the table has not recorded.
+
+    Their sessions are older than the table, so their data passes without a known session index
+    until the elements time out.
+    """
     addresses = ", ".join(str(tenant.address) for tenant in tenants)
     elements = f"elements = {{ {addresses} }};" if addresses else ""
     return f"set unknown_sessions {{ type ipv4_addr; timeout {SESSION_S}s; {elements} }}\n"
@@ -159,7 +169,7 @@ def unknown_sessions(tenants: Iterable[Tenant]) -> str:
 def _isolation_chains() -> str:
     """Return the chains that isolate tenants, and drop packets not marked as admitted.
 
-    Their twin survives a flush.
+    They are also copied to a table owned by this process, which survives ``nft flush ruleset``.
     """
     is_not_admitted = f"meta mark & {_ADMITTED:#x} == 0"
     return (
@@ -297,7 +307,7 @@ def _session_chains() -> str:
 
 
 def _in_session(index: str) -> str:
-    """Return the match for a WireGuard session index that the destination port has announced."""
+    """Return the nftables match for a packet with the index of a known WireGuard session."""
     return f"ip daddr . udp dport . {index} @sessions"
 
 
@@ -322,7 +332,10 @@ def _tunnel_chains(port: str, shares: Shares) -> str:
 
 
 def _server_chain(name: str, servers: Iterable[Endpoint]) -> str:
-    """Return a chain that rate-limits a tenant's handshakes, probes and searches to servers."""
+    """Return a chain that rate-limits a tenant's unauthenticated requests to each map server.
+
+    These are WireGuard handshakes, NAT probes and searches for servers.
+    """
     addresses = sorted({str(address) for address, _ in servers if address.version == 4})
     request = f"meta l4proto udp {_TYPE} {{ 1, {nat_probe.PROBE}, {search.QUERY} }} ip daddr"
     pair = "ip saddr . ip daddr"
@@ -370,10 +383,10 @@ def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
 
 
 def _device_chains(shares: Shares) -> str:
-    """Return the chains for the devices' port.
+    """Return the chains that rate-limit and count traffic at the UDP port for a tenant's devices.
 
-    Data pass and count only in a session. Arriving handshakes, and the cookies that a flood of them
-    causes, count as other bytes.
+    Data packets pass, and count as gateway traffic, only in a WireGuard session. Arriving
+    handshakes, and the cookie replies that a flood of them causes, go to the "other" counters.
     """
     return (
         _share_chain("gateway_in", shares, "goto count_gateway_in")
@@ -440,7 +453,10 @@ def _exit_chains(machine: Machine, tenants: Iterable[Tenant], closed: Collection
 
 
 def _resolver_chains(resolvers: Collection[IPv4Address]) -> str:
-    """Return the chains for DNS queries. They use the exit's NAT and connections."""
+    """Return the chains that admit and rate-limit tenants' queries to the machine's DNS servers.
+
+    The queries use the same NAT and conntrack quota as a tenant's traffic to the Internet.
+    """
     addresses = sorted(set(map(str, resolvers)))
     query = "meta l4proto { tcp, udp } th dport 53 ip daddr"
     reply = "meta l4proto { tcp, udp } th sport 53 ip saddr"

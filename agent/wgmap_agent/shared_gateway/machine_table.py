@@ -1,7 +1,7 @@
-"""The machine's nftables table in the kernel, with the tenants' counters.
+"""The machine's nftables table in the kernel, with the tenants' traffic counters.
 
-The table stays while the supervisor is stopped. A counter's name has its epoch, so the kernel has
-all state, and a counter that was lost returns with another epoch.
+The table stays while the supervisor is stopped. A counter's name contains a random ID, its *epoch*.
+A counter that was lost is recreated with another epoch, so that readers can tell that it restarted.
 """
 
 import secrets
@@ -37,10 +37,10 @@ class MachineTable(Rules):
         self._initial_state = ""  # declarations that are written with the rules, but not compared
 
     def fit(self, machine: Machine, tenants: Iterable[Tenant]) -> dict[str, TenantBytes]:
-        """Make the table serve exactly these tenants. Return the final counters of all others.
+        """Make the nftables table serve exactly these tenants; return removed ones' last counters.
 
-        It compares before it writes. Call it before a tenant's link is made, and every few seconds
-        to follow the machine's networks. The caller enables IPv4 forwarding.
+        It writes only if something differs. Call it before a tenant's link is made, and every few
+        seconds to follow the machine's networks. The caller enables IPv4 forwarding.
         """
         found = self.read_counters()
         counters = {

@@ -81,7 +81,10 @@ def end_process(pid: int, number: signal.Signals) -> None:
 
 
 def _start_time(pid: int) -> int | None:
-    """Return a process's start time, which reveals a reused PID. A zombie is reaped: None."""
+    """Return a process's start time, which reveals a reused PID. For a zombie, return None.
+
+    A zombie that is our own child is also reaped.
+    """
     fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     if fields[0] != b"Z":
         return int(fields[_START_TIME])

@@ -31,7 +31,7 @@ _TUN_DEVICE = os.makedev(10, 200)
 
 
 def command(program: str) -> list[str]:
-    """Return the command line of one of ``launcher.PROGRAMS``."""
+    """Return the command line of a tenant's program: its agent, or its resolver (dnsmasq)."""
     if program == "agent":
         return [str(Path(sys.argv[0]).absolute()), "run", "--config", str(HOME / AGENT_CONFIG)]
     # Empty names keep dnsmasq from changing its user and group: the namespace has no others.
@@ -56,10 +56,10 @@ def run(directory: Path, argv: Sequence[str], *, is_agent: bool = False) -> NoRe
 
 
 def _link_identity() -> None:
-    """Let the agent start with the identity from the supervisor's list, which has today's servers.
+    """Point the identity file in a tenant's state directory at the supervisor's copy, by symlink.
 
-    An agent replaces the link when it follows a change. The tenant's user restores it, because root
-    opens no path in the state.
+    That copy has the current map servers. A running agent replaces the symlink when it saves a
+    change. This runs as the tenant's user, because root opens no path in that directory.
     """
     link = HOME / STATE / IDENTITY
     link.unlink(missing_ok=True)
@@ -95,7 +95,10 @@ def _mount_files(directory: Path) -> None:
 
 
 def _expose_program_path() -> None:
-    """Hide each private directory above this program, such as /root, except for the program."""
+    """Make Python and wgmap readable in the sandbox, even below a private directory such as /root.
+
+    The private directory is covered with a tmpfs, and only Python's paths are mounted back.
+    """
     paths = {Path(name).resolve() for name in (sys.prefix, sys.base_prefix, *sys.path)}
     descriptors = {path: os.open(path, os.O_PATH) for path in sorted(paths) if path.is_dir()}
     for path, descriptor in descriptors.items():

@@ -49,11 +49,11 @@ class Slots:
         return self._config.directory / str(slot)
 
     def uid(self, slot: int) -> int:
-        """Return the machine's user and group ID for root in a slot."""
+        """Return the user and group ID on the machine to which root in a slot's namespace maps."""
         return self._config.first_uid + slot
 
     def installed(self) -> dict[int, Version]:
-        """Return the installed ``Version`` of each slot of which anything exists."""
+        """Return what is installed (tenant ID and digests) in each slot, even a half-made one."""
         names = (path.name for path in self._config.directory.iterdir())
         return {slot: self._version(slot) for slot in map(int, filter(str.isdecimal, names))}
 

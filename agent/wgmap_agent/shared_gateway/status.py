@@ -1,4 +1,4 @@
-"""The supervisor's status, which it keeps in a file. Its lock on the directory shows it runs."""
+"""The status file of a shared gateway's supervisor, and the lock that shows that it is running."""
 
 import fcntl
 import os

@@ -58,7 +58,7 @@ log = Log("tenants")
 
 
 class Plan(NamedTuple):
-    """The servers' list of tenants, with the files and refusals derived from it, by slot."""
+    """The servers' list of tenants, and by slot, each one's files or why they cannot be made."""
 
     listed: TenantList
     machine: Machine
@@ -118,7 +118,10 @@ class Supervisor:
     """The supervisor's periodic jobs and their shared state. Blocking work runs in threads."""
 
     def __init__(self, config: TenantsConfig, network: Network, table: MachineTable) -> None:
-        """Raise ConfigError if a file of the configuration cannot be used."""
+        """Load the machine's key and its saved list of tenants, and create the API clients.
+
+        Raises ConfigError if a file that the configuration names cannot be used.
+        """
         self._config = config
         self._table = table
         self._key = keyfile.load(config.key_file)
@@ -254,7 +257,10 @@ class Supervisor:
     # The slots
 
     async def _reconcile(self) -> None:
-        """Reconcile the slots with the plan. A link exists only while the table has its tenant."""
+        """Remove, check and start tenants, so that the slots match the servers' list of tenants.
+
+        A tenant's veth link exists only while the machine's nftables table has rules for it.
+        """
         plan = self._next_plan
         if plan is None:
             return

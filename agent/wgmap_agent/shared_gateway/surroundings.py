@@ -44,7 +44,10 @@ def system_resolvers() -> tuple[IPv4Address, ...]:
 
 
 def _servers(listed: TenantList) -> list[HostPort]:
-    """Return the endpoints in the first valid identity. All identities have the same servers."""
+    """Return the map servers' endpoints, from the first valid identity file in the tenant list.
+
+    All tenants' identity files name the same servers.
+    """
     for member in (member for tenant in listed.tenants for member in tenant.members):
         with suppress(ConfigError):
             identity = parse(member.identity.encode(), Identity, "identity")

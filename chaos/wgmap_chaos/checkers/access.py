@@ -32,7 +32,11 @@ def check(history: History) -> Result:
 
 
 def closings(history: History, flow: Flow) -> Iterator[tuple[float, float]]:
-    """Yield each period from an acknowledged denial of a flow to the next attempt to allow it."""
+    """Yield each period in which a test flow must be blocked, as (start, end).
+
+    It starts when a port's closing or a device's revocation is acknowledged, and ends with the
+    next attempt to allow the flow.
+    """
     if flow.role is FlowRole.TOGGLED:
         openings = [call.begun for call in history.of(Op.OPEN)]
         for closing in history.of(Op.CLOSE, Outcome.OK):
@@ -59,7 +63,10 @@ def _closed_periods(
 def _split_at_rewinds(
     history: History, flow: Flow, since: float, until: float
 ) -> Iterator[tuple[float, float]]:
-    """Split a period where the filtering host boots from an old disk, and so has old rules."""
+    """Yield the parts of a period, split wherever a host that filters the flow gets an old disk.
+
+    The restored disk has old access rules, so the host may forward blocked packets again.
+    """
     filters = {flow.target, *flow.gateways}
     for fault in history.faults:
         is_rewound = fault.effect.rewinds_disk and filters & {*fault.effect.targets}

@@ -58,7 +58,7 @@ def check(history: History) -> list[Result]:
 
 
 def _completion(history: History) -> Result:
-    """Check that the run completed. A step that timed out is a violation of progress."""
+    """Check that the chaos run reached its end; a wait that timed out counts as a violation."""
     stuck = (Violation(abort.error, abort.at) for abort in history.aborts if abort.is_stuck)
     played = len({fault.round for fault in history.faults})
     description = f"servers told their final state, after {played} rounds"

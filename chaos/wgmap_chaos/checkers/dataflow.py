@@ -29,9 +29,10 @@ def check(history: History) -> Result:
 
 
 def _undisturbed_periods(history: History, log: PacketLog) -> Iterator[tuple[float, float]]:
-    """Yield the periods between the rounds that disturb a flow.
+    """Yield the periods in which no fault was allowed to cost a test flow any packets.
 
-    Each ends with the last packet that arrived in it, because a fault also hits those in transit.
+    Each ends with the last packet that arrived before the next such fault, because a fault also
+    hits the packets in transit.
     """
     if not history.rounds:
         return

@@ -50,7 +50,7 @@ def _lost_writes(history: History, final: Final) -> Iterator[Violation]:
 
 
 def newest(history: History) -> dict[str, Call]:
-    """Return the acknowledged registration with the highest number for each unrevoked EID."""
+    """Return the latest acknowledged registration of each EID whose peer was not revoked."""
     revoked = {call.key for call in history.of(Op.REVOKE)}
     highest: dict[str, Call] = {}
     for call in history.of(Op.REGISTER, Outcome.OK):

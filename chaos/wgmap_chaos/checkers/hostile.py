@@ -17,7 +17,10 @@ MAX_PREFIXES = 128  # the limit of a server's message about one peer
 
 
 def check(history: History) -> Result:
-    """Check each pair of a hostile peer and an agent. It counts if the agent had installed it."""
+    """Check that no agent gave a hostile peer too many prefixes, or reinstalled a revoked one.
+
+    The result counts how often an agent had installed a hostile peer and then dropped it.
+    """
     checked = 0
     violations: list[Violation] = []
     by_agent = defaultdict[str, list[DeviceDump]](list)

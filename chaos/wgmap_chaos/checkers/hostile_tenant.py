@@ -1,4 +1,7 @@
-"""Checks that no tenant's attack crashes an API handler. ``progress`` checks service to others."""
+"""Checks that no request of the hostile tenant crashes an API handler (HTTP status 500).
+
+The checker ``progress`` verifies that the other tenants are still served.
+"""
 
 from http import HTTPStatus
 
@@ -7,9 +10,10 @@ from wgmap_chaos.history.history import History
 
 
 def check(history: History) -> Result:
-    """Check all attack bursts. An attack counts once a server has done the work that it targets.
+    """Report each burst of the hostile tenant's requests that got the HTTP status 500.
 
-    Only the second half of the run counts, to reveal a hostile tenant that a fault has silenced.
+    The result also counts the kinds of attack that a server processed in the second half of the
+    run. A low count reveals that a fault has stopped the attacks.
     """
     middle = (history.run.begun + history.declared_until) / 2
     served = {each.attack for each in history.volleys if not each.error and each.at > middle}

@@ -1,11 +1,11 @@
-"""Liveness: every effect that a stage of a round requires has occurred by the end of that stage.
+"""Checks liveness: operations succeed and changes take effect, during faults and after them.
 
-A stage is the hold, while the faults are active, or the recovery after their heal. A run ends a
-stage when ``expectations`` has nothing pending, or at the one timeout that means "stuck". So the
-run and its verdict use the same function, and there is no other time limit.
+Each round of faults has two stages: the hold, while the faults are active, and the recovery after
+they are healed. During the hold, an event is required if the faults leave a quorum and the hosts
+that it needs. During the recovery, every event is required.
 
-During a hold, an effect is required if the faults leave a quorum and the hosts that it needs. After
-the heal, every effect is required.
+A run ends a stage when ``expectations`` has nothing pending, or at the one timeout that means
+"stuck". So the run and its verdict use the same function, and there is no other time limit.
 """
 
 from collections import defaultdict
@@ -35,7 +35,10 @@ NOTIFICATION = "a subscriber is notified"
 
 
 class Expectation(NamedTuple):
-    """An effect that must occur in a stage. The first three fields identify it across stages."""
+    """An event that must occur during faults or the recovery, such as a flow delivering packets.
+
+    The first three fields identify it, so that an event that is expected twice is counted once.
+    """
 
     operation: str
     subject: str
@@ -45,7 +48,7 @@ class Expectation(NamedTuple):
 
 
 class _Scope:
-    """The part of the lab that the active faults of a stage leave working."""
+    """The servers and hosts of the lab that the currently injected faults leave working."""
 
     def __init__(self, history: History, stage: Stage) -> None:
         run = history.run
@@ -63,18 +66,18 @@ class _Scope:
         return self.has_quorum and has_holder and self._down.isdisjoint(hosts)
 
     def carries(self, flow: Flow) -> bool:
-        """Return whether a flow's path works, or can be repaired."""
+        """Return whether a flow can work despite the faults: its hosts and a quorum are up."""
         return self.leaves((flow.source, flow.target), flow.gateways)
 
 
 def _first_end(stage: Stage, successes: Iterable[tuple[float, float | None]]) -> float | None:
-    """Return the earliest end of the operations (start, end) that lie within a stage."""
+    """Return when the first operation finished that ran wholly within a test phase, or None."""
     ends = (ended for begun, ended in successes if begun >= stage.begun and ended is not None)
     return min((ended for ended in ends if ended <= stage.ended), default=None)
 
 
 def _service(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
-    """Expect each kind of operation in the workload to succeed at least once in the stage."""
+    """Expect each kind of operation to succeed once in a test phase, if the faults allow it."""
     # The port closes again only once its last change has reached every host.
     toggled = [log.flow for log in history.flows.values() if log.flow.role is FlowRole.TOGGLED]
     requires_closing = stage.is_hold and bool(toggled) and all(map(scope.carries, toggled))
@@ -89,7 +92,7 @@ def _service(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectat
 
 
 def _convergence(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
-    """Expect each recovery condition to hold after the faults are healed."""
+    """Expect each health check of the lab to pass after the faults are healed."""
     if not stage.is_hold:
         attempts = (each for each in history.attempts if each.operation == CONVERGENCE)
         yield from _successes(stage, scope, attempts, of_each_subject=True)
@@ -166,7 +169,7 @@ def _revoked_peers(
 
 
 def _last_recovery(history: History, stage: Stage) -> float:
-    """Return the time up to which the previous recovery has already verified all changes."""
+    """Return the time up to which changes were verified after the previous faults were healed."""
     earlier = (each for each in history.stages if not each.is_hold and each.due < stage.due)
     return max((each.due for each in earlier), default=-inf)
 
@@ -195,10 +198,10 @@ def _pushes(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectati
 
 
 def _subscribers(history: History, stage: Stage, since: float) -> dict[str, dict[str, float]]:
-    """Return for each EID the clients that have subscribed in this round, and since when.
+    """Return for each EID the clients that have looked it up since a given time, and when.
 
-    A subscription ends with its responder, and simulated clients, unlike agents, do not renew it.
-    So those at a server that the round may restart, or keep from the log, do not count.
+    Lookups at a server that the current faults may restart or cut off are omitted. A subscription
+    ends with its responder, and simulated clients, unlike agents, do not renew it.
     """
     effects = (each for each in history.effects_of(stage.round) if each.roles or each.down)
     touched = {host for effect in effects for host in effect.minority or effect.targets}
@@ -224,7 +227,11 @@ CHECKERS = {
 
 
 def expectations(history: History, stage: Stage, *checkers: str) -> list[Expectation]:
-    """Return the effects that must occur in a stage, by default those of all checkers."""
+    """Return the events that must occur in a test phase, each with its time if it has occurred.
+
+    A phase (``Stage``) is the time under faults, or the recovery. ``checkers`` selects liveness
+    checks by name; the default is all.
+    """
     scope = _Scope(history, stage)
     return [
         expectation
@@ -234,14 +241,14 @@ def expectations(history: History, stage: Stage, *checkers: str) -> list[Expecta
 
 
 def describe(expectation: Expectation) -> str:
-    """Describe a required effect that has not occurred, for an error message."""
+    """Describe an expected event that has not occurred, for an error message."""
     subject = f" ({expectation.subject})" if expectation.subject else ""
     detail = f": {expectation.detail}" if expectation.detail else ""
     return f"{expectation.operation}{subject}{detail}"
 
 
 def check(history: History) -> Iterator[Result]:
-    """Yield the result of each of ``CHECKERS``, over all stages."""
+    """Yield the result of each liveness check: whether all events that it expects have occurred."""
     for name, checker in CHECKERS.items():
         met = set()
         violations = []

@@ -15,7 +15,7 @@ class Verdict(StrEnum):
 
 
 class Violation(NamedTuple):
-    """A violated guarantee. Its time, if known, identifies the round in which it occurred."""
+    """A violated guarantee, with a description and, if known, the time at which it occurred."""
 
     text: str
     at: float | None = None
@@ -50,7 +50,10 @@ class Result:
 
 
 def verdict_of(results: Iterable[Result]) -> Verdict:
-    """Return the verdict of a run. A violation counts even if the run did too little work."""
+    """Return a run's verdict: held, broken or not judged.
+
+    Any violation makes it broken, even if the checkers saw too few cases.
+    """
     words = {result.word for result in results}
     if Verdict.BROKEN in words:
         return Verdict.BROKEN

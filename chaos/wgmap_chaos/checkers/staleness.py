@@ -1,4 +1,4 @@
-"""Answers are as fresh as they claim, and no server returns to an older mapping (``freshness``)."""
+"""Checks that answers are within the staleness bound, and never go back to an older mapping."""
 
 from collections import defaultdict
 from math import inf
@@ -53,7 +53,7 @@ def check(history: History) -> Result:
 
 
 def _revocations(history: History) -> dict[str, float]:
-    """Return when each peer's revocation was requested; another checker covers later answers."""
+    """Return the time at which each peer's revocation was first requested, by peer name."""
     return {call.key: call.begun for call in reversed(history.of(Op.REVOKE))}
 
 

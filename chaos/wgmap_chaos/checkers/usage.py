@@ -10,7 +10,7 @@ SPARE_BYTES = 1000  # for the pings before the flows, and ICMP errors after them
 
 
 def check(history: History) -> Result:
-    """Check that no usage reading decreases, and that the last one matches the flows' bytes."""
+    """Check that a tenant's byte counters never decrease, and finally match the traffic sent."""
     if not (history.usages and history.finals):  # Only a whole run ends with the final reports.
         return Result("usage", 0, "readings", tuple(_falls(history)))
     flows = history.flows.values()

@@ -72,7 +72,7 @@ def start(directory: Path, engine: Engine) -> str:
 
 
 def join_customers(lab: Lab, pools: Mapping[str, str]) -> None:
-    """Add the tenants with these pools, and join CUSTOMERS on unenrolled hosts. Raises LabError."""
+    """Add tenants with these address pools, and enrol the hosts in CUSTOMERS. Raises LabError."""
     for tenant, pool in pools.items():
         lab.wgmap("tenant", "add", tenant, f"--pool={pool}", f"--description={COMPANIES[tenant]}")
     for host, (tenant, name, tags) in zip(lab.file.hosts, CUSTOMERS, strict=False):

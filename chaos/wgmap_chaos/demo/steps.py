@@ -44,7 +44,7 @@ class Demo:
     """
 
     def __init__(self, lab: Lab, report: Callable[[str], None]) -> None:
-        """``report`` prints one line."""
+        """Prepare the demo in a running lab; ``report`` is called to print each line of output."""
         self._lab = lab
         self._report = report
         self._agents = lab.file.agents
@@ -93,7 +93,10 @@ class Demo:
             self.check(f"{title}: {error}", held=False)
 
     def _meet_by_name(self) -> None:
-        """Time a1's first contacts against manual DNS and WireGuard, then drop the tunnels."""
+        """Time a1's first DNS query and ping to each peer, and compare with a static setup.
+
+        The baseline is dnsmasq and hand-configured WireGuard. The tunnels are removed afterwards.
+        """
         lab = self._lab
         source, *new_peers = self._agents
         by_hand_ms = []
@@ -123,7 +126,7 @@ class Demo:
         self.passed(f"wgmap: {median(wgmap_ms):.1f} ms, {ratio:.2f} times as long")
 
     async def _meet_all(self) -> None:
-        """Ping each unknown peer in one address family, and then in the other."""
+        """Ping each other agent from a1, first without a tunnel, then in the other IP version."""
         source, *new_peers = self._agents
         for turn, target in enumerate(new_peers):
             first_eid = target.eids[turn % 2]
@@ -218,7 +221,7 @@ class Demo:
         self.check(f"established flow a1-a2 over {sent} packets: {lost} lost", held=lost == 0)
 
     async def _move_both(self) -> None:
-        """Change all underlay addresses of both ends; the flow must resume by itself."""
+        """Change the underlay addresses of a1 and a2 at once, and wait until their flow resumes."""
         record = self._flow.record
         first = len(record.sent)
         self.timeline.mark("a1 and a2 move")
@@ -299,7 +302,10 @@ class Demo:
         await asyncio.to_thread(self._lab.settle)
 
     async def _steal_server(self) -> None:
-        """Map a2's addresses to an attacker's host. Only an unsigned host is deceived."""
+        """Act as a compromised map server that maps a2's addresses to an attacker's host.
+
+        Checks that this deceives a host that trusts the servers, but none that checks certificates.
+        """
         lab = self._lab
         web, db = self._agents[:2]
         impostor, unsigned = lab.file.hosts
@@ -324,7 +330,7 @@ class Demo:
 
 
 def _until_reply_ms(attempt: Callable[[], float | None]) -> float:
-    """Repeat a query and a ping as an application would, and return the time of all attempts."""
+    """Retry a DNS query and a ping until a reply comes, and return the total time in ms."""
     starts = []
 
     def timed_attempt() -> float | None:
@@ -342,7 +348,7 @@ async def _next_echo(record: FlowRecord, event: str) -> None:
 
 
 async def _probe(connection: Connection, delivered: list[float]) -> None:
-    """Send byte after byte while they arrive, and append the time at which each was sent."""
+    """Send single bytes over a TCP connection until one is lost, and record their send times."""
     sent_at = now()
     while await connection.delivers(STUCK_S):
         delivered.append(sent_at)

@@ -73,7 +73,7 @@ async def compacted_behind(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def quota_reached(lab: Lab, members: Sequence[Member]) -> AsyncIterator[Effect]:
-    """Restart members with a quota that they exceed; their alarm makes all refuse writes."""
+    """Restart etcd members with a tiny storage quota, so that etcd refuses all writes."""
     etcd = lab.etcd
     etcd.extra_flags += (TINY_QUOTA,)
     await _kill(members)

@@ -25,7 +25,7 @@ Inject: TypeAlias = Callable[[Lab, Random], AbstractAsyncContextManager[Effect]]
 
 @dataclass(frozen=True, slots=True)
 class FaultType:
-    """An entry of the catalogue. Two faults of the same ``area`` never run at the same time."""
+    """A kind of fault that a chaos run can inject. Two of the same ``area`` never run together."""
 
     name: str
     area: str  # the part of the lab that it disturbs, such as "servers" or "underlay"

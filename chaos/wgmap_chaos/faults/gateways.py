@@ -31,13 +31,13 @@ async def owner_and_standby(lab: Lab, rng: Random) -> tuple[str, str]:
 
 
 async def last_device(lab: Lab, _rng: Random) -> StockDevice:
-    """Choose the last device, whose revocation is verified against another device's flow."""
+    """Choose the lab's last device as the victim of a revocation."""
     return lab.devices[-1]
 
 
 @asynccontextmanager
 async def failover(failure: Failure, lab: Lab, members: tuple[str, str]) -> AsyncIterator[Effect]:
-    """Fail the first group member, and move the floating address to the second for good."""
+    """Fail one gateway of a group, and move the floating address to another, where it stays."""
     owner, standby = members
     async with failure(lab, owner) as effect:
         await asyncio.to_thread(lab.floating.move, standby)
@@ -46,7 +46,7 @@ async def failover(failure: Failure, lab: Lab, members: tuple[str, str]) -> Asyn
 
 @asynccontextmanager
 async def unharmed(_lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Leave a member running, for a planned failover in which only the floating address moves."""
+    """Do nothing to a gateway: the no-op fault for a planned failover."""
     yield Effect((name,))
 
 
@@ -64,7 +64,7 @@ async def unplugged(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def split_brain(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Give the floating address to a second member too. Afterwards either of the two keeps it."""
+    """Give a group's floating address to two gateways at once; afterwards only one keeps it."""
     members = await owner_and_standby(lab, rng)
     await asyncio.to_thread(lab.floating.add, members[1])
     try:

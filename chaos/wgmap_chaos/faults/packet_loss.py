@@ -55,10 +55,10 @@ class Losses:
 
 
 def match_lisp(message_type: int, *words: tuple[int, int]) -> tuple[str, ...]:
-    """Return the nft expressions for LISP messages that arrive whole or in parts.
+    """Return the nft expressions that match a type of LISP message, whole or fragmented.
 
-    ``words`` have 32 bits each: their offset in the message, in bits, and their value. A message in
-    parts is lost with its first part, which has the index 0 at byte 18.
+    ``words`` are 32-bit values that it must contain, as (offset in bits, value). Of a fragmented
+    message only the first fragment is matched, which has the index 0 at byte 18.
     """
     first_part = f"@th,64,16 0x{parts.MESSAGE.hex()} @th,208,16 0"
     matches = []
@@ -75,7 +75,10 @@ def notifications(agent: AgentEntry) -> list[Loss]:
 
 @contextmanager
 def losing(*losses: Loss) -> Iterator[Losses]:
-    """Install drop rules for the block; only an interface's first is counted. Raises LabError."""
+    """Install nftables rules that drop packets during the block, and yield their counters.
+
+    Only the first rule of each interface is counted. Raises LabError.
+    """
     installed: list[Loss] = []
     try:
         for loss in losses:

@@ -120,19 +120,19 @@ class History:
         return self.runs[0]
 
     def of(self, op: Op, *outcomes: Outcome) -> list[Call]:
-        """Return the calls of one operation, optionally only those with these outcomes."""
+        """Return the recorded requests of one type, such as lookups, optionally by outcome."""
         return [call for call in self._calls_by_op[op] if not outcomes or call.outcome in outcomes]
 
     def faults_of(self, number: int) -> list[Fault]:
-        """Return the faults of a round."""
+        """Return the faults that were injected together in one numbered round of the chaos run."""
         return [fault for fault in self.faults if fault.round == number]
 
     def effects_of(self, number: int) -> list[Effect]:
-        """Return the declared effects of a round's faults."""
+        """Return the damage that each fault of one round of the chaos run is allowed to cause."""
         return [fault.effect for fault in self.faults_of(number)]
 
     def effects_during(self, since: float, until: float) -> list[Effect]:
-        """Return the declared effects of the rounds that overlap a period."""
+        """Return the damage that faults may cause, for the rounds that overlap a period."""
         rounds = (each for each in self.rounds if each.begun <= until and since <= each.ended)
         return [effect for each in rounds for effect in self.effects_of(each.number)]
 
@@ -143,5 +143,8 @@ class History:
 
     @property
     def declared_until(self) -> float:
-        """The end of the last complete round. An aborted round's faults declare no effect."""
+        """The end time of the last completed round of faults.
+
+        Later records cannot be judged, because an aborted round's faults may not be recorded.
+        """
         return self.rounds[-1].ended if self.rounds else self.run.begun

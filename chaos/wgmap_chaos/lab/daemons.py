@@ -35,7 +35,7 @@ class Daemons:
     """
 
     def __init__(self, topology: Topology, deadline: Deadline) -> None:
-        """Give each wait the full timeout of ``deadline``, so that a slow start does not fail."""
+        """Prepare to start a lab's daemons; each wait gets the full timeout of ``deadline``."""
         self._topology = topology
         self._paths = topology.paths
         self._deadline = deadline
@@ -80,7 +80,7 @@ class Daemons:
             self._wait(server, partial(self._all_vote, server), "all servers vote")
 
     def wait_mesh(self) -> None:
-        """Wait until every server reaches all others: two followers may meet seconds later."""
+        """Wait until every map server reaches all other map servers."""
         for server in self._topology.servers:
             self._wait(server, partial(self._reaches_all, server), "it reaches all other servers")
 

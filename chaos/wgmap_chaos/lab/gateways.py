@@ -1,4 +1,4 @@
-"""A lab's group: its networks, its resolvers, its enrolment and its floating address.
+"""Sets up a lab's gateway group: its networks, DNS resolvers, enrolment and floating address.
 
 The lab moves the address itself and runs no keepalived, so that a test decides when it moves.
 """
@@ -34,7 +34,10 @@ _ARP_REQUEST = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1)  # for IPv4 on Ethernet
 
 
 def prepare(topology: Topology) -> None:
-    """Set the members' hosts up as Ansible does, if the lab has a group. Raises LabError."""
+    """Set up the gateways' key, routes, resolvers and floating address. Raises LabError.
+
+    Does nothing if the lab has no gateway group.
+    """
     group = topology.group
     if group is None:
         return
@@ -86,7 +89,7 @@ def make_lan(group: Group) -> None:
 
 
 def _start_resolver(topology: Topology, member: Agent) -> None:
-    """Start dnsmasq, which listens at the gateway's addresses whenever the member has them."""
+    """Start dnsmasq on a gateway host, as the DNS resolver for its devices."""
     argv = [
         "dnsmasq",
         "--keep-in-foreground",

@@ -28,7 +28,7 @@ class UnderlayBridge(_Entry):
 
 
 class HostEntry(_Entry):
-    """The fields that servers and agents share."""
+    """The fields of ``lab.json`` that map servers and agents have in common."""
 
     name: str
     netns: str

@@ -165,7 +165,7 @@ class Wire:
         heapq.heappush(self._heap, _QueuedFrame(due, self._order, pair, frame))
 
     def due(self, now: float) -> Iterator[tuple[int, bytes]]:
-        """Remove and yield the (pair, frame) entries that are due, earliest first."""
+        """Remove and yield the frames whose delay is over, each with its interface pair's index."""
         while self._heap and self._heap[0].due <= now:
             queued = heapq.heappop(self._heap)
             self._queued[queued.pair] -= 1

@@ -100,7 +100,10 @@ class Machine:
         Deadline(TIMEOUT_S).wait(self.status, self.describe)
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """End the supervisor, and wait for its exit. With SIGTERM it reports the counters first."""
+        """Signal the shared gateway's supervisor on this machine, and wait for its exit.
+
+        With SIGTERM, it first sends the tenants' usage counters to the servers.
+        """
         supervisor = self.supervisor
         assert supervisor is not None, "the supervisor was started"
         end_process(supervisor.pid, number)
@@ -159,7 +162,10 @@ class SharedGateway:
     """A shared gateway's two machines, and the networks around them. Methods raise WgmapError."""
 
     def __init__(self, lab: Lab, signed_tenant: str = "", authority: Path | None = None) -> None:
-        """Pass ``authority``, the CA of the servers' certificates, if their API already listens."""
+        """Plan a shared gateway on the lab's unenrolled hosts; nothing is started yet.
+
+        Pass ``authority``, the CA of the servers' certificates, if their API already listens.
+        """
         self._authority = authority
         self._signed_tenant = signed_tenant
         first, second, self.internet, home, *self._free_hosts = lab.plan.bare
@@ -201,7 +207,7 @@ class SharedGateway:
             machine.start()
 
     def enable(self, machine: Machine, seat: int, key: PrivateKey) -> None:
-        """Run ``wgmap-agent enable-tenants``."""
+        """Configure a machine as one seat of the shared gateway, with ``enable-tenants``."""
         clients = self.lab.plan.bare[BARE_HOSTS - 1 :]
         machine.namespace.run(
             shell.program("wgmap-agent"),

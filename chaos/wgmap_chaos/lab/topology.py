@@ -167,14 +167,14 @@ class Router(Node):
 
 @dataclass(frozen=True, slots=True)
 class Host(Node):
-    """The fields that servers and agents share."""
+    """A machine in a lab's plan: the base class of map servers and agents."""
 
     control_interface: str
 
 
 @dataclass(frozen=True, slots=True)
 class Server(Host):
-    """A map server; its addresses in the mesh and the control tunnels follow from its name."""
+    """A map server in a lab's plan; its addresses inside the tunnels are derived from its name."""
 
     mesh_interface: str
     mesh: IPv6Address
@@ -183,7 +183,7 @@ class Server(Host):
 
 @dataclass(frozen=True, slots=True)
 class Agent(Host):
-    """An agent; its control address follows from its key."""
+    """An agent in a lab's plan; its address in the control tunnels is derived from its key."""
 
     data_interface: str
     tun: str
@@ -197,7 +197,7 @@ class Agent(Host):
 
     @property
     def lan_interface(self) -> str:
-        """Both ends of the link between a member and the group's LAN."""
+        """The interface name at both ends of the link between a gateway and its group's LAN."""
         return f"{self.tun.removesuffix('-tun')}-lan"
 
 
@@ -210,7 +210,7 @@ class Device(Node):
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """A group, and the networks around it."""
+    """A lab's gateway group, with its LAN, the devices' home router and the simulated Internet."""
 
     options: GroupOptions
     members: tuple[Agent, ...]
@@ -311,7 +311,7 @@ class Topology:
         return SIGNED_TENANT if agent in self.agents[first_signed:] else DEFAULT_TENANT
 
     def for_tenant(self, tenant: str) -> Self:
-        """Return the topology as seen by a tenant's operator, who may have a signing key."""
+        """Return a copy of the topology whose ``is_signed`` says whether this tenant is signed."""
         return replace(self, is_signed=self.is_signed or tenant == SIGNED_TENANT)
 
     @property
@@ -549,7 +549,7 @@ def _port(lab: str, name: str) -> Port:
 
 
 def _addresses(agent: int, router: Router | None) -> tuple[IPv4Interface | IPv6Interface, ...]:
-    """Return the addresses of an agent, or of the router in its place."""
+    """Return the underlay addresses for an agent's number, in a router's LAN if one is given."""
     last = FIRST_AGENT - 1 + agent
     if router is None:
         return _interfaces(last)

@@ -1,9 +1,9 @@
-"""Create a lab's underlay: namespaces, a bridge, the hosts' ports and, if needed, the relay.
+"""Create a lab's underlay: namespaces, a bridge, the hosts' ports and the network emulator.
 
-Without delay or loss, the hosts' ports are directly on the bridge. Otherwise the relay reads each
-frame that a host sends from ``near``, and passes it to the bridge through ``outer`` and ``inner``
-after the delay. Frames to the host go from ``outer`` to ``near`` within the kernel, so a frame is
-delayed, and may be lost, exactly once between two hosts.
+Without delay or loss, the hosts' ports are directly on the bridge. Otherwise the emulator (the
+"relay") reads each frame that a host sends from the interface ``near``, and passes it to the bridge
+through ``outer`` and ``inner`` after the delay. Frames to the host go from ``outer`` to ``near``
+within the kernel, so a frame is delayed, and may be lost, exactly once between two hosts.
 """
 
 import json
@@ -128,7 +128,7 @@ class Underlay:
     """Creates and changes the underlay of one lab."""
 
     def __init__(self, topology: Topology, lock: int) -> None:
-        """``lock`` is the descriptor of the lab's lock, which the caller holds."""
+        """Prepare to manage a lab's underlay; ``lock`` is the descriptor of the lab's held lock."""
         self._topology = topology
         self._keep = (lock,)
         self._control = RelayControl(topology.paths.socket(RELAY_NAME))

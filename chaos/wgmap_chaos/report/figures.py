@@ -50,7 +50,7 @@ class CpuWait(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """The outages during one round, in seconds; None if that workload was not running."""
+    """Each service's outage during one round of faults, in seconds; None if not measured."""
 
     fault: str
     late: float  # the probes' own worst lateness, which is part of the gaps
@@ -105,7 +105,7 @@ def _operations(history: History) -> Iterator[tuple[str, Span]]:
 
 
 def _effects(history: History) -> Iterator[tuple[str, Span]]:
-    """Yield the times from changes to their effects, and those of failovers and recoveries."""
+    """Yield the name and the (start, end) of each change's propagation, failover and recovery."""
     met_at = {}
     for stage in history.stages:
         for expectation in progress.expectations(history, stage, "rights", "pushes"):
@@ -173,7 +173,7 @@ def _unprovoked_elections(history: History) -> int:
 
 
 def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[float, float]]:
-    """Return (seconds since the start, answers per second) for each step."""
+    """Return the answer rate over time, as (seconds since the start, answers per second)."""
     counts: dict[int, int] = defaultdict(int)
     for call in calls:
         if call.ended is not None:
@@ -183,13 +183,13 @@ def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[floa
 
 
 def gaps(history: History) -> list[Gap]:
-    """Return the outages of each round."""
+    """Return how long each service was out in each round of faults."""
     answers = {op: sorted(_answer_times(history, op)) for op in CLIENT_OPS}
     return [_gap(history, played, answers) for played in history.rounds if played.number]
 
 
 def _answer_times(history: History, op: Op) -> Iterator[float]:
-    """Yield the times of answers; only those to the probes, if the run had probes."""
+    """Yield when requests of one type were answered; only the probe clients', if there were any."""
     for call in history.of(op, Outcome.OK):
         if call.ended is not None and (call.who.startswith("p") or not history.run.probes):
             yield call.ended
@@ -218,7 +218,7 @@ def _gap(history: History, played: Round, answers: dict[Op, list[float]]) -> Gap
 
 
 def _longest_outage_s(times: Sequence[float], since: float, until: float) -> float | None:
-    """Return the longest time without an answer that ends in a span."""
+    """Return the longest gap between two answers that ends in a given period, in seconds."""
     spans = [
         following - earlier
         for earlier, following in itertools.pairwise(times)

@@ -76,12 +76,12 @@ class Load:
             await convergence.record_final_state(self._lab, askers, targets, self._record)
 
     async def converge(self, deadline: Deadline) -> None:
-        """Wait for the conditions of a recovery, and record them."""
+        """Wait until the lab is healthy after faults, and record the result of each check."""
         askers = self._fleet.clients[: self._rates.askers]
         await convergence.converge(self._lab, self._recorder, askers, deadline)
 
     async def finish_access_changes(self) -> None:
-        """Finish the last port closing, revocation and renewal, for the last recovery to check."""
+        """Stop the policy changes, hostile peers and certificate renewals, and wait for them."""
         self._hostile.stop()
         self._policies.stop()
         self._renewals.stop()
@@ -154,7 +154,7 @@ class Load:
 
     @asynccontextmanager
     async def _calls(self) -> AsyncIterator[None]:
-        """Run the workloads that write, and wait for their pending calls afterwards."""
+        """Run the workloads that change state during the block; then await their open requests."""
         rates = self._rates
         rng = self._rng("operators")
         operators = Operators(self._lab, self._fleet, self._new_client, rng, self._record)

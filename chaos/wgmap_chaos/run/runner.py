@@ -39,7 +39,10 @@ class Runner:
     """One run of a scenario, or of some of its rounds."""
 
     def __init__(self, scenario: Scenario, command: str, numbers: Sequence[int] = ()) -> None:
-        """``command`` repeats the run. ``numbers`` choose rounds. Raises ConfigError."""
+        """Plan a scenario's rounds of faults: all, or those in ``numbers``. Raises ConfigError.
+
+        ``command`` is the command line that repeats the run.
+        """
         self._scenario = scenario
         self._command = command
         self._schedule = Schedule(scenario)
@@ -88,7 +91,7 @@ class Runner:
             await rounds.play(WITHOUT_FAULTS)
 
     def _all_rounds(self) -> Iterator[PlannedRound]:
-        """Yield the planned rounds, and then further ones for the scenario's minutes."""
+        """Yield the planned rounds of faults, then further ones for the scenario's ``minutes``."""
         yield from self.planned
         end = now() + 60 * self._scenario.run.minutes
         for further in self._schedule.after(self.planned[-1].number):

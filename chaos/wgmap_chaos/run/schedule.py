@@ -1,4 +1,4 @@
-"""The rounds of a scenario. Each follows from the seed and its number alone, on any machine."""
+"""Plans which faults each round of a scenario injects, from the seed and the round's number."""
 
 import itertools
 import re
@@ -33,7 +33,9 @@ class PlannedRound:
 
 
 class Schedule:
-    """An endless series of passes, each of which has every entry of ``faults.kinds`` once.
+    """The endless sequence of a scenario's rounds of faults.
+
+    It consists of passes, each of which has every entry of ``faults.kinds`` once.
 
     Attributes:
         length: The number of rounds in one pass.
@@ -42,7 +44,10 @@ class Schedule:
     """
 
     def __init__(self, scenario: Scenario) -> None:
-        """Raise ConfigError for an unknown fault, a pair that cannot be combined, or no fault."""
+        """Work out which of a scenario's faults can be injected in its lab on this machine.
+
+        Raises ConfigError for an unknown fault, two that cannot be combined, or if none is left.
+        """
         self._run = scenario.run
         self._faults = scenario.faults
         entries = [_parse(entry) for entry in self._faults.kinds]
@@ -84,7 +89,7 @@ class Schedule:
         return [each for each in rounds if not any(kind.missing() for kind in each.kinds)]
 
     def after(self, number: int) -> Iterator[PlannedRound]:
-        """Yield the rounds that follow the selected ones, endlessly."""
+        """Yield the rounds of faults after the one with this number, endlessly."""
         for later in itertools.count(number + 1):
             yield from self.select([later])
 
@@ -113,7 +118,7 @@ def _parse(entry: str) -> tuple[FaultType, ...]:
 
 
 def _lack_of_lab(kind: FaultType, run: RunSection) -> str:
-    """Name the part that a fault needs and a scenario's lab lacks, or return ""."""
+    """Name what a fault needs and the scenario's lab lacks, such as a NAT; "" if nothing."""
     nats = sum(group.kind is not Nat.FIREWALL for group in run.nat)
     for needed, present, things in (
         (kind.servers, run.servers, "servers"),

@@ -70,7 +70,7 @@ class HostileClient(SimulatedClient):
         self._probe = Probe(identity.control)
 
     async def send(self, datagrams: Iterable[Datagram], rate: float) -> None:
-        """Send datagrams to one server, ``rate`` per second; copies count as one."""
+        """Send attack datagrams to a random server, ``rate`` distinct ones per second."""
         tunnel = self._rng.choice(list(self._tunnels.values()))
         # Later attacks carry the cookie, also to other servers and after it has expired.
         self._send(self._probe.encode(tunnel.server.key), tunnel.server.endpoint)
@@ -110,7 +110,11 @@ class HostilePeers:
         record: Callable[[Record], None],
         churn_prefixes: int = MAX_PREFIXES,
     ) -> None:
-        """``netns`` is the namespace of the simulated clients. See ``Attacker`` for the churn."""
+        """Prepare the workload of hostile peers, which will run in the namespace ``netns``.
+
+        ``churn_prefixes`` is the number of prefixes per registration in the attack that changes
+        them rapidly.
+        """
         self._churn_prefixes = churn_prefixes
         self._lab = lab
         self._netns = netns
@@ -136,7 +140,7 @@ class HostilePeers:
             self._client.set_servers(servers)
 
     def is_under_way(self) -> bool:
-        """Return whether the first hostile peer has had a session, which faults could prevent."""
+        """Return whether the first hostile peer has had a WireGuard session with an agent."""
         return self._is_under_way
 
     def stop(self) -> None:
@@ -210,7 +214,7 @@ class HostilePeers:
         )
 
     async def _record_revocation(self, client: HostileClient) -> None:
-        """Find the number of a peer's revocation at any server, and record the peer."""
+        """Wait until a server lists a hostile peer's revocation, and record it in the history."""
         name = client.identity.name
         numbers: dict[str, int] = {}
         for server in itertools.cycle(self._lab.server_names):
@@ -241,7 +245,10 @@ class HostilePeers:
                 return
 
     async def _connect(self, client: HostileClient, rng: Random) -> None:
-        """Establish a session with each agent: one that has none keeps asking the servers."""
+        """Complete a WireGuard handshake between the hostile peer and each agent.
+
+        An agent without a session would keep asking the servers about the peer.
+        """
         attacker = client.attacker
         identity = replace(client.identity, key=attacker.secrets[attacker.key])
         devices = self._devices.values()

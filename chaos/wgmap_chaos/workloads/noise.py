@@ -212,7 +212,7 @@ class Forger:
     """Makes initiations without a private key, for which a responder's public key is enough."""
 
     def __init__(self, peer: PublicKey) -> None:
-        """All messages share an ephemeral key, which makes them cheap only for us."""
+        """Prepare to forge initiations for one WireGuard peer, all with the same ephemeral key."""
         self._peer = peer
         ephemeral = _KeyPair(X25519PrivateKey.generate())
         self._ephemeral = ephemeral.public
@@ -220,7 +220,10 @@ class Forger:
         self._static_cipher = self._state.key(ephemeral.shared_with(peer))
 
     def naming(self, key: bytes) -> bytes:
-        """Return an initiation that names a public key, and fails only at its timestamp."""
+        """Return a forged initiation that claims to come from this public key.
+
+        The receiver rejects it only at the last step, when it decrypts the timestamp.
+        """
         return self._message(self._static_cipher.encrypt(bytes(12), key, self._state.hash))
 
     def without_content(self) -> bytes:

@@ -35,7 +35,7 @@ class Operators:
         rng: Random,
         record: Callable[[Call], None],
     ) -> None:
-        """``new_client`` creates the simulated client with a given number."""
+        """Prepare the operators' workload; ``new_client(n)`` creates the n-th client to enrol."""
         self._lab = lab
         self._fleet = fleet
         self._new_client = new_client

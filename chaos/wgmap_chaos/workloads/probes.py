@@ -69,7 +69,7 @@ class Probes:
         )
 
     async def end(self) -> None:
-        """Stop the worker, which completes its history. Raises LabError."""
+        """Stop the probe clients' process, which finishes writing its records. Raises LabError."""
         await self._worker.end()
 
 
@@ -77,7 +77,10 @@ class Probes:
 
 
 def identities() -> list[Identity]:
-    """Return the probes with new keys: askers, then looked-up peers, then registrars."""
+    """Return new identities for the clients that measure outages.
+
+    First come those that send lookups, then those that are looked up, then those that register.
+    """
     return [
         Identity(f"p{number}", FIRST_EID + number, FIRST_UNDERLAY + number % 200)
         for number in range(ASKERS + ASKED + REGISTRARS)

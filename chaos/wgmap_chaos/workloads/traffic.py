@@ -49,7 +49,7 @@ def pairs(agents: list[str]) -> list[Pair]:
 
 
 def default_pairs(lab: Lab) -> list[Pair]:
-    """Return the default tenant's flows, of agents and two devices, each to another address."""
+    """Return the source and target of each test flow of the default tenant's agents and devices."""
     between_agents = pairs(lab.agents_of(DEFAULT_TENANT))
     if not lab.devices:
         return between_agents

@@ -28,10 +28,13 @@ class _Position(msgspec.Struct, frozen=True):
 
 
 class AuditJournal:
-    """Follows the audit trail from where the previous process stopped."""
+    """Copies audit entries to the server's journal, from where the previous process stopped."""
 
     def __init__(self, machine: Machine, directory: Path) -> None:
-        """Without a valid file in ``directory``, the whole trail is written."""
+        """Load the position of the last audit entry that was written to the journal.
+
+        Without a valid file in ``directory``, the whole audit trail will be written.
+        """
         self._machine = machine
         self._path = directory / FILE
         self._position = _Position()
@@ -39,13 +42,13 @@ class AuditJournal:
             self._position = msgspec.json.decode(self._path.read_bytes(), type=_Position)
 
     async def run(self) -> NoReturn:
-        """Write new entries until cancelled."""
+        """Write new audit entries to the server's journal until cancelled."""
         while True:
             await self.catch_up()
             await asyncio.sleep(POLL_S)
 
     async def catch_up(self) -> None:
-        """Write all new entries, and save the position."""
+        """Write all new audit entries to the server's journal, and save how far it got."""
         saved = self._position
         while self._write_batch():  # noqa: ASYNC110  # The sleep only yields between batches.
             await asyncio.sleep(0)

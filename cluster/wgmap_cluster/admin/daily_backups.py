@@ -33,7 +33,10 @@ class DailyBackups:
     def __init__(
         self, config: ServerConfig, machine: Machine, is_current: Callable[[], bool]
     ) -> None:
-        """``is_current`` returns whether a quorum confirms the state of ``machine``."""
+        """Prepare the daily backups of ``machine``'s state into the server's state directory.
+
+        ``is_current`` returns whether a quorum confirms that state.
+        """
         self._server = config.server
         self._settings = config.backup
         self._machine = machine
@@ -91,7 +94,7 @@ class DailyBackups:
             old.unlink()
 
     def _while_space_is_left(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield a backup's chunks; raise WgmapError before they use the log's disk reserve."""
+        """Yield a backup's chunks; raise WgmapError before they fill space reserved for the log."""
         for chunk in chunks:
             free_bytes = state_dir.free_bytes(self._folder)
             if free_bytes is not None and free_bytes < MIN_FREE_BYTES:

@@ -62,7 +62,7 @@ _BY_ORDER = attrgetter("order")
 
 
 def peer_state(state: State, peer: Peer) -> PeerState:
-    """Return a peer's state, which is also one of its facets."""
+    """Return whether a peer is revoked, suspended, enrolled, registered or (no host) active."""
     if not state.is_active(peer):
         return "revoked" if peer.revoked else "suspended"
     if not peer.spec.is_host:
@@ -72,7 +72,7 @@ def peer_state(state: State, peer: Peer) -> PeerState:
 
 
 def peer_status(state: State, peer: Peer) -> PeerStatus:
-    """Combine a peer's state and its presence, so that each peer has exactly one status.
+    """Return a peer's one status: revoked, suspended, never connected, online or offline.
 
     A group is online while it has an active member that is not offline.
     """
@@ -88,17 +88,17 @@ def peer_status(state: State, peer: Peer) -> PeerStatus:
 
 @cache  # All entries of the index share one string.
 def status_facet(status: PeerStatus, *, only_managed: bool = False) -> str:
-    """Return the facet of all peers with a status, or of the shared gateways' peers among them."""
+    """Return the index key (facet) of the peers with a status, or only of shared gateways' ones."""
     return f"{MANAGED} status {status}" if only_managed else f"status {status}"
 
 
 def tag_facet(tag: str) -> str:
-    """Return the facet of the peers that have a tag, or a tag with this key."""
+    """Return the index key (facet) of the peers that have a tag, or a tag with this key."""
     return f"tag {tag}"
 
 
 def group_facet(group: int) -> str:
-    """Return the facet of a group's members and devices, given its peer number."""
+    """Return the index key (facet) of a group's members and devices, given its peer number."""
     return f"group {group}"
 
 
@@ -116,14 +116,14 @@ def natural_order(name: str, tenant: int) -> str:
 
 
 def _sortable_number(digits: re.Match[str]) -> str:
-    """Sort by length and digits. Leading zeros count last, and only tell 07 from 7."""
+    """Rewrite digits in a name so that they sort by value. Leading zeros only break ties."""
     significant = digits[0].lstrip("0")
     return f"{len(significant):02}{significant}{len(digits[0]):02}"
 
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """A peer in the sorted lists. It is replaced when its order changes, and otherwise updated."""
+    """A peer in the index's sorted lists. It is replaced if its sort key changes, else updated."""
 
     order: str
     peer: Peer
@@ -134,7 +134,7 @@ class Entry:
 
 
 class PoolUsage(NamedTuple):
-    """The number of peers that fit into a pool, and how many more can be added."""
+    """The number of peers that fit into an address pool, and how many more can be added."""
 
     tenant: int
     capacity: int
@@ -144,20 +144,23 @@ class PoolUsage(NamedTuple):
 
     @property
     def is_low(self) -> bool:
-        """Whether the pool is in use, and empty or nearly so."""
+        """Whether the address pool is in use, and has few or no free addresses."""
         threshold = max(1, self.capacity * LOW_POOL_PERCENT // 100)
         return self.free < self.capacity and self.free <= threshold
 
 
 class Fleet:
-    """The peer index. Call ``settle`` before a query that must reflect all changes."""
+    """The index for listing and counting peers. Call ``settle`` first to reflect all changes."""
 
     def __init__(
         self,
         machine: Machine,
         measure: Callable[[int], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        """``measure`` charges a block's CPU time to a tenant (``Meter.measure``)."""
+        """Create an empty index of the peers in ``machine``.
+
+        ``measure`` charges a ``with`` block's CPU time to a tenant (``Meter.measure``).
+        """
         self._measure = measure
         self._machine = machine
         self._state: State | None = None  # the one that was indexed
@@ -274,7 +277,7 @@ class Fleet:
         self._reindex(entry, tuple(self._facets(peer)), *self._count_used(peer))
 
     def _mark_related(self, old: Peer | None, new: Peer | None) -> None:
-        """Mark the groups that a host joins or leaves, and the devices in pools that change."""
+        """Queue for reindexing the groups a host joins or leaves, and changed pools' devices."""
         for peer in (old, new):
             if peer is not None and peer.spec.is_host and peer.spec.group:
                 self._mark_peers(peer.tenant, [peer.spec.group])
@@ -316,7 +319,7 @@ class Fleet:
             yield UNHELD
 
     def _count_used(self, peer: Peer) -> tuple[_PoolKey, int]:
-        """Return the pool from which a peer takes addresses, and their number."""
+        """Return the address pool that a peer draws from, and how much of it the peer uses."""
         group = self._machine.state.group_of(peer) if peer.spec.is_device else None
         pool = self._pool(peer.tenant) if group is None else Pool.of(group.spec.pools)
         used = 0 if peer.revoked else pool.count_used(peer.spec.prefixes)
@@ -325,7 +328,7 @@ class Fleet:
     def _reindex(
         self, entry: Entry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int
     ) -> None:
-        """Move an entry to the lists of these facets, and count its addresses."""
+        """Move a peer to the index's lists for these keys (facets), and update its pool's usage."""
         tenant = entry.peer.tenant
         for key in product(set(entry.facets).difference(facets), (tenant, None)):
             entries = self._lists[key]
@@ -352,7 +355,7 @@ class Fleet:
     # Queries. A tenant of None stands for all tenants.
 
     def count(self, facet: str, tenant: int | None = None) -> int:
-        """Return the number of peers with a facet."""
+        """Return the number of peers under an index key (facet), such as a tag or a status."""
         return len(self._lists.get((facet, tenant), ()))
 
     def count_unmanaged(self, status: PeerStatus, tenant: int | None = None) -> int:
@@ -361,15 +364,15 @@ class Fleet:
         return self.count(status_facet(status), tenant) - managed
 
     def tenants_with(self, facet: str) -> list[int]:
-        """Return the tenants that have a peer with a facet."""
+        """Return the tenants that have a peer under an index key (facet), such as a status."""
         return sorted(number for number in self._machine.state.names if self.count(facet, number))
 
     def first(self, facet: str, tenant: int | None, limit: int) -> list[Peer]:
-        """Return the first few peers with a facet, as they were when they were last indexed."""
+        """Return the first few peers under an index key (facet), as they were last indexed."""
         return [entry.peer for entry in self._lists.get((facet, tenant), [])[:limit]]
 
     async def select(self, facets: Collection[str], tenant: int | None) -> list[Entry]:
-        """Return the entries with all these facets, in order.
+        """Return the sorted entries of the peers that are under all these index keys (facets).
 
         The list may be the index's own, which changes at the next ``await``.
         """
@@ -382,7 +385,10 @@ class Fleet:
     def select_among(
         self, numbers: Iterable[int], facets: Collection[str], tenant: int | None
     ) -> list[Entry]:
-        """Return the sorted entries of the given peers that have all facets; skip unknown peers."""
+        """Return the sorted entries of the given peers that are under all the index keys (facets).
+
+        Unknown peers are skipped.
+        """
         entries = (
             entry
             for entry in filter(None, map(self._entries.get, set(numbers)))
@@ -404,7 +410,7 @@ class Fleet:
         return PoolUsage(group.tenant, pool.capacity, max(0, pool.capacity - used))
 
     def low_pools(self, tenant: int | None = None) -> list[PoolUsage]:
-        """Return the pools of hosts that are empty or nearly so, the emptiest first."""
+        """Return the hosts' address pools with few or no free addresses, most exhausted first."""
         in_use = [number for number, group in self._pool_used if not group]
         tenants = in_use if tenant is None else [tenant]
         low = (usage for usage in map(self.pool_usage, tenants) if usage.is_low)
@@ -412,7 +418,7 @@ class Fleet:
 
 
 def entries_after(entries: list[Entry], order: str) -> Iterator[Entry]:
-    """Iterate over a sorted list, from the first entry after a ``natural_order``."""
+    """Iterate over a sorted list of peers, from the first after a key of ``natural_order``."""
     start = bisect_right(entries, order, key=_BY_ORDER)
     return map(entries.__getitem__, range(start, len(entries)))
 

@@ -67,7 +67,10 @@ class GatewayHealth:
                 self._failures.setdefault(group, {})[seat.number] = f"seat {seat.number}: {text}"
 
     def faults(self) -> dict[str, Fault]:
-        """Return the faults by tenant name. A missing standby machine is no tenant's fault."""
+        """Return why the shared gateway fails to serve tenants fully, by tenant name.
+
+        A standby machine that is missing altogether is not listed for any tenant.
+        """
         return {
             tenant.name: fault
             for tenant, placement in placed_tenants(self._state, self._name)
@@ -102,7 +105,10 @@ class GatewayHealth:
         return fault is None or fault.is_served
 
     def outage(self) -> Problem | None:
-        """Return a problem if tenants need service, and no reporting machine has the address."""
+        """Return a problem if a shared gateway has tenants to serve, but no active machine.
+
+        A machine is active if it sends status reports and has the gateway's floating address.
+        """
         seats = self._state.seats_of(self._name)
         reporting = (seat for seat in seats.values() if seat and seat.number not in self._absent)
         if any(seat.has_address for seat in reporting):
@@ -120,12 +126,12 @@ class GatewayHealth:
         )
 
     def silence(self) -> dict[int, bool]:
-        """Return, for each seat that has had a machine, whether its reports have stopped."""
+        """Return, for each seat that has had a machine, whether its status reports have stopped."""
         seats = self._state.seats_of(self._name)
         return {number: number in self._absent for number, seat in seats.items() if seat}
 
     def seat_problems(self) -> Iterator[Problem]:
-        """Describe the machines that have fallen silent. A gateway may run with an empty seat."""
+        """Describe the gateway's machines that stopped reporting. An empty seat is no problem."""
         for number, seat in self._state.seats_of(self._name).items():
             if seat is None or number not in self._absent:
                 continue
@@ -147,7 +153,10 @@ class GatewayHealth:
         return len(set(seat.slots) - wanted)
 
     def tenant_problems(self) -> Iterator[tuple[str, Problem]]:
-        """Describe each fault once, with the first tenant that has it. Outages come first."""
+        """Yield each distinct reason why tenants are not fully served, with the first such tenant.
+
+        Tenants without any service come before those that only lack a standby.
+        """
         tenants: dict[Fault, list[str]] = {}
         for name, fault in self.faults().items():
             tenants.setdefault(fault, []).append(name)

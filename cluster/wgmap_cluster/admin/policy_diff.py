@@ -38,7 +38,10 @@ def compare_rules(old: RuleSet, new: RuleSet) -> RuleChanges:
 
 
 def warnings(rule_set: RuleSet, peers: Iterable[Peer], *, is_first: bool) -> list[str]:
-    """Return the likely mistakes of a policy for these peers, and what a first policy resets."""
+    """Return warnings about a policy's likely mistakes, such as tags that no peer has.
+
+    For a tenant's first policy, also warn that open TCP connections may be reset.
+    """
     unused = set(rule_set.tags)
     unused_keys = set(rule_set.same_keys)
     plain_clients = []
@@ -100,9 +103,9 @@ class Losses:
         run: Callable[[Compare], Awaitable[Compared]],
         new_tags: NewTags | None = None,
     ) -> None:
-        """Take two encoded policies; ``old`` is None if there is none so far.
+        """Prepare to compare two encoded policies; ``old`` is None if there is none so far.
 
-        With ``new_tags``, only the pairs of those peers are compared.
+        With ``new_tags``, only the pairs with a peer whose tags change are compared.
         """
         self._state = state
         self._tenant = tenant
@@ -119,7 +122,7 @@ class Losses:
         self.unreachable_servers: list[str] = []
 
     async def collect(self, responders: Responders, payer: int | None) -> None:
-        """Ask all servers for their pairs, and compare each pair in both directions."""
+        """Fetch all servers' pairs of peers in contact, and record those that would lose access."""
         servers = sorted(self._state.servers)
         await metering.gather(
             *(self._compare_pairs(self._pairs(responders, payer, server)) for server in servers)

@@ -48,7 +48,10 @@ class Answer(Struct):
 
 
 class Subject(NamedTuple):
-    """An ``End`` with only the settings that rules test, so that no secret reaches the child."""
+    """A connection's source or destination, with only the peer's settings that ACL rules test.
+
+    It replaces an ``End``, so that no secret reaches the child process.
+    """
 
     name: str
     prefixes: tuple[bytes, ...]
@@ -58,11 +61,11 @@ class Subject(NamedTuple):
 
     @classmethod
     def of(cls, end: End) -> Self:
-        """Return the subject for one end of a connection."""
+        """Reduce a connection's source or destination to the settings that ACL rules test."""
         return cls(end.name, end.spec.prefixes, end.spec.tags, end.spec.is_exit, end.address)
 
     def end(self) -> End:
-        """Return the connection's end that this subject describes."""
+        """Convert this back to an ``End``: a connection's source or destination for the ACL."""
         spec = PeerSpec(self.prefixes, tags=self.tags, is_exit=self.is_exit)
         return End(self.name, spec, self.address)
 
@@ -110,7 +113,7 @@ class Explain(Struct, tag=True):
 
 
 class Compare(Struct, tag=True):
-    """Find the flows that pairs lose, in either direction, by a new policy or by new tags."""
+    """The job that finds the access that pairs of peers lose by a new policy or by new tags."""
 
     old: bytes | None  # None if there is no policy so far
     new: bytes
@@ -157,7 +160,7 @@ def _access(policy: bytes) -> Access:
 
 
 def _all_flows(source: Party, destination: Party) -> tuple[Flow, ...]:
-    """Return the flows between two peers without a policy."""
+    """Return the traffic that one peer may send to another if there is no policy: all of it."""
     internet = tuple(map(prefix_to_bytes, DEFAULT_ROUTES)) if destination.profile.is_exit else ()
     return tuple(
         Flow(Service(), start, end)

@@ -27,7 +27,7 @@ ReplyT = TypeVar("ReplyT", bound=Reply)
 
 
 class Responders:
-    """Sends the API's queries to the servers' responders, within the tenants' quotas."""
+    """Asks the servers' responders for data that is not in the log, within the tenants' quotas."""
 
     def __init__(self, machine: Machine, log: OperatorsLog) -> None:
         self._machine = machine
@@ -41,9 +41,10 @@ class Responders:
     async def ask(
         self, payer: int | None, servers: Sequence[str], query: Query, reply_type: type[ReplyT]
     ) -> dict[str, ReplyT]:
-        """Return the replies by server, without the servers that are silent or have another format.
+        """Send a request to these servers' responders, and return their replies by server name.
 
-        ``payer`` is the caller's tenant, if it has one. Raises TooFastError over quota.
+        Servers that are silent or reply in another format are left out. ``payer`` is the caller's
+        tenant, if it has one. Raises TooFastError if that tenant is over its quota of log writes.
         """
         request = msgspec.msgpack.encode(query)
         if payer is None:
@@ -71,5 +72,8 @@ class Responders:
 
 
 def _query_cost(request: bytes, answer: bytes | None) -> int:
-    """Return the log bytes of a query and its reply. A late reply is still written to the log."""
+    """Return the bytes of log quota that a request to a responder and its reply use.
+
+    A missing reply counts at the maximum size, because a late one is still written to the log.
+    """
     return 2 * ENTRY_COST + len(request) + (MAX_ASK_BYTES if answer is None else len(answer))

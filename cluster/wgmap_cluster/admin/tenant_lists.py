@@ -18,7 +18,10 @@ def placed_tenants(state: State, gateway: str) -> list[tuple[Tenant, Placement]]
 
 
 def is_complete(state: State, tenant: Tenant) -> bool:
-    """Return whether a tenant has its group and both members. A restore can revoke them."""
+    """Return whether a tenant has its shared gateway's group and both of that group's members.
+
+    They can be missing after a restore that revoked them.
+    """
     return len(state.managed_peers(tenant.number)) == 1 + len(SEATS)
 
 

@@ -42,7 +42,7 @@ class Person(NamedTuple):
 
     @property
     def operator(self) -> str:
-        """The name in the audit trail. No token and no user of a host has such a name."""
+        """The person's name in the audit trail, which no token or local user can also have."""
         return f"person {self.id.name}"
 
 

@@ -304,7 +304,10 @@ def _check_versions(status: "StatusView") -> Finding:
 
 
 def _check_quorum(status: "StatusView") -> Finding:
-    """Fail if a server is unreachable, and warn if the cluster could not survive that."""
+    """Check the quorum: fail without a leader or with an unreachable server.
+
+    Warn if the cluster has too few servers to tolerate a failure.
+    """
     servers = status["servers"]
     if status["leader"] is None or any(server["state"] == "unreachable" for server in servers):
         return failed("quorum", status["health"]["text"], status["health"]["advice"])

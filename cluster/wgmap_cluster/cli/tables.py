@@ -43,7 +43,7 @@ def format_fields(row: Row, columns: Columns) -> str:
 
 
 def _used(columns: Columns, rows: list[Row]) -> Columns:
-    """Return the columns, without the description if no row has one.
+    """Return a table's columns, without the description column if no row has a description.
 
     That column must be the last: its text has spaces, and characters of any width and direction.
     """

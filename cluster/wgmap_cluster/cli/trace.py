@@ -126,9 +126,9 @@ def _source_step(peer: "PeerView", tenant: str) -> Step:
 
 
 def _policy_steps(client: Client, source: str, eid: str, tenant: str) -> Iterator[Step]:
-    """Show the rules that let the source connect to any port, if the tenant has a policy.
+    """Yield the trace step with the ACL's verdict for any port, if the tenant has a policy.
 
-    A prefix is judged by its first address.
+    A destination prefix is judged by its first address.
     """
     query = {"source": source, "destination": ip_network(eid)[0], "tenant": tenant}
     try:
@@ -169,7 +169,10 @@ def _is_free_in_pool(client: Client, owner: "PeerView", eid: str) -> bool:
 
 
 def _presence_step(step: str, peer: "PeerView") -> Step:
-    """Fail the trace at an offline peer, but not at one never seen: it may have just connected."""
+    """Return the trace step that checks whether a peer is online.
+
+    An offline peer fails it. A peer that was never seen does not, as it may have just connected.
+    """
     name = peer["name"]
     if peer["kind"] == "group":
         return Step(step, True, f"the group {name}")

@@ -30,9 +30,9 @@ class Activity:
             self.counters = counters
 
     def reset_if_silent(self, now: float, timeout_s: float) -> bool:
-        """Count a reset and return True if the peer was silent for ``timeout_s``.
+        """Return True if the peer was silent for ``timeout_s``, and then restart that timer.
 
-        The caller must then reset the peer on the interface.
+        This is counted as a reset: the caller must remove the WireGuard peer and add it again.
         """
         if now - self.last_active_at < timeout_s:
             return False
@@ -50,7 +50,8 @@ class ReceivedBytes:
     def update(self, keys: Iterable[tuple[int, PublicKey]], dump: Dump) -> list[int]:
         """Return the peers whose RX counter rose since the last dump. Raises WireGuardError.
 
-        A first reading may be of any age, and a reset sets the counter to 0. Neither counts.
+        A peer's first reading does not count, since its bytes may be old. Neither does a drop to 0,
+        which only means that the peer was removed and added again.
         """
         former = self._counters
         self._counters = {number: dump.rx_bytes(key) for number, key in keys}

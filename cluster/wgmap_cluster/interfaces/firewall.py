@@ -298,10 +298,10 @@ def _second_port_chains(control: ControlSection) -> str:
 
 
 def _total_flows_chain(control: ControlSection) -> str:
-    """Return the nftables chain that limits the total number of flows to ``also_port``.
+    """Return the nftables chain that limits the total number of flows to ``control.also_port``.
 
-    An element lasts a little longer than the kernel keeps its flow by default. ``ct count`` would
-    visit all flows for each new one.
+    Each flow has an element in a set of fixed size, which lasts a little longer than conntrack
+    keeps the flow by default. ``ct count`` is not used: it would visit all flows for each new one.
     """
     options = f"typeof ct id; flags dynamic, timeout; size {ALL_SECOND_PORT_FLOWS}"
     redirected = f"udp dport {control.port} ct status dnat"
@@ -317,9 +317,9 @@ def _total_flows_chain(control: ControlSection) -> str:
 
 
 def _raw_chain(control: ControlSection) -> str:
-    """Return the nftables chain that rate-limits NAT probes and searches per source address.
+    """Return the nftables chain that rate-limits NAT probes and searches for servers, per source.
 
-    All sources share the buffers of the raw sockets that receive them.
+    Otherwise one source could fill the buffers of the raw sockets that receive these messages.
     """
     is_raw = f"udp dport {control.port} @th,64,8 {{ {nat_probe.PROBE}, {search.QUERY} }}"
     meters = Meters()

@@ -70,7 +70,7 @@ class MeshPlan:
     """
 
     def __init__(self, own_key: PublicKey, hints: Mapping[str, HostPort] | None = None) -> None:
-        """``hints`` is ``[mesh.peers]``: an additional candidate endpoint, by server name."""
+        """Start an empty plan. ``hints`` (``[mesh.peers]``) has an extra endpoint per server."""
         self._own_key = own_key
         self.peers: dict[PublicKey, PeerConfig] = {}
         self.state = InterfaceState("", None, 0, {})
@@ -114,10 +114,11 @@ class MeshPlan:
             self._update_peers()
 
     def observations(self, now: float) -> dict[str, bytes]:
-        """Return the endpoint at which each active server is seen (``Server.observed``), by name.
+        """Return, by name, the address to which each active server has moved (``Server.observed``).
 
-        A private address in place of a public one, or the reverse, is a NAT or an internal network,
-        and is of no use to others.
+        It is b"" if the server is seen at a configured address. It is also b"" for a private
+        address in place of a public one, or the reverse: that is a NAT or an internal network, and
+        is of no use to others.
         """
         observations = {}
         for key, server in self._servers.items():
@@ -259,7 +260,10 @@ class MeshPeers:
         machine: Machine,
         hints: Mapping[str, HostPort] | None = None,
     ) -> None:
-        """Subscribe to the kernel's network changes. ``hints`` is ``[mesh.peers]``."""
+        """Create an empty ``MeshPlan``, and subscribe to the kernel's network changes.
+
+        ``hints`` is ``[mesh.peers]``: an extra endpoint to try, by server name.
+        """
         self._spec = spec
         self._network = network
         self._open_wireguard = open_wireguard

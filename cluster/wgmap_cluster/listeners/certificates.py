@@ -22,7 +22,10 @@ class Certificate:
     """A TLS context that is reloaded when its certificate file changes."""
 
     def __init__(self, path: Path, load: Callable[[], ssl.SSLContext]) -> None:
-        """``load`` reads the certificate at ``path`` and its key. Raises its ConfigError."""
+        """Create the TLS context with ``load``, which reads the certificate ``path`` and its key.
+
+        A ConfigError of ``load`` is passed on.
+        """
         self._path = path
         self._load = load
         self._loaded = _read(path)

@@ -29,7 +29,7 @@ NOT_RUNNING = "the log does not run"
 
 
 class Outcome(Enum):
-    """The outcome of a proposal."""
+    """Whether a command proposed to the log was applied, was not applied, or may have been."""
 
     APPLIED = "applied"
     NOT_APPLIED = "not applied"  # The command will never be applied.
@@ -91,7 +91,10 @@ class MemberStatus:
 
 
 class Problem(NamedTuple):
-    """A health problem and its remedy. ``fix`` identifies it, as the figures in ``what`` change."""
+    """A health problem (``what``) and its remedy (``fix``).
+
+    Problems are told apart by ``fix``, because ``what`` may contain changing numbers.
+    """
 
     what: str
     fix: str
@@ -215,12 +218,12 @@ class ReplicatedLog(LogReader, Protocol):
         ...
 
     def on_asked(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Set the handler for ``ask``. It must end by itself, within seconds."""
+        """Set the handler for other servers' requests (``ask``). It must return within seconds."""
         ...
 
 
 async def empty_reply(_request: bytes) -> bytes:
-    """Answer ``ask`` with no data, until ``on_asked`` sets a handler."""
+    """Return an empty reply to another server's request: the default handler for ``ask``."""
     return b""
 
 

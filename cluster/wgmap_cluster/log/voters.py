@@ -60,5 +60,5 @@ class Voters(OperatorsVoters, Protocol):
 
 
 def voter_names(voters: OperatorsVoters | None, servers: Iterable[str]) -> set[str]:
-    """Return the names of the full members. Without votes, these are all ``servers``."""
+    """Return the names of the voting Raft servers; on etcd, which has no votes, all ``servers``."""
     return set(servers) if voters is None else {member.name for member in voters.members()}

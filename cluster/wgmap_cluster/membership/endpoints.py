@@ -30,6 +30,9 @@ def control_endpoints(server: Server) -> list[HostPort]:
 
 
 def invited_server(server: Server) -> InvitedServer:
-    """Return a server's entry for invitations and for the answers to hosts' searches."""
+    """Return a server's key, endpoints and interface ID, with which a host can connect to it.
+
+    They go into invitations, and into the answers to hosts that search for their servers.
+    """
     interface_id = int.from_bytes(server.control_address[8:])
     return InvitedServer(server.control_key, tuple(control_endpoints(server)), interface_id)

@@ -34,7 +34,7 @@ class FileView(TypedDict):
 
 
 class Gateway(NamedTuple):
-    """The group at which a device connects."""
+    """The gateway to which a device connects: its public key, device pools and endpoint."""
 
     key: bytes
     pools: Prefixes

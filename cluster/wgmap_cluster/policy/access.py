@@ -28,7 +28,10 @@ _NON_PUBLIC = tuple(map(prefix_to_bytes, NON_PUBLIC))
 
 
 class Flow(NamedTuple):
-    """An allowed flow: service, source and destination. An end is OWN, or a prefix of networks."""
+    """Traffic that a policy allows: a service (protocol and ports), a source and a destination.
+
+    Each of the last two is OWN, for the peer's own addresses, or a network behind the peer.
+    """
 
     service: Service
     source: bytes = OWN
@@ -66,7 +69,7 @@ class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
     is_exit: bool = False
 
     def parts(self, selectors: Iterable[Selector], *, is_destination: bool = False) -> list[bytes]:
-        """Return the addresses (OWN or prefixes) that selectors match at such a peer."""
+        """Return what ACL selectors match at this peer: its own addresses (OWN), or networks."""
         matching = (
             selector.network for selector in selectors if self.tags.issuperset(selector.tags)
         )
@@ -78,7 +81,7 @@ class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
         ]
 
     def has_part(self, part: bytes) -> bool:
-        """Return whether a flow's source or destination has any address at such a peer."""
+        """Return whether a prefix overlaps a network behind this peer; always true for OWN."""
         if part == OWN:
             return True
         first, last = _span(part)
@@ -88,7 +91,7 @@ class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
 
     @cached_property
     def _spans(self) -> tuple[list[int], list[int]]:
-        """The networks' first addresses in order, and the highest address up to each network."""
+        """The sorted start addresses of the peer's networks, and the running maximum of ends."""
         spans = sorted(map(_span, self.networks))
         return [first for first, _ in spans], list(accumulate((last for _, last in spans), max))
 
@@ -105,7 +108,7 @@ class Party(NamedTuple):
 
 
 class _NetworkGrants(NamedTuple):
-    """The grants of all flows that have the same network of the peer as one end."""
+    """The precomputed grants for the traffic from or to one network behind a peer."""
 
     span: tuple[int, int]
     inside: list[str]  # for a prefix inside it: the source is left out, so more texts are equal
@@ -231,7 +234,7 @@ class Access:
         self.verdict_of = lru_cache(cache_size)(_Matcher(rule_set, cache_size).verdict)
 
     def party(self, spec: PeerSpec) -> Party:
-        """Return the attributes of a peer that these rules depend on."""
+        """Return a peer's attributes, such as its tags, on which this policy's rules depend."""
         pairs = (tag.split("=") for tag in spec.tags if "=" in tag)
         values = {key: value for key, value in sorted(pairs) if key in self.rule_set.same_keys}
         tags = self.rule_set.tags.intersection(spec.tags)
@@ -239,9 +242,10 @@ class Access:
         return Party(profile, values)
 
     def pool_profile(self, tags: frozenset[str], pools: tuple[bytes, ...]) -> Profile:
-        """Return the profile of all devices of a group, which can have thousands of tags.
+        """Return the cached ACL attributes (tags and address pools) of a group's devices together.
 
-        Cached verdicts keep outdated profiles alive, so the cache is limited by their tags too.
+        They can have thousands of tags, and cached verdicts keep outdated profiles in memory. So
+        the verdict cache is cleared whenever too many tags have accumulated.
         """
         profile = self._pool_profiles.get((tags, pools))
         if profile is None:
@@ -316,5 +320,5 @@ class _Matcher:
 
 
 def _mask(index: dict[str, tuple[int, ...]], tag: str) -> int:
-    """Return a bitmask of the rules that are indexed under any of these tags."""
+    """Return a bitmask of the ACL rules that are indexed under a tag."""
     return sum(1 << position for position in set(index.get(tag, ())))

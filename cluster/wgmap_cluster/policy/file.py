@@ -51,7 +51,7 @@ TENANT_LIMITS = Limits(128 << 10, 2000)
 
 
 class Checked(NamedTuple):
-    """A valid policy, and the number of connections that its tests have checked."""
+    """A valid policy, and the number of connections that the tests in its file have checked."""
 
     document: Document
     checks: int
@@ -114,7 +114,7 @@ class _Parser:
 
     @contextmanager
     def _located(self, subject: str, header: str, position: int = 0) -> Iterator[None]:
-        """Turn a ValueError into a ConfigError with the subject and the line.
+        """Turn a ValueError into a ConfigError that names the place and line in the policy file.
 
         The TOML parser keeps no positions, so the line is found by the pattern ``header``.
         """
@@ -170,7 +170,7 @@ class _Parser:
         return checks
 
     def _synthetic_peer(self, fields: dict[str, object], key: str) -> tuple[PeerSpec, bytes]:
-        """Return a synthetic peer with a selector's tags and network, and its end of a flow."""
+        """Return a made-up peer for a policy test's source or destination, and its prefix."""
         self._key = key
         text = fields.get(key)
         if not isinstance(text, str):

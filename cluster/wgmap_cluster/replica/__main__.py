@@ -69,7 +69,7 @@ def main() -> int:
 
 
 async def _run(config: ServerConfig, errors: list[Exception]) -> None:
-    """Run until cancelled. A fatal error of the log goes into ``errors``, ahead of its effects."""
+    """Run the replica until cancelled. A fatal log error is added to ``errors``, and stops it."""
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
 

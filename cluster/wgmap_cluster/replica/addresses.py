@@ -1,6 +1,7 @@
 """Keeps each server's configured endpoints and observed address current in the server table.
 
-Only one server writes each value: the server itself its endpoints, and a witness its address.
+Each value has one writer: a server writes its own endpoints, and one other server the source
+address from which it sees that server's packets.
 """
 
 from collections.abc import Iterator, Mapping

@@ -69,19 +69,22 @@ class Decider:
         return proposal
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
-        """See LogReader."""
+        """Wait until all committed changes are applied here; see ``LogReader.read_barrier``."""
         return await self._log.read_barrier(deadline_s)
 
     def status(self) -> LogStatus:
-        """See LogReader."""
+        """Return the status of the replicated log; see ``LogReader.status``."""
         return self._log.status()
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """See LogReader."""
+        """Send a request to another server, and return its reply or None; see ``LogReader.ask``."""
         return await self._log.ask(name, request, deadline_s)
 
     async def answer(self, request: bytes) -> bytes:
-        """Decide another server's forwarded ``Batch``. Return a ``Reply``, or b"" if invalid."""
+        """Run and commit the commands that another server has forwarded in a ``Batch``.
+
+        Returns the encoded ``Reply``, or b"" if the request is invalid.
+        """
         try:
             batch = Batch.decode(request)
         except ValueError:
@@ -120,7 +123,7 @@ class Decider:
                     await asyncio.sleep(0)  # A log may answer without a turn of the event loop.
 
     async def _take_step(self, tasks: asyncio.TaskGroup) -> None:
-        """Decide the next batch of commands here, or start to forward it to another server."""
+        """Run and commit the next batch of commands here, or start to forward it to a server."""
         status = self._log.status()
         target = None if self._needs_fence else self._route(status)
         if target is None:
@@ -135,7 +138,7 @@ class Decider:
             tasks.create_task(self._forward(target, batch, sent_at, status.extension_s))
 
     def _route(self, status: LogStatus) -> str | None:
-        """Return the server to forward the next batch of commands to, or None to decide here."""
+        """Return the server to forward the next batch of commands to, or None to run it here."""
         time = now()
         winner = self._machine.winner
         silent_s = time - min(self._unanswered[winner], default=time)
@@ -159,7 +162,7 @@ class Decider:
     # Deciding here.
 
     async def _decide(self, extension_s: float) -> None:
-        """Decide a batch of commands, and wait until the log has accepted or skipped its entry."""
+        """Run a batch of commands, and wait until the log has accepted or skipped their entry."""
         if self._machine.base != self._own_base:
             self._foreign_base = self._machine.base
         batch: list[_Request] = []
@@ -184,7 +187,7 @@ class Decider:
             request.resolve(Proposal(Outcome.APPLIED, proposal.index, result))
 
     def _take_for_entry(self, batch: list[_Request], extension_s: float) -> Iterator[bytes]:
-        """Yield commands for up to BATCH_S, and add their requests to ``batch``."""
+        """Dequeue commands for one log entry for up to BATCH_S, and note them in ``batch``."""
         ends_at = now() + BATCH_S
         for request in self._take(extension_s):
             if request.forwarded is not None and self._is_void(request.forwarded):
@@ -196,10 +199,10 @@ class Decider:
                 return
 
     def _is_void(self, batch: Batch) -> bool:
-        """Return whether a forwarded batch is so stale that it might undo later commands.
+        """Return whether a forwarded batch of commands is so stale that it might undo later ones.
 
-        A sender that gives a batch up writes an entry of its own as a *fence*. If the sender has
-        died, a third server's decision shows that this server may have been frozen meanwhile.
+        It is if its sender has written a log entry since, as it does when it gives a batch up. An
+        entry by a third server counts too: the sender may have died while this server was frozen.
         """
         fence = self._machine.last_entries.get(batch.sender, 0)
         return batch.index < max(fence, self._foreign_base)
@@ -211,7 +214,10 @@ class Decider:
     # Forwarding.
 
     def _take_for_forwarding(self, extension_s: float) -> list[_Request]:
-        """Dequeue local commands to forward. Forwarded ones go back to their sender: no loops."""
+        """Dequeue this server's own commands, to forward them to another server.
+
+        Commands that were forwarded to this server go back to their sender, which prevents loops.
+        """
         batch: list[_Request] = []
         size = 0
         for request in self._take(extension_s):

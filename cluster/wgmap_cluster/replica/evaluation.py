@@ -1,7 +1,7 @@
-"""Runs the rules of commands to build a log entry, and leaves the state unchanged (ADR 36).
+"""Runs the handlers of commands to build a log entry, and leaves the state unchanged (ADR 36).
 
-Each command is decided on top of the rows of those before it. A command that is refused, or that
-meets a bug, adds no row and affects no other.
+Each command sees the rows of the commands before it. A command that is refused, or that meets a
+bug, adds no row and affects no other.
 """
 
 import traceback
@@ -89,7 +89,7 @@ def _decide_or_refuse(
 
 
 def _decide(transaction: Transaction, data: bytes, outdated: OutdatedServers) -> _Decision:
-    """Write the rows and the events of one command, and check that every server can read them."""
+    """Run one command in a transaction, and check that every server can read its rows."""
     command = commands.decode(data)
     applied = decide(transaction.state, command)
     if not applied.rows:

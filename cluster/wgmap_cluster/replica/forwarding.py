@@ -1,7 +1,7 @@
-"""Chooses the server that decides a command, and defines the messages that forward it there.
+"""Chooses the server that runs a command, and defines the messages that forward it there.
 
-Any server may decide, but of two that do so at once, one loses the race and has to start again.
-The messages travel by ``ask``, between different releases too.
+Any server may run and commit commands, but of two that do so at once, one loses the race and has to
+start again. The messages travel by ``LogReader.ask``, between different releases too.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,7 +20,7 @@ _TEXT_BYTES = 48 * 1024  # of all verdicts in a reply, which must fit MAX_ASK_BY
 
 
 class Situation(NamedTuple):
-    """The inputs from which a server chooses the server that decides its next batch of commands."""
+    """The inputs from which a server chooses where its next batch of commands is run."""
 
     leader: str | None  # ``LogStatus.leader``
     winner: str  # ``Machine.winner``
@@ -76,7 +76,7 @@ class Verdict(Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, proposal: Proposal, max_text_bytes: int) -> "Verdict":
-        """Convert the outcome of a command to a verdict, with its text cut to fit the reply."""
+        """Convert a forwarded command's outcome to its form in the reply, with its text cut."""
         match proposal.result:
             case Done(count):
                 return cls(proposal.outcome, count)
@@ -87,7 +87,7 @@ class Verdict(Struct, frozen=True, array_like=True):
                 return cls(proposal.outcome, text=proposal.reason.encode()[:max_text_bytes])
 
     def proposal(self, index: int) -> Proposal:
-        """Convert the verdict back to a ``Proposal``, given the log index in the reply."""
+        """Convert a forwarded command's outcome back to a ``Proposal`` at the reply's log index."""
         text = self.text.decode(errors="ignore")
         if self.outcome is not Outcome.APPLIED:
             return Proposal(self.outcome, reason=text)
@@ -100,7 +100,7 @@ class Verdict(Struct, frozen=True, array_like=True):
 
 
 class Reply(Struct, frozen=True, array_like=True):
-    """The verdicts on a forwarded ``Batch``, valid once its sender has applied ``index``."""
+    """The outcomes of forwarded commands, valid once their sender has applied log ``index``."""
 
     index: int
     verdicts: list[Verdict | None]  # None: The command was not decided, and may be sent again.

@@ -90,7 +90,7 @@ class MemberKeeper:
 
 
 class Roster:
-    """Tells the etcd engine which servers exist: from the table, or at first the saved file."""
+    """Tells the etcd log which map servers exist: by the state, or at first the membership file."""
 
     def __init__(self, machine: Machine, saved: SavedMembership, own: Server) -> None:
         self.name = own.name

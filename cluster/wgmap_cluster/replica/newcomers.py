@@ -1,8 +1,8 @@
 """Transfers the Raft leadership to a server that has a tunnel to a joining server.
 
-A joining server has tunnels only to the servers of the time when it joined, and learns of later
-ones from the leader. If the leader is one of those, it would wait for ever. The same holds if the
-path between the two is broken. For voters, the log has its own rule (``log.raft.transfer.Bridge``).
+A joining server has tunnels only to the servers that existed when it joined, and learns of later
+ones from the leader. If the leader is itself a later one, or the path to it is broken, the joining
+server would wait for ever. For voters, ``log.raft.transfer.Bridge`` does the same.
 """
 
 import asyncio

@@ -67,7 +67,10 @@ class HeardPeers:
 
 
 class PresenceJudge:
-    """Decides on the leader which peers go online or offline. A gap in ticks invalidates it."""
+    """Decides on the leader which peers go online or offline.
+
+    It must be replaced if ``tick`` was not called for a while, because peers went unheard then.
+    """
 
     def __init__(self, now: float, offline_after_s: float) -> None:
         self._offline_after_s = offline_after_s
@@ -82,7 +85,7 @@ class PresenceJudge:
         self._round_robin = deque[int]()  # of the tenants in ``_due``
 
     def is_current(self, now: float) -> bool:
-        """Return whether the last tick was recent. After a gap, silent peers may not be offline."""
+        """Return whether ``tick`` ran recently, so that a peer's silence means it is offline."""
         return now - self._last_tick <= MAX_TICK_GAP_S
 
     def is_deaf(self, now: float) -> bool:
@@ -92,7 +95,10 @@ class PresenceJudge:
     def tick(
         self, now: float, unix_time: float, state: State, hearings: Collection[Hearing]
     ) -> SetPresence | None:
-        """Return the ``SetPresence`` to propose now. If it is lost, a later scan repeats it."""
+        """Record which peers the servers have seen, and return any changes of online status.
+
+        The result is a ``SetPresence`` command, or None. If it is lost, a later call repeats it.
+        """
         self._last_tick = now
         if self.is_deaf(now):
             self._listening_since = now
@@ -134,7 +140,7 @@ class PresenceJudge:
         self._due[tenant][number] = None
 
     def _take_due(self) -> Iterator[int]:
-        """Dequeue and yield the peers whose presence may change, round robin between tenants."""
+        """Dequeue and yield the peers that may go online or offline, round robin by tenant."""
         while self._round_robin:
             tenant = self._round_robin.popleft()
             number, _ = self._due[tenant].popitem(last=False)

@@ -1,6 +1,6 @@
-"""Sums the bytes that this server relays for each tenant, as readings for ``state.usage``.
+"""Sums the bytes that this server relays for each tenant, for the totals in ``state.usage``.
 
-The kernel's counters are no readings themselves: a repair of the firewall resets them, and they
+The kernel's counters cannot be used directly: a repair of the firewall resets them, and they
 outlive a tenant whose number is used again. Only their growth between two samples counts, so any
 doubt is resolved in the tenant's favour.
 """
@@ -20,7 +20,7 @@ class _TenantId(NamedTuple):
 
 
 class RelayUsage:
-    """The bytes relayed for each tenant since this replica started. Each start is a new epoch."""
+    """The bytes that this server has relayed for each tenant since this replica started."""
 
     def __init__(self) -> None:
         self._epoch = secrets.token_bytes(EPOCH_ID_BYTES)

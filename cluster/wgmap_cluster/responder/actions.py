@@ -27,9 +27,9 @@ class Send(Struct, frozen=True):
 
 
 class Requeue(NamedTuple):
-    """Put a datagram back into the backlog, because its read barrier has finished.
+    """Queue a lookup to be served again, now that the tables are confirmed to be current.
 
-    The result of that barrier may be relied on until ``deadline``.
+    That confirmation, a read barrier, may be relied on until ``deadline``.
     """
 
     data: bytes

@@ -66,7 +66,7 @@ def program(passed: float) -> list[Instruction]:
 
 
 class EarlyDrop:
-    """Adjusts the filter of the LISP socket. Its methods raise OSError."""
+    """Adjusts the BPF filter that drops lookups at random in an overload. Methods raise OSError."""
 
     def __init__(self, udp: socket.socket) -> None:
         self._udp = udp

@@ -57,7 +57,10 @@ class Holders:
         self._claim_limit = RateLimiter(*CLAIM_RATE)
 
     def serve(self, member: Peer, data: bytes, now: float) -> Iterator[Action]:
-        """Answer a group member's heartbeat, and propose its claim if any. Raises RefusedError."""
+        """Answer a group member's heartbeat, and propose it as the holder if it may claim that.
+
+        Raises RefusedError.
+        """
         try:
             heartbeat = decode_heartbeat(data)
         except ValueError as error:

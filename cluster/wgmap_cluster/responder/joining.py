@@ -77,7 +77,7 @@ class Joining:
         yield from self._advance(tenant, search, source, now)
 
     def tick(self, now: float) -> list[Action]:
-        """Continue the search for free addresses of the next tenant in the schedule."""
+        """Continue one joining host's search for free addresses; tenants take turns."""
         if (tenant := self._scheduler.pop(now)) is None:
             return []
         try:
@@ -138,7 +138,7 @@ class Joining:
         yield Propose(self._last_number, command)
 
     def _decode(self, invitation: str, data: bytes) -> Join | JoinServer:
-        """Decode a host's or server's join request, by the invitation. Raises ValueError."""
+        """Decode a host's or server's join request into a command. Raises ValueError."""
         if not self._consumer.tables.invitations[invitation].for_server:
             host = decode(data, Request)
             name = sanitize_host_name(host.host)

@@ -138,7 +138,7 @@ def notification_cost(record_count: int) -> int:
 def change_cost(mapping_count: int) -> int:
     """Return the work that a peer's change causes each subscriber, in typical changes.
 
-    An agent may have to replace a route and an element of its filter for every prefix.
+    For every prefix, an agent may have to replace a route and an element of an nftables set.
     """
     return 1 + mapping_count // 16
 

@@ -31,7 +31,10 @@ class LogGate:
         self._senders = RateLimiter(*MODEST_SENDER)
 
     def admits(self, command: Command, tenant: int, sender: Hashable, now: float) -> bool:
-        """Return whether to propose a command, and charge for it. Raises commands.RefusedError."""
+        """Return whether a host's command changes anything and fits the rate limit for the log.
+
+        If so, its cost is charged. Raises commands.RefusedError if the command would be refused.
+        """
         tables = self._consumer.tables
         rows = decide(tables, command).rows
         if not rows:

@@ -1,9 +1,9 @@
-"""Finds the subscriptions whose verdicts may differ after a change of a policy or of tags.
+"""Finds the subscriptions whose ACL decisions may differ after a change of a policy or of tags.
 
 Subscriptions have no index by agent, so a recheck walks all peers of its tenant, in small steps.
 Changes that arrive meanwhile share the next recheck.
 
-A refused subscription leaves no record of its subject, so every recheck includes its agent.
+An agent that was refused a subscription is in every recheck, because its peers are unknown.
 """
 
 from collections import defaultdict
@@ -21,7 +21,7 @@ Pair = tuple[int, int]  # a subject and an agent
 
 
 class PolicyRecheck:
-    """The running recheck of one tenant's subscriptions against its policy, and the next scope."""
+    """Scans one tenant's subscriptions, step by step, for those that a policy change may affect."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class PolicyRecheck:
         subscriptions: Subscriptions,
         free_capacity: Callable[[int], int],
     ) -> None:
-        """``free_capacity`` returns how many more notifications the outbox of an agent takes."""
+        """Start idle. ``free_capacity`` returns how many more notifications an agent can take."""
         self._consumer = consumer
         self._subscriptions = subscriptions
         self._free_capacity = free_capacity
@@ -58,7 +58,10 @@ class PolicyRecheck:
         return self._resume_at if self._postponed else inf
 
     def step(self, now: float) -> Pair | None:
-        """Advance the scan a little, and return the next (subject, agent) to recheck, if any."""
+        """Advance the scan, and return the next (peer, subscriber) to check against the policy.
+
+        Returns None if this step has found no pair.
+        """
         if self._postponed and not self._resumed and now >= self._resume_at:
             self._resume(now)
         pair = self._resumed.pop() if self._resumed else self._next_of_walk()
@@ -90,7 +93,7 @@ class PolicyRecheck:
             return None
 
     def _walk(self, peers: set[int], *, is_whole: bool) -> Iterator[Pair | None]:
-        """Yield the (subject, agent) pairs to recheck, and None after each step that finds none."""
+        """Yield (peer, subscriber) pairs to check against the policy; None for an empty step."""
         for count, subject in enumerate(self._consumer.tables.numbers_in(self._tenant)):
             if count % SKIPPED_PER_STEP == 0:
                 yield None

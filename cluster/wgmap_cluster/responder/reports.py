@@ -1,4 +1,4 @@
-"""Serves the reports of agents: answers with their assignments, and records what they report.
+"""Answers agents' status reports with their assignments, and records the reports in the log.
 
 ``wgmap.protocol.assignments`` defines the messages. A report is written to the log only if it is
 about the current assignment and differs from the recorded one, and then in a batch with others.
@@ -29,7 +29,7 @@ MAX_WAITING = 8 * MAX_REPORTS  # for the next batches; further reports are recor
 
 
 class Reports:
-    """Answers agents' reports with their assignments, and proposes changed reports to the log."""
+    """Answers agents' status reports with their assignments, and logs the changed reports."""
 
     def __init__(self, consumer: StreamConsumer, gate: LogGate) -> None:
         self._consumer = consumer
@@ -39,7 +39,10 @@ class Reports:
         self._next_batch_at = 0.0
 
     def serve(self, peer: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
-        """Answer the report of a peer, which may be suspended. Raises RefusedError."""
+        """Answer an agent's status report with its assignment, even if it is suspended.
+
+        A changed report is queued for the log. Raises RefusedError.
+        """
         if len(data) > MAX_REPORT_BYTES or not peer.control_key:
             raise RefusedError("malformed")
         try:
@@ -72,11 +75,11 @@ class Reports:
         return False
 
     def answer_suspended(self, peer: Peer, source: Source) -> list[Action]:
-        """Send a suspended agent a notice for any other datagram, so it keeps its tunnel."""
+        """Answer a suspended agent's datagram with a bare notice, to keep its control tunnel up."""
         return [Send(source, encode(Notice(is_outdated(peer, self._consumer.tables))))]
 
     def tick(self, now: float) -> Iterator[Action]:
-        """Propose the queued reports to the log, if their batch is due."""
+        """Propose the agents' queued status reports to the log, if their batch is due."""
         if now < self.next_due():
             return
         self._next_batch_at = now + BATCH_INTERVAL_S

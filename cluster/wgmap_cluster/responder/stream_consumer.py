@@ -57,7 +57,7 @@ class Effects:
 
 
 def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:  # noqa: C901  # a case for each table
-    """Add the consequences of a row to ``effects``. The row must not have been applied yet."""
+    """Add to ``effects`` what agents must be told about a changed row, before it is applied."""
     deleted = tables.tables[row.table].get(row.place) if isinstance(row, Tombstone) else None
     match deleted or row:
         case Mapping() as mapping:
@@ -145,7 +145,7 @@ def _given_rights(peer: Peer) -> object:
 
 
 def _name_and_role(tables: Tables, peer: Peer | None) -> tuple[str, bool] | None:
-    """Return the parts of a peer's records that come from its settings."""
+    """Return a peer's name and whether it is an exit node, or None without a peer."""
     return None if peer is None else (peer.name, tables.is_exit(peer))
 
 
@@ -160,7 +160,7 @@ def _enrolled_prefixes(peer: Peer | None) -> set[Place]:
 
 
 def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
-    """Diff the old tables against a snapshot, and return the effects on ``subjects``."""
+    """Diff old tables against a snapshot, and return what to tell subscribers of ``subjects``."""
     effects = Effects()
     for subject in subjects:
         if subject == SERVER_SET:
@@ -191,7 +191,7 @@ class StreamConsumer:
     """
 
     def __init__(self, relay: PublicKey | None) -> None:
-        """``relay`` is this server's control key, or None if the server does not relay."""
+        """Start with empty tables. ``relay`` is this server's control key if it relays, or None."""
         self._relay = relay
         self.tables = Tables()
         self.answers = Answers(self.tables, relay)
@@ -230,7 +230,10 @@ class StreamConsumer:
         return quota.scale(self.tables, tenant)
 
     def tenants_of(self, frame: Frame) -> Counter[int]:
-        """Count a frame's costly rows by tenant, to apportion its CPU time; none in a snapshot."""
+        """Count the peer, mapping and policy rows in a batch of changes by tenant, to bill CPU.
+
+        The rows of a snapshot are not counted.
+        """
         if frame.begins or self._loading is not None:
             return Counter()
         tables = self.tables.tables
@@ -241,7 +244,10 @@ class StreamConsumer:
         return Counter(row.tenant for row in rows if isinstance(row, Peer | Mapping | Policy))
 
     def apply(self, frame: Frame) -> Effects:
-        """Apply the rows of a frame and return their effects, which are empty for a snapshot."""
+        """Apply a batch of rows from the replica, and return what agents must be notified of.
+
+        The result is empty for the rows of a snapshot.
+        """
         if frame.begins:  # the first frame of a snapshot
             if self._loading is not None:
                 self.retire(self._loading)
@@ -287,11 +293,14 @@ class StreamConsumer:
                 pass
 
     def retire(self, tables: Tables, subjects: Iterable[int] = ()) -> None:
-        """Schedule unused tables to be freed, after a comparison of ``subjects`` with ours."""
+        """Schedule unused tables to be freed in steps, after a diff against the current ones.
+
+        The diff covers ``subjects``, the peers whose subscribers may need a notification.
+        """
         self._retired.append(self._compare_and_free(tables, iter(subjects)))
 
     def _compare_and_free(self, old: Tables, subjects: Iterator[int]) -> Iterator[Effects]:
-        """Compare retired tables with the current ones and free them, one chunk for each yield.
+        """Diff tables that a snapshot replaced against the current ones, and free them, in steps.
 
         With 100,000 peers, doing either at once would delay lookups for too long.
         """
@@ -301,9 +310,9 @@ class StreamConsumer:
             yield Effects()
 
     def step_retired(self) -> list[Effects]:
-        """Process one chunk of each set of retired tables, so that they cannot pile up.
+        """Diff or free one more chunk of each set of tables that a snapshot has replaced.
 
-        Returns the effects of the switch to the current tables. They may include later changes.
+        Returns the differences of which agents must be notified. They may include later changes.
         """
         steps = [(task, next(task, None)) for task in self._retired]
         self._retired = [task for task, effects in steps if effects is not None]

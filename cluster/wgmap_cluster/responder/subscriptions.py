@@ -25,7 +25,7 @@ MAX_RECENT = 4096  # subscriptions to peers that are listed for operators
 
 
 class Subscription(Struct, frozen=True, gc=False):
-    """One agent's subscription to one subject. A renewal replaces the object."""
+    """One agent's subscription to a peer or to the server list. A renewal replaces the object."""
 
     subject: int
     agent: int
@@ -120,24 +120,24 @@ class Subscriptions:
         return is_revised
 
     def discard(self, subject: int, agent: int) -> None:
-        """End an agent's subscription to a subject, if it has one."""
+        """End an agent's subscription to a peer or to the server list, if it has one."""
         if subscription := self.get(subject, agent, -inf):
             self._remove(subscription)
 
     def agents_of(self, subject: int) -> AbstractSet[int]:
-        """Return a subject's subscribers without a copy. Some may have expired."""
+        """Return the agents subscribed to a peer, without a copy. Some may have expired."""
         entry = self._by_subject.get(subject, {})
         return entry.keys() if isinstance(entry, dict) else {entry.agent}
 
     def subscribers(self, subject: int, now: float) -> list[int]:
-        """Remove a subject's expired subscriptions, and return the agents of the others."""
+        """Remove the expired subscriptions to a peer, and return the agents still subscribed."""
         for subscription in self._of_subject(subject):
             if subscription.expires_at < now:
                 self._remove(subscription)
         return [subscription.agent for subscription in self._of_subject(subject)]
 
     def get(self, subject: int, agent: int, now: float) -> Subscription | None:
-        """Return an agent's subscription to a subject, or None if it is absent or has expired."""
+        """Return an agent's subscription to a peer, or None if it is absent or has expired."""
         entry = self._by_subject.get(subject)
         subscription = entry.get(agent) if isinstance(entry, dict) else entry
         if subscription is None or subscription.agent != agent or subscription.expires_at < now:
@@ -145,21 +145,21 @@ class Subscriptions:
         return subscription
 
     def recent(self) -> Iterator[tuple[int, int]]:
-        """Yield at most MAX_RECENT (subject, agent) pairs, newest first. Some may have expired."""
+        """Yield the newest MAX_RECENT subscriptions as (peer, agent). Some may have expired."""
         for subscription in filter(self._is_current, reversed(self._recent)):
             yield subscription.subject, subscription.agent
 
     def recent_of(self, subject: int) -> Iterator[tuple[int, int]]:
-        """Yield the (subject, agent) pairs of one subject, newest first. Some may have expired."""
+        """Yield one peer's subscribers as (peer, agent), newest first. Some may have expired."""
         for subscription in reversed(self._of_subject(subject)):
             yield subscription.subject, subscription.agent
 
     def subjects(self) -> list[int]:
-        """Return the subjects that have subscribers."""
+        """Return the peers that have subscribers, and the server list's number if that has any."""
         return list(self._by_subject)
 
     def sweep(self, now: float, count: int) -> None:
-        """Check the next ``count`` entries of each age queue, and remove expired ones."""
+        """Remove expired subscriptions, checking only the next ``count`` of each queue."""
         self._sweep(self._age_queue, now, count)
         self._sweep(self._tenants_age_queue, now, count)
 

@@ -23,7 +23,7 @@ class CpuBudget(RateLimiter):
     """
 
     def __init__(self, share: float, burst_s: float) -> None:
-        """Each key may use ``share`` of a CPU, with a burst of ``burst_s`` seconds."""
+        """Let each sender use the fraction ``share`` of a CPU, with a burst of ``burst_s``."""
         super().__init__(share * _MICROSECONDS, round(burst_s * _MICROSECONDS))
 
     @contextmanager

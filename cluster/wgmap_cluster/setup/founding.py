@@ -116,7 +116,7 @@ def plan_refounding(
 
 
 def clear(plan: Refounding, saved_keys: Mapping[str, bytes]) -> Path | None:
-    """Prepare a stopped server for ``init``; return the directory of its former state, if any.
+    """Move a stopped server's state aside for a new ``init``; return where it is now, if any.
 
     Hosts know a server by its keys. So it gets ``saved_keys``, by file name, or else keeps its own.
     Raises ConfigError, and ConflictError if the server runs.
@@ -167,7 +167,7 @@ def _bootstrap(config: ServerConfig) -> Bootstrap:
 
 
 def _first_entry(command: Bootstrap) -> bytes:
-    """Return the entry with the cluster's first rows. Raises ConfigError."""
+    """Return the first log entry, which has a new cluster's initial rows. Raises ConfigError."""
     entry, [result] = evaluate(Machine(), command.origin.server, [commands.encode(command)])
     if isinstance(result, commands.Refused):
         raise ConfigError(f"no cluster can be founded with these settings: {result}")

@@ -139,7 +139,7 @@ class Ledger:
         return int(self._variable("floor"))
 
     def raise_floor(self, floor: int) -> None:
-        """Raise the floor, and delete the certificates below it, except peers' current ones."""
+        """Raise the lowest valid serial number, and delete older certificates but current ones."""
         if floor <= self.floor:
             return
         self._set_variable("floor", floor)
@@ -152,15 +152,18 @@ class Ledger:
         self.database.execute("DELETE FROM names WHERE peer NOT IN (SELECT peer FROM certificates)")
 
     def last_host_number(self, group: int) -> int:
-        """Return the last host number assigned in a group's pool, or with 0 in the tenant's."""
+        """Return the host part of the last address assigned from a pool, as a number.
+
+        The pool is that of ``group``, or with 0 the tenant's.
+        """
         return int(self._variable(f"pool {group}"))
 
     def set_last_host_number(self, group: int, number: int) -> None:
-        """Record the last host number assigned in a pool, where the next search starts."""
+        """Record the host part of a pool's last assigned address, where the next search starts."""
         self._set_variable(f"pool {group}", number)
 
     def find(self, name: str) -> Entry | None:
-        """Return the peer with a name, or with that former name during an undelivered rename."""
+        """Return the peer with a name, or with that former name while a rename is pending."""
         found = self._entries("name = ?", name) or self._entries("former_name = ?", name)
         return next(iter(found), None)
 
@@ -203,7 +206,7 @@ class Ledger:
         self.database.execute("DELETE FROM peers WHERE number = ?", (number,))
 
     def note_ending(self, name: str, serial: int) -> None:
-        """Record that a name was revoked or deleted, with its certificates up to a serial."""
+        """Record that a named peer was revoked or deleted, with certificates up to a serial."""
         self.database.execute("REPLACE INTO endings VALUES (?, ?)", (name, serial))
         self.raise_serial(serial)
 

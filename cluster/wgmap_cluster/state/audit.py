@@ -39,10 +39,10 @@ Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
 def record(
     state: State, origin: Origin, *entries: Entry, cluster: Cluster | None = None
 ) -> Iterator[Row]:
-    """Yield the audit rows of the entries, tombstones for old rows, and the updated cluster row.
+    """Yield the rows that add entries to the audit trail, and evict its oldest rows if necessary.
 
-    A command that changes the cluster row itself passes its version as ``cluster``. Raises
-    RefusedError if a tenant has used up its share.
+    The last row is the cluster's, with the new audit counter. A command that changes that row too
+    passes its own copy as ``cluster``. Raises RefusedError if a tenant's audit quota is used up.
     """
     cluster = cluster or state.cluster
     last = cluster.last_audit
@@ -86,7 +86,7 @@ def _expired(state: State, numbers: Collection[int], capacity: int, added: int) 
 
 
 def _surplus(state: State, author: Author, tenant: int | None, added: int) -> Iterator[int]:
-    """Yield the oldest audit rows of an account that must be evicted for the new ones to fit."""
+    """Yield the oldest audit rows of one author and tenant, to evict so that new ones fit."""
     numbers = state.audit_accounts.get((author, tenant), ())
     capacity = MAX_CLONE_ROWS if author is Author.CLONE else MAX_ROWS
     return islice(numbers, max(0, len(numbers) + added - capacity))
@@ -97,7 +97,10 @@ def _share(tenant: Tenant) -> int:
 
 
 def check_reserve(state: State, number: int) -> None:
-    """Raise RefusedError if one more ephemeral host could use up the audit quota kept for staff."""
+    """Raise RefusedError if a tenant's audit quota is too full for one more ephemeral host.
+
+    There must be room to record the join and every peer's deletion, plus a reserve for operators.
+    """
     tenant = state.tenant(number)
     if tenant is not None and number:
         deletions = state.peer_counts[number] + 1
@@ -131,7 +134,7 @@ def note(state: State, command: Note) -> Applied:
 def clones(
     state: State, within_s: float = CLONE_SHOWN_S, tenant: int | None = None
 ) -> dict[tuple[int, str], str]:
-    """Return the recently reported clones: by tenant and name, a description of the two hosts."""
+    """Return the peers whose keys two hosts recently used, by tenant and name, with details."""
     if tenant is None:
         numbers = state.audit_authors.get(Author.CLONE, ())
     else:

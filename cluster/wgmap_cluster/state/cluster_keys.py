@@ -12,7 +12,7 @@ from wgmap_cluster.state.state import State
 
 
 def usable_key(state: State) -> SigningKey | None:
-    """Return the cluster's current key, or None if it has none or a removed server knows it."""
+    """Return the cluster's signing key, or None if it has none or a removed server knows it."""
     return None if due_number(state) else state.last_cluster_key()
 
 
@@ -28,7 +28,7 @@ def server_keys(state: State) -> tuple[bytes, ...]:
 
 
 def retire(state: State) -> tuple[SigningKey, ...]:
-    """Return the rows that retire the cluster key, for every rule that removes a server."""
+    """Return the rows that mark the cluster's signing key for rotation when a server is removed."""
     key = usable_key(state)
     return () if key is None else (replace(key, successor=key.number + 1),)
 

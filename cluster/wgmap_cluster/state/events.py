@@ -75,7 +75,7 @@ class _Change(NamedTuple):
 
 
 def store(transaction: Transaction, command: commands.Command, rows: Sequence[Row]) -> None:
-    """Add the events of a command to the transaction that has its rows."""
+    """Derive the events of a command, such as a peer's enrolment, and add them to a transaction."""
     state = transaction.state
     for change in _changes(state, command, rows):
         previous = None if change.tenant is None else state.event_index.newest(change.tenant)
@@ -104,7 +104,7 @@ def _capacity(state: State, tenant: int) -> int:
 
 
 def _new_feed_id(state: State, number: int) -> int:
-    """Return an opaque feed ID. The plain event number would leak other tenants' activity."""
+    """Return an opaque ID for an event feed; a plain number would leak other tenants' activity."""
     key = state.last_cluster_key()
     secret = key.secret if key else b""
     digest = blake2b(number.to_bytes(8), digest_size=_FEED_ID_BYTES, key=secret, person=b"feed")
@@ -112,7 +112,7 @@ def _new_feed_id(state: State, number: int) -> int:
 
 
 def _displaced(state: State, event: Event, previous: Event | None) -> Iterator[Event]:
-    """Yield the old events that a new event has evicted from the last feed that had them."""
+    """Yield the old events to delete, because a new one has pushed them out of all event feeds."""
     index = state.event_index
     leaving_number = event.number - MAX_EVENTS
     if previous is not None:

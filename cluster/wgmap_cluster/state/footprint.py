@@ -86,5 +86,5 @@ def _spec_bytes(spec: PeerSpec) -> int:
 
 
 def _revocation_bytes(prefixes: tuple[bytes, ...]) -> int:
-    """Return the memory cost of a revocation, and of the version floors that are kept with it."""
+    """Return the memory cost of a revocation, and of the Map-Versions kept for its prefixes."""
     return REVOCATION + (LISTED_PREFIX + VERSION_FLOOR) * len(prefixes)

@@ -157,7 +157,7 @@ def _check_same_signer(
 
 
 def _next_slot(state: State, gateway: Gateway) -> int:
-    """Return the next free slot, round robin, so that freed UDP ports are reused late."""
+    """Return a shared gateway's next free slot, round robin, so that UDP ports are reused late."""
     taken = state.slots_of(gateway.name)
     slots = ((gateway.last_slot + step) % SLOTS for step in range(1, SLOTS + 1))
     return next(slot for slot in slots if slot not in taken)
@@ -195,7 +195,10 @@ def _claim_name(state: State, peer: Peer) -> list[Row]:
 
 
 def leave_gateway(state: State, command: commands.LeaveGateway) -> Applied:
-    """Delete the next managed peer of a leaving tenant, or free its slot if none is left."""
+    """Take one step in removing a tenant from a shared gateway.
+
+    Each step deletes one of the tenant's peers that run there, and the last frees its slot.
+    """
     tenant = require_tenant(state, command.tenant)
     if tenant.placement is None or not tenant.placement.leaving:
         return Applied(subjects=0)

@@ -1,7 +1,7 @@
-"""Rules that hold for a tenant on a shared gateway: its settings, and its three managed peers.
+"""Checks for a tenant on a shared gateway: of its settings, and of its three *managed* peers.
 
-The group and its two members are ordinary peers, but they run on the operator's machines. Like a
-lock, ``check_rows`` judges the rows that a command would change, and not the command's type.
+Those are the gateway's group and its two members: ordinary peers that run on the operator's
+machines. ``check_rows`` protects them by checking the rows that any command would change.
 """
 
 from collections.abc import Collection
@@ -65,7 +65,7 @@ def can_be_placed(state: State, tenant: Tenant) -> bool:
 
 
 def next_gateway(state: State, tenant: Tenant) -> Gateway | None:
-    """Return the gateway on which a tenant would be placed now. It may be full."""
+    """Return the shared gateway on which a tenant would be placed now. It may be full."""
     if not can_be_placed(state, tenant):
         return None
     if tenant.gateway != ANY_GATEWAY:
@@ -155,7 +155,7 @@ def apply_settings(state: State, old: Tenant, new: Tenant) -> list[Row]:
 
 
 def check_rows(state: State, rows: Collection[Row], *, by_tenant: bool) -> None:
-    """Raise RefusedError if rows change or replace a managed peer, or add a member to its group.
+    """Raise RefusedError if rows change or replace a shared gateway's peer, or add a member there.
 
     The cluster's operators may still suspend, tag and describe these peers, and set their prefixes.
     The tenant may only renew their certificates.
@@ -175,7 +175,7 @@ def check_rows(state: State, rows: Collection[Row], *, by_tenant: bool) -> None:
 
 
 def is_leaving(state: State, tenant: int) -> bool:
-    """Return whether a tenant's managed peers are yet to be deleted."""
+    """Return whether a tenant is being removed from its shared gateway."""
     placement = state.placement(tenant)
     return placement is not None and placement.leaving
 

@@ -49,16 +49,16 @@ class Pool(NamedTuple):
 
 
 class Numbering(NamedTuple):
-    """The address allocator of a pool. A proposer calls ``search``, and the rule then ``take``."""
+    """The address allocator of a pool: ``search`` finds a free address, and ``take`` claims it."""
 
     pool: Pool
     last: int  # the number that was assigned last
     count_taken: Callable[[bytes], int]  # how many addresses are taken, from the given one on
 
     def search(self) -> Search[int]:
-        """Return a host number that is free in each family, or 0.
+        """Return a position in the address pool that is free in each IP family, or 0 if none is.
 
-        The search starts after the last number, so a freed address is reused only after all others.
+        It starts after the last one assigned, so a freed address is reused only after all others.
         """
         capacity = self.pool.capacity
         skipped = 0
@@ -74,10 +74,10 @@ class Numbering(NamedTuple):
             yield
 
     def take(self, found: int, if_full: str) -> tuple[Prefixes, int]:
-        """Return a free address of each family, and their host number. Raises RefusedError.
+        """Return a free address of each IP family, and their position in the pool.
 
-        Proposers that search at the same time find the same number. Those that lose it get the one
-        after the last, if that is free, so hosts that join together seldom need a second attempt.
+        The position is ``found``, from an earlier ``search``. If a concurrent join has taken it,
+        the one after the last assigned position is tried. Raises RefusedError if neither is free.
         """
         for number in (found, self.last + 1):
             if 0 < number <= self.pool.capacity and not self._count_taken_numbers(number):
@@ -121,7 +121,7 @@ def _capacity(ranges: Prefixes) -> int:
 
 
 def _locate(ranges: Prefixes, number: int) -> tuple[bytes, int]:
-    """Return the address for a host number, and how many addresses its range has from there on."""
+    """Return the pool's Nth address, and how many addresses its range has from there on."""
     for pool_range in ranges:
         if number <= _usable(pool_range):
             return nth_host(pool_range, number), _usable(pool_range) + 1 - number
@@ -130,6 +130,6 @@ def _locate(ranges: Prefixes, number: int) -> tuple[bytes, int]:
 
 
 def _count_taken(state: State, host: Place) -> int:
-    """Count the addresses from this one to the end of its enrolled prefix; 0 if it is free."""
+    """Count the addresses from a given one to the end of its enrolled prefix; 0 if it is free."""
     (_, enrolled), owner = state.owner(host)
     return count_from(host[1], enrolled) if owner else 0

@@ -1,6 +1,6 @@
-"""The rule for each command, and the checks that all commands share.
+"""The handler (*rule*) for each command, and the checks that all commands share.
 
-A rule runs before its rows enter the log, and never again. So a release may change any rule.
+A handler runs once, before its rows enter the log, and never on replay. So a release may change it.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,8 +1,8 @@
-"""Searches for free addresses and numbers, which a proposer runs so that no rule has to (ADR 28).
+"""Finds the free addresses and numbers that a command needs, before it is proposed (ADR 28).
 
-``complete`` writes their results into the command. A search is a generator over the proposer's own
-copy of the state, and pauses after each time slice. The state may change during a pause, and again
-before the command is applied, so the rule checks each result.
+This keeps slow searches out of the commands' handlers. ``complete`` writes the results into the
+command. A search is a generator over the proposing process's copy of the state, and pauses after
+each time slice. The state may change meanwhile, so the handler checks each result again.
 """
 
 from contextlib import suppress
@@ -51,7 +51,7 @@ def complete(state: State, command: Command) -> Search[Command]:
 
 
 def advance(search: Search[Command]) -> Command | None:
-    """Run one time slice of a search, and return the completed command if the search is done."""
+    """Run one time slice of a search for free addresses; return the completed command if done."""
     try:
         next(search)
     except StopIteration as end:

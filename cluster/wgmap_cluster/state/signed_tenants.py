@@ -1,8 +1,8 @@
-"""Rules that refuse the changes which the hosts of a signed tenant would reject.
+"""Refuses the changes which the hosts of a signed tenant would reject.
 
 A tenant is *signed* while one of its peers or open invitations has a certificate. Servers neither
-read nor verify certificates, so these rules prevent mistakes, and no host relies on them. Like a
-lock, ``check_rows`` judges the rows that a command would change, and not the command's type.
+read nor verify certificates, so these checks only prevent mistakes, and no host relies on them.
+``check_rows`` checks the rows that any command would change, whatever the command's type.
 """
 
 from collections.abc import Iterable
@@ -17,7 +17,10 @@ _ADDING_COMMANDS = {"host": "invite", "group": "group add", "device": "device ad
 
 
 def check_rows(state: State, rows: Iterable[Row], origin: Origin) -> None:
-    """Raise RefusedError if a row cannot work in a signed tenant, or may not make one signed."""
+    """Raise RefusedError if the hosts of a signed tenant would reject a changed row.
+
+    It also refuses the first certificate of a tenant that is in use, unless an admin adds it.
+    """
     for row in rows:
         match row:
             case Peer(revoked=False) if _needs_check(state, row):

@@ -54,14 +54,17 @@ def acting_tenant(state: State, command: commands.Command) -> int | None:
 def check_tenant(state: State, tenant: int) -> None:
     """Raise RefusedError if a tenant is suspended, for it may then change nothing.
 
-    Not even a deletion is harmless: it takes the control tunnel through which a host is told.
+    It may not even delete a host, which needs its control tunnel to learn of the suspension.
     """
     if state.is_suspended(tenant):
         raise RefusedError(Reason.TENANT_SUSPENDED, _ADVICE)
 
 
 def check_rows(state: State, rows: Collection[Row]) -> None:
-    """Raise RefusedError if a tenant changes or replaces a locked peer, or takes its addresses."""
+    """Raise RefusedError if a tenant's command alters a peer that the operators have suspended.
+
+    That includes replacing the peer, and taking its addresses.
+    """
     for row in filter_rows(rows, (Peer,)):
         refuse_locked(state, row.key)
     for row in rows:
@@ -78,7 +81,7 @@ def check_rows(state: State, rows: Collection[Row]) -> None:
 def refuse_locked(state: State, number: int, prefix: bytes = b"") -> None:
     """Raise RefusedError if the cluster's operator has suspended, and so locked, a peer.
 
-    The message names ``prefix`` as one of that peer's.
+    If ``prefix`` is given, the error message names it as belonging to that peer.
     """
     peer = state.peers.get(number)
     if peer is not None and peer.locked:

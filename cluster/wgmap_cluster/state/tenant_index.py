@@ -1,4 +1,4 @@
-"""The index of ``State`` that leads from a tenant to its peers, version floors and tokens."""
+"""The index of ``State`` from a tenant to its peers, API tokens and ``VersionFloor`` rows."""
 
 from collections.abc import Iterator
 from typing import Any, Literal, TypeAlias

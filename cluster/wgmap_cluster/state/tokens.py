@@ -20,7 +20,7 @@ def has_lost_tenant(state: State, person: commands.PersonId) -> bool:
 
 
 def token_of_seat(state: State, gateway: str, seat: int) -> Token | None:
-    """Return the one token of a shared gateway's seat, which may have expired."""
+    """Return the API token of one machine (seat) of a shared gateway. It may have expired."""
     tokens = (state.tokens[name] for name in state.gateway_index.tokens[gateway])
     return next((token for token in tokens if token.seat == seat), None)
 
@@ -46,7 +46,7 @@ def create_token(state: State, command: commands.CreateToken) -> Applied:
 
 
 def _check_seat(state: State, token: Token) -> None:
-    """Refuse a second token for a seat, because two machines there would have the same keys."""
+    """Refuse a second API token for a shared gateway's seat: two machines would share its keys."""
     require_gateway(state, token.gateway)
     if other := token_of_seat(state, token.gateway, token.seat):
         detail = f"seat {token.seat} of gateway {token.gateway} has the token {other.name}"

@@ -56,7 +56,10 @@ def usage_commands(
 
 
 def record_usage(state: State, command: RecordUsage) -> Applied:
-    """Raise the totals of the tenants whose counters have grown, and count those tenants."""
+    """Add the growth of a machine's byte counters to the tenants' traffic totals.
+
+    The result counts the tenants whose totals were updated.
+    """
     by_tenant: dict[int, list[Reading]] = {}
     for reading in command.readings:
         if _is_news(state, reading):
@@ -68,7 +71,7 @@ def record_usage(state: State, command: RecordUsage) -> Applied:
 
 
 def uncounted(state: State, command: RecordUsage) -> list[int]:
-    """Return the tenants whose readings are not in the totals, for instance after a refusal."""
+    """Return the tenants whose reported byte counters have not been added to their totals."""
     return [reading.tenant for reading in command.readings if _is_news(state, reading)]
 
 
@@ -82,7 +85,10 @@ def _is_news(state: State, reading: Reading) -> bool:
 def _add_readings(
     state: State, tenant: int, command: RecordUsage, readings: list[Reading]
 ) -> list[Row]:
-    """Add a tenant's readings: return changed epochs, evicted ones' tombstones, and totals."""
+    """Return the rows that add a machine's byte counters to one tenant's traffic totals.
+
+    There are none if a shared gateway's machine reports more than its link could have carried.
+    """
     usage = state.usage.get(tenant, Usage(tenant))
     epochs = {epoch.id: epoch for epoch in state.epochs_of(tenant)}
     source = command.source
@@ -109,7 +115,10 @@ def _add_readings(
 
 
 def _idle_since_s(state: State, tenant: int, epochs: Iterable[Epoch], command: RecordUsage) -> int:
-    """Return the Unix time since which a seat's link has carried no counted byte of a tenant."""
+    """Return the Unix time up to which a gateway machine's traffic for a tenant is accounted for.
+
+    The time since then limits how many new bytes the machine can plausibly report.
+    """
     of_seat = [epoch for epoch in epochs if epoch.source == command.source]
     row = state.tenant(tenant)
     if of_seat:
@@ -124,7 +133,7 @@ def _idle_since_s(state: State, tenant: int, epochs: Iterable[Epoch], command: R
 
 
 def _displaced(epochs: Collection[Epoch], source: str) -> Epoch | None:
-    """Return the least recently updated counter epoch to evict, if there is one too many."""
+    """Return a tenant's stalest row of byte counters (``Epoch``) to evict, if it has too many."""
     # A machine that restarts often must not displace the epoch of another that is idle.
     of_source = [epoch for epoch in epochs if epoch.source == source]
     if len(of_source) > EPOCHS_PER_SOURCE:

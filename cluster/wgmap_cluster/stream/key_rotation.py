@@ -10,10 +10,10 @@ from wgmap_cluster.state.state import State
 
 
 def due_rotation(state: State, others: Iterable[str]) -> RotateKey | None:
-    """Return the ``RotateKey`` command, or None if no rotation is needed or it is too early.
+    """Return the command that rotates the cluster's signing key, or None if none is due yet.
 
-    It is too early while one of ``LogStatus.others`` is no longer in the table of servers, because
-    that server would receive the command.
+    The rotation waits while the log still replicates to a removed server (one of ``others``),
+    because that server would receive the new private key.
     """
     number = due_number(state)
     if not number or not state.cluster.id or state.cluster.restoring:

@@ -29,7 +29,7 @@ DELETION_COST = 2 * ENTRY_COST  # The servers themselves delete an ephemeral pee
 
 
 def cost_of(command: Command, rows: Collection[Row]) -> int:
-    """Return the bytes that a tenant is charged for a command whose rule returns these rows.
+    """Return the bytes of its log rate limit that a tenant pays for a command and its rows.
 
     A command that is larger than its rows is charged its own size, because it may be forwarded.
     """
@@ -51,7 +51,10 @@ def _cost_of_row(row: Row) -> int:
 
 
 class LogShare:
-    """Token buckets for the log writes of each tenant but 0. Half is kept for urgent commands."""
+    """Token buckets that limit the log writes of each tenant except the default one.
+
+    Half of each tenant's rate is reserved for urgent commands.
+    """
 
     def __init__(self) -> None:
         rate, burst = TENANT_RATE

@@ -43,11 +43,14 @@ Source: TypeAlias = tuple[str, int]  # address as text, UDP port
 
 
 class Message(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base class of the messages. Each docstring begins with the sender."""
+    """Base class of the messages between the replica and the responder or the admin process."""
 
 
 class Attach(Message, frozen=True, tag=1):
-    """From a follower: its first message, with the log index (0 if empty) and cluster ID it has."""
+    """From the responder or admin process: its first message, with its log index and cluster ID.
+
+    The index is 0 if its tables are empty.
+    """
 
     index: int
     cluster: bytes
@@ -57,7 +60,7 @@ class Attach(Message, frozen=True, tag=1):
 class Frame(Message, frozen=True, tag=2):
     """From the replica: changed rows, which are current at the log index ``index``.
 
-    ``begins`` starts a full copy of the state. The follower keeps serving from its old tables until
+    ``begins`` starts a full copy of the state. The receiver keeps serving from its old tables until
     a frame with ``ends`` completes the copy.
     """
 
@@ -107,7 +110,7 @@ class Barrier(Message, frozen=True, tag=6):
 
 
 class BarrierDone(Message, frozen=True, tag=7):
-    """From the replica: if ``ok``, earlier frames hold all changes from before the ``Barrier``."""
+    """From the replica: a read barrier has ended. If ``ok``, all earlier changes have been sent."""
 
     number: int
     ok: bool

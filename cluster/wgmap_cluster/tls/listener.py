@@ -41,7 +41,10 @@ class Listener:
     """Serves the TLS links of one map server."""
 
     def __init__(self, tls: SSLContext, control_port: int, owners: socket.socket) -> None:
-        """``control_port`` is the control interface's. ``owners`` is from ``link_owners``."""
+        """Prepare to forward TLS clients' WireGuard messages to the local UDP ``control_port``.
+
+        ``owners`` is the socket on which the replica names each connection's tenant.
+        """
         # aiohttp has no parameter for the size of a WebSocket's queue.
         web_ws.DEFAULT_CHUNK_SIZE = READ_AHEAD_BYTES  # type: ignore[attr-defined]
         self._tls = tls

@@ -95,7 +95,10 @@ Target: TypeAlias = SocketTarget | UrlTarget
 
 
 def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
-    """Parse ``https://HOST[:PORT][/PATH]``, or raise ConfigError. ``ca`` replaces other CAs."""
+    """Parse API server URLs of the form ``https://HOST[:PORT][/PATH]``. Raises ConfigError.
+
+    With the file ``ca``, TLS trusts only the CAs in that file instead of the system's.
+    """
     try:
         tls = ssl.create_default_context(cafile=ca)
     except OSError as error:
@@ -141,7 +144,7 @@ class Client:
         self.progress.say(f"waiting for the server at {self.targets[0]}")
 
     def socket_path(self) -> Path:
-        """Return the admin socket; raises ConfigError if the servers are reached over TCP."""
+        """Return the path of the admin socket; raises ConfigError if the client uses TCP."""
         target = self.targets[0]
         if not isinstance(target, SocketTarget):
             raise ConfigError(f"this command runs only on a server; in a browser, open {target}")
@@ -233,7 +236,10 @@ class _NotConnectedError(UnavailableError):
 def _exchange(
     target: Target, timeout_s: float, method: str, path: str, body: Body, headers: Headers
 ) -> Iterator[http.client.HTTPResponse]:
-    """Send a request to one server, and wait if the token is over its rate limit there."""
+    """Send an HTTP request to one API server, and yield the response.
+
+    After a 429 (rate limit) it waits and retries, unless the body is a stream.
+    """
     if isinstance(target, UrlTarget):
         path = target.base + path
     try:

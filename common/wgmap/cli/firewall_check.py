@@ -41,7 +41,7 @@ class Opening(NamedTuple):
 
 
 def neighbours(addresses: Iterable[IPAddress]) -> list[IPAddress]:
-    """Return neighbouring addresses (the last two bits differ), as source addresses for probes."""
+    """Return the three other addresses in each address's /30 or /126, as sources for probes."""
     return [type(address)(int(address) ^ bits) for address in addresses for bits in (3, 2, 1)]
 
 

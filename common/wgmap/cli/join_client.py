@@ -151,7 +151,7 @@ def _temporary_table(interface: str) -> Iterator[Rules]:
 async def _tls_links(
     wireguard: WireGuardInterface, peers: Iterable[PeerConfig], resolved: Resolved
 ) -> AsyncIterator[None]:
-    """Try to reach each map server over TLS during the block, and use the links that connect."""
+    """During the block, carry the join's control tunnel over TLS to each server that connects."""
     from wgmap.net import tls_link  # noqa: PLC0415  # Most joins do not need aiohttp.
 
     wireguard_port = (await wireguard.read()).listen_port

@@ -94,7 +94,10 @@ async def _wait(every_s: float, max_new: int | None) -> None:
 
 
 def _collect_all_if_grown(baseline: int | None) -> int:
-    """Run a full garbage collection if the heap has outgrown ``baseline``; return the new one."""
+    """Run a full garbage collection if the heap has grown to FULL_GROWTH times ``baseline``.
+
+    Returns the baseline for the next call, as a number of allocated memory blocks.
+    """
     blocks = sys.getallocatedblocks()
     if baseline is None:
         return blocks

@@ -32,9 +32,10 @@ class StreamServer:
         *,
         evicts: bool = False,
     ) -> None:
-        """Clients beyond ``max_clients`` are closed at once; ``buffer_bytes`` limits read-ahead.
+        """Create a server for up to ``max_clients``, with ``buffer_bytes`` of read-ahead for each.
 
-        A server that ``evicts`` closes its oldest client instead, so idle ones lock nobody out.
+        When it is full, it closes each new connection at once. With ``evicts`` it closes the oldest
+        one instead, so that idle clients lock nobody out.
         """
         self._evicts = evicts
         self._handler = handler

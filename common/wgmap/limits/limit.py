@@ -7,7 +7,7 @@ from wgmap.limits.token_bucket import Rate, RateLimiter
 
 
 class Reserve(NamedTuple):
-    """The last ``tokens`` of the total burst, reserved for senders below the rate ``quiet``."""
+    """The ``tokens`` of a shared token bucket that only senders below the rate ``quiet`` get."""
 
     tokens: int
     quiet: Rate
@@ -27,7 +27,10 @@ class Limit:
         self._reserved = reserve.tokens if reserve else 0
 
     def allows(self, sender: Hashable, now: float) -> bool:
-        """Count an event, and return whether it is allowed. For an address, pass ``source_of``."""
+        """Count a sender's event, and return whether both its own and the total limit allow it.
+
+        If senders are IP addresses, pass the key that ``sources.source_of`` returns.
+        """
         if not self._each.allows(sender, now):
             return False
         is_quiet = self._quiet is not None and self._quiet.allows(sender, now)

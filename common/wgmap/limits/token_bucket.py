@@ -61,7 +61,11 @@ class RateLimiter:
         return max(0.0, refill_s + cost * self.interval_s - self._burst_s)
 
     def _choose_bucket(self, key: Hashable, now: float) -> Hashable:
-        """Return ``key`` if the full table has it or frees space, else None: the shared bucket."""
+        """Return the key of the token bucket to use while the table of buckets is full.
+
+        That is ``key`` if it has a bucket, or if removing refilled buckets makes room for one.
+        Otherwise it is None, the key of the bucket that all new senders share.
+        """
         if key in self._full_at:
             return key
         if now >= self._next_sweep_at:

@@ -81,7 +81,10 @@ def add_established(connections: Iterable[Connection], label: int | None = None)
 
 
 def delete_picked_up(is_chosen: Callable[[Connection], bool]) -> None:
-    """Delete the chosen TCP conntrack entries that began midstream. Raises NetworkError."""
+    """Delete TCP conntrack entries that were picked up midstream, without seeing the handshake.
+
+    Only those that ``is_chosen`` selects are deleted. Raises NetworkError.
+    """
     with _connect() as kernel:
         for entry in kernel.ask(netlink.request(_GET, netlink.NLM_F_DUMP, _ALL_FAMILIES)):
             body = entry[len(_HEADER) :]
@@ -93,7 +96,10 @@ def delete_picked_up(is_chosen: Callable[[Connection], bool]) -> None:
 
 
 def delete_opened(connections: Iterable[Connection]) -> None:
-    """Delete these connections' conntrack entries, if the client matches. Raises NetworkError."""
+    """Delete the conntrack entries of these TCP connections. Raises NetworkError.
+
+    An entry stays if it records the opposite direction, with client and server swapped.
+    """
     with _connect() as kernel:
         for connection in connections:
             header = bytes((FAMILIES[connection.client.address.version], 0, 0, 0))

@@ -59,9 +59,9 @@ _RULE_EVENTS = rtnl.RTMGRP_IPV4_RULE | rtnl.RTMGRP_IPV6_RULE
 
 
 def route_protocol(event: netlink.Frame) -> int | None:
-    """Return the protocol of the route that an event is about; None for all other events.
+    """Return the routing protocol (RTPROT_*) in a netlink route event; None for other events.
 
-    The event is not decoded, because a routing daemon can cause thousands a second.
+    The rest is not decoded, because a routing daemon can cause thousands of events a second.
     """
     is_route = event.kind in {rtnl.RTM_NEWROUTE, rtnl.RTM_DELROUTE}
     if is_route and len(event.body) > _ROUTE_PROTOCOL_OFFSET:
@@ -190,7 +190,7 @@ class Network:
         )
 
     async def add_link(self, interface: str, kind: str) -> None:
-        """Create an interface of a kind, unless the name is taken."""
+        """Create an interface of a link type, such as ``wireguard``, unless the name is taken."""
         with _network_errors(f"create {interface}", {errno.EEXIST}):
             await self._netlink.link("add", ifname=interface, kind=kind)
 

@@ -39,7 +39,10 @@ class Logged(NamedTuple):
 
 
 def group_of(interface: str) -> int:
-    """Return the NFLOG group for an interface's filter. Several agents may share a namespace."""
+    """Return the number of the NFLOG group to which an interface's nftables rules copy packets.
+
+    It is a hash of the interface's name, so that several agents can share a network namespace.
+    """
     return zlib.crc32(interface.encode()) & 0xFFFF
 
 

@@ -69,7 +69,7 @@ def open_raw(
 
 
 def open_on_interface(interface: str, port: int, receive_buffer: int) -> socket.socket:
-    """Open a socket for all IPv6 messages to a port that arrive on an interface. Raises OSError."""
+    """Open a raw socket for all IPv6 UDP datagrams to a port on one interface. Raises OSError."""
     program = [
         _LOAD_UDP_OFFSET[socket.AF_INET6],
         (_LOAD_BYTE, 0, 0, _UDP_HEADER.size),  # This refuses a packet that has no message.
@@ -98,10 +98,10 @@ def _discard_unfiltered(sock: socket.socket) -> None:
 def _build_filter(
     family: socket.AddressFamily, port: int, types: Collection[int]
 ) -> list[Instruction]:
-    """Return a BPF program that checks the port, the message's first byte and the length.
+    """Return a BPF program that accepts UDP datagrams to a port whose first byte is in ``types``.
 
-    A raw socket gets the whole packet whatever its UDP header says, so a false length would evade a
-    firewall's limit on it.
+    The UDP length field must be correct too. A raw socket gets the whole packet whatever that field
+    says, so a false value would evade a firewall's limit on the length.
     """
     count = len(types)
     return [

@@ -90,7 +90,10 @@ class Resolver:
         on_answer: Callable[[str, Addresses], None],
         look_up: Callable[[str], Awaitable[Addresses]] = lookup,
     ) -> None:
-        """``on_answer`` gets each name with its addresses, which are empty after a failure."""
+        """Create a DNS resolver that passes each name and its addresses to ``on_answer``.
+
+        After a failure there are no addresses.
+        """
         self._on_answer = on_answer
         self._look_up = look_up
         self._requests = asyncio.Queue[str]()

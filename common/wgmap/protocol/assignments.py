@@ -55,12 +55,12 @@ class Assignment(Struct, frozen=True, array_like=True):
     certificate: bytes = b""  # see ``trust``; empty in an unsigned tenant
 
     def digest(self) -> bytes:
-        """Return the hash by which an agent's report identifies this assignment."""
+        """Return the hash by which an agent tells the servers that it has this assignment."""
         return sha256(msgspec.msgpack.encode(self)).digest()[:DIGEST_BYTES]
 
 
 class Report(Struct, frozen=True, array_like=True, tag=1):
-    """An agent's report of its release, offered routes and applied assignment.
+    """An agent's status report: its software version, offered routes and applied assignment.
 
     Operators read it, so its texts are printable ASCII.
     """
@@ -75,7 +75,7 @@ class Report(Struct, frozen=True, array_like=True, tag=1):
 
 
 class Answer(Struct, frozen=True, array_like=True, tag=2):
-    """A server's reply to a ``Report``, with the host's assignment. It needs a read lease."""
+    """A map server's authoritative reply to an agent's status report, with its assignment."""
 
     nonce: _Unsigned
     cluster: bytes  # the cluster's ID, which a restore changes
@@ -85,7 +85,10 @@ class Answer(Struct, frozen=True, array_like=True, tag=2):
 
 
 class Notice(Struct, frozen=True, array_like=True, tag=3):
-    """A server's request for a new ``Report``. A suspended host gets it for all other answers."""
+    """A map server's request that an agent send a new status report, or a mere sign of life.
+
+    A host that the operator has suspended gets this message in place of any other answer.
+    """
 
     is_outdated: bool = True  # If False, the notice only shows that the server is alive.
 
@@ -96,15 +99,15 @@ _TO_AGENT: msgspec.msgpack.Decoder[ToAgent] = msgspec.msgpack.Decoder(ToAgent)
 
 
 def encode(message: Report | ToAgent) -> bytes:
-    """Encode a report, an answer or a notice as a LISP extension message."""
+    """Encode an agent's status report, or a server's answer or request for one, as a datagram."""
     return MESSAGE + msgspec.msgpack.encode(message)
 
 
 def decode_report(data: bytes) -> Report:
-    """Decode an agent's datagram that starts with MESSAGE. Raises ValueError."""
+    """Decode an agent's status report from a LISP extension message. Raises ValueError."""
     return extension.decode(_REPORT, data)
 
 
 def decode_to_agent(data: bytes) -> ToAgent:
-    """Decode a server's datagram that starts with MESSAGE. Raises ValueError."""
+    """Decode a server's answer to a status report, or its request for one. Raises ValueError."""
     return extension.decode(_TO_AGENT, data)

@@ -20,7 +20,10 @@ _SUCCESSOR_LABEL = b"wgmap next cluster key"
 
 
 class ClusterKey(NamedTuple):
-    """One of the cluster's successive public keys. Numbers rise, and jump after a restore."""
+    """A public key by which hosts recognise their cluster of map servers, with a serial number.
+
+    The number rises with each key rotation, and jumps when the cluster is restored from a backup.
+    """
 
     number: Annotated[int, Meta(gt=0, le=MAX_NUMBER)]
     public: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
@@ -71,7 +74,10 @@ class Link(NamedTuple):
 
 
 def sign(secret: bytes, message: bytes) -> bytes:
-    """Return the signature of a message, which must begin with a label of its purpose."""
+    """Sign a message with the cluster's private key (Ed25519), and return the signature.
+
+    The message must begin with a label that names its purpose.
+    """
     return Ed25519PrivateKey.from_private_bytes(secret).sign(message)
 
 

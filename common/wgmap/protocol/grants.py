@@ -129,7 +129,10 @@ def parse_grants(text: str) -> tuple[Grant, ...]:
 
 
 def common_grants(first: str, second: str) -> str:
-    """Return the intersection of two lists of grants, or possibly a subset of it."""
+    """Return the grants (ACL entries) that are in both lists; the list ``*`` contains all.
+
+    Grants are compared as text, so those that overlap only partly are left out.
+    """
     if EVERYTHING in (first, second):
         return second if first == EVERYTHING else first
     others = set(second.split())

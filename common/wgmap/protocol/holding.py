@@ -43,7 +43,10 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
 
 
 class HolderStatus(Struct, frozen=True, array_like=True, tag=2):
-    """A server's view of a group's active member; also pushed when that changes or resigns."""
+    """A map server's message that tells a failover group's hosts which of them is active.
+
+    It answers a heartbeat, and is also pushed when the active host changes or resigns.
+    """
 
     index: Annotated[int, Meta(ge=0)]  # in the log
     holder: _Name  # empty: none
@@ -63,14 +66,14 @@ def encode(message: Heartbeat | HolderStatus) -> bytes:
 
 
 def decode_heartbeat(data: bytes) -> Heartbeat:
-    """Decode a member's datagram that starts with MESSAGE. Raises ValueError."""
+    """Decode the heartbeat of a failover group's host to a map server. Raises ValueError."""
     if len(data) > MAX_HEARTBEAT_BYTES:
         raise ValueError("too long")
     return extension.decode(_HEARTBEAT, data)
 
 
 def decode_holder_status(data: bytes) -> HolderStatus:
-    """Decode a server's datagram that starts with MESSAGE. Raises ValueError."""
+    """Decode a map server's message that names a failover group's holder. Raises ValueError."""
     if len(data) > MAX_HOLDER_STATUS_BYTES:
         raise ValueError("too long")
     return extension.decode(_HOLDER_STATUS, data)

@@ -36,12 +36,12 @@ MAX_HELD = 4 * MAX_HELD_PER_TENANT
 
 
 def packet_count(size: int) -> int:
-    """Return the size of a message in packets of PACKET_BYTES, at least 1. Costs use this unit."""
+    """Return how many packets it takes to send a control message of ``size`` bytes, at least 1."""
     return 1 if size <= PACKET_BYTES else ceil(size / CONTENT_BYTES)
 
 
 def split(message: bytes, packet_bytes: int = SMALL_PACKET_BYTES) -> list[bytes]:
-    """Return the datagrams that carry a message: itself if it fits one packet, else its parts."""
+    """Return the datagrams that carry a message: itself if it fits one packet, else fragments."""
     if len(message) <= packet_bytes:
         return [message]
     digest = _digest(message)
@@ -82,10 +82,10 @@ class _Share:
 
 
 class Reassembly:
-    """Reassembles long messages from their parts. ``len()`` counts the buffered parts.
+    """Reassembles long control messages from fragments. ``len()`` counts the buffered fragments.
 
-    A new part is never refused. A full quota evicts its own stalest message instead, which to the
-    protocols is packet loss. The counters are ``parts_evicted`` and ``parts_malformed``.
+    A new fragment is never refused. A full quota evicts its own stalest message instead, which
+    looks like packet loss. The counters are ``parts_evicted`` and ``parts_malformed``.
     """
 
     def __init__(self, counters: Counter[str] | None = None) -> None:
@@ -97,7 +97,7 @@ class Reassembly:
         return sum(map(len, self._contents.values()))
 
     def add(self, datagram: bytes, sender: Hashable, tenant: int = 0) -> bytes | None:
-        """Add a datagram; return the complete message, or None while parts are missing.
+        """Add a datagram; return the complete message, or None while fragments are missing.
 
         ``sender`` must be authentic, such as the source address in a control tunnel.
         """
@@ -130,7 +130,10 @@ class Reassembly:
         return message
 
     def _charge_part(self, message_id: _MessageId) -> None:
-        """Charge a new part to its quotas. The narrowest evicts first, which spares others."""
+        """Count a new fragment against the buffer quotas of its sender, its tenant and the total.
+
+        An exceeded quota evicts its stalest message. The sender's comes first, to spare others.
+        """
         for owner, limit in message_id.shares():
             share = self._shares[owner]
             share.messages[message_id] = None
@@ -140,7 +143,7 @@ class Reassembly:
                 self._counters["parts_evicted"] += self._remove(next(iter(share.messages)))
 
     def _remove(self, message_id: _MessageId) -> int:
-        """Discard a message's buffered parts, and return their number."""
+        """Discard a message's buffered fragments, and return their number."""
         held = len(self._contents.pop(message_id))
         for owner, _ in message_id.shares():
             share = self._shares[owner]

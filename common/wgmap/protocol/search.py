@@ -69,14 +69,14 @@ _SERVER_LIST = msgspec.msgpack.Decoder(
 
 
 class Query(NamedTuple):
-    """A query for the successors of a cluster key or, if it has none, for the server list."""
+    """A host's query for newer cluster keys than its own or, if none, the current map servers."""
 
     key: ClusterKey
     nonce: bytes
     offset: int = 0  # in the encoded list of servers
 
     def encode(self) -> bytes:
-        """Return the datagram, which has QUERY_BYTES."""
+        """Encode the search query as an encrypted datagram, padded to QUERY_BYTES."""
         return self.seal(QUERY, self.offset.to_bytes(2).ljust(_CONTENT_BYTES, b"\0"))
 
     def header(self, kind: int) -> bytes:
@@ -122,7 +122,10 @@ def answer_with_links(query: Query, successors: Iterable[Link]) -> bytes:
 
 
 def answer_with_servers(query: Query, secret: bytes, servers: Sequence[InvitedServer]) -> bytes:
-    """Encode the answer to a query with the current key, whose private key is ``secret``."""
+    """Encode a signed page of the list of map servers, as the answer to a host's search query.
+
+    The query must name the cluster's current key, whose private key is ``secret``.
+    """
     listing = msgspec.msgpack.encode(servers)
     digest = blake2s(listing, digest_size=_DIGEST_BYTES).digest()
     position = _POSITION.pack(digest, len(listing), query.offset)
@@ -142,9 +145,10 @@ class Found(NamedTuple):
 
 
 class ForkError(Exception):
-    """Two endpoints have shown different successors of one key. The message is for the user.
+    """A search for the map servers got conflicting key rotations from two endpoints.
 
-    One of them has the private key and is not the cluster. Nothing tells a host which one.
+    One endpoint is an impostor with an old private cluster key, such as a removed server, and the
+    host cannot tell which. The message is for the user.
     """
 
 
@@ -217,7 +221,11 @@ class Search:
         endpoints: Iterable[Endpoint],
         random_bytes: Callable[[int], bytes],
     ) -> None:
-        """``key`` is the latest that the host knows. ``random_bytes`` must be unpredictable."""
+        """Prepare a search for the cluster's current map servers at these endpoints.
+
+        ``key`` is the latest cluster key that the host knows. ``random_bytes`` must be
+        unpredictable.
+        """
         self.ends_at = now + WINDOW_S
         self.is_answered = False
         self._latest_end = now + MAX_SEARCH_S
@@ -254,11 +262,11 @@ class Search:
         return [(conversation.endpoint, self._ask(conversation).encode())]
 
     def result(self) -> Found | None:
-        """Return the servers signed by the newest cluster key, or None. Raises ForkError.
+        """Return the newest cluster key and the list of map servers that it signed, or None.
 
-        A key with a successor is known to a former server, so its list counts for nothing, even if
-        the successor's list has not arrived. A longer chain proves nothing by itself, because a
-        former server can sign as many keys as it likes.
+        A list signed by an older key is never used, because a removed server knows that key. If two
+        endpoints' key chains conflict, ForkError is raised: the longer one need not be the true
+        one, because a removed server can sign as many keys as it likes.
         """
         if not self._conversations:
             return None

@@ -27,7 +27,7 @@ class Bound:
     """
 
     def __init__(self, context: Context, saved: Saved, subject: str) -> None:
-        """``subject`` names whose rights these are, in the saved state and in status output."""
+        """Set up the age limit for the access rights of peers or devices, as ``subject`` says."""
         self._context = context
         self._saved = saved
         self._subject = subject

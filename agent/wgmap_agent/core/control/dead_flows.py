@@ -111,7 +111,11 @@ class DeadFlows:
                     self._context.replies.trial_probes.append(probe)
 
     def _conclude(self, now: float, source: IPAddress) -> None:
-        """Abandon the UDP flows that are still silent while a new one from ``source`` works."""
+        """Replace the silent UDP flows to the map servers, after a probe from a new port worked.
+
+        The control interface moves to a random port, or else the NAT probes from ``source`` pause
+        so that the NAT forgets their entry.
+        """
         rng = self._context.rng
         if self._needs_other_port(now):
             self._context.effects.listen_port = rng.choice(RANDOM_PORTS)

@@ -106,7 +106,7 @@ class Discovery:
 
     @property
     def is_discovering(self) -> bool:
-        """Whether the host has moved, and ``EndpointsDiscovered`` is still to come."""
+        """Whether NAT discovery is still running after a start or an address change."""
         return self._timers.is_set(self._finish)
 
     def endpoints(self) -> dict[IPAddress, Endpoint]:
@@ -126,7 +126,10 @@ class Discovery:
         return endpoints
 
     def proof(self, now: float, address: IPAddress, server: Server) -> Proof | None:
-        """Return a server's unexpired cookie for the public endpoint of an own address, if any."""
+        """Return a server's unexpired cookie for one of our addresses, or None.
+
+        The cookie proves that the server has seen the address's public endpoint in a NAT probe.
+        """
         own = self._addresses.get(address)
         observation = own.observations.get(server) if own else None
         if observation is None or now - observation.received_at > COOKIE_LIFETIME_S:
@@ -134,7 +137,10 @@ class Discovery:
         return observation.proof
 
     def silent(self, since: float) -> tuple[IPAddress, ...]:
-        """Return the own addresses whose probes are unanswered ``since`` then, except spares."""
+        """Return our addresses whose NAT probes have been unanswered since the given time.
+
+        An address that has no public endpoint is left out if another address has one.
+        """
         return tuple(
             own.address
             for own in self._addresses.values()
@@ -172,7 +178,7 @@ class Discovery:
             self._finish(now)
 
     def on_answer(self, now: float, data: bytes) -> None:
-        """Handle a datagram on the data port that has the type of an answer to a probe."""
+        """Handle a map server's answer to a NAT probe, and record the public endpoint in it."""
         nonce = nat_probe.nonce_of(data)
         reflection = nat_probe.read(data, nonce)
         if reflection is None or nonce not in self._paths_by_nonce:
@@ -198,7 +204,7 @@ class Discovery:
             self._finish_when_ready(now, is_new=is_new)
 
     def on_registered(self, stored: Collection[Endpoint]) -> None:
-        """Adopt the registration's stored endpoints, if the servers observed different ones."""
+        """Where map servers saw different public endpoints, adopt the one that was registered."""
         for own in self._addresses.values():
             seen = (observation.proof.endpoint for observation in own.observations.values())
             if own.endpoint not in stored:
@@ -335,11 +341,11 @@ class Discovery:
     # --------------------------------------------------------------------------- all addresses
 
     def _finish_when_ready(self, now: float, *, is_new: bool) -> None:
-        """End or shorten NAT discovery after an answer. ``is_new``: the address's first one.
+        """End NAT discovery, or shorten its timeout, after an answer to a probe.
 
-        After a move, traffic waits for the first new endpoint, and later ones follow in another
-        registration. Otherwise the remaining addresses get as long again as this answer took, so
-        that a restart does not take a working endpoint from the mapping.
+        ``is_new`` means an address's first answer. After a move that ends discovery, because
+        traffic is waiting. Otherwise the remaining addresses get as long again as this answer took,
+        so that a restart does not take a working endpoint from the mapping.
         """
         is_complete = all(path.source.state is not AddressState.PROBING for path in self._salts)
         if is_complete or (is_new and not self._is_starting):

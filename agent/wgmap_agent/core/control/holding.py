@@ -67,7 +67,7 @@ class Holding:
         self._context.timers.call_at(now, self._beat)
 
     def on_address(self, now: float, *, has_address: bool) -> None:
-        """Process whether the group's floating (VRRP) address is on this host."""
+        """Become the holder when the group's floating (VRRP) address arrives; stop when it goes."""
         if self._group.address is None or has_address == self._is_ready:
             return
         self._address_since = now if has_address else NEVER
@@ -174,7 +174,7 @@ class Holding:
         self._context.replies.datagrams.append((server, holding.encode(Heartbeat(True, claim))))
 
     def _witnesses(self, now: float) -> list[IPv6Address]:
-        """Return the servers that report the group as having no holder, if there are enough."""
+        """Return the map servers that miss the holder's heartbeats, if enough do for a takeover."""
         newest = self._newest(now)
         if newest is None or newest.is_yours:
             return []

@@ -38,11 +38,11 @@ class KnownPeers:
             self._insert(entry)
 
     def all(self, now: float) -> list[Mapping]:
-        """Return the entries that have not expired."""
+        """Return the cached mappings of peers that have not expired."""
         return [self._restore(peer) for peer in self._saved.peers if self._is_valid(now, peer)]
 
     def longest_match(self, now: float, address: IPAddress) -> Mapping | None:
-        """Return the unexpired entry with the longest prefix that contains an address."""
+        """Return the unexpired cached mapping with the longest prefix that contains an address."""
         best_peer = None
         best_length = -1
         for peer in self._saved.peers:
@@ -77,7 +77,7 @@ class KnownPeers:
         self._save()
 
     def set_rights(self, held: Mapping, new: Mapping) -> None:
-        """Replace grants and role of a mapping's peer, whose entry may have a former key."""
+        """Update a cached peer's grants and exit role, even if it is cached under a former key."""
         for key in self._find([held.key, held.peer_id]):
             self._entries[key] = replace(self._entries[key], grants=new.grants, is_exit=new.is_exit)
             self._save()
@@ -112,11 +112,11 @@ class KnownPeers:
                 self._remove([key])
 
     def _find(self, identifiers: Iterable[_Identifier]) -> set[PublicKey]:
-        """Return the keys of the entries that have any of the identifiers."""
+        """Return the data keys of the cached peers that have any of these keys, IDs or prefixes."""
         return {self._index[identifier] for identifier in identifiers if identifier in self._index}
 
     def _remove(self, identifiers: Iterable[_Identifier]) -> None:
-        """Delete the entries that have any of the identifiers, and save the others."""
+        """Delete the cached peers that have any of these keys, IDs or prefixes; save the rest."""
         keys = self._find(identifiers)
         for key in keys:
             self._delete(key)
@@ -148,7 +148,7 @@ class KnownPeers:
 
 
 def _identifiers(entry: Mapping) -> list[_Identifier]:
-    """Return an entry's key, its prefixes, and its peer ID if that is known."""
+    """Return the values by which a cached peer is indexed: key, prefixes and peer ID, if known."""
     identifiers: list[_Identifier] = [entry.key, *entry.prefixes]
     if entry.peer_id:
         identifiers.append(entry.peer_id)

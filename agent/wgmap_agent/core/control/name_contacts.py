@@ -32,7 +32,10 @@ class NameContacts:
         self._by_nonce = BoundedDict[int, _Awaited](MAX_AWAITED)
 
     def begin(self, now: float, name: str) -> int | None:
-        """Return the nonce for a DNS query, or None if one is pending or a rate limit is hit."""
+        """Return a nonce that makes a DNS query for a peer also start the tunnel setup.
+
+        Returns None if such a query is already pending, or if a rate limit is hit.
+        """
         former = self._by_name.get(name)
         if former and now < former.asked_at + SAME_CONTACT_S:
             return None

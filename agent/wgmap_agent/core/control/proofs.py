@@ -33,7 +33,10 @@ class Proofs:
         self._last = BoundedDict[int, _Checked](context.settings.max_tunnels)  # by peer ID
 
     def judge(self, now: float, peer_id: int, proof: bytes, key: bytes) -> Certified | Reason:
-        """Return the certificate of a peer's data key, or the reason for rejecting the peer."""
+        """Verify a peer's certificate and its signature of its data key.
+
+        Returns the certificate, or the reason for rejecting the peer.
+        """
         last = self._last.pop(peer_id, None)
         if last is None or last.proof != proof or last.key != key:
             if not self._limit.allows(peer_id, now):

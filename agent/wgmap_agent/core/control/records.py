@@ -115,11 +115,11 @@ class RecordReader:
         return update
 
     def needs_proof(self, records: Sequence[Record]) -> bool:
-        """Return whether a peer's records carry a key whose proof ``rejection`` must verify."""
+        """Return whether a peer's records have a data key whose certificate must be verified."""
         return bool(self._proofs and records and self._usable_locators(records[0].locators))
 
     def rejection(self, now: float, records: Sequence[Record]) -> Reason | None:
-        """Return the reason why one peer's records, or some of them, lack a valid proof."""
+        """Return why a peer's certificate or key signature fails for its records, or None."""
         locators = self._usable_locators(records[0].locators) if records else []
         verdict = self._judge(now, records[0], locators) if locators else None
         if not isinstance(verdict, Certified):
@@ -128,9 +128,10 @@ class RecordReader:
         return None if is_certified else Reason.UNCERTIFIED_PREFIX
 
     def on_sync_token(self, token: SyncToken) -> None:
-        """Advance the sequence number up to which all revocations are known, unless there is a gap.
+        """Record from a server's sync token up to which number we have received all revocations.
 
-        The token's message had the revocations after ``token.since``, up to ``token.number``.
+        The token's message had the revocations after ``token.since``, up to ``token.number``. If
+        earlier ones are missing, the recorded number stays.
         """
         known = self._saved.revocation
         if known is None or token.since == token.number < known:
@@ -205,7 +206,10 @@ class RecordReader:
     def _judge(
         self, now: float, first: Record, locators: list[Locator]
     ) -> Certified | Reason | None:
-        """Verify the proof in a peer's first record; the result is None in an unsigned tenant."""
+        """Verify the certificate and key signature in a peer's first record.
+
+        Returns the certificate, the reason for a rejection, or None in an unsigned tenant.
+        """
         if self._proofs is None:
             return None
         return self._proofs.judge(now, first.peer_id, first.proof, locators[0].key or _NO_KEY)
@@ -299,7 +303,7 @@ def _grants(records: Iterable[Record]) -> dict[IPNetwork, str]:
 
 
 def is_confirmed(records: Collection[Record]) -> bool:
-    """Return whether there are records, and all of them are authoritative."""
+    """Return whether a list of mapping records is not empty, and all of them are authoritative."""
     for record in records:
         if not record.authoritative:
             return False

@@ -25,13 +25,16 @@ class _Rejection:
 
 
 class Rejections:
-    """The last rejected proof for each prefix. The peer name in such a record is unverified."""
+    """Each prefix's last record with an invalid certificate or signature, for status output.
+
+    The peer name in such a record is unverified.
+    """
 
     def __init__(self) -> None:
         self._by_prefix = BoundedDict[IPNetwork, _Rejection](MAX_REJECTIONS)
 
     def on_rejected(self, now: float, prefix: IPNetwork, reason: Reason) -> None:
-        """Remember a mapping record whose proof was rejected."""
+        """Remember a mapping record whose certificate or key signature was rejected."""
         rejection = self._by_prefix.get(prefix)
         if rejection is None or now > rejection.last_at + SHOWN_S:
             rejection = _Rejection(reason, now, now)
@@ -40,17 +43,17 @@ class Rejections:
         self._by_prefix[prefix] = rejection
 
     def on_accepted(self, prefix: IPNetwork) -> None:
-        """Forget the rejection of a prefix that now has a valid proof."""
+        """Forget the rejection of a prefix whose record now has a valid certificate."""
         self._by_prefix.pop(prefix, None)
 
     def on_packet_stopped(self, now: float, destination: IPAddress) -> None:
-        """Mark the rejections for which this host's packets to a destination were dropped."""
+        """Record that a packet was dropped because its destination's certificate was rejected."""
         for prefix, rejection in self._recent(now):
             if destination in prefix:
                 rejection.stopped_packet_at = now
 
     def problems(self, now: float) -> Iterator[Problem]:
-        """Yield a status problem for each rejected peer to which packets were dropped."""
+        """Yield a status problem for each peer whose rejected certificate has cost us packets."""
         for prefix, rejection in self._recent(now):
             if now <= rejection.stopped_packet_at + SHOWN_S:
                 peer = _label(prefix)
@@ -58,7 +61,7 @@ class Rejections:
                 yield Problem(what, now - rejection.first_at, rejection.reason.remedy, peer)
 
     def notes(self, now: float) -> Iterator[Note]:
-        """Yield a status note for each rejected peer to which no packets were dropped."""
+        """Yield a status note for each peer whose rejected certificate has cost us no packets."""
         for prefix, rejection in self._recent(now):
             if now > rejection.stopped_packet_at + SHOWN_S:
                 what = f"{_label(prefix)} is rejected, as {rejection.reason.explanation}"

@@ -111,10 +111,10 @@ class RetrySchedule:
         return now + backoff(initial_s, max_s, attempts.repeats, self._rng)
 
     def on_answer(self, now: float, attempts: Attempts, source: IPv6Address) -> None:
-        """Update RTT and server preference from an answer; ``Servers`` does that for Map-Replies.
+        """Update the servers' RTT and order of preference from an answer other than a Map-Reply.
 
-        A live server may ignore such a request, for its rate limit or without a lease. So silence
-        costs a server its preference, and never makes it unresponsive.
+        A server that was asked earlier and stayed silent is demoted, but not marked unresponsive:
+        it may have ignored the request because of its rate limit, or for lack of a lease.
         """
         server = self.servers.at(source)
         if server is None or server not in attempts.asked_at or attempts.is_answered:

@@ -54,7 +54,7 @@ class ServerSearch:
             self._context.problems.remove(FORK_FIX)
 
     def on_answer(self, now: float, data: bytes) -> None:
-        """Handle a datagram on the data port that has the type of an answer to a search."""
+        """Handle a datagram that looks like an answer to our search for the current map servers."""
         search = self._search
         if search is None:
             return
@@ -93,7 +93,10 @@ class ServerSearch:
         self._timers.call_at(now + RESEND_S, self._resend)
 
     def _confirms_servers(self, search: Search) -> bool:
-        """Return whether a search has so far found the servers that are in use, and no fork."""
+        """Return whether the search for map servers has found just those that we already use.
+
+        It has not if the answers contradict each other (``ForkError``).
+        """
         try:
             found = search.result()
         except ForkError:

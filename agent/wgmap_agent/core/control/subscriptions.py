@@ -107,7 +107,7 @@ class Subscriptions:
         self.subscribe(0.0, None, servers.list)
 
     def start(self, now: float) -> None:
-        """Start the periodic update of the rights' age, once servers had time to answer."""
+        """Start the timer that tracks the age of cached access rights, if that age is limited."""
         if self._bound.is_enforced:
             self._timers.call_at(now + BOUND_INTERVAL_S, self._update_bound, -NEVER)
 
@@ -185,10 +185,10 @@ class Subscriptions:
             self._refresh_by(now + spread_s * self._context.rng.random(), key)
 
     def void(self, now: float, keys: Iterable[PublicKey]) -> None:
-        """Invalidate the subscriptions to these peers, and renew them now, rate-limited.
+        """Treat the subscriptions to these peers as lost, and look them up again, rate-limited.
 
-        The refresh is hedged, so a living server gets it. After our move, that server either knows
-        already that the peer has moved too, or notifies us when it learns so.
+        This follows our own address change, when a peer that has moved too can be found only
+        through a map server.
         """
         refresh_at = now + MOVE_DELAY_S
         for key in keys:
@@ -238,9 +238,10 @@ class Subscriptions:
         return NEVER if key == SERVER_LIST else confirmed_at + self._bound.max_age_s
 
     def _update_bound(self, now: float, former_answer_at: float) -> None:
-        """Advance the rights' confirmation time to the oldest mapping's, if a quorum has answered.
+        """Periodically record when a quorum last confirmed the access rights of all peers.
 
-        Otherwise the end of the oldest mapping would advance it, and let that peer in again.
+        That is the time of the oldest mapping. It advances only after a new authoritative answer,
+        or else the expiry of that mapping would advance it, and let its peer in again.
         """
         answer_at = self._lookups.authoritative_at
         if answer_at > former_answer_at:
@@ -290,7 +291,10 @@ class Subscriptions:
         self._refresh_by(min(next_at, subscription.confirm_by), key)
 
     def _end_trial(self, now: float, subscription: Subscription) -> None:
-        """End a refresh period without a confirmation; count a failure if a quorum was up."""
+        """End a period in which a mapping stayed unconfirmed; count a failure if a quorum was up.
+
+        A few failures in a row end the mapping.
+        """
         if self._lookups.authoritative_at > subscription.trial_began_at:
             subscription.failed_trials += 1
         else:
@@ -306,7 +310,7 @@ class Subscriptions:
             self._lookups.start_refresh(now, prefix, servers[0])
 
     def _candidates(self, now: float, subscription: Subscription) -> list[Server]:
-        """Return the servers at which a refresh would be useful, the preferred one first."""
+        """Return the servers at which a mapping should be looked up again, the preferred first."""
         servers = self._servers.responsive(now)
         if subscription.mapping.confirmed is None:
             return servers  # Any of them may confirm the mapping.

@@ -132,7 +132,7 @@ class TlsFallback:
         self._set_uses_tls(uses_tls=self._is_any_open())
 
     def on_link_opened(self, link: TlsLink, endpoint: Endpoint) -> None:
-        """Move a server's tunnel to the ``endpoint`` on loopback that its link has."""
+        """Move a server's control tunnel to the loopback endpoint of its new TLS connection."""
         server = self._server_of(link)
         if server is None:
             return
@@ -218,7 +218,10 @@ class TlsFallback:
         self._links[server] = TlsLink(server.info.control_key, host, address, number)
 
     def _targets(self, server: Server) -> list[tuple[str, IPAddress | None]]:
-        """Return a server's TLS targets: its names with usable addresses, or else unresolved."""
+        """Return the (name, address) pairs at which to try a TLS connection to a map server.
+
+        If no address is usable, the names are returned with the address None.
+        """
         families = {address.version for address in self._attachment.underlay}
         targets: list[tuple[str, IPAddress | None]] = [
             (endpoint.host, candidate.address)

@@ -79,7 +79,7 @@ class Traces:
         return True
 
     def on_notify(self, server: Server, notify: MapNotify) -> None:
-        """Record a Map-Notify if it is the report on a traced lookup."""
+        """Record a Map-Notify if it is a server's account of how it handled a traced lookup."""
         trace = self._find(server, notify.nonce)
         if trace is None or notify.xtr is None:
             return

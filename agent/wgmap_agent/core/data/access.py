@@ -46,7 +46,10 @@ class AccessList:
     """The ACL from the mappings of all tunnels, with the changes that the packet filter lacks."""
 
     def __init__(self, saved: Saved, internet: abc.Iterable[IPNetwork] = ()) -> None:
-        """``internet`` has the prefixes that this host reaches through an exit node."""
+        """Start an ACL without peers, which admits replies from the ``internet`` prefixes.
+
+        Those are the prefixes that this host reaches through an exit node.
+        """
         self._saved = saved
         self._grants = dict.fromkeys(internet, REPLIES)
         self._restricted_peers = 0
@@ -63,14 +66,14 @@ class AccessList:
         return self._grants
 
     def add(self, mapping: Mapping) -> None:
-        """Add the prefixes of a tunnel, which no other tunnel has."""
+        """Add the grants for a mapping's prefixes to the ACL. No other tunnel may have them."""
         self._restricted_peers += mapping.grants is not None
         for prefix in mapping.prefixes:
             self._grants[prefix] = grants_of(mapping, prefix)
             self._changed.add(prefix)
 
     def remove(self, mapping: Mapping) -> None:
-        """Remove the prefixes of a mapping that was added."""
+        """Remove the grants for a mapping's prefixes from the ACL, which must have them."""
         self._restricted_peers -= mapping.grants is not None
         for prefix in mapping.prefixes:
             del self._grants[prefix]

@@ -64,7 +64,10 @@ class Agreement:
     step: Step = Step.OPEN
 
     def message(self) -> Sync:
-        """Return our sync message. Send it only after the interface has reached the step in it."""
+        """Return our message in the negotiation of a tunnel reset, which names our current step.
+
+        Send it only after the WireGuard interface has reached that step.
+        """
         return Sync(self.ours, self.theirs, self.step)
 
     def begin(self, clock: int) -> None:
@@ -77,7 +80,7 @@ class Agreement:
         return sync.number > self.theirs or sync.echo > self.ours
 
     def on_sync(self, sync: Sync, clock: int) -> bool:
-        """Process the peer's sync message, and return whether to answer with ours."""
+        """Process the peer's tunnel reset message, and return whether to answer with ours."""
         if sync.number < self.theirs and sync.echo <= self.ours:
             return True  # If the peer's clock was set back, our echo tells it where to continue.
         before = self.message()
@@ -94,6 +97,6 @@ class Agreement:
         return self.message() != before or is_peer_waiting
 
     def give_up(self) -> None:
-        """End the reset without the consent of the peer, whose agent does not answer."""
+        """Finish a tunnel reset without the consent of the peer, whose agent does not answer."""
         self.theirs = 0
         self.step = Step.OPEN

@@ -33,7 +33,10 @@ class CloneDetector:
     def on_message(
         self, now: float, own_key: PublicKey, source: Endpoint, header: Header, data: bytes
     ) -> None:
-        """Check whether a message of no known contact is a clone's probe."""
+        """Report a clone of this host if a message is a probe encrypted with our own data key.
+
+        A probe that is not itself an answer is answered, so that the clone learns of us too.
+        """
         sequence = sequence_of(header.contact)
         oldest = max(self._newest_id, self._nonces.sequence_at(now - MAX_AGE_S))
         if (header.type, header.number) != (MessageType.PACKET, PROBE_NUMBER) or sequence <= oldest:

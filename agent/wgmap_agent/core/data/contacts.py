@@ -108,7 +108,11 @@ class Contacts:
         return contact
 
     def accept(self, now: float, tunnel: Tunnel, contact_id: int) -> Contact:
-        """Begin a contact that the peer initiated. An old ID may mean that its clock was set."""
+        """Create and return the contact (tunnel setup) that a peer has initiated.
+
+        It becomes the current one only if its ID is the peer's highest. A lower ID is a replay, or
+        means that the peer's clock was set back.
+        """
         is_contested = tunnel.phase is Phase.UP and purpose_of(contact_id) is Purpose.CONTACT
         state = ContactState.CONTESTED if is_contested else ContactState.ANNOUNCED
         contact = self._add(now, tunnel, contact_id, state)
@@ -119,10 +123,10 @@ class Contacts:
         return contact
 
     def update_key(self, contact: Contact, *, asked: bool) -> None:
-        """Add the peer's newest key to a contact that began with a former one.
+        """Derive further early-packet keys for a contact if the peer's data key has changed.
 
-        An active contact goes on sending with its seal, because the peer may never learn another.
-        ``asked`` says that we began the contact.
+        A contact that the peer has already used keeps sending with its old keys, because the peer
+        may never learn others. ``asked`` says that we began the contact.
         """
         key = contact.tunnel.mapping.key
         if contact.key == key:

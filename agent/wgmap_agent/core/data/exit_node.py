@@ -48,7 +48,10 @@ class ExitNode:
         tunnels: Tunnels,
         ask: Callable[[float, IPAddress], None],
     ) -> None:
-        """``ask`` looks an address up, and makes its peer's agent acknowledge a probe."""
+        """Set up the use of the chosen exit node.
+
+        ``ask`` looks an address up, and makes its peer's agent acknowledge a probe.
+        """
         self._context = context
         self._own_prefixes = identity.with_group
         self._internet = identity.internet

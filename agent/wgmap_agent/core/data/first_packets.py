@@ -25,7 +25,10 @@ class FirstPackets:
         has_capacity: Callable[[float], bool],
         refuse: Callable[[float, IPAddress], None],
     ) -> None:
-        """``look_up`` is called for each dequeued address, and ``refuse`` for each evicted one."""
+        """Create an empty queue of addresses that await a lookup.
+
+        ``look_up`` is called for each dequeued address, and ``refuse`` for each evicted one.
+        """
         self._context = context
         self._look_up = look_up
         self._has_capacity = has_capacity

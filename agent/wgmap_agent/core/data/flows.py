@@ -42,9 +42,9 @@ class QueuedPacket:
     is_repeated: bool = False
 
     def contact_to_keep(self, key: PublicKey) -> Contact | None:
-        """Return the contact of the packet's last transmission, while its ACK may still come.
+        """Return the contact whose keys a retransmission of this packet should reuse, or None.
 
-        The peer detects a retransmission only within one contact, so a change risks a duplicate.
+        The peer detects duplicates only within one contact, so other keys risk a second delivery.
         """
         contact = self.contact
         if contact is None or contact.state is not ContactState.ACTIVE or contact.key != key:
@@ -101,7 +101,7 @@ class Flows:
         return flow is not None and bool(flow.packets) and self.allows_early
 
     def is_waiting(self, address: IPAddress) -> bool:
-        """Return whether a flow waits for the mapping of an address."""
+        """Return whether packets to an address are queued, waiting for its lookup."""
         return address in self._flows
 
     def first_packet(self, tunnel: Tunnel) -> bytes | None:
@@ -140,7 +140,7 @@ class Flows:
     def take_leaving(
         self, destination: Tunnel | IPAddress, overlay: tuple[IPNetwork, ...]
     ) -> list[bytes]:
-        """Remove and return the packets of a flow that are for addresses outside the overlay."""
+        """Remove and return a peer's or address's queued packets that would leave the overlay."""
         packets = self._flows.get(destination, Flow()).packets
         leaving = [
             number

@@ -49,7 +49,7 @@ class Handshake:
     """
 
     def __init__(self, settings: Settings, epoch: float) -> None:
-        """``epoch`` is the wall time at which ``now`` was 0."""
+        """Start with no handshake under way. ``epoch`` is the wall time at which ``now`` was 0."""
         self._settings = settings
         self._epoch = epoch
         self.agreement = Agreement()
@@ -184,7 +184,7 @@ class Handshake:
 
     @property
     def is_sync_due(self) -> bool:
-        """Whether a sync message is waiting for ``take_sync``. Sending it is consent to a reset."""
+        """Whether a tunnel reset message waits to be sent to the peer, which counts as consent."""
         return self._is_sync_due and self.state is not HandshakeState.DRAINING
 
     def take_sync(self) -> Sync:
@@ -193,7 +193,7 @@ class Handshake:
         return self.agreement.message()
 
     def _negotiate(self, now: float, timeout_s: float) -> None:
-        """Send our sync message, with a timeout as long as the reset negotiation so far."""
+        """Queue our tunnel reset message for the peer, with a timeout that grows on each repeat."""
         if self.state is not HandshakeState.NEGOTIATING:
             self._asked_at = now
             self._extension_s = 0.0
@@ -211,7 +211,10 @@ class Handshake:
         self.deadline = now + self._backoff_s(now, timeout_s)
 
     def _backoff_s(self, now: float, timeout_s: float) -> float:
-        """Return a timeout as long as all earlier attempts, so that an overload subsides."""
+        """Return the next handshake timeout, in seconds: as long as all earlier attempts took.
+
+        It lies between ``timeout_s`` and ``retry_max_s``, and is shorter while the peer initiates.
+        """
         wait_s = min(self._settings.retry_max_s, now - self._started_at)
         if self.state is HandshakeState.PASSIVE:
             # Only our initiation may get through, so our turn must come before the peer's reset.

@@ -22,7 +22,7 @@ class RetryPacer:
             self._count_attempt(now)
 
     def reserve(self, now: float) -> float:
-        """Count a retry, and return the time at which it may begin."""
+        """Count a handshake retry against the rate limit, and return the time when it may begin."""
         self._count_attempt(now)
         return max(now, self._busy_until - BURST_S)
 

@@ -53,7 +53,10 @@ class Path:
         is_relay: Callable[[IPAddress], bool],
         failback_s: float,
     ) -> None:
-        """``failback_s`` is the time until the best endpoint is tried again after a failover."""
+        """Start with the peer's best endpoint, which is assumed to work.
+
+        ``failback_s`` is the time until that endpoint is tried again after a failover.
+        """
         self.endpoints = endpoints  # as the map servers name them, the best first
         self.endpoint = next(iter(endpoints), None)  # in use
         self.state = PathState.ASSUMED
@@ -115,7 +118,10 @@ class Path:
         return (self._observed,)
 
     def allows(self, size: int) -> bool:
-        """Return whether the anti-amplification limit allows this packet size in a search."""
+        """Return whether a packet of this size may be sent while the peer's endpoints are probed.
+
+        Only small ones may if an endpoint is unregistered and unverified, to prevent amplification.
+        """
         return self._observed in (None, *self.endpoints) or size <= MAX_UNPROVEN_BYTES
 
     def on_contact(self, *, expects_nat: bool) -> None:
@@ -215,7 +221,7 @@ class Path:
         return True
 
     def on_answer(self, now: float, source: Endpoint) -> bool:
-        """Process the source of an acknowledgement; return whether the endpoint has changed."""
+        """Use the source of a peer's ACK as its endpoint if needed; return whether that changed."""
         if source not in self.candidates():  # Nothing was sent there, so it proves nothing.
             self.on_message(source)
             return False
@@ -238,7 +244,7 @@ class Path:
         return is_changed
 
     def on_interface_dump(self, now: float, asked: float, endpoint: Endpoint | None) -> None:
-        """Follow the endpoint that WireGuard used at the time ``asked``."""
+        """Adopt the peer's endpoint from a WireGuard dump that was requested at ``asked``."""
         if endpoint is None or asked < self.changed_at + HOLD_S:
             return
         if self.is_relayed or not self._is_relay(endpoint):
@@ -255,7 +261,7 @@ class Path:
         return endpoint is not None and self._is_relay_address(endpoint.address)
 
     def _widen_search(self, now: float) -> bool:
-        """Add all direct endpoints, and later the relay; return whether any was added."""
+        """Extend probing to all direct endpoints, and later the relay; return whether it grew."""
         if self.state in (PathState.ASSUMED, PathState.CHECKING):
             self._begin_search()
             self._direct_since = now if self.has_relay else None

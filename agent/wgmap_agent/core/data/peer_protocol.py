@@ -66,7 +66,7 @@ class PeerProtocol:
     # Beginning contacts
 
     def on_lookup(self, now: float, tunnel: Tunnel, nonce: int) -> None:
-        """Begin the contact of our own lookup, or confirm it when the lookup is answered."""
+        """Begin a tunnel setup (contact) when we look a peer up, or continue it on the reply."""
         contact = self.contacts.with_id(nonce).get(tunnel)
         if contact is None:
             contact = self.contacts.propose(now, tunnel, nonce)
@@ -81,7 +81,7 @@ class PeerProtocol:
         self._replay_held_messages(now, nonce)
 
     def on_notification(self, now: float, tunnel: Tunnel, nonce: int) -> None:
-        """Begin a peer's contact, of which a map server has notified us."""
+        """Join the tunnel setup (contact) that a peer began, as a map server has notified us."""
         event = _EVENTS[purpose_of(nonce)]
         if contact := self.contacts.with_id(nonce).get(tunnel):
             # The peer's first message was faster than the server, and may have used a former key.
@@ -136,7 +136,7 @@ class PeerProtocol:
             self._context.replies.early += [(to, lambda: OPENER) for to in path.targets()]
 
     def _on_peer_event(self, now: float, tunnel: Tunnel, event: Event) -> None:
-        """Pass a peer-triggered event to its tunnel, and charge it to the peer's CPU share."""
+        """Pass a peer-triggered event to its tunnel, and charge it to the peer's CPU quota."""
         self._tunnels.on(event, now, tunnel)
         if tunnel.has_output:
             self._charge_event(now, tunnel)
@@ -175,7 +175,10 @@ class PeerProtocol:
         ]
 
     def _any_contact(self, now: float, tunnel: Tunnel) -> Contact:
-        """Return the current contact with a peer, or a new one that triggers no setup there."""
+        """Return a contact whose keys can encrypt a message to a peer: the current or a new one.
+
+        A new one does not make the peer set up the tunnel again.
+        """
         contact = self.contacts.current(now, tunnel)
         return contact or self.contacts.propose(
             now, tunnel, self._nonces.issue(now, Purpose.REFRESH)
@@ -199,7 +202,7 @@ class PeerProtocol:
             self._context.counters["early_rejected"] += 1
 
     def _authenticate(self, now: float, source: Endpoint, header: Header, data: bytes) -> bool:
-        """Find the contact of a message and process it; return False if it is rejected."""
+        """Decrypt a peer's early message and process it; return False if it is rejected."""
         if not self.contacts.with_id(header.contact):
             self._accept_from_known_peer(now, source, header, data)
         contacts = self.contacts.with_id(header.contact)

@@ -44,7 +44,10 @@ class ReplyOrder:
     def is_overtaken(
         self, now: float, asked_at: float, mapping: Mapping, held: Mapping | None
     ) -> bool:
-        """Return whether a Map-Reply's mapping is stale. ``held`` is that of its tunnel."""
+        """Return whether a delayed Map-Reply would restore rights that a newer update has removed.
+
+        ``held`` is the mapping that the peer's tunnel has now.
+        """
         current_at = asked_at
         if now - asked_at > self._settings.staleness_s:
             # Its server may have lagged too, and on this slow link a correction would take seconds.

@@ -40,7 +40,7 @@ class Phase(StrEnum):
 
 
 class Event(StrEnum):
-    """The inputs of the transition table."""
+    """The events that drive a tunnel's state machine."""
 
     CONTACT = auto()  # One side has packets and no session.
     DOUBT = auto()  # The peer has a session, and gets no replies.
@@ -59,7 +59,10 @@ class Event(StrEnum):
 
 
 class Action(StrEnum):
-    """The side effects of a tunnel's state transition. ``Agent`` executes all but the first two."""
+    """The side effects of a tunnel's state transition.
+
+    The tunnel itself executes RESET and RETRY, and ``Agent`` the others.
+    """
 
     RESET = auto()  # Distrust the session, and ask the peer for a reset.
     RETRY = auto()  # Take the handshake's next step.
@@ -212,11 +215,11 @@ class Tunnel:
     # The peer's share of our CPU
 
     def charge(self, now: float, cost: int) -> None:
-        """Charge work to the peer's CPU share, in units of one early message. It may overdraw."""
+        """Charge work to the peer's CPU quota, in units of one early message. It may overdraw."""
         self._paid_until = max(self._paid_until, now) + cost / self._settings.share_per_s
 
     def admit(self, now: float, cost: int) -> bool:
-        """Charge work that the peer requests; return False if its CPU share is used up."""
+        """Charge work that the peer requests; return False if its CPU quota is used up."""
         if self._paid_until - now >= self._settings.share_burst_s:
             self._counters["peer_rate_limited"] += 1
             return False
@@ -256,7 +259,10 @@ class Tunnel:
             self.on(Event.KEY, now)
 
     def on_contact(self) -> None:
-        """Record that a contact has begun, so that no lookup is needed for that."""
+        """Cancel the planned lookup of the peer, because a tunnel setup (contact) has begun.
+
+        The message of an ongoing tunnel reset is sent again.
+        """
         self._actions.discard(Action.LOOK_UP)
         self.handshake.repeat_sync()
 
@@ -283,7 +289,7 @@ class Tunnel:
             self.handshake.repeat_sync()
 
     def on_sync(self, now: float, sync: Sync) -> None:
-        """Process the peer's message about a reset."""
+        """Process the peer's message in the negotiation of a tunnel reset."""
         agreement = self.handshake.agreement
         if agreement.is_request(sync) or self.handshake.state is HandshakeState.STALE:
             self.on(Event.PEER, now)
@@ -294,13 +300,13 @@ class Tunnel:
             self._on_reset()
 
     def search(self) -> None:
-        """Search for a path after our own move, if the peer must open a NAT for us."""
+        """Probe all of the peer's endpoints after our address change, if a NAT or relay is used."""
         if self.phase is Phase.UP and (self.expects_nat or self.path.is_relayed):
             self.path.search()
             self._actions.add(Action.REVALIDATE)
 
     def on_interface_dump(self, state: PeerState | None, asked: float, now: float) -> None:
-        """Process the interface's entry for the peer, if any, as of the time ``asked``."""
+        """Process the peer's state, if any, in a WireGuard dump that was requested at ``asked``."""
         if asked <= max(self.since, self.handshake.changed_at):
             return  # The dump may be older than our last change of the interface.
         if state is None:
@@ -375,8 +381,8 @@ class Tunnel:
     def _repeats_lookups(self, now: float) -> bool:
         """Return whether each handshake retry of a pending tunnel also sends a new lookup.
 
-        A contact reopens the peer's end. An end without packets stops halfway to its timeout, and
-        so before the end that it has reopened times out, or they would reopen each other for ever.
+        A lookup makes the peer reopen its side of the tunnel. So a side that has no packets to send
+        stops at half its timeout, or the two agents would keep reopening each other for ever.
         """
         return self.is_wanted or now - self.since < self._settings.handshake_timeout_s / 2
 

@@ -49,7 +49,7 @@ class UnknownContacts:
         return True
 
     def take(self, contact: int) -> list[HeldMessage]:
-        """Return and remove the messages of a contact."""
+        """Remove and return the early messages that were buffered for a contact ID."""
         return self._remove([item for item in self._queue if item[-1].contact == contact])
 
     def _sender(self, address: IPAddress) -> tuple[bytes, bytes]:
@@ -58,7 +58,10 @@ class UnknownContacts:
         return source_of(address), source_of(address, SUBNET_PREFIX)
 
     def _evict_from_largest_sender(self, sender: tuple[bytes, bytes]) -> bool:
-        """Evict the newest message of the largest sender, unless ``sender`` would become larger."""
+        """Evict the newest message of the source that has most buffered; return whether one went.
+
+        Nothing is evicted if ``sender``, which needs the room, would then have more.
+        """
         last = self._queue.last_of_largest()
         levels = 2 if last[0] == sender[0] else 1  # Subnets compete only within their source.
         if self._queue.count(last[:levels]) <= self._queue.count(sender[:levels]) + 1:

@@ -110,7 +110,10 @@ class AccessFilter(TwinTables):
     """The nftables ACL filter on the data interface. Methods raise NetworkError."""
 
     def __init__(self, name: str, interface: str, *, beside: TableOwner | None = None) -> None:
-        """See ``TableOwner``. ``interface`` is the data interface."""
+        """Open the netlink sockets for the ACL table ``name``, without writing any rules yet.
+
+        ``interface`` is the data interface. For ``beside``, see ``TableOwner``.
+        """
         super().__init__(name, beside=beside)
         with ExitStack() as stack:
             stack.callback(self.close)
@@ -143,7 +146,10 @@ class AccessFilter(TwinTables):
         return [read_addresses(logged.packet) for logged in self.answers.take() if logged.packet]
 
     def is_intact(self) -> bool:
-        """Return whether the persistent table equals its owned twin. It may run in a thread."""
+        """Return whether no other program has changed the ACL table. It may run in a thread.
+
+        The table is compared with its twin, a copy that only this process can change.
+        """
         self._recent = set()
         rules, chains = self._list(self.name)
         if not self._has_twin:
@@ -171,9 +177,11 @@ class AccessFilter(TwinTables):
         pools: Collection[IPNetwork],
         overlay: Collection[IPNetwork],
     ) -> None:
-        """Write the ACL tables. If there were none, also adopt the open connections in ``overlay``.
+        """Write the ACL tables when the filter starts.
 
-        The calling thread must be in the filter's network namespace.
+        If there were none, also enter the host's open TCP connections in ``overlay`` into
+        conntrack, so that the filter knows who opened them. The calling thread must be in the
+        filter's network namespace.
         """
         if self.is_in_force() and not self._was_adoption_interrupted():
             self.write(grants, own_prefixes, pools)
@@ -195,10 +203,11 @@ class AccessFilter(TwinTables):
         *,
         picks_up: bool = True,
     ) -> None:
-        """Replace both tables in one transaction. An exit's prefixes include default routes.
+        """Replace the ACL table and its flush-proof copy in one nftables transaction.
 
-        ``pools`` are those of ``own_prefixes`` in which a gateway has its devices. Without
-        ``picks_up``, segments of untracked TCP connections are dropped, and TCP repeats them.
+        On an exit node, ``own_prefixes`` include the default routes. ``pools`` are those of
+        ``own_prefixes`` in which a gateway has its devices. Without ``picks_up``, segments of
+        untracked TCP connections are dropped, and TCP repeats them.
         """
         if not self.answers.is_subscribed:
             self.answers.subscribe(group_of(self._interface), IPV6_HEADER_BYTES)
@@ -246,7 +255,10 @@ class AccessFilter(TwinTables):
                 yield new_rule(chain, rule)
 
     def _programs_chain(self) -> Iterator[Message]:
-        """Drop a gateway's local packets that spoof a device, as any user can in IPv6."""
+        """Build the chain that drops a gateway's local packets with a device's source address.
+
+        In IPv6, any local user can forge a source address.
+        """
         yield nftrules.new_chain("programs")
         for pool in self._pools:
             for hole in _holes_in_pool(pool, self._own_prefixes, self._pools):
@@ -264,7 +276,10 @@ class AccessFilter(TwinTables):
     def _changes(
         self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]
     ) -> Iterator[Message]:
-        """Record the new chains of some prefixes, and yield the messages that set them."""
+        """Yield the netlink messages that move the ``changed`` prefixes to their new ACL chains.
+
+        The new chain of each prefix is also recorded in memory.
+        """
         known_sets = len(self._sets)
         elements = []
         for prefix in changed:
@@ -381,7 +396,10 @@ def _pick_up_rules(*, picks_up: bool) -> list[Message]:
 
 
 def routed_chain(name: str, server: End) -> Iterator[Message]:
-    """Yield a chain that accepts a connection if its end ``server`` is not this host itself."""
+    """Yield an nftables chain that accepts a connection only if its server is another host.
+
+    ``server`` says which end of the conntrack entry is the server.
+    """
     is_turned = server is End.SOURCE
     to_server = nftrules.IS_REPLY if is_turned else nftrules.IS_ORIGINAL
     from_server = nftrules.IS_ORIGINAL if is_turned else nftrules.IS_REPLY
@@ -391,9 +409,10 @@ def routed_chain(name: str, server: End) -> Iterator[Message]:
 
 
 def verdict_of(scope: Scope, routed: str) -> bytes:
-    """Return the verdict of a grant group's rules. ``routed`` names a ``routed_chain``.
+    """Return the nftables verdict for packets that match a grant: accept, or jump to ``routed``.
 
-    A grant for a network opens no address of this host. One for a single address does.
+    A grant for a network must open no address of this host, which the chain ``routed`` checks. A
+    grant for a single address accepts at once.
     """
     is_for_network = scope.destination is not None and scope.destination.num_addresses > 1
     return nftrules.jump(routed) if is_for_network else ACCEPT
@@ -410,7 +429,7 @@ def _matches(
     own_prefixes: Collection[IPNetwork],
     pools: Collection[IPNetwork],
 ) -> Iterator[bytes]:
-    """Yield the expressions that match a grant group's connections, for each destination."""
+    """Yield an nftables match for each destination of some grants that differ only in ports."""
     for destination in _destinations(scope.destination, own_prefixes):
         if scope.source and scope.source.version != destination.version:
             continue
@@ -427,14 +446,17 @@ def _matches(
 
 
 def _reply_matches(scope: Scope, ports: PortSet) -> Iterator[bytes]:
-    """Yield the expressions that match the replies from a grant group's services."""
+    """Yield the nftables matches for replies from the protocol and ports that some grants allow."""
     has_port = ports.match(nftrules.LOAD_REPLY_SOURCE_PORT)
     for protocol in (ICMP, ICMPV6) if scope.protocol == ICMP else (scope.protocol,):
         yield b"" if protocol == ANY_PROTOCOL else nftrules.has_protocol(protocol) + has_port
 
 
 def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -> list[IPNetwork]:
-    """Return this host's own addresses, or the overlaps of its networks with ``part``."""
+    """Return the prefixes of this host that a grant with the destination ``part`` opens.
+
+    These are the overlaps of its routed networks with ``part``, or for None, its own addresses.
+    """
     if part is None:
         return [prefix for prefix in own_prefixes if prefix.num_addresses == 1]
     networks = [prefix for prefix in own_prefixes if prefix.num_addresses > 1]
@@ -446,7 +468,10 @@ def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -
 def _holes_in_pool(
     part: IPNetwork, own_prefixes: Collection[IPNetwork], pools: Collection[IPNetwork]
 ) -> list[IPNetwork]:
-    """Return the gateway's own addresses and LANs in ``part``, if that stands for devices."""
+    """Return the prefixes to exclude from a grant whose destination ``part`` is in a device pool.
+
+    These are the gateway's own addresses and LANs inside ``part``, which belong to no device.
+    """
     holes = [each for each in own_prefixes if each not in pools and is_covered(each, pools)]
     lans = [hole for hole in holes if hole.num_addresses > 1]
     if is_covered(part, lans) or not is_covered(part, pools):

@@ -128,10 +128,11 @@ def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: i
 
 
 def cookie_chains(fwmark: int, servers: Collection[Endpoint] = ()) -> str:
-    """Return the chains that reserve most of COOKIE_HANDSHAKES for this host's own tunnels.
+    """Return the chains that rate-limit WireGuard handshakes with a cookie, except the agent's own.
 
-    The clients of an exit and a masqueraded network send from that address too. They could
-    otherwise cut the host off from its servers, and so from their own revocation.
+    A server under load accepts only a few of them per source address. The clients of an exit and a
+    masqueraded network send from this host's address too. They could otherwise use up that
+    allowance, and so keep the host from its servers and from hearing of their own revocation.
     """
     meters = Meters()
     rate = Rate(COOKIES_PER_S, COOKIE_BURST)

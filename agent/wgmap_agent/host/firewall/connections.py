@@ -53,7 +53,7 @@ class Limits(NamedTuple):
 
 
 def read_limits(part: Fraction, max_share: int | None = None) -> Limits:
-    """Return the quotas for a fraction of the conntrack table, at its current size."""
+    """Read the conntrack table's size; return the total and per-sender quotas for a part of it."""
     try:
         size = int(sysctl.read("net", "netfilter", "nf_conntrack_max"))
     except NetworkError:  # The kernel loads its module with the first rule that needs it.
@@ -65,9 +65,9 @@ def read_limits(part: Fraction, max_share: int | None = None) -> Limits:
 def chains(
     interface: str, senders: Collection[PrefixSet], overlay: Collection[IPNetwork], limits: Limits
 ) -> str:
-    """Return the chains that limit new connections from an interface, with their sets.
+    """Return the nftables chains and sets that enforce conntrack quotas on one interface.
 
-    ``senders`` are sets of the same table. All other sources are one sender.
+    Each prefix in the nftables sets ``senders`` has its own quota. All other sources share one.
     """
     known = sorted(senders, key=lambda each: (-each.prefixlen, each))
     others = [PrefixSet("others", version, 0) for version in FAMILIES]
@@ -87,9 +87,10 @@ def chains(
 def peer_chains(
     interface: str, maps: Collection[PrefixSet], overlay: Collection[IPNetwork], limits: Limits
 ) -> str:
-    """Return the chains that limit the connections of each peer in the ``maps`` of ``owners``.
+    """Return the nftables chains that enforce a conntrack quota for each peer.
 
-    All other sources count as peer number 0.
+    ``maps`` translate source prefixes to peer numbers (see ``owners``). All other sources share the
+    quota of peer number 0.
     """
     peers = [PrefixSet("peers", version, 0) for version in FAMILIES]
     meters = _meters_for(limits)
@@ -101,8 +102,9 @@ def peer_chains(
 def host_chains(interface: str, maps: Collection[PrefixSet], limits: Limits) -> str:
     """Return the chains that limit each peer's connections to a host that forwards nothing.
 
-    Its shares may be large. So that no list grows with the share, the count that finds a busy peer
-    skips that peer for a while, and a share has many lists. It holds for both IP versions together.
+    A peer's quota holds for both IP versions together, and may be large. To keep the kernel's
+    lists of counted connections short, the quota is spread over many lists, and a peer that was
+    found busy is not tested for that again for BUSY_S.
     """
     total, share = limits
     meters = _meters_for(limits)
@@ -124,7 +126,10 @@ def host_chains(interface: str, maps: Collection[PrefixSet], limits: Limits) -> 
 
 
 def _numbering_chain(maps: Collection[PrefixSet], *rules: str) -> str:
-    """Return the maps, and a chain ``new_connections`` in which ``rules`` see the peer's number."""
+    """Return the prefix-to-peer maps, and chains that look up a sender's peer and run ``rules``.
+
+    The entry point is the chain ``new_connections``.
+    """
     return (
         "".join(map(owners.declaration, sorted(maps)))
         + chain("peer_share", *rules, f"{_PEER} set 0")
@@ -133,7 +138,10 @@ def _numbering_chain(maps: Collection[PrefixSet], *rules: str) -> str:
 
 
 def _to_peer_share(maps: Collection[PrefixSet], address: str) -> list[str]:
-    """Return the rules that count a connection for the peer at a packet's "saddr" or "daddr"."""
+    """Return the rules that look up a packet's peer, and go to the chain with its conntrack quota.
+
+    ``address`` is the field that identifies the peer: "saddr" or "daddr".
+    """
     ordered = sorted(maps)  # The longest prefix comes last, so its number stays.
     lookups = (f"{_PEER} set {each.key(address)} map @{each.name}" for each in ordered)
     return [f"{_PEER} set 0", *lookups, "goto peer_share"]
@@ -143,7 +151,8 @@ def midway_chains(interface: str, maps: Collection[PrefixSet]) -> str:
     """Return the chains that count connections picked up midstream, for a host under a policy.
 
     A peer can make conntrack forget its connection, and let our service send the next segment. The
-    access filter still takes that connection for the peer's, so it counts for the peer's share.
+    ACL filter still treats the connection as opened by the peer, so it counts against that peer's
+    conntrack quota.
     """
     is_picked_up = f'oifname "{interface}" {_IS_FIRST_PACKET} ct label {MIDWAY}'
     return chain("picked_up", *_to_peer_share(maps, "daddr")) + base_chain(
@@ -158,9 +167,9 @@ def midway_chains(interface: str, maps: Collection[PrefixSet]) -> str:
 def tunnel_chains(port: int, limits: Limits) -> str:
     """Return the chains that keep a peer from filling conntrack by changing its tunnel's port.
 
-    The answers to a busy address, or IPv6 /48, are not tracked. Its further flows so stay
-    unanswered, and a full table evicts them. Only flows that the host's firewall has admitted as
-    new ones count, so these need no tracking.
+    WireGuard's replies to an address (or IPv6 /48) with many flows are not tracked. Conntrack then
+    sees that address's new flows as unreplied, and evicts them when the table is full. Only flows
+    that the host's firewall has admitted as new are counted, so they work without tracking.
     """
     meters = _meters_for(limits)
     counts = []
@@ -251,5 +260,8 @@ def _sender_chains(
 
 
 def _refuse(*matches: str) -> str:
-    """Return the rule that refuses a connection. A match counts only what those before it match."""
+    """Return the nftables rule that drops a connection over its quota, if all ``matches`` hold.
+
+    They are evaluated in order, so a meter counts only the packets that passed the earlier matches.
+    """
     return " ".join((*matches, drops.TOO_MANY_CONNECTIONS.verdict))

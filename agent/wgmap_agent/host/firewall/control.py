@@ -26,7 +26,7 @@ _WIREGUARD_DATA = "@th,64,32 0x04000000"  # message type 4, after the UDP header
 def control_chains(
     config: AgentConfig, address: IPv6Address, server_keys: Collection[PublicKey]
 ) -> str:
-    """Return the chains for an agent with this control address, and servers with these keys."""
+    """Return the nftables chains that filter the traffic on the agent's control interface."""
     name = config.control.interface
     prefix = config.control.prefix
     tenant = config.agent.instance_id
@@ -54,10 +54,10 @@ def control_chains(
 
 
 def _relay_chain(config: AgentConfig) -> str:
-    """Return the chain that lets only the data port's packets go to a relay prefix.
+    """Return the chain that lets only the data port's packets go to the servers' relay addresses.
 
-    The servers choose the keys and the instance ID from which these prefixes follow. So a
-    compromised server can make one equal to a network that this host uses without wgmap.
+    Relay prefixes are derived from keys and an instance ID that the servers choose. So a
+    compromised server could make one equal to a network that this host uses without wgmap.
     """
     return base_chain(
         "control_relayed",
@@ -88,10 +88,11 @@ def _opener_chain(name: str) -> str:
 
 
 def _answer_chains(name: str, address: IPv6Address, own_ports: str) -> str:
-    """Return the chains that open a port besides ``own_ports`` only after it queried a server.
+    """Return the chains that admit a server's UDP only to ports that have recently sent a query.
 
-    The kernel chooses the ports of the DNS forwarders, so that no user can take them first. Another
-    user's query is dropped before the hook ``postrouting``, and opens nothing.
+    ``own_ports`` are always open. The kernel chooses the ports of the DNS forwarders, so that no
+    user can take them first. Another user's query is dropped before the hook ``postrouting``, and
+    opens nothing.
     """
     query = f'oifname "{name}" udp sport != {own_ports} udp dport {_SERVER_PORTS}'
     answer = f'iifname "{name}" ip6 daddr {address} udp dport != {own_ports}'

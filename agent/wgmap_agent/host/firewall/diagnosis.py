@@ -14,7 +14,11 @@ from wgmap_agent.host.names import underlay_dns
 def faults(
     samples: Collection[drops.Sample], table: Table, tunnels: Collection[str]
 ) -> Iterator[Note]:
-    """Report a blocked DNS resolver, and another firewall that blocks one of the ``tunnels``."""
+    """Yield the host's problems that samples of dropped packets reveal.
+
+    These are an unreachable DNS resolver, and another firewall that forwards nothing from one of
+    the interfaces ``tunnels``.
+    """
     unforwarded = {each.interface: each for each in samples if each.reason is drops.FIREWALL}
     for interface, sample in unforwarded.items():
         if interface in tunnels and (closed := table.find_closed_chain(interface)):

@@ -73,7 +73,11 @@ class Enforcement:
         return 0
 
     def _destinations(self) -> tuple[IPNetwork, ...]:
-        """Return the host's and its group's prefixes, so that a failover needs no new filter."""
+        """Return the destination prefixes that the ACL filter covers on this host.
+
+        They include its group's, so that a failover needs no new filter, and an exit's default
+        routes.
+        """
         identity = self._agent.identity
         return identity.with_group + (DEFAULT_ROUTES if identity.is_exit else ())
 

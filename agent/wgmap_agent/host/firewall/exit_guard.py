@@ -78,7 +78,10 @@ def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
 
 
 def _private_chains(data: str, overlay: Collection[IPNetwork]) -> str:
-    """Return the chains that record packets to private addresses. The agent then rejects them."""
+    """Return the chains that record, for the status, packets sent to private addresses via an exit.
+
+    No exit leads to such addresses. The chains only take samples; the agent rejects the packets.
+    """
     own_query = f"udp dport {DNS_PORT} meta skuid < {FIRST_LOGIN_USER}"
     return (
         drops.chains(drops.NOT_PUBLIC, drops.NO_RESOLVER, verdict="accept")

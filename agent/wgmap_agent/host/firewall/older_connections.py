@@ -46,8 +46,9 @@ def adopt(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:
 
 
 def forget_for_devices(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:
-    """Delete the conntrack entries picked up at a failover, so a gateway's new filter sees them.
+    """Delete the conntrack entries of devices' overlay connections that were picked up midstream.
 
+    They arise at a failover. The gateway's new ACL filter then sees these connections afresh.
     Connections to the Internet stay, or they would lose their NAT. A failure is only logged.
     """
     with _logged_failure():

@@ -84,7 +84,7 @@ class Table(Rules):
         return state
 
     def read_drops(self) -> tuple[int, list[drops.Sample]]:
-        """Return the number of packets that we and a gateway have dropped, and samples of drops."""
+        """Return the count and samples of packets dropped by the agent's and gateway's tables."""
         total = 0
         samples: list[drops.Sample] = []
         gateway = self.name + GATEWAY_SUFFIX
@@ -106,7 +106,10 @@ class Table(Rules):
         return None
 
     def update_elements(self, changes: Collection[StateChange]) -> bool:
-        """Add and delete set elements; return whether that made a set that has no rule yet."""
+        """Add and delete prefixes in the table's nftables sets and maps.
+
+        Returns whether that created a new set, for which the caller must still add a rule.
+        """
         of_maps = [change for change in changes if change.kind is Kind.OWNER]
         of_sets = [change for change in changes if change.kind is not Kind.OWNER]
         elements = [Element(change.kind, change.name, bool(change.new)) for change in of_sets]

@@ -1,4 +1,4 @@
-"""Checks a map server's DNS response in a signed tenant: name and address are in one certificate.
+"""Checks DNS responses in a signed tenant: one certificate must have both the name and address.
 
 No certificate can prove that a name does not exist, so a response without records is accepted.
 """

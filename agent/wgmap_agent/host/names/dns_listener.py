@@ -167,7 +167,11 @@ class DnsSockets(ABC):
     """The UDP and TCP sockets at one endpoint, and the tasks that answer their queries."""
 
     def __init__(self, endpoint: Endpoint, restrict: Restriction, max_connections: int) -> None:
-        """``restrict`` gives each socket its filter. A further connection evicts the oldest."""
+        """Store the settings of a DNS server's sockets, without opening them yet.
+
+        ``restrict`` is called on each socket to limit who can reach it. Beyond ``max_connections``,
+        a new TCP connection evicts the oldest.
+        """
         self._endpoint = endpoint
         self._restrict = restrict
         self._max_connections = max_connections
@@ -222,7 +226,10 @@ class DnsSockets(ABC):
 
     @abstractmethod
     def _open_senders(self, stack: AsyncExitStack, datagrams: socket.socket) -> None:
-        """Open the sockets for replies to the queries at ``datagrams``. Raises NetworkError."""
+        """Let a subclass open extra sockets for sending UDP replies. Raises NetworkError.
+
+        ``datagrams`` is the socket that receives the queries.
+        """
 
     @abstractmethod
     def _on_datagram(self, data: bytes, source: udp.SocketAddress) -> None:
@@ -239,7 +246,10 @@ class Listener(DnsSockets):
     """Answers DNS for programs or containers at one address. Invalid queries get no reply."""
 
     def __init__(self, address: IPAddress, port: int, answer: Answer) -> None:
-        """``answer`` returns the reply to a query, or raises DNSException or ValueError."""
+        """Prepare a rate-limited DNS server at an address and port, without opening sockets yet.
+
+        ``answer`` returns the reply to a query, or raises DNSException or ValueError.
+        """
         self._is_for_host = address == LISTEN
         restrict = partial(socket_filter.require_mark, mark=CONTAINER_MARK)
         if self._is_for_host:
@@ -285,9 +295,10 @@ class Listener(DnsSockets):
 async def read_tcp_query(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, admit: Callable[[], bool]
 ) -> bytes | None:
-    """Send the last reply, and return the next query; None if it is too long or not admitted.
+    """Flush the previous reply, and read the next DNS query from a TCP client.
 
-    Raises EOFError or OSError, and TimeoutError if the client is idle.
+    Returns None if the query is too long, or if ``admit`` refuses it. Raises EOFError or OSError,
+    and TimeoutError if the client is idle.
     """
     await asyncio.sleep(0)  # Pipelined queries must not hold up the event loop.
     async with asyncio.timeout(IDLE_TIMEOUT_S):

@@ -115,7 +115,10 @@ class Resolved:
 
 
 def link_settings(config: AgentConfig, *, has_search_domain: bool) -> list[Setting]:
-    """Return the link's DNS settings. The server is last, so it gets no query before the rest."""
+    """Return the systemd-resolved settings for our interface, in the order to apply them.
+
+    The DNS server comes last, so that it gets no query before the other settings are in place.
+    """
     # With two search domains, a short name that exists in both would get whichever answer comes
     # first. So if the host already has a search domain, ours is only a routing domain.
     is_route_only = {config.names.domain: has_search_domain}

@@ -48,7 +48,10 @@ class Names:
         flush: Callable[[], None],
         problems: Problems,
     ) -> None:
-        """Start the service; ``Forwarder`` explains ``flush``. Raises NetworkError."""
+        """Start the host's DNS service: its forwarder, and the task that maintains its sockets.
+
+        ``flush`` is passed on to ``Forwarder``. Raises NetworkError.
+        """
         self._problems = problems
         self.forwarder = Forwarder(
             config.names.domain,

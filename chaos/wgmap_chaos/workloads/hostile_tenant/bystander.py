@@ -34,7 +34,7 @@ class Bystander:
         self._prefixes = estate.prefixes_of(router.identity)[:PREFIXES]
 
     async def enrol(self) -> None:
-        """Enrol the router. Raises LabError."""
+        """Enrol the honest tenant's simulated router as a peer. Raises LabError."""
         key = str(self._router.identity.key.public)
         prefixes = list(map(str, self._prefixes))
         await self._portal.create(

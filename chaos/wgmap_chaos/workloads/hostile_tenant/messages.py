@@ -67,7 +67,7 @@ class Way(Enum):
 
 
 class Ends(NamedTuple):
-    """The sender of a message, and what it knows of the recipient."""
+    """The inputs for an attack message: the sending host, the server and the cluster's key."""
 
     host: Identity
     server: ServerEndpoint
@@ -99,7 +99,10 @@ def plain_lookup(host: Identity) -> bytes:
 
 
 def _request(host: Identity, questions: int, *, is_refresh: bool = False) -> MapRequest:
-    """Build a Map-Request that notifies the routers, and claims to have missed every revocation."""
+    """Build a costly Map-Request, which makes the server notify the hostile tenant's routers.
+
+    Its sync token also claims that the sender has missed every revocation.
+    """
     others = [block for block in estate.BLOCKS[: estate.ROUTERS] if host.eid not in block]
     prefixes = (host_prefix(others[number % len(others)][number]) for number in range(questions))
     records = tuple(RequestRecord(Eid(each, host.tenant), subscribe=True) for each in prefixes)
@@ -119,7 +122,10 @@ def _encapsulated(ends: Ends) -> bytes:
 
 
 def _registration(ends: Ends) -> bytes:
-    """Build a Map-Register that changes every endpoint of every prefix, with the largest proof."""
+    """Build a Map-Register of maximum cost, which changes every endpoint of every prefix.
+
+    It carries the largest possible signed proof of its data key.
+    """
     nonce = next(_SERIALS)
     data = _encode_registration(ends.host, weight=os.urandom(1)[0] % 4)
     return data[: NONCE.start] + nonce.to_bytes(8) + data[NONCE.stop :]
@@ -136,14 +142,14 @@ def _encode_registration(host: Identity, weight: int) -> bytes:
 
 
 def _dense(kind: int, head_bytes: int) -> Callable[[Ends], bytes]:
-    """Put a list of empty addresses, the slowest bytes to parse, in place of the first address."""
+    """Return a builder of a LISP message full of empty addresses, which are slowest to parse."""
     head = bytes((kind << 4, 0, 0, 1)).ljust(head_bytes, b"\0")
     data = head + write_node(AfiList((None,) * ((FULL_BYTES - head_bytes) // 2)))
     return lambda _: data
 
 
 def _report(ends: Ends) -> bytes:
-    """Build a report that differs from the previous one, so that it costs a log entry."""
+    """Build an agent's status report that differs from the last, so that it costs a log entry."""
     serial = next(_SERIALS)
     routes = tuple(map(prefix_to_bytes, estate.BLOCKS[-assignments.MAX_ROUTES :]))
     refusal = ends.host.name.ljust(assignments.MAX_REFUSAL, "x")

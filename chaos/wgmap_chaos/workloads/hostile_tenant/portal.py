@@ -74,7 +74,10 @@ class Portal:
         return json.loads(answer.body)
 
     async def allow_endpoints(self, peer: str) -> None:
-        """As the ISP, allow a peer the endpoints that a real host would prove with cookies."""
+        """As the cluster's operator, let a peer register any endpoint in the lab's underlay.
+
+        A real host would instead prove each of its endpoints with a cookie from a server.
+        """
         allowed = {"allowed_endpoints": [str(UNDERLAY4)]}
         await self._lab.change("PATCH", f"/v1/peers/{peer}", allowed)
 

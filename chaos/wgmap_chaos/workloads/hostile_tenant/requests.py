@@ -82,14 +82,20 @@ class RequestAttack:
 
 
 def _device_without_address() -> Json:
-    """Return a device whose address allocation must skip all peers and its routed networks."""
+    """Return the request body for a new device for which finding a free address is slowest.
+
+    The allocator must skip the addresses of all peers, and the device's own routed networks.
+    """
     networks = [f"{POOL[-256 + 2 * number]}/31" for number in range(62)]
     return {"name": "t-homeless", "key": estate.new_key(), "prefixes": networks}
 
 
 @cache
 def _same_import() -> Json:
-    """Return an import that changes nothing after the first time, but could fill the log."""
+    """Return the body of a bulk import of large peers, which is the same each time.
+
+    Repeating it changes nothing, but could fill the replicated log.
+    """
     return {"peers": [estate.largest_peer(f"t-same{block}", block) for block in range(10, 16)]}
 
 
@@ -111,7 +117,10 @@ def _largest_group() -> Json:
 
 
 def _largest_certificate() -> Json:
-    """Return a change that is refused only at the end, because it would make the tenant signed."""
+    """Return the body of a peer update with a certificate of the maximum size.
+
+    A server refuses it only after all other work, because it would make the tenant signed.
+    """
     return {**_other_tags(), "certificate": b64encode(bytes(trust.MAX_BYTES)).decode()}
 
 
@@ -130,7 +139,7 @@ def _policy_with_late_error() -> Json:
 
 
 def _policy_with_deep_keys() -> Json:
-    """Return the longest dotted keys, for which the TOML parser needs quadratic time."""
+    """Return a policy with very long dotted keys, which take the TOML parser quadratic time."""
     return {"text": "".join(f"k{number}{'.a' * 990} = 1\n" for number in range(60))}
 
 

@@ -51,7 +51,10 @@ class Host(SimulatedClient):
         self._received_kinds: set[int | bytes] = set()  # kinds of messages
 
     def send(self, attack: MessageAttack, server: str) -> None:
-        """Send a burst of one attack. If it expects no answer, a lookup precedes it to get one."""
+        """Send a burst of one attack's messages to a server.
+
+        If the attack gets no answer, a lookup goes first, whose answer shows that packets arrive.
+        """
         for tunnel in self._tunnels.values():
             if attack.is_for_all or tunnel.server.name == server:
                 if attack.answer is None:
@@ -95,7 +98,7 @@ class HostileTenant:
         rng: Random,
         record: Callable[[Record], None],
     ) -> None:
-        """``rate``: volleys of requests per second, 0 for no such tenant."""
+        """Prepare the hostile tenant; ``rate`` is bursts of API requests per second, 0 for off."""
         self._lab = lab
         self._netns = netns
         self._rate = rate

@@ -110,7 +110,10 @@ class AuditTrail:
 
 
 def _has_words(view: AuditView, words: set[str]) -> bool:
-    """Match the words in the view, not the row, so that no tenant can guess hidden addresses."""
+    """Return whether the text fields of an audit entry's view contain all the search words.
+
+    The view is searched instead of the stored row, so that no tenant can guess hidden addresses.
+    """
     text = " ".join(value for value in view.values() if isinstance(value, str)).casefold()
     return all(word in text for word in words)
 

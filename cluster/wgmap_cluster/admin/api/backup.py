@@ -48,7 +48,7 @@ PeerPath = Annotated[str, StringConstraints(pattern=f"^({NAME_PATTERN}/)?{NAME_P
 
 
 class RestoreOptions(Section):
-    """The first line of the body of a restore."""
+    """The options of a restore, which are the first line of its request body, in JSON."""
 
     # The SHA-256 of the backup and ``revoke``, by which an interrupted restore is recognised.
     digest: Annotated[str, StringConstraints(strict=True, pattern=r"^[0-9a-f]{64}$")]

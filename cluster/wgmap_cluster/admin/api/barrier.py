@@ -24,7 +24,10 @@ class ReadBarrier:
     """Brings this process's copy of the state up to date."""
 
     def __init__(self, machine: Machine, log: LogReader, lease_until: Callable[[], float]) -> None:
-        """``lease_until`` returns the end of the server's lease, which each renewal moves."""
+        """Create the read barrier for this process's copy of the state.
+
+        ``lease_until`` returns the end of the server's lease, which each renewal moves.
+        """
         self._machine = machine
         self._log = log
         self._lease_until = lease_until
@@ -44,13 +47,19 @@ class ReadBarrier:
         return index is not None
 
     async def attempt(self) -> bool:
-        """Try a read barrier without raising errors; return False at once in a known outage."""
+        """Try to bring the local state up to date, and return whether a quorum confirmed it.
+
+        Raises no error. Returns False at once if a try has failed since the lease's last renewal.
+        """
         with suppress(UnavailableError, LogError):
             return self._failed_lease != self._lease_until() and await self.wait()
         return False
 
     async def require(self, caller: Caller, *, during_restore: bool = False) -> None:
-        """Run a read barrier; raise UnavailableError without a quorum or a complete state."""
+        """Bring the local state up to date with all acknowledged changes (a read barrier).
+
+        Raises UnavailableError without a quorum or a complete state.
+        """
         if await self.wait():
             if not during_restore:
                 require_complete(self._machine.state)

@@ -13,7 +13,7 @@ from wgmap_cluster.state.state import State
 
 
 class Caller(NamedTuple):
-    """The rights of a request. Clients give a tenant by name, and handlers also by number."""
+    """The rights of an API request: its role, and the tenant to which it is limited, if any."""
 
     role: Role
     tenant: int | None = None  # the only tenant that the caller sees; None: the whole cluster
@@ -24,7 +24,7 @@ class Caller(NamedTuple):
         return self.tenant is not None
 
     def sees(self, tenant: int | None) -> bool:
-        """Return whether a row of a tenant is visible. None stands for the cluster's rows."""
+        """Return whether the caller may see a tenant's rows, or with None the cluster's rows."""
         return self.tenant is None or tenant == self.tenant
 
     def select_tenant(self, state: State, given: int | str | None) -> int | None:
@@ -38,7 +38,10 @@ class Caller(NamedTuple):
         return row.number
 
     def find_tenant(self, state: State, given: int | str | None) -> int:
-        """Return the tenant to use: by default the caller's, or 0. Raises NotFoundError."""
+        """Return the number of the given tenant, or else the caller's, or else 0 (``default``).
+
+        Raises NotFoundError if the given tenant does not exist or is hidden from the caller.
+        """
         return self.select_tenant(state, given) or 0
 
     def find_peer(
@@ -61,7 +64,10 @@ class Caller(NamedTuple):
         return peers[0]
 
     def forbid_tenant(self, what: str) -> None:
-        """Raise ForbiddenError for a tenant. ``what`` completes "only the operators can"."""
+        """Raise ForbiddenError if the caller is limited to one tenant.
+
+        ``what`` completes the message "only the cluster's operators can ...".
+        """
         if self.is_tenant:
             raise ForbiddenError(
                 f"only the cluster's operators can {what}, so ask your provider;"

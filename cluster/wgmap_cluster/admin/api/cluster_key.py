@@ -16,11 +16,11 @@ RETRY_S = 0.1
 
 
 async def current_key(machine: Machine, log: OperatorsLog, execute: Execute) -> ClusterKey:
-    """Return a cluster key that no removed server knows. Raises UnavailableError.
+    """Return the cluster's public key for an invitation. Raises UnavailableError.
 
-    Just after the cluster's start or a server's removal there is no such key, so this function
-    rotates the key without waiting for the leader. A removed server could otherwise answer the
-    invited host.
+    No removed server may know the key, or it could answer the invited host. Just after the
+    cluster's start or a server's removal there is no such key, so this function rotates the key
+    without waiting for the leader.
     """
     for attempt in range(MAX_ATTEMPTS):
         require_complete(machine.state)

@@ -29,7 +29,7 @@ class ConfirmedView(TypedDict):
 
 
 class Confirmations:
-    """Executes commands, and collects the servers' confirmations."""
+    """Executes commands that change the state, and waits until every server has applied them."""
 
     def __init__(
         self,
@@ -38,7 +38,10 @@ class Confirmations:
         collect_notes: Callable[[], Notes],
         staleness_s: float,
     ) -> None:
-        """``collect_notes`` returns the last status (``ServerNote``) of each server."""
+        """Wrap ``execute``, so that a command can wait for every server's confirmation.
+
+        ``collect_notes`` returns the last status (``ServerNote``) of each server.
+        """
         self._machine = machine
         self._execute = execute
         self._collect_notes = collect_notes

@@ -60,7 +60,7 @@ _PEER_EVENTS = {
 
 
 class EventView(TypedDict):
-    """One line of the stream."""
+    """One event as the API sends it: a JSON line of /v1/events."""
 
     id: str | None  # the position after it; null for an observation, and for "dropped"
     time: str
@@ -87,7 +87,10 @@ class EventHub:
         barrier: ReadBarrier,
         is_current: Callable[[], Awaitable[bool]],
     ) -> None:
-        """``is_current`` returns whether a quorum confirms this server's copy of the state."""
+        """Create the handler of /v1/events, with no open streams.
+
+        ``is_current`` returns whether a quorum confirms this server's copy of the state.
+        """
         self._machine = machine
         self._log = log
         self._barrier = barrier
@@ -120,7 +123,10 @@ class EventHub:
         return Feed(self._machine.state, tenant)
 
     def recent(self, tenant: int | None = None, *, hide_managed: bool = False) -> list[EventView]:
-        """Return the last events of a tenant, or those of the cluster with the observations."""
+        """Return the last events of a tenant, or those of the whole cluster.
+
+        The cluster's include the changes of leader and reachability that this server has observed.
+        """
         feed = self._feed(tenant)
         events = _visible(feed, feed.last(MAX_RECENT), hide_managed=hide_managed)
         numbered = [(event.number, _view(feed, event)) for event in events]
@@ -220,12 +226,12 @@ class EventHub:
             self._wakeups.pop(tenant).set()
 
     def close(self) -> None:
-        """End all streams."""
+        """End all open event streams to API clients."""
         self._closed = True
         self._wake(self._wakeups)
 
     async def run(self) -> None:
-        """Watch the state and the log until cancelled."""
+        """Wake the streams at new events, and note leader and server changes, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow_changes())
             tasks.create_task(self._poll_log_status())
@@ -270,7 +276,7 @@ class EventHub:
 
 
 def _visible(feed: Feed, events: list[Event], *, hide_managed: bool) -> list[Event]:
-    """Return all events, or with ``hide_managed`` those that are not about a managed peer."""
+    """Return the events; ``hide_managed`` omits those about the peers of a shared gateway."""
 
     def is_about_managed_peer(event: Event) -> bool:
         if event.tenant is None or event.kind not in _PEER_EVENTS:

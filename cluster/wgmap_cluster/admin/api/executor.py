@@ -80,7 +80,7 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
 
 
 class Executor:
-    """Proposes the commands of all resources on behalf of one server."""
+    """Submits the API's commands (changes of the state) to the replicated log."""
 
     def __init__(self, server_name: str, machine: Machine, log: OperatorsLog) -> None:
         self._machine = machine
@@ -90,7 +90,7 @@ class Executor:
         self._locks = WeakValueDictionary[int, asyncio.Lock]()  # by tenant
 
     async def execute(self, command: Command) -> Done:
-        """Decide a command, propose it if it changes rows, and wait until it is applied here.
+        """Check a command, submit it to the log if it changes rows, and wait until applied here.
 
         Raises ConfigError if the command is invalid in itself, ConflictError or NotFoundError if it
         does not fit the state, and UnavailableError without a quorum. In the last case the command

@@ -60,7 +60,7 @@ def status_counts(fleet: Fleet, tenant: int | None) -> StatusCountsView:
 
 
 class FleetView(TypedDict):
-    """The numbers of peers. ``peers`` counts hosts, and is the sum of the next three."""
+    """Peer counts and warnings. ``peers`` counts the online, offline and never joined hosts."""
 
     peers: int
     online: int
@@ -108,7 +108,10 @@ class FleetSummary:
         return [*gateways, *(unheld_problem(self._machine.state, group) for group in used)]
 
     def summarize(self, tenant: int | None = None) -> FleetView:
-        """Return peer counts and warnings at once. Just after a start they may be incomplete."""
+        """Return peer counts and warnings, without waiting for the peer index to catch up.
+
+        Just after a start they may therefore be incomplete.
+        """
         fleet = self._fleet
         fleet.step(tenant)
         warnings = list(self._gateway_warnings() if tenant is None else self._outage_of(tenant))
@@ -175,7 +178,10 @@ class FleetSummary:
             yield {"tenant": tenant.name, "what": what, "fix": fix}
 
     def _clone_warnings(self, tenant: int | None) -> list[WarningView]:
-        """Warn of cloned hosts. Any host can fake a clone, so the cluster's health ignores them."""
+        """Return a warning for each cloned host, whose identity is in use on several machines.
+
+        Any host can fake a clone, so the cluster's health ignores them.
+        """
         state = self._machine.state
         warnings: list[WarningView] = []
         for (number, name), detail in sorted(clones(state, tenant=tenant).items()):

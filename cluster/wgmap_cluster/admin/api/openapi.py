@@ -213,7 +213,7 @@ def _responses(route: Route, schemas: Json) -> Json:
 
 
 def _success_headers(route: Route) -> Iterator[str]:
-    """Yield the headers that ``http.routing`` sets, from the same properties of the route."""
+    """Yield the names of the headers that ``http.routing`` sets in a route's success response."""
     if route.etag or route.may_return(Polled):
         yield "ETag"
     if route.position:

@@ -59,13 +59,13 @@ class SearchTerm:
     def matches(
         self, text: str, prefixes: Iterable[bytes], key: bytes, addresses: Collection[bytes | None]
     ) -> bool:
-        """Return whether the term is part of a row's text, or matches one of its other values."""
+        """Return whether the search term is in a row's text, or fits its key, address or prefix."""
         if self.text in text.lower() or self.key == key or self.address in addresses:
             return True
         return self.overlaps(prefixes)
 
     def overlaps(self, prefixes: Iterable[bytes]) -> bool:
-        """Return whether the term is an address or a prefix that overlaps one of these."""
+        """Return whether the search term is an address or prefix that overlaps a given prefix."""
         wanted = self.prefix
         return wanted is not None and any(overlaps(wanted, prefix) for prefix in prefixes)
 

@@ -371,7 +371,10 @@ class Policies:
         return None if content is None else _decode(content)
 
     def _find_exit(self, tenant: int, name: str, destination: str) -> End:
-        """Return an address of the Internet behind an exit. Raises NotFoundError or ConfigError."""
+        """Return the destination of an ACL check: a public address behind the named exit node.
+
+        Raises NotFoundError or ConfigError.
+        """
         end = self._find_end(tenant, name)
         if not end.spec.is_exit:
             raise ConfigError(f"{end.name} is not an exit; an operator makes it one with --exit")

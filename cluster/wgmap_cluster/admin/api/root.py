@@ -57,8 +57,9 @@ class AdminApi:
         *,
         lease_until: Callable[[], float] = lambda: math.inf,
     ) -> None:
-        """``note`` returns the status that this server publishes, ``counters`` its counters.
+        """Create all API resources on one server's state and log.
 
+        ``note`` returns the status that this server publishes, ``counters`` its counters.
         ``lease_until`` returns until when ``machine`` is known to be current.
         ``voters`` is None on etcd.
         """
@@ -105,7 +106,7 @@ class AdminApi:
         return await self.barrier.wait()
 
     def gateway_health(self) -> dict[str, GatewayHealth]:
-        """Return each shared gateway's health; none without a quorum, as reports may be stale."""
+        """Return each shared gateway's health; nothing without a quorum, as it may be stale."""
         with suppress(UnavailableError):  # The replica is starting.
             if now() < self._lease_until() and self._note().authoritative:
                 return of_all_gateways(self.machine.state, self.time.unix_time())

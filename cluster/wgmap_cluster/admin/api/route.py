@@ -60,7 +60,7 @@ class Polled:
 
 
 class Barrier(Enum):
-    """Whether a read barrier precedes a handler (``api.barrier``)."""
+    """Whether a handler first waits until the local state has all acknowledged changes."""
 
     REQUIRED = auto()  # 503 without a quorum, or during a restore. The default, except of GET.
     RECOVERY = auto()  # 503 without a quorum. The handler also runs during a restore.
@@ -104,7 +104,7 @@ class Route:
 
     @cached_property
     def parameters(self) -> type[Section]:
-        """The model that validates the path and the query."""
+        """The pydantic model that validates the parameters in the URL's path and query string."""
         fields: dict[str, Any] = {}
         for name, parameter in inspect.signature(self.function).parameters.items():
             if name not in _SPECIAL_PARAMETERS:
@@ -113,7 +113,7 @@ class Route:
         return create_model("Parameters", __base__=Section, **fields)
 
     def is_repeatable(self, name: str) -> bool:
-        """Return whether a query may give this parameter more than once."""
+        """Return whether a URL's query string may give this parameter more than once."""
         field = self.parameters.model_fields.get(name)
         return field is not None and typing.get_origin(field.annotation) is tuple
 

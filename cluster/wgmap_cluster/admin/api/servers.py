@@ -44,7 +44,7 @@ class NewLeader(Section):
 
 
 class MemberView(TypedDict):
-    """A server in ``wgmap server list``. Addresses and keys are null if it has no row."""
+    """A server in ``wgmap server list``. Addresses and keys are null if the state lacks it."""
 
     name: str
     leader: bool

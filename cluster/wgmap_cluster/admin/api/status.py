@@ -72,7 +72,10 @@ class Status:
         *,
         fleet: FleetSummary,
     ) -> None:
-        """``note`` returns the status that this server publishes, ``counters`` its counters."""
+        """Create the status handlers, and the monitor of the cluster's health.
+
+        ``note`` returns the status that this server publishes, ``counters`` its counters.
+        """
         self._name = server_name
         self._machine = machine
         self._log = log

@@ -199,7 +199,10 @@ def _position(rank: int, name: str) -> tuple[int, str]:
 
 
 def _parse_cursor(cursor: str) -> tuple[int, str]:
-    """Convert ``RANK,NAME`` to a position, which stays valid if that tenant changes or goes."""
+    """Convert the paging cursor ``RANK,NAME`` to a sort key in the list of tenants.
+
+    The key stays valid if the named tenant is changed or deleted.
+    """
     match = re.fullmatch("(-?[0-9]+),(.+)", cursor)
     if match is None:
         raise ConfigError("after: must be the value in the header Link of the previous page")
@@ -391,10 +394,10 @@ class Tenants:
         return {**view, "unconfirmed_hosts": hosts, "unconfirmed_seats": seats}
 
     async def _wait_for_seats(self, placement: Placement | None) -> list[int]:
-        """Wait until a shared gateway has removed a tenant; return the unconfirmed seats.
+        """Wait until a shared gateway has removed a tenant; return the seats that did not confirm.
 
-        A silent machine may have added the tenant after its last report, so its seat is always
-        unconfirmed.
+        A machine that sends no status reports may have added the tenant after its last one, so its
+        seat is always returned.
         """
         deadline = now() + SEAT_WAIT_S
         while placement:

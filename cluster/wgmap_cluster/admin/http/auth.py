@@ -45,7 +45,10 @@ class Guard:
     """Authenticates requests over TCP. Only the web UI and the sign-in settings need no token."""
 
     def __init__(self, api: AdminApi, connections: Connections, provider: Provider | None) -> None:
-        """Without a ``provider``, only API tokens are accepted."""
+        """Set up authentication and rate limits for API requests over TCP.
+
+        Without an OpenID Connect ``provider``, only API tokens are accepted.
+        """
         self._machine = api.machine
         self._is_current = api.is_current
         self._barrier = api.barrier
@@ -160,7 +163,10 @@ class Guard:
             )
 
     def _allows_failure(self, request: web.Request) -> bool:
-        """Charge the source once for a request without a valid token; False beyond its limit."""
+        """Count a request without a valid token against its source address; False over the limit.
+
+        A request is counted only once.
+        """
         if _IS_WITHIN_FAILURES not in request:
             request[_IS_WITHIN_FAILURES] = self._failures.allows(_source(request), now())
         return request[_IS_WITHIN_FAILURES]

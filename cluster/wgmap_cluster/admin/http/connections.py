@@ -94,7 +94,7 @@ class Connection(ClientSocket):
         return self.has_ended and not self.is_serving
 
     def abort(self) -> None:
-        """End the connection, and close the socket unless asyncio has it."""
+        """End the connection, and close its socket here if it still awaits its TLS handshake."""
         super().abort()
         if self.is_waiting:
             self.is_waiting = False
@@ -210,7 +210,10 @@ class Connections(Acceptor[Connection]):
         return protocol
 
     def begin(self, request: web.Request) -> None:
-        """Raise the byte limit by a request's size. Even a refused client sends its body first."""
+        """Raise a connection's limit of received bytes by the size of the request that begins.
+
+        This precedes authentication, because even a refused client sends its body first.
+        """
         if connection := self._open.get(request.protocol):
             connection.allowed_bytes += _request_bytes(request)
 
@@ -240,16 +243,17 @@ class Connections(Acceptor[Connection]):
         return True
 
     def _remember_operator(self, source: bytes) -> None:
-        """Exempt a source, so that a flood from many sources displaces none of its connections."""
+        """Exempt an operator's source address, so that no flood displaces its connections."""
         self._exempt.pop(source, None)
         self._exempt[source] = MAX_PER_TOKEN
         if len(self._exempt) > MAX_OPERATOR_SOURCES:
             del self._exempt[next(iter(self._exempt))]
 
     def is_last(self, request: web.Request) -> bool:
-        """Return whether a connection that was just claimed should end after this request.
+        """Return whether a tenant's or gateway's connection should close after this request.
 
-        After a body of unknown length, the rest of its allowance would be left for headers.
+        It closes once it has received many bytes, or after a body of unknown length, whose unused
+        byte allowance could otherwise be spent on headers.
         """
         connection = self._open[request.protocol]
         is_used_up = connection.received_bytes > USED_UP_BYTES or _is_chunked(request)
@@ -257,7 +261,7 @@ class Connections(Acceptor[Connection]):
 
     @contextmanager
     def serving(self, request: web.Request) -> Iterator[None]:
-        """Keep a connection that was just claimed in its token's quota while a request runs."""
+        """Keep a connection counted in its token's quota while a request on it is being handled."""
         connection = self._open[request.protocol]
         if _is_chunked(request):
             connection.allowed_bytes += MAX_TENANT_BODY_BYTES

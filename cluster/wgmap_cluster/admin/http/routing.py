@@ -90,7 +90,10 @@ def make_handler(route: Route, barrier: ReadBarrier) -> Handler:
 
 
 async def _pass_barrier(route: Route, barrier: ReadBarrier, caller: Caller) -> bool:
-    """Return whether a quorum has just confirmed the state. Raises UnavailableError."""
+    """Run the read barrier that a route asks for; return whether a quorum confirmed the state.
+
+    Raises UnavailableError if the route requires that confirmation, and there is none.
+    """
     kind = route.barrier or (Barrier.OPTIONAL if route.method == "GET" else Barrier.REQUIRED)
     if kind in (Barrier.REQUIRED, Barrier.RECOVERY):
         await barrier.require(caller, during_restore=kind is Barrier.RECOVERY)

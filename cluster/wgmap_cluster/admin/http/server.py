@@ -42,7 +42,10 @@ _LOG = Log("admin")
 
 
 def _is_server_fault(record: logging.LogRecord) -> bool:
-    """Keep malformed requests out of the log: anybody can send them, and they may quote a token."""
+    """Filter log records: return False for an error that a malformed HTTP request has caused.
+
+    Anybody can send such requests, and their errors may quote a token.
+    """
     error = record.exc_info[1] if record.exc_info else None
     return not isinstance(error, HttpProcessingError | web.RequestPayloadError)
 
@@ -56,9 +59,9 @@ class AdminServer:
     """Serves the admin API on its listeners, and runs the API's background tasks."""
 
     def __init__(self, api: AdminApi, path: Path, tcp: AdminSection | None = None) -> None:
-        """``path`` is the unix socket. ``tcp`` may configure a TLS listener as well.
+        """Prepare to serve the API on the unix socket ``path``, and over TLS if ``tcp`` says so.
 
-        Its port is bound here, so ``start`` needs no capability. Raises ConfigError.
+        The TCP port is bound here, so ``start`` needs no capability. Raises ConfigError.
         """
         self._api = api
         self._routes = api.routes()

@@ -48,7 +48,10 @@ def parse_keys(document: Mapping[str, Any]) -> Keys:
 
 
 def verify(text: str, keys: Keys, config: OidcSection, state: State, unix_time: float) -> Person:
-    """Return the person of a token, which may have expired. Raises TokenError."""
+    """Verify an ID token, and return the signed-in person with role and tenant. Raises TokenError.
+
+    An expired token is not refused here: the caller must check the result's expiry.
+    """
     claims = _signed_claims(text, keys, config)
     audiences = claims["aud"] if isinstance(claims["aud"], list) else [claims["aud"]]
     recipients = [claims["azp"]] if "azp" in claims else audiences
@@ -127,7 +130,10 @@ def _expiry(claims: Claims, unix_time: float) -> int:
 
 
 def _claim(claims: Claims, name: str) -> object:
-    """Return a claim, or None. Many providers let anybody type in any email address."""
+    """Return a claim of an ID token, or None if it is absent or is an unverified email address.
+
+    Many providers let anybody type in any email address.
+    """
     if name == "email" and claims.get("email_verified") is not True:
         return None
     return claims.get(name)

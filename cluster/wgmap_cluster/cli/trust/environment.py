@@ -1,4 +1,4 @@
-"""Chooses a command's registrar: the signing one if $WGMAP_TRUST is set, or else the plain one."""
+"""Chooses how a command changes peers: with certificates if $WGMAP_TRUST is set, or without."""
 
 import os
 from pathlib import Path
@@ -14,7 +14,10 @@ def trust_directory() -> Path | None:
 
 
 def registrar_for(client: Client, tenant: str | None) -> Registrar:
-    """Return the signing registrar if $WGMAP_TRUST is set, or the plain one. Raises ConfigError."""
+    """Return the ``Registrar`` that sends changes of peers to the API. Raises ConfigError.
+
+    If $WGMAP_TRUST is set, it also signs their certificates.
+    """
     directory = trust_directory()
     if directory is None:
         return Registrar(client, tenant)

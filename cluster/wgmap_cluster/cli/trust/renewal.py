@@ -108,7 +108,7 @@ class Renewal:
                 self._outcome.taken_back.append(certificate.name)
 
     def _match(self, peers: list[_Listed]) -> dict[int, str]:
-        """Map the ledger number of each peer that has joined to its name on the servers."""
+        """Map the signer's number for each peer that has joined to its name on the servers."""
         present = {}
         for name, certificate, _ in peers:
             number = self._number_of(certificate) if certificate else 0
@@ -120,17 +120,17 @@ class Renewal:
         return present
 
     def _number_of(self, certificate: Certificate) -> int:
-        """Return the ledger number of a certificate's peer.
+        """Return the number of a certificate's peer in the signer's database (the ledger), or 0.
 
-        A restored cluster may have a certificate that was superseded long ago.
+        This also finds long superseded certificates, which a restored cluster may have.
         """
         serial = certificate.serial
         return self._ledger.peer_of(serial) or self._ledger.peer_named(certificate.name, serial)
 
     def _find_gone(self, kept: set[int], invitations: list[_Listed]) -> list[Entry]:
-        """Return the ledger's peers that are not in ``kept`` and have no open invitation.
+        """Return the peers in the signer's database that are neither in ``kept`` nor invited.
 
-        An invitation's expiry is taken from the ledger, so that no server can extend it.
+        An invitation's expiry is taken from that database, so that no server can extend it.
         """
         open_certificates = {each.certificate for each in invitations}
         gone = []

@@ -61,7 +61,7 @@ def fetch_settings(client: Client, tenant: str) -> Settings:
 
 
 def check_agreement(own: Settings, shown: Settings) -> None:
-    """Raise ConflictError if the tenant's settings on the servers differ from the ledger's.
+    """Raise ConflictError if the tenant's settings on the servers differ from the signer's.
 
     Hosts might refuse settings that their certificates do not cover.
     """

@@ -67,9 +67,10 @@ def open_registrar(client: Client, path: Path, tenant: str | None) -> "SigningRe
 
 
 def check_same_tenant(path: Path, own: Settings, instance_id: int) -> None:
-    """Raise ConflictError unless the signing directory belongs to this instance ID's tenant.
+    """Raise ConflictError unless the signing directory belongs to the tenant with this instance ID.
 
-    A name can pass to another customer, whose hosts would then trust the former one's certificates.
+    A tenant's name is not enough: it can pass to another customer, whose hosts would then trust the
+    former one's certificates.
     """
     if own.instance_id != instance_id:
         raise ConflictError(
@@ -79,7 +80,7 @@ def check_same_tenant(path: Path, own: Settings, instance_id: int) -> None:
 
 
 class SigningRegistrar(Registrar):
-    """A registrar that signs a certificate for each enrolment or change of the tenant's peers."""
+    """Sends a signed tenant's enrolments and changes of peers to the API, with certificates."""
 
     def __init__(self, client: Client, signer: Signer, path: Path) -> None:
         super().__init__(client, signer.ledger.settings.tenant)
@@ -97,7 +98,7 @@ class SigningRegistrar(Registrar):
         check_same_tenant(self._path, own, view["instance_id"])
 
     def tenant_of_group(self, name: str) -> str | None:
-        """Return a group's tenant, and query the servers only if the ledger lacks the group."""
+        """Return a group's tenant; ask the servers only if the signer does not know the group."""
         entry = self.signer.ledger.find(name)
         is_signed = entry is not None and entry.certificate.kind is Kind.GROUP
         return self.tenant if is_signed else super().tenant_of_group(name)
@@ -148,7 +149,7 @@ class SigningRegistrar(Registrar):
         return self._add(Kind.GROUP, super().add_group, fields)
 
     def add_device(self, fields: Fields) -> Any:
-        """Add a device, with addresses that the ledger chooses."""
+        """Add a device, with addresses that the signer chooses from its own records."""
         view = self._add(Kind.DEVICE, super().add_device, fields)
         device = self.signer.require(fields["name"], Kind.DEVICE)
         if not all(map(is_host, device.certificate.prefixes)):
@@ -211,7 +212,7 @@ class SigningRegistrar(Registrar):
         return self.signer.read(decode(view.get("certificate"))) if view else None
 
     def has_joined(self, entry: Entry, shown: Certificate | None) -> bool:
-        """Return whether a peer has used its last invitation, by the certificate on the servers."""
+        """Return whether the servers' certificate shows that a peer used its last invitation."""
         return not entry.invited_until or bool(shown and shown.holder == entry.certificate.holder)
 
     def deliver(self, signed: Signed, name: str) -> None:
@@ -223,7 +224,7 @@ class SigningRegistrar(Registrar):
         self.signer.delivered(signed)
 
     def _look_up(self, name: str) -> Fields | None:
-        """Fetch a peer before signing, and recover its certificate if the ledger has lost it."""
+        """Fetch a peer before signing, and recover its certificate if the signer has lost it."""
         self.check_tenant()
         try:
             view: Fields = self.client.get(peer_path(name, self.tenant))
@@ -300,7 +301,10 @@ class SigningRegistrar(Registrar):
         return is_undelivered or self.signer.fence_after(_typed(fields), fence) != fence
 
     def _lacks_typed_values(self, group: str, change: Change) -> bool:
-        """Return whether the first certificate of an existing group would lack a key or a fence."""
+        """Return whether the operator omitted an existing group's gateway key or fence tag.
+
+        The group's first certificate needs them, and they must not be taken from a server.
+        """
         view = self.client.get(group_path(group, self.tenant))
         fence = self.signer.fence_after(Change(tags=view["tags"]))
         lacks_fence = self.signer.fence_after(change, fence) != self.signer.fence_after(change)
@@ -361,14 +365,14 @@ class SigningRegistrar(Registrar):
         return _warn(result, signed.warnings)
 
     def _values(self, entry: Entry) -> dict[str, Any]:
-        """Return the name, the prefixes and the group of an entry as the API's fields."""
+        """Return the name, prefixes and group in the signer's record of a peer, as API fields."""
         fields = {"name": entry.name, "prefixes": _texts(entry.certificate.prefixes)}
         if entry.certificate.kind is not Kind.GROUP:
             fields["group"] = self.signer.group_of(entry).name if entry.group else ""
         return fields
 
     def _with_own_values(self, view: Fields, name: str, typed_endpoint: str | None) -> Any:
-        """Replace the server's values in a device's configuration with those of the ledger.
+        """Replace the server's values in a device's configuration with the signer's own.
 
         Only the endpoint is the server's: a false one does not have the gateway's private key.
         """
@@ -454,7 +458,7 @@ def _without_routes(fields: Fields) -> dict[str, Any]:
 
 
 def _refuse_takeover(signed: Signed) -> None:
-    """Raise ConflictError if a new peer would take a name that the ledger has for another peer.
+    """Raise ConflictError if a new peer would take a name that the signer has for another peer.
 
     The servers' claim that the other peer is gone is not trusted. A command that ended before it
     delivered its certificate has printed nothing, so it may be repeated.

@@ -87,7 +87,10 @@ class Connection:
     """A gRPC channel to one etcd member. It connects at the first call."""
 
     def __init__(self, settings: EtcdSection, endpoint: HostPort) -> None:
-        """Read the certificates, so that renewed ones need no restart. Raises EtcdError."""
+        """Create a gRPC channel with TLS to one etcd member. Raises EtcdError.
+
+        The certificates are read anew for each channel, so renewed ones need no restart.
+        """
         self.endpoint = endpoint
         for variable, value in _ENVIRONMENT.items():
             os.environ.setdefault(variable, value)

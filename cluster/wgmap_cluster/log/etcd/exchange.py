@@ -82,7 +82,10 @@ class Exchange:
         return MemberStatus(name, connected=now() - last.at < ALIVE_S, note=last.note)
 
     async def ask(self, name: str, request: bytes, deadline_s: float) -> bytes | None:
-        """Send a request to a server through etcd. Return None on timeout, or beyond a limit."""
+        """Send a request to another map server through etcd, and return its reply.
+
+        Returns None on a timeout or error, if the request is too large, or if too many are pending.
+        """
         if name == self._name:
             return await self.answer(request)
         waiting = self._outgoing.setdefault(name, {})

@@ -84,7 +84,7 @@ class Keys:
         return rpc.TxnRequest(success=[self._get(key) for key in (HEAD, SNAPSHOT, LOST)])
 
     def read_entries(self, after: Position, revision: int) -> rpc.TxnRequest:
-        """Read the entries from a position up to ``revision``, in no particular order."""
+        """Build a request for the log entries after a position, up to ``revision``, unsorted."""
         end = self._key(f"{LOG}0")  # "0" follows "/".
         entries = self._get(
             f"{LOG}/", range_end=end, revision=revision, min_mod_revision=after.revision + 1
@@ -126,7 +126,7 @@ class Keys:
         )
 
     def put(self, key: str, value: bytes) -> rpc.TxnRequest:
-        """Write a note, a request, a reply, or one of the keys ``probe`` and ``lost``."""
+        """Build a write of one etcd key outside the log, such as a heartbeat or a request."""
         return self._write([self._put(key, value)])
 
     def put_chunks(self, chunks: Iterable[tuple[str, bytes]], generation: int) -> rpc.TxnRequest:

@@ -35,7 +35,7 @@ HOUSEKEEPING_S = 0.5
 
 
 class Roster(Protocol):
-    """The servers of the cluster. On etcd they have no votes, so only the state knows them."""
+    """The map servers of the cluster, as the replicated state lists them. etcd has no such list."""
 
     @property
     def name(self) -> str:
@@ -158,7 +158,7 @@ class EtcdLog:
     # The methods of watcher.Listener.
 
     def on_entry(self, key: str, results: Sequence[Proposal]) -> None:
-        """Pass the results of an entry to their proposers."""
+        """Pass the results of an applied log entry's commands to the callers that proposed them."""
         self._proposals.on_entry(key, results)
 
     def on_message(self, key: str, value: bytes) -> None:
@@ -254,7 +254,10 @@ class EtcdLog:
         self._exchange.note = note
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """Send a request to a server. Return None on timeout, or beyond a limit."""
+        """Send a request to another map server through etcd, and return its reply.
+
+        Returns None on a timeout or error, if the request is too large, or if too many are pending.
+        """
         return await self._exchange.ask(name, request, deadline_s)
 
     def on_asked(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:

@@ -52,7 +52,7 @@ async def _write_with_retry(client: Client, request: rpc.TxnRequest) -> bool:
 
 
 async def read(client: Client, layout: Keys, summary: Summary) -> list[bytes]:
-    """Return the chunks of the summary's snapshot. Raises EtcdError and HistoryError."""
+    """Read the chunks of the current snapshot from etcd. Raises EtcdError and HistoryError."""
     snapshot = summary.snapshot
     names = (keys.chunk_key(snapshot.name, number) for number in range(snapshot.pieces))
     chunks: list[bytes] = []

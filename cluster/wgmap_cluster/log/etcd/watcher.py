@@ -43,10 +43,10 @@ class Listener(Protocol):
         """Handle the results of the commands of an entry that was just applied."""
 
     def on_message(self, key: str, value: bytes) -> None:
-        """Handle a write to a key that is no part of the log."""
+        """Handle a write to an etcd key outside the log: a server's heartbeat, request or reply."""
 
     def is_removed(self) -> bool:
-        """Return whether the state machine says that this server is no member."""
+        """Return whether the replicated state no longer lists this server in the cluster."""
 
 
 class Watcher:
@@ -78,8 +78,9 @@ class Watcher:
         self._watching: asyncio.Task[None] | None = None
 
     async def run(self, saved: Position) -> None:
-        """List and watch etcd until this server is removed. ``saved``: its last run's position.
+        """Read and watch the log in etcd, and apply it, until this server leaves the cluster.
 
+        ``saved`` is the log position that the previous run reached; it reveals lost entries.
         Raises LogError, perhaps in an ExceptionGroup.
         """
         while not self.removed:
@@ -120,7 +121,10 @@ class Watcher:
             await self._progress.wait()
 
     async def read_barrier(self) -> int:
-        """Wait until all present entries are applied; return the index. Raises StoppedError."""
+        """Wait until all log entries now in etcd are applied here, and return the applied index.
+
+        Raises StoppedError.
+        """
         while True:
             await self.wait_until_current()
             known = self.position

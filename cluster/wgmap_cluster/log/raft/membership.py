@@ -55,20 +55,20 @@ class MembershipChange(msgspec.Struct, frozen=True):
 
 
 def pack_members(members: tuple[Member, ...]) -> bytes:
-    """Encode a configuration as the command of a log entry."""
+    """Encode a Raft configuration (the voting servers) as the command of a log entry."""
     return MEMBERS_ENTRY + msgspec.msgpack.encode(members)
 
 
 def unpack_members(command: bytes) -> tuple[Member, ...]:
-    """Decode the result of ``pack_members``."""
+    """Decode a Raft configuration (the voting servers) from the command of a log entry."""
     return msgspec.msgpack.decode(command[1:], type=tuple[Member, ...])
 
 
 class Membership:
-    """The configuration according to the log of the server ``name``, whose disk has ``disk_id``.
+    """The Raft configuration (the voting servers) according to this server's log.
 
-    ``base`` is the configuration at ``base_index``, from the snapshot or the known servers.
-    Configuration entries after that index override it.
+    ``name`` and ``disk_id`` identify this server. ``base`` is the configuration at ``base_index``,
+    from the snapshot or the known servers. Configuration entries after that index override it.
     """
 
     def __init__(
@@ -85,10 +85,10 @@ class Membership:
 
     @property
     def is_voter(self) -> bool:
-        """Whether this server is a member.
+        """Whether the Raft configuration lists this server as a voter, by both name and disk ID.
 
-        A new server that replays the log may find its name in an old configuration. That member had
-        another disk, and two such servers must not take themselves for a majority.
+        The name is not enough: a replacement server that replays the log may find its predecessor's
+        name in an old configuration, and two such servers could take themselves for a majority.
         """
         return any(
             member.name == self._name and member.store in (b"", self._disk_id)

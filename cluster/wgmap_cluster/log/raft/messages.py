@@ -117,7 +117,8 @@ class Propose(Base, frozen=True, tag=10):
 class Proposed(Base, frozen=True, tag=11):
     """The reply to Propose: the index at which the leader of ``term`` appended each command.
 
-    Index 0 is a refusal. ``reason`` explains it, and is empty if the receiver is not the leader.
+    Index 0 is a refusal. ``reason`` explains it, and is empty if the replying server is not the
+    leader.
     """
 
     term: Number

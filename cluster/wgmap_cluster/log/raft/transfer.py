@@ -113,7 +113,10 @@ class Bridge:
         self._last_request = float("-inf")
 
     def on_pre_vote(self, name: str) -> None:
-        """Record a pre-vote of ``name``, which has no leader; request leadership if that lasts."""
+        """Record a pre-vote from the server ``name``, which cannot reach the leader.
+
+        If these keep coming while this follower does reach the leader, ask to become the leader.
+        """
         core = self._core
         time = now()
         if core.is_leader or name not in core.voters() or not self._elections.is_leader_alive():

@@ -59,7 +59,7 @@ _BIND_RETRY_S = 0.1
 
 
 class NotAdmittedError(Exception):
-    """A member may not connect, for a reason that it must be told."""
+    """Another Raft server's connection is refused, for a reason that is sent back to it."""
 
     def __init__(self, cause: Cause, server: str) -> None:
         super().__init__(f"{server}: {cause.value}")
@@ -125,7 +125,7 @@ class Transport:
         """Tell the server ``name``, if it is connected, that it was removed, and disconnect it."""
 
     def refusal(self, name: str) -> Refusal | None:  # noqa: ARG002
-        """Return the current refusal between this server and ``name``, by either of them."""
+        """Return why this server or the server ``name`` refuses their connection, or None."""
         return None
 
     def set_members(self, members: tuple[Member, ...]) -> None:
@@ -375,7 +375,7 @@ class MeshTransport(Transport):
             self._refuse(connection, Refusal(Cause.REMOVED, name))
 
     def refusal(self, name: str) -> Refusal | None:
-        """Return the current refusal between this server and ``name``, by either of them."""
+        """Return why this server or the server ``name`` refuses their connection, or None."""
         if name not in self._refusals:
             return None
         refusal, time = self._refusals[name]

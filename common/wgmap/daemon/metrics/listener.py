@@ -54,7 +54,7 @@ class MetricsServer:
     def __init__(
         self, listen: Listen, page: Callable[[], Iterable[Metric]], ready: Callable[[], Health]
     ) -> None:
-        """``page`` is called for scrapes, and ``ready`` for each readiness probe."""
+        """Create the HTTP server. It calls ``page`` for metrics, and ``ready`` for readiness."""
         self._listen = listen
         self._page = page
         self._ready = ready
@@ -82,9 +82,9 @@ class MetricsServer:
             await writer.drain()
 
     def _within_budget(self, path: bytes, compute: Callable[[], bytes]) -> bytes:
-        """Compute an HTTP response, or repeat the last one if the CPU budget is spent.
+        """Compute a path's HTTP response, or repeat the last one if its CPU budget is spent.
 
-        A refusal would hit all clients.
+        All clients share the budget, so refusing requests would let one client lock out the others.
         """
         if not self._budget.debt_s(path, now()):
             started_s = time.thread_time()

@@ -28,9 +28,9 @@ _ELEMENTS = 3
 def copy_chains(
     connection: Netlink, table: str, rules: Iterable[ListedRule], first_chains: Collection[str]
 ) -> list[Message]:
-    """Return the messages that create some chains of a table, and all chains and sets they use.
+    """Return netlink messages that copy some nftables chains, with all chains and sets they use.
 
-    ``rules`` are those of the whole table. Raises NetworkError, with ENOENT if it is gone.
+    ``rules`` are those of the whole table. Raises NetworkError, with ENOENT if the table is gone.
     """
     by_chain = defaultdict[str, list[ListedRule]](list)
     for rule in rules:

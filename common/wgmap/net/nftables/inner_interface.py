@@ -1,4 +1,4 @@
-"""The nftables chains that protect an inner interface, which carries control tunnels or the mesh.
+"""The nftables chains that protect the WireGuard interfaces of control and inter-server tunnels.
 
 Inside these tunnels the source address authenticates the sender, and the far end must reach only
 the daemon. So only the daemon sends into them, only the listed packets are accepted from them,
@@ -34,10 +34,11 @@ def base_chain_names(label: str) -> tuple[str, ...]:
 
 
 class InnerInterface(NamedTuple):
-    """A control or mesh WireGuard interface that nftables protects. It need not exist yet.
+    """A WireGuard interface for control or inter-server tunnels, which nftables chains protect.
 
-    An agent, a map server and a join may run on one host, and share the ``networks``. So a packet
-    between two other addresses of these is left to the chains of their owner.
+    The interface need not exist yet. An agent, a map server and a join command may run on one host,
+    each with its own interface in the same ``networks``. So these chains ignore packets between two
+    addresses there that are not this interface's.
     """
 
     label: str  # begins the names of its chains
@@ -65,8 +66,9 @@ class InnerInterface(NamedTuple):
     def _prerouting_chain(self) -> str:
         """Drop spoofed tunnel addresses on other interfaces, and IP fragments from the tunnels.
 
-        The kernel has one store for the fragments of all senders, so long messages come in parts.
-        Linux applies an ICMP error to the packet that it quotes, wherever the error came from.
+        One sender could fill the kernel's reassembly memory for all, so wgmap splits long messages
+        itself. Addresses quoted in ICMP errors are checked too, because Linux acts on such an error
+        wherever it came from.
         """
         errors = f"{self.label}_errors"
         about_tunnels = quoted_rules("daddr", self.networks, "drop")

@@ -52,9 +52,10 @@ class ByteRate(NamedTuple):
 
 
 class Reserve(NamedTuple):
-    """Reserves capacity for quiet senders.
+    """The two rates by which an nftables rate limit keeps capacity free for low-rate senders.
 
-    Packets above each sender's rate ``quiet`` share the rate ``busy``. The rest is reserved.
+    All packets that exceed their sender's rate ``quiet`` share the rate ``busy``. The rest of the
+    total limit is thus left for senders below ``quiet``.
     """
 
     quiet: Rate
@@ -62,7 +63,7 @@ class Reserve(NamedTuple):
 
 
 class Senders(NamedTuple):
-    """How a rate limit tells senders apart, such as by IPv4 address. Each kind has a meter."""
+    """The key by which an nftables rate limit tells senders apart, such as the IPv4 address."""
 
     key: str  # the expression that tells them apart
     suffix: str = ""  # of the meter's name
@@ -75,28 +76,32 @@ PORT_BLOCKS = (Senders(f"ip saddr . udp sport & {0x10000 - PORTS_PER_BLOCK:#x}",
 
 
 def addresses(ipv6_prefix: int = 128, field: str = "saddr") -> tuple[Senders, Senders]:
-    """Return meter keys per IPv4 address and per IPv6 prefix. ``field`` is "saddr" or "daddr"."""
+    """Return rate-limit keys per IPv4 address and IPv6 prefix. ``field`` is "saddr" or "daddr"."""
     return Senders(f"ip {field}", "4"), Senders(PrefixSet("", 6, ipv6_prefix).key(field), "6")
 
 
 def prefixes_in(prefix_sets: Iterable[PrefixSet]) -> list[Senders]:
-    """Return meter keys for the prefixes in some sets of the table. Other sources have no limit."""
+    """Return rate-limit keys that count all sources within one listed prefix as one sender.
+
+    The prefixes are the elements of these nftables sets. Other sources have no limit.
+    """
     ordered = sorted(prefix_sets)
     return [Senders(each.key("saddr"), str(each.version), each.source_match) for each in ordered]
 
 
 class Meters:
-    """Generates the nft rules and sets for rate limits and connection limits.
+    """Generates the nft rules and sets (meters) for per-sender rate limits and connection limits.
 
-    A match counts only the packets that the matches before it have matched. A full meter matches no
-    packet of a further sender.
+    A limit counts only the packets that passed the earlier matches of its rule. When a meter is
+    full, its match is false for any sender that is not in it yet.
     """
 
     def __init__(self, size: int = MAX_SENDERS, suffix: str = "") -> None:
-        """``size`` is the most keys in each meter, and a multiple of SET_SIZE_STEP.
+        """Create a generator of nft limits, whose sets (meters) track up to ``size`` senders each.
 
-        An element keeps the limit with which it was made. So if the limits can change while the
-        table lasts, the ``suffix`` of the meters' names must change with them.
+        ``size`` must be a multiple of SET_SIZE_STEP. A set element keeps the limit with which it
+        was made. So if the limits can change while the table lasts, the ``suffix`` of the sets'
+        names must change with them.
         """
         self._size = size
         self._suffix = suffix
@@ -139,29 +144,36 @@ class Meters:
         return rules
 
     def over_rate(self, name: str, key: str, rate: Rate | ByteRate) -> str:
-        """Return the nft match for the packets that exceed the rate limit of their meter key."""
+        """Return the nft match for packets above a rate limit per ``key``, such as the source."""
         return f"update {self._declare_buckets(name, key, rate)} {{ {key} {rate.excess} }}"
 
     def within_rate(self, name: str, key: str, rate: Rate) -> str:
-        """Return the nft match for the packets within their key's rate limit, to fail closed."""
+        """Return the nft match for packets within a rate limit per ``key``, such as the source.
+
+        If the set of token buckets is full, new keys do not match, so an accept rule fails closed.
+        """
         within = rate.excess.replace(" over", "")
         return f"update {self._declare_buckets(name, key, rate)} {{ {key} {within} }}"
 
     def over_count(self, name: str, key: str, limit: int) -> str:
-        """Return the nft match for connections above a key's limit. See ``over_refill``."""
+        """Return the nft match for more than ``limit`` concurrent connections per ``key``."""
         name += self._suffix
         options = f"{_type_of(key)}; size {self._size}; flags dynamic"
         self._declarations[name] = f"set {name} {{ {options}; }}\n"
         return f"add @{name} {{ {key} ct count over {limit} }}"
 
     def over_common_count(self, name: str, key: str | None, limit: int) -> str:
-        """Return the nft match for connections above a high total limit, or slightly below it."""
+        """Return the nft match for concurrent connections above a large, shared limit.
+
+        Connections are spread at random over several counters, each with a part of the limit, so
+        the match may begin slightly below it.
+        """
         lists = max(1, limit // LIST_LENGTH)
         choice = f"numgen random mod {lists}"
         return self.over_count(name, f"{key} . {choice}" if key else choice, limit // lists)
 
     def over_refill(self, name: str, key: str, share: int) -> str:
-        """Return the nft match for a key that opens more than ``share`` connections in REFILL_S."""
+        """Return the nft match for new connections above ``share`` per REFILL_S for one ``key``."""
         return self.over_rate(name, key, Rate(max(1, share // REFILL_S), share))
 
     def _for_each(
@@ -173,7 +185,10 @@ class Meters:
         ]
 
     def _declare_buckets(self, name: str, key: str, rate: Rate | ByteRate) -> str:
-        """Declare a meter whose buckets expire only when full, so no sender gains by pausing."""
+        """Declare an nft set with a token bucket per key, and return ``@NAME`` for use in a rule.
+
+        A bucket expires only after it has refilled, so no sender gains tokens by pausing.
+        """
         name += self._suffix
         timeout_s = max(MIN_TIMEOUT_S, rate.refill_s)
         self._declarations[name] = dynamic_set(name, _type_of(key), timeout_s, self._size)

@@ -60,7 +60,7 @@ _ELEMENTS = 3  # NFTA_SET_ELEM_LIST_ELEMENTS
 
 
 class Entry(NamedTuple):
-    """An element of an ``AddressMap``."""
+    """An element of an nftables map from addresses to a number, with its packet counter."""
 
     key: bytes
     number: int
@@ -92,7 +92,10 @@ class AddressMap(NamedTuple):
         return _new_set(self.name, options | types)
 
     def look_up(self) -> bytes:
-        """Return expressions that look up the loaded key and store its number as the priority."""
+        """Return nftables expressions that set the packet's ``meta priority`` from this map.
+
+        The key is the address or addresses that the previous expression has loaded.
+        """
         return expression("lookup", {1: self.name, 2: REGISTER, 3: REGISTER}) + STORE_PRIORITY
 
     def add(self, numbers: Mapping[bytes, int]) -> Iterator[Message]:
@@ -205,7 +208,7 @@ class ChainMap(NamedTuple):
         return _new_set(self.name, options | types)
 
     def jump(self) -> bytes:
-        """Return expressions that jump to the chain which the map has for the packet's priority."""
+        """Return nftables expressions that jump to the chain mapped to ``meta priority``."""
         lookup = expression("lookup", {1: self.name, 2: REGISTER, 3: VERDICT_REGISTER})
         return LOAD_PRIORITY + lookup
 

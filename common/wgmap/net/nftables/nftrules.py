@@ -317,7 +317,10 @@ def load_source(version: int) -> bytes:
 
 
 def load_ends(version: int, ends: Sequence[End]) -> bytes:
-    """Match an IP version, and load the connection's addresses at ``ends`` as one lookup key."""
+    """Match an IP version, and load the connection's original addresses as one lookup key.
+
+    ``ends`` says which addresses, source or destination, and in which order.
+    """
     words = ADDRESS_BYTES[version] // 4
     loads = (
         _tuple(_ADDRESSES[end][version], _ORIGINAL, _FIRST_WORD_REGISTER + position * words)
@@ -353,7 +356,10 @@ def end_is_in(end: End, prefix: IPNetwork) -> bytes:
 
 
 def end_is_outside(end: End, prefix: IPNetwork) -> bytes:
-    """Match any address of the prefix's family that ``end_is_in`` does not."""
+    """Match if the connection's original source or destination address is outside a prefix.
+
+    The address must have the prefix's IP version.
+    """
     is_other = _compare(prefix.network_address.packed, _Compare.NOT_EQUAL)
     return _address(_ADDRESSES[end], _ORIGINAL, prefix) + is_other
 
@@ -382,7 +388,10 @@ def answered_from_set(prefix_set: PrefixSet) -> bytes:
 
 
 def new_table(*, is_owned: bool = False) -> Message:
-    """Create an nftables table if it is missing. No other socket can change an owned table."""
+    """Return the netlink message that creates an nftables table if it is missing.
+
+    With ``is_owned``, only the netlink socket that sends the message can change the table.
+    """
     return Message(_Type.NEW_TABLE, encode({2: _TABLE_OWNER if is_owned else 0}))
 
 
@@ -462,9 +471,9 @@ def list_rules(
 
 
 def list_chains(connection: Netlink, table: str, family: Family) -> Iterator[list[bytes | None]]:
-    """Yield the CHAIN_FIELDS of each chain of a table. Raises NetworkError.
+    """Yield the raw netlink attributes CHAIN_FIELDS of each chain in a table.
 
-    The kernel sends the chains of all tables of the family.
+    The kernel dumps the chains of all tables, so they are filtered here. Raises NetworkError.
     """
     for reply in dump(connection, _Type.GET_CHAIN, table, family=family):
         attributes = netlink.parse_attributes(reply)

@@ -100,7 +100,7 @@ class PrefixSet(NamedTuple):
 
 
 class Element(NamedTuple):
-    """A change to a group of nftables sets: a prefix, and whether to add or delete it."""
+    """A prefix to add to or delete from an nftables set, whose name begins with ``group``."""
 
     group: str
     prefix: IPNetwork
@@ -134,9 +134,9 @@ def commit(connection: Netlink, tables: Mapping[str, Sequence[Message]]) -> None
 
 
 def update(connection: Netlink, table: str, elements: Sequence[Element]) -> None:
-    """Add and delete elements of an inet table. Idempotent. Raises NetworkError.
+    """Add prefixes to, and delete them from, the sets of an nftables table. Idempotent.
 
-    The table and the sets are created if they are missing.
+    The table (family inet) and the sets are created if they are missing. Raises NetworkError.
     """
     for start in range(0, len(elements), MAX_BATCH):
         batch = elements[start : start + MAX_BATCH]

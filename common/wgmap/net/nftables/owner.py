@@ -41,9 +41,10 @@ class TableOwner:
     """
 
     def __init__(self, name: str, *, beside: "TableOwner | None" = None) -> None:
-        """Open the sockets. No table is changed yet. Raises NetworkError.
+        """Open the netlink sockets for managing an nftables table, without changing it yet.
 
-        A table ``beside`` another one shares that one's keeper and repair, and closes with it.
+        With ``beside``, this table shares the change listener and the repair of that other table,
+        and is closed with it. Raises NetworkError.
         """
         self.name = name
         self.owned_name = owned_name(name)
@@ -62,16 +63,16 @@ class TableOwner:
             beside.resources.callback(self.close)
 
     def close(self) -> None:
-        """Close the netlink sockets. The kernel removes the twin; the persistent table stays."""
+        """Close the netlink sockets. The table stays; the kernel removes its socket-owned copy."""
         self.resources.close()
 
     async def keep(
         self, repair: Callable[[], Awaitable[None]], warn: Callable[..., None]
     ) -> NoReturn:
-        """Call ``repair`` whenever another program changes the table, and retry on failure.
+        """Call ``repair`` whenever another program changes the nftables table; retry on failure.
 
-        It must compare before it writes, because the program nft counts as another program.
-        ``warn`` is the ``warning`` of a log, and gets each NetworkError.
+        ``repair`` must write only if the table differs, because our own runs of nft also count as
+        changes by another program. ``warn`` is a log's ``warning``, and gets each NetworkError.
         """
 
         async def try_repair() -> bool:
@@ -99,7 +100,8 @@ class TableOwner:
     ) -> None:
         """Replace the socket-owned copy of the table, or remove it if empty. Raises NetworkError.
 
-        ``connection`` owns the twin. The same transaction changes the ``lasting`` table.
+        ``connection`` owns the copy. The same transaction applies the messages ``lasting`` to the
+        persistent table.
         """
         twin = nftrules.delete_table(is_owned=True) if content or self._has_twin else []
         if content:

@@ -40,7 +40,10 @@ class Rules(TableOwner):
         *,
         beside: TableOwner | None = None,
     ) -> None:
-        """See ``TableOwner``. ``modules`` names the kernel modules of the rules, for errors."""
+        """Open the netlink sockets for managing the nftables table ``name``, as ``TableOwner``.
+
+        ``modules`` names the kernel modules that the rules need, for error messages.
+        """
         super().__init__(name, beside=beside)
         self._modules = modules
         self._family = family
@@ -49,7 +52,10 @@ class Rules(TableOwner):
         self._written: tuple[list[nftrules.ListedRule], str] = [], ""
 
     def read_rules(self) -> str | None:
-        """Return the text last written, OTHER_RULES if the kernel's rules differ, or None."""
+        """Return the nft text that we last wrote, if the kernel's table still has those rules.
+
+        Returns OTHER_RULES if the table differs, and None if it and its socket-owned copy are gone.
+        """
         current = self._list_rules()
         if not current:
             return OTHER_RULES if self._has_twin else None  # Only a write removes the twin.
@@ -60,7 +66,7 @@ class Rules(TableOwner):
         return None
 
     def write_rules(self, text: str | None) -> None:
-        """Replace all rules in one transaction, and keep the elements; None removes the table."""
+        """Replace the table's rules atomically, keeping set elements; None removes the table."""
         if text is None:
             self._run_nft(f"{self._table}\ndelete {self._table}\n")
             self._write_twin([])
@@ -81,7 +87,7 @@ class Rules(TableOwner):
         self._written = rules, text
 
     def repair_rules(self, text: str | None) -> None:
-        """Call ``write_rules``, unless the table has these rules already."""
+        """Write these rules to the nftables table, unless it has them already."""
         if self.read_rules() != text:
             self.write_rules(text)
 
@@ -99,7 +105,10 @@ class Rules(TableOwner):
         self._run_nft(f"{table}\ndelete {table}\n{table} {{\n{text}\n}}\n")
 
     def _copy_twinned(self, text: str, rules: list[nftrules.ListedRule]) -> list[Message] | None:
-        """Return the chains to copy into the twin table, or None if the table was deleted again."""
+        """Return netlink messages that copy the marked chains into the table's flush-proof copy.
+
+        Returns None if another program has deleted the table since we wrote it.
+        """
         names, _, _ = text.partition(_TWINNED)[2].partition("\n")
         chains = sorted({rule.chain for rule in rules}.intersection(names.split()))
         with suppress_errno(errno.ENOENT):
@@ -155,7 +164,11 @@ class WholeTable(Rules):
     _written_chains: list[list[bytes | None]] | None = None
 
     def read_rules(self) -> str | None:
-        """Like ``Rules.read_rules``; a further chain, or another policy, is a difference too."""
+        """Return the nft text that we last wrote, if the table's rules and chains are unchanged.
+
+        Returns OTHER_RULES if they differ, even by an empty chain or a chain's default policy, and
+        None if the table and its socket-owned copy are gone.
+        """
         text = super().read_rules()
         return text if text is None or self._list_chains() == self._written_chains else OTHER_RULES
 

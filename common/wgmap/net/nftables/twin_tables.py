@@ -11,13 +11,13 @@ COUNT_DENIED = nftrules.count(_COUNTER)
 
 
 class TwinTables(TableOwner):
-    """Base class of ACL filters: an nftables table and its socket-owned twin.
+    """Base class of ACL filters: an nftables table, and a copy of it that no flush removes.
 
-    Methods raise NetworkError.
+    The copy (twin) is owned by our netlink socket. Methods raise NetworkError.
     """
 
     def __init__(self, name: str, *, beside: TableOwner | None = None) -> None:
-        """See ``TableOwner``."""
+        """Open the netlink sockets for managing the nftables table ``name``, as ``TableOwner``."""
         super().__init__(name, beside=beside)
         self._writer.set_send_buffer(SEND_BUFFER_BYTES)
         self._denied_before = 0  # in tables that were replaced since
@@ -33,7 +33,7 @@ class TwinTables(TableOwner):
         return self._has_twin or any(nftrules.list_rules(self._writer, self.name))
 
     def remove(self) -> None:
-        """Remove the filter's nftables table and its twin, if they exist."""
+        """Remove the ACL filter's nftables table and its socket-owned copy, if they exist."""
         denied = self.count_denied()
         self._replace_twin(self._writer, [], lasting=nftrules.delete_table())
         self._denied_before = denied
@@ -41,7 +41,7 @@ class TwinTables(TableOwner):
     def _replace(
         self, content: Sequence[Message], hooks: Callable[[int], Iterable[Message]]
     ) -> None:
-        """Replace the nftables table and its twin in one transaction.
+        """Replace the nftables table and its socket-owned copy in one transaction.
 
         ``hooks`` yields the base chains of one table, given the offset of their priorities.
         """
@@ -53,5 +53,5 @@ class TwinTables(TableOwner):
         self._denied_before = denied
 
     def _change(self, messages: Sequence[Message]) -> None:
-        """Apply the same changes to the nftables table and its twin, in one transaction."""
+        """Apply the same changes to the nftables table and its socket-owned copy, atomically."""
         nftsets.commit(self._writer, {self.name: messages, self.owned_name: messages})
