@@ -6,11 +6,15 @@ overflow, which loses the registrations and acknowledgements that end an overloa
 
 So a filter on the socket drops such lookups at random, as in RED (RFC 2309, section 3). It passes
 enough of them that the backlog still sheds some, and so still decides among tenants and sources.
-Only an overloaded server has the filter: a tenant that is beyond its share does not count.
+
+The filter drops the lookups of all tenants, so no single tenant may switch it on. A tenant's
+lookups can be late just because they wait behind its own. So the tenant with the most late lookups
+does not count, nor does any that is beyond its share. The default tenant is the operator's, and
+always counts.
 """
 
 import socket
-from typing import NamedTuple
+from collections import Counter
 
 from wgmap.lisp.codec import TYPE_MAP_REQUEST
 from wgmap.lisp.messages import NOTIFIES
@@ -35,11 +39,20 @@ _UDP_HEADER_BYTES = 8  # A filter sees them.
 _NONCE_OFFSET = 4  # RFC 9301, section 5.2
 
 
-class Outcomes(NamedTuple):
-    """Running counts of the served and the late urgent datagrams, such as lookups."""
+class Outcomes:
+    """Counts of the urgent datagrams, such as lookups, since the filter's last adjustment."""
 
-    served: int = 0
-    late: int = 0  # shed, although their tenant was within its share
+    def __init__(self) -> None:
+        self.served = 0
+        self.late = Counter[int]()  # by tenant: shed, although the tenant was within its share
+
+    def take(self) -> tuple[int, int]:
+        """Reset the counts, and return how many were served and how many late ones count."""
+        of_one_tenant = max((late for tenant, late in self.late.items() if tenant), default=0)
+        counts = self.served, self.late.total() - of_one_tenant
+        self.served = 0
+        self.late.clear()
+        return counts
 
 
 def next_part(passed: float, served: int, late: int) -> float:
@@ -71,7 +84,6 @@ class EarlyDrop:
     def __init__(self, udp: socket.socket) -> None:
         self._udp = udp
         self._passed = 1.0
-        self._last = Outcomes()
         self._next_at = 0.0
 
     def start(self) -> None:
@@ -83,9 +95,7 @@ class EarlyDrop:
         if now < self._next_at:
             return
         self._next_at = now + INTERVAL_S
-        served = outcomes.served - self._last.served
-        passed = next_part(self._passed, served, outcomes.late - self._last.late)
-        self._last = outcomes
+        passed = next_part(self._passed, *outcomes.take())
         if passed != self._passed:
             self._passed = passed
             replace_program(self._udp, program(passed))

@@ -51,11 +51,18 @@ def passed(udp: socket.socket) -> Counter[bytes]:
     return arrived
 
 
+def overload(served: int, late: int) -> Outcomes:
+    outcomes = Outcomes()
+    outcomes.served = served
+    outcomes.late[0] = late
+    return outcomes
+
+
 def test_only_lookups_for_contacts_are_dropped_and_only_during_the_overload(
     udp: socket.socket,
 ) -> None:
     early_drop = EarlyDrop(udp)
-    outcomes = Outcomes(served=100, late=700)
+    outcomes = overload(served=100, late=700)
     early_drop.adjust(outcomes, 0.0)
     arrived = passed(udp)
     assert COPIES / 10 < arrived[CONTACT] < COPIES / 2
@@ -66,7 +73,7 @@ def test_only_lookups_for_contacts_are_dropped_and_only_during_the_overload(
 
 
 def test_a_new_responder_removes_the_socket_filter_of_its_predecessor(udp: socket.socket) -> None:
-    EarlyDrop(udp).adjust(Outcomes(served=1, late=1000), 0.0)
+    EarlyDrop(udp).adjust(overload(served=1, late=1000), 0.0)
     EarlyDrop(udp).start()
     assert passed(udp)[CONTACT] == COPIES
 
