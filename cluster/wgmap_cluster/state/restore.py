@@ -145,7 +145,7 @@ def _validate_rows(state: State, data: bytes) -> Iterator[Row]:
             raise RefusedError(Reason.INVALID, f"{type(row).__name__}: {error}") from error
         if isinstance(row, Peer) and not row.revoked:
             groups.check_kind(row)
-            peers.check_conflicts(state, row)
+            peers.check_restorable(state, row)
             peers.claim_in_batch(row, claimed)
         yield row
 

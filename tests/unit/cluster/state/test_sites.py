@@ -22,6 +22,7 @@ from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
 from wgmap_cluster.policy.groups import judged_spec, merged_verdict, pool_of
 from wgmap_cluster.state.commands import (
+    MAX_ENROLLED_WEIGHT,
     Command,
     DeletePeer,
     NewPeer,
@@ -194,6 +195,24 @@ def test_sites_count_towards_the_limit_of_mappings(driver: Driver, is_held: bool
     driver.done(DeletePeer(name="d", tenant=0, origin=ORIGIN))
 
 
+def test_a_tenants_batch_adds_sites_to_a_limited_number_of_large_groups() -> None:
+    driver = Driver()
+    driver.done(set_tenant(7, "10.64.0.0/10"))
+    devices = []
+    for number in range(1, MAX_ENROLLED_WEIGHT // 60 + 2):
+        networks = (f"10.{70 + each}.{number}.0/24" for each in range(58))
+        settings = replace(GATEWAY, gateway_key=key(1000 + number))
+        driver.done(
+            add(group(f"g{number}", f"10.66.{number}.0/24", *networks, settings=settings, tenant=7))
+        )
+        router = device(f"d{number}", 2000 + number, f"10.67.{number}.0/24", tenant=7)
+        devices.append(replace(router, spec=replace(router.spec, group=number)))
+    person = PersonId("eve", 7, driver.machine.state.tenants[7].first_audit)
+    eve = replace(ORIGIN, author=Author.TENANT, role=Role.OPERATE, person=person)
+    assert "a batch may add sites" in refusal(driver, replace(add(*devices), origin=eve))
+    driver.done(replace(add(*devices[:10]), origin=eve))
+
+
 @pytest.mark.parametrize("end", [Revoke, DeletePeer])
 def test_a_tenant_neither_adds_nor_frees_a_site_of_a_locked_group(end: type) -> None:
     driver = Driver()
@@ -219,11 +238,8 @@ def test_a_tenant_neither_adds_nor_frees_a_site_of_a_locked_group(end: type) -> 
     driver.done(grow)
 
 
-@pytest.mark.parametrize("chunk_bytes", [ROWS_BYTES, 200], ids=["together", "apart"])
-@pytest.mark.parametrize("revoked", [[], ["branch"]])
-def test_a_restore_keeps_a_site_unless_it_revokes_the_device(
-    driver: Driver, revoked: list[str], chunk_bytes: int
-) -> None:
+def restore(driver: Driver, revoked: list[str], chunk_bytes: int) -> Driver:
+    """Return a new cluster into which a backup of this one was restored."""
     state = driver.machine.state
     converter = RowConverter(0.0, revoked)
     rows = [row for kind in KEPT for row in state.tables[table_of(kind)].values()]
@@ -234,4 +250,27 @@ def test_a_restore_keeps_a_site_unless_it_revokes_the_device(
     for number, chunk in enumerate(chunks, 1):
         restored.done(RestoreRows(digest, number, chunk))
     restored.done(RestoreEnd(digest, len(chunks), "", ORIGIN))
+    return restored
+
+
+@pytest.mark.parametrize("chunk_bytes", [ROWS_BYTES, 200], ids=["together", "apart"])
+@pytest.mark.parametrize("revoked", [[], ["branch"]])
+def test_a_restore_keeps_a_site_unless_it_revokes_the_device(
+    driver: Driver, revoked: list[str], chunk_bytes: int
+) -> None:
+    restored = restore(driver, revoked, chunk_bytes)
     assert sites(restored) == ([] if revoked else [LAN])
+
+
+@pytest.mark.parametrize("chunk_bytes", [ROWS_BYTES, 200], ids=["together", "apart"])
+@pytest.mark.parametrize("change", ["a host takes the LAN", "the overlay loses the LAN"])
+def test_backups_stay_restorable_after_a_restore_has_revoked_the_group_of_a_site(
+    driver: Driver, change: str, chunk_bytes: int
+) -> None:
+    restored = restore(driver, ["gw"], chunk_bytes)
+    if change == "a host takes the LAN":
+        restored.done(add(new("successor", 3, LAN)))
+    else:
+        restored.done(set_tenant(0, "10.66.0.0/16", "192.168.8.0/24", "192.0.2.0/24", "fd66::/48"))
+    peers = restore(restored, [], chunk_bytes).machine.state.peers
+    assert peers.keys() == restored.machine.state.peers.keys()
