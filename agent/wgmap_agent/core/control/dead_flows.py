@@ -14,6 +14,9 @@ only the probes from the data port   They pause, so that the NAT forgets them. P
 ===================================  ======================================================
 
 So nothing changes while the servers are down, or a firewall admits only the configured ports.
+
+A neighbour who sees a probe can forge its answer. So a random port is given up for the configured
+one whenever the control tunnels are silent there and a trial gets no answer.
 """
 
 from wgmap.addresses import IPAddress
@@ -52,6 +55,8 @@ class DeadFlows:
         self._discovery = discovery
         self._tls_fallback = tls_fallback
         self._port: int | None = None  # of the control interface, in its last dump
+        self._configured_port: int | None = None  # while the interface has a random one
+        self._is_trial_unanswered = False
         self._sources: dict[bytes, IPAddress] = {}  # of the last trial's probes, by nonce
         self._next_trial_at = -NEVER
         self._changes = 0  # of the port since a server was heard, for the backoff
@@ -66,9 +71,13 @@ class DeadFlows:
         if not self._servers.is_alone:
             self._changes = 0
             self._next_change_at = -NEVER
+            self._is_trial_unanswered = False
         if not self._context.settings.changes_port or now < self._next_trial_at:
             return
         if self._needs_other_port(now):
+            if self._is_trial_unanswered and self._configured_port:
+                self._context.effects.listen_port = self._configured_port
+                self._configured_port = None
             self._begin_trial(now, self._attachment.underlay)
         elif not self._servers.is_alone and (silent := self._discovery.silent(now - SILENCE_S)):
             self._begin_trial(now, silent)
@@ -79,6 +88,7 @@ class DeadFlows:
         if nonce not in self._sources or nat_probe.read(data, nonce) is None:
             return
         source = self._sources.pop(nonce)
+        self._is_trial_unanswered = False
         timers = self._context.timers
         if not timers.is_set(self._conclude, source):
             self._discovery.retry(now, source)
@@ -97,6 +107,7 @@ class DeadFlows:
     def _begin_trial(self, now: float, sources: tuple[IPAddress, ...]) -> None:
         rng = self._context.rng
         self._next_trial_at = now + SELDOM_S * rng.uniform(0.8, 1.0)
+        self._is_trial_unanswered = True
         self._sources = {}
         for server in self._servers.all:
             endpoints = (server.endpoint, *server.candidates) if server.endpoint else ()
@@ -114,6 +125,7 @@ class DeadFlows:
         """Abandon the UDP flows that are still silent while a new one from ``source`` works."""
         rng = self._context.rng
         if self._needs_other_port(now):
+            self._configured_port = self._configured_port or self._port
             self._context.effects.listen_port = rng.choice(RANDOM_PORTS)
             # No port helps a host that was revoked.
             self._next_change_at = now + backoff(GRACE_S, IDLE_INTERVAL_S, self._changes, rng)
