@@ -196,8 +196,8 @@ def test_expiry_blocked_udp_and_a_lost_quorum_have_their_own_messages(lab: Lab) 
     messages = (
         "the invitation has expired. Ask for a new one: wgmap invite",
         (
-            f"no map server answers at {', '.join(others)} and {last} (UDP). Is that blocked on the"
-            f" way? Or the invitation is gone: it was valid until {until:%Y-%m-%d %H:%M} UTC."
+            f"no map server answers at {', '.join(others)} and {last} (UDP). Does a firewall block"
+            f" that? Or the invitation is gone: it was valid until {until:%Y-%m-%d %H:%M} UTC."
             " On a server, `wgmap doctor` tests the firewall"
         ),
         "the map servers have no quorum; nothing was changed, try again later",
