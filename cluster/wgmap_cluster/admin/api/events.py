@@ -162,10 +162,11 @@ class EventHub:
 
     async def _replay(self, tenant: int | None, position: str, *, hide_managed: bool) -> Chunks:
         feed = self._feed(tenant)
-        events = _visible(feed, feed.after(position), hide_managed=hide_managed)
+        events = feed.after(position)
         for start in range(0, len(events), EVENTS_PER_CHUNK):
             chunk = events[start : start + EVENTS_PER_CHUNK]
-            yield _json_lines(_view(feed, event) for event in chunk)
+            visible = _visible(feed, chunk, hide_managed=hide_managed)
+            yield _json_lines(_view(feed, event) for event in visible)
 
     async def _follow(
         self, origin: Origin, tenant: int | None, given: str | None, *, hide_managed: bool

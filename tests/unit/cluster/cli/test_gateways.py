@@ -33,6 +33,7 @@ from wgmap_agent.shared_gateway import files
 from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.fields import format_key
+from wgmap_cluster.admin.feed import Feed
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.state.commands import Expire, Hold, SetPresence
 from wgmap_cluster.state.machine import Machine, digest
@@ -699,3 +700,21 @@ async def test_only_a_device_pool_given_by_the_operator_is_signed(isp: Isp) -> N
     assert option in (await isp.sign(INIT, fails=True)).err
     await isp.sign(f"{INIT} {option}")
     assert "10.66.191.253" in files_of((await isp.listed())["acme"])["identity.toml"]
+
+
+async def test_replayed_events_leave_out_the_gateways_peers_on_request(
+    isp: Isp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.admin.api.events.EVENTS_PER_CHUNK", 1)  # Some become empty.
+    start = Feed(isp.state, None).end()
+    await isp.add_customer("acme")
+
+    async def enrolled(*, hide_managed: bool) -> list[str]:
+        chunks = isp.opened.cluster.api.events.stream_events(
+            state_machine.ORIGIN, last_event_id=start, hide_managed=hide_managed
+        )
+        events = [json.loads(line) async for chunk in chunks for line in chunk.splitlines()]
+        return sorted(event["subject"] for event in events if event["event"] == "enrolled")
+
+    assert await enrolled(hide_managed=False) == ["edge", "edge-1", "edge-2", "phone"]
+    assert await enrolled(hide_managed=True) == ["phone"]
