@@ -22,7 +22,7 @@ REFUSED = "this host has not taken all its settings from the map servers"
 REFUSED_FIX = "change them with `wgmap peer set`, or change this host's file and reload the agent"
 SIGNED_FIX = (
     "sign them (`wgmap peer set`, or `wgmap trust init` and `renew`), or change this host's file;"
-    " if nobody has changed them, a map server may be stolen"
+    " if nobody has changed them, a map server may be compromised"
 )
 UNSIGNED = "this host has joined without its certificate, so signed peers reject it"
 UNSIGNED_FIX = "wgmap-agent join --new, with a signed invitation from `wgmap invite NAME --replace`"

@@ -86,7 +86,7 @@ RESPONDER = (
     MetricSpec("refresh.lost", "Refreshes lost with the connection to the replica."),
     MetricSpec("refresh.received", "Requests for a linearizable answer."),
     MetricSpec("refresh.rejected", "Refreshes not answered: the log did not confirm a read."),
-    MetricSpec("parts_evicted", "Parts of incomplete messages that made room for newer ones."),
+    MetricSpec("parts_evicted", "Parts of incomplete messages evicted in favour of newer ones."),
     MetricSpec("parts_malformed", "Parts of long messages that were not valid."),
     MetricSpec("rejected.", "Datagrams that were not served.", "reason"),
     MetricSpec("group.claims", "Claims of members for the prefixes of their group, as proposed."),
