@@ -293,7 +293,7 @@ def test_a_peer_cannot_keep_a_right_by_a_record_that_looks_outdated(delay: float
 
 
 @pytest.mark.slow
-def test_a_peer_cannot_let_one_of_two_subscriptions_expire(
+def test_a_narrowed_policy_reaches_a_destination_cut_off_from_the_only_server_queried(
     delay: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The sender's lookups renew its mapping at one server, which is then cut off."""

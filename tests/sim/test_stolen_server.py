@@ -113,7 +113,7 @@ def test_a_forged_notification_allows_spoofing_only_in_an_unsigned_tenant(
 
 
 @pytest.mark.parametrize("is_queued", [False, True])
-def test_a_valid_proof_under_a_victims_peer_id_hijacks_its_tunnel_only_if_unsigned(
+def test_a_certificate_with_a_victims_peer_id_hijacks_only_an_unsigned_tenants_tunnel(
     site: Site, *, is_queued: bool
 ) -> None:
     site.bob.is_connected = not is_queued

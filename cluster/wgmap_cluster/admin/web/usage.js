@@ -20,6 +20,7 @@ export function usageFacts(totals) {
     { class: "soft" },
     "Bytes into and out of the operator's machines since the tenant was added, so a month's bill is the difference between two readings. ",
     "The Internet exit is not added, because a device's Internet traffic is already counted at the gateway. ",
+    "That of hosts with the agent counts only as exit. ",
     make("a", { href: GUIDE, target: "_blank", rel: "noreferrer" }, "How usage is counted"),
   );
   return [make("h2", {}, "Usage"), make("div", { class: "card stack", id: "usage" }, content, note)];
