@@ -350,7 +350,7 @@ def _server_chain(name: str, servers: Iterable[Endpoint]) -> str:
 
 
 def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
-    """Return the chains that filter and dispatch the packets of a tenant's three UDP ports."""
+    """Return the chains that filter and rate-limit a tenant's data, control and device ports."""
     servers = {f"{address} . {port}" for address, port in machine.servers if address.version == 4}
     return (
         dynamic_set(UNANSWERED, "type ipv4_addr", UNANSWERED_S, _MAX_UNANSWERED)

@@ -166,7 +166,11 @@ class Contacts:
         data: bytes,
         to: Iterable[Endpoint],
     ) -> None:
-        """Queue an early message for each key set and endpoint. It is encrypted when it is sent."""
+        """Queue a message of a tunnel's setup, such as an early packet, to each of the endpoints.
+
+        Each of ``seals`` encrypts one copy when it is sent, because during a key rotation the
+        peer may use either key.
+        """
         endpoints = tuple(to)
         for seal in seals:
             message = partial(seal.seal, kind, number, data)

@@ -207,7 +207,10 @@ def pairs_of(response: rpc.TxnResponse) -> list[rpc.KeyValue]:
 
 
 def parse_summary(response: rpc.TxnResponse) -> Summary:
-    """Parse the response to ``Keys.read_summary``. Raises HistoryError."""
+    """Return the log's cluster ID, length and newest snapshot, as ``Keys.read_summary`` read them.
+
+    Raises HistoryError if etcd does not have the log that this server knows.
+    """
     head, snapshot, lost = (
         next(iter(result.response_range.kvs), rpc.KeyValue()) for result in response.responses
     )
