@@ -100,11 +100,16 @@ def test_a_manual_value_is_kept_while_the_inventory_leaves_it_unset(
     assert first["kept"]["acme/a1"][0].startswith(f"agent_{key} is not set, so peer acme/a1 keeps")
 
 
-def test_a_withdrawn_tag_that_a_restore_has_brought_back_is_a_conflict() -> None:
+@pytest.mark.parametrize("steps", [[[]], [["web"], []]], ids=["at once", "in two steps"])
+def test_a_withdrawn_tag_that_a_restore_has_brought_back_is_a_conflict(
+    steps: list[list[str]],
+) -> None:
     tagged = CLUSTER | {"peers": [PEER | {"tags": ["admin"]}]}
     record: Row = {}
-    for agent, cluster in ((NEW | {"tags": ["admin"]}, EMPTY), (AGENT, tagged), (AGENT, CLUSTER)):
-        record = DEPLOYED.keep_changes([agent], cluster, record)["deployed"]
+    cluster = tagged
+    for tags in (["admin"], *steps, []):
+        record = DEPLOYED.keep_changes([AGENT | {"tags": tags}], cluster, record)["deployed"]
+        cluster = CLUSTER | {"peers": [PEER | {"tags": tags}]}
     assert "agent_tags: " in DEPLOYED.keep_changes([AGENT], tagged, record)["conflicts"]["acme/a1"]
     assert DEPLOYED.keep_changes([AGENT], tagged, record, overwrite=True)["agents"] == [AGENT]
 

@@ -83,8 +83,8 @@ class _Merge:
         """
         last = self._deployed.get(subject, {})
         canonical = {key: _canonical(key, value) for key, value in wanted.items()}
-        withdrawn = [pair for pair in last.get("withdrawn", []) if canonical[pair[0]] != pair[1]]
-        withdrawn += [[key, last[key]] for key in wanted if last.get(key) and not wanted[key]]
+        former = last.get("withdrawn", []) + [[key, last[key]] for key in wanted if last.get(key)]
+        withdrawn = [[key, value] for key, value in former if value != canonical[key]]
         self.record[subject] = last | canonical | {"withdrawn": withdrawn}
         result = dict(wanted)
         for key, value in (current or {}).items():
