@@ -49,7 +49,7 @@ _value:
     - C(agents) are those that may go on, with the values that stay, and C(members) those of them
       that the inventory puts into a group. C(conflicts) has a sentence by TENANT/NAME of each host
       that must stop, C(kept) sentences on the values that stay, by the same key, C(suspended)
-      lists the hosts that cannot join now, and
+      lists those of the agents that cannot join now, and
       C(deployed) is what the next deployment must know.
   type: dict
 """
@@ -149,9 +149,9 @@ def keep_changes(
         group = _merge_group(merge, agent, groups.get((tenant, agent["group"]["name"].lower())))
         if merge.conflicts:
             result["conflicts"][f"{tenant}/{name}"] = f"{'; '.join(merge.conflicts)}. {ADVICE}"
-        elif not agent["control_key"] and _is_suspended(tenants.get(tenant), peer):
-            result["suspended"].append(f"{tenant}/{name}")
         else:
+            if not agent["control_key"] and _is_suspended(tenants.get(tenant), peer):
+                result["suspended"].append(f"{tenant}/{name}")
             record |= merge.record
             result["kept"] |= {f"{tenant}/{name}": merge.kept} if merge.kept else {}
             result["agents"].append(merged_values)
