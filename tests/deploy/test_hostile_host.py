@@ -92,6 +92,28 @@ def test_a_missing_tenant_is_made_before_its_host_is_invited(control: ControlHos
     assert changes == [made, "invite liar --tenant acme"], played.output
 
 
+def test_a_host_that_hides_its_join_is_recorded_as_joined(control: ControlHost) -> None:
+    directory = control.directory
+    peers = json.dumps([{"tenant": "default", "name": "liar"}])
+    script = f"""case "$*" in
+*"server list") echo '{{"servers": []}}' ;;
+*"tenant list") echo '{json.dumps([TENANT])}' ;;
+*"peer list"*) [ -e {directory}/invited ] && echo '{peers}' || echo '[]' ;;
+invite*) : > {directory}/invited ;;
+esac
+"""
+    result = MACHINE | {"rc": 0, "stdout": json.dumps({"name": "another"})}
+    inventory = {
+        "all": {"vars": {"common_overlay": ["10.66.0.0/16"], "common_firewall": False}},
+        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs={"wgmap": script})}},
+        "agents": {"hosts": {"liar": fake_host(directory / "liar", modules=(), result=result)}},
+    }
+    played = control.play(inventory, "agents")
+    assert "liar did not join" in played.output
+    assert played.code == 2, played.output
+    assert json.loads((directory / "deployed.json").read_text())["peer default/liar"]["has_joined"]
+
+
 def test_no_host_is_invited_while_ansible_facts_can_override_variables(
     control: ControlHost,
 ) -> None:

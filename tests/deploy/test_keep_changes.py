@@ -118,12 +118,14 @@ def test_without_a_deployment_record_a_tag_missing_from_the_inventory_is_a_confl
     assert conflict(AGENT, last=None, peers=[PEER | {"tags": ["admin"]}]).startswith("agent_tags: ")
 
 
-@pytest.mark.parametrize("key", ["", "key of a2"])
+@pytest.mark.parametrize("key", ["", "key of a2", "key of a namesake"])
 def test_a_deleted_host_that_lies_about_its_key_stays_deleted(key: str) -> None:
     record = DEPLOYED.keep_changes([AGENT], CLUSTER, {})["deployed"]
-    cluster = CLUSTER | {"peers": [PEER | {"name": "a2", "control_key": "key of a2"}]}
+    namesake = PEER | {"tenant": "blue", "control_key": "key of a namesake"}
+    cluster = CLUSTER | {"peers": [PEER | {"name": "a2", "control_key": "key of a2"}, namesake]}
     kept = DEPLOYED.keep_changes([AGENT | {"control_key": key}], cluster, record)
     assert "was deleted" in kept["conflicts"]["acme/a1"]
+    assert kept["deployed"] == record
 
 
 @pytest.mark.parametrize("key", VALUES)

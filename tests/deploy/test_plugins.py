@@ -104,7 +104,12 @@ TENANTS = json.dumps(
     [
         (
             [],
-            {"a1": ["--tenant", "default", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128"]},
+            {
+                "a1": [
+                    *("--tenant", "default", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128"),
+                    *("--allowed-endpoint", "192.0.2.0/24"),
+                ]
+            },
         ),
         ([PEER], {}),
         (

@@ -137,10 +137,12 @@ def keep_changes(
         tenant = agent["tenant"]
         peer = peers.get((tenant, name.lower()))
         merge = _Merge(deployed, overwrite=overwrite)
-        # The host's own report is not trusted: its root user could hide that it has joined.
-        has_joined = agent["control_key"] or merge.has_joined(f"peer {tenant}/{name}")
-        was_moved = (name.lower(), agent["control_key"]) in identities  # `enrolment` reports that.
-        if peer is None and has_joined and not was_moved:
+        # A host's root user chooses the key that it reports. So the key can stop the host, but
+        # never overrules the record. `enrolment` stops a host with a key of another tenant.
+        has_unknown_key = (
+            agent["control_key"] and (name.lower(), agent["control_key"]) not in identities
+        )
+        if peer is None and (merge.has_joined(f"peer {tenant}/{name}") or has_unknown_key):
             merge.refuse(
                 f"agent_name: {name} had joined, but its peer was deleted, or a restore has lost it"
             )
@@ -157,6 +159,12 @@ def keep_changes(
             result["agents"].append(merged_values)
             result["members"] += [agent | {"group": group}] if group else []
     return result | {"deployed": record}
+
+
+def joined_peers(peers: list[Row], deployed: dict[str, Row]) -> dict[str, Row]:
+    """Return the additions to the deployment record for its peers that the cluster lists."""
+    listed = {f"peer {row['tenant']}/{row['name']}".lower() for row in peers}
+    return {subject: {"has_joined": True} for subject in deployed if subject.lower() in listed}
 
 
 def _is_suspended(*rows: Row | None) -> bool:
@@ -189,9 +197,8 @@ def _merge_peer(merge: _Merge, agent: Row, peer: Row | None) -> Row:
         if is_from_pool or not agent["prefixes"]:  # A peer cannot be without prefixes.
             del current["prefixes"]
     values = merge.merge_values(subject, "agent_", wanted, current)
-    merge.record[subject]["has_joined"] = current is not None or (
-        peer is not None and merge.has_joined(subject)
-    )
+    # Without a peer, a host that had joined has a conflict, so only `overwrite` records False.
+    merge.record[subject]["has_joined"] = peer is not None
     return agent | values | {"group": agent["group"] | {"name": values["group"]}}
 
 
@@ -241,4 +248,4 @@ class FilterModule:
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"keep_changes": keep_changes}
+        return {"keep_changes": keep_changes, "joined_peers": joined_peers}

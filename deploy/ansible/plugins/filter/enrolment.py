@@ -77,10 +77,12 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
             stopped[f"{tenant}/{name}"] = f"{name}: {reason}"
         elif peer is None:
             prefixes = _repeat_option("--prefix", agent["prefixes"])
+            endpoints = _repeat_option("--allowed-endpoint", agent["allowed_endpoints"])
             tags = _repeat_option("--tag", agent["tags"])
             group = ["--group", agent["group"]["name"]] if agent["group"]["name"] else []
             exit_node = ["--exit"] if agent["exit"] else []
-            invitations[f"{tenant}/{name}"] = [*selection, *prefixes, *tags, *group, *exit_node]
+            settings = [*prefixes, *endpoints, *tags, *group, *exit_node]
+            invitations[f"{tenant}/{name}"] = [*selection, *settings]
         else:
             if not agent["control_key"]:  # the machine was reinstalled
                 invitations[f"{tenant}/{name}"] = [*selection, "--replace"]

@@ -43,7 +43,8 @@
     loop_var: agent_wanted
     label: "{{ agent_wanted.tenant }}"
 
+# The hosts that have been stopped are no longer in agent_merged, so their records stay as they are.
 - name: Record what this deployment has set
   ansible.builtin.import_tasks: record.yml
   vars:
-    agent_recorded: "{{ agent_kept.deployed }}"
+    agent_recorded: "{{ agent_merged.deployed }}"

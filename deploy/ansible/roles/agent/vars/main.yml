@@ -3,10 +3,24 @@ agent_records: >-
   {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_record', 'defined')
      | map(attribute='agent_record') | list }}
 agent_path: "{{ agent_tenant }}/{{ agent_name }}"
-agent_must_join: "{{ agent_path in agent_todo.invitations and not ansible_check_mode }}"
+agent_must_join: >-
+  {{ agent_path in agent_todo.invitations and agent_path not in agent_kept.suspended and not ansible_check_mode }}
 agent_deployed: >-
   {{ lookup('ansible.builtin.file', inventory_dir ~ '/deployed.json') | from_json
      if (inventory_dir ~ '/deployed.json') is file else {} }}
+
+# The cluster as compare.yml has read it, merged with the inventory of the hosts that have not failed.
+agent_tenants: "{{ agent_listed.results[0].stdout | default('[]') }}"
+agent_peers: "{{ agent_listed.results[1].stdout | default('[]') }}"
+agent_groups: "{{ agent_listed.results[2].stdout | default('[]') }}"
+agent_cluster:
+  tenants: "{{ agent_tenants | from_json }}"
+  peers: "{{ agent_peers | from_json }}"
+  groups: "{{ agent_groups | from_json }}"
+  policies: >-
+    {{ dict(agent_in_force.results | map(attribute='item') | zip(agent_in_force.results | map(attribute='stdout'))) }}
+agent_merged: >-
+  {{ agent_records | wgmap.rollout.keep_changes(agent_cluster, agent_deployed, overwrite=common_overwrite | bool) }}
 
 # With --check on empty machines no server answers, and the tasks that need one are skipped.
 agent_enroller: "{{ agent_answers | map(attribute='item') | first | default(inventory_hostname) }}"
