@@ -108,6 +108,20 @@ def tenant_option(arguments: list[str]) -> str:
     return arguments[arguments.index("--tenant") + 1]
 
 
+def refusals(results: list[dict[str, Any]]) -> dict[str, str]:
+    """Return a sentence for each tenant in which a ``wgmap`` command has failed.
+
+    ``results`` are those of Ansible's module ``command``. A skipped command has no exit code.
+    """
+    sentences: dict[str, str] = {}
+    for result in results:
+        if result.get("rc", 0) != 0:
+            argv = result["cmd"]
+            tenant = argv[3] if argv[1] == "tenant" else tenant_option(argv)
+            sentences.setdefault(tenant, f"`{' '.join(argv)}` has failed: {result['stderr']}")
+    return sentences
+
+
 def _tenants(
     agents: list[dict[str, Any]], rows: dict[str, dict[str, Any]]
 ) -> tuple[list[list[str]], list[str]]:
@@ -249,4 +263,4 @@ class FilterModule:
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"enrolment": enrolment, "tenant_option": tenant_option}
+        return {"enrolment": enrolment, "tenant_option": tenant_option, "refusals": refusals}

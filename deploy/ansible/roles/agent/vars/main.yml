@@ -33,6 +33,14 @@ agent_wgmap: >-
   {{ ['env', 'WGMAP_TRUST=' ~ agent_todo.trust_dirs[agent_changed_tenant], agent_trust_command]
      if agent_signs else ['wgmap'] }}
 
+# Why a step of enrol.yml has failed, by tenant. A step has results only once it has ended. The exit
+# code 3 means that a policy is in the log, but a server has not confirmed it.
+agent_refusals: >-
+  {{ (agent_tenants_set.results | default([]) + agent_groups_set.results | default([])
+      + agent_peers_set.results | default([]) + agent_policy_diffs.results | default([])
+      + agent_policies_set.results | default([]) | selectattr('rc', 'defined') | rejectattr('rc', 'equalto', 3) | list)
+     | wgmap.rollout.refusals }}
+
 agent_has_devices: "{{ agent_group != '' and agent_group_key_file != '' }}"
 agent_has_vrrp: "{{ agent_group != '' and agent_group_interface != '' }}"
 agent_offers_exit: "{{ agent_exit | bool or (agent_group != '' and agent_group_exit | bool) }}"
