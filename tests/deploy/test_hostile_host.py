@@ -128,7 +128,10 @@ def test_a_refused_change_and_a_failed_restart_stop_no_other_tenant(control: Con
     (directory / "policy.toml").touch()
     asked = directory / "asked"
     script = WGMAP.format(asked=asked, peers=json.dumps(peers), tenants=json.dumps(tenants))
-    script += 'case "$*" in "peer set refused"*) echo "it is locked" >&2; exit 1 ;; esac'
+    script += """case "$*" in
+"peer set refused"*) echo "it is locked" >&2; exit 1 ;;
+policy*) /bin/cat > /dev/null ;;
+esac"""
     hosts = {}
     for name in names:
         status = json.dumps({"registered": name != "broken"})

@@ -543,3 +543,12 @@ def test_a_host_that_its_tenant_has_revoked_stops_no_other_host() -> None:
     found = ENROLMENT.enrolment(agents, json.dumps([{**PEER, "revoked": True}]), TENANTS)
     assert (list(found["stopped"]), found["refused"]) == (["default/a1"], [])
     assert list(found["invitations"]) == ["default/a2"]
+
+
+def test_a_failed_command_is_attributed_to_its_tenant() -> None:
+    results = [
+        {"skipped": True},
+        {"rc": 1, "cmd": ["wgmap", "tenant", "set", "acme"], "stderr": "refused"},
+        {"rc": 32, "cmd": "wgmap policy apply - --tenant blue", "stderr": "", "msg": "broken pipe"},
+    ]
+    assert list(ENROLMENT.refusals(results)) == ["acme", "blue"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import shlex
 from typing import Any
 
 DOCUMENTATION = """
@@ -116,9 +117,12 @@ def refusals(results: list[dict[str, Any]]) -> dict[str, str]:
     sentences: dict[str, str] = {}
     for result in results:
         if result.get("rc", 0) != 0:
-            argv = result["cmd"]
+            # Ansible gives a string and a message if it could not run the command to its end.
+            command = result["cmd"]
+            argv = shlex.split(command) if isinstance(command, str) else command
+            reason = result["stderr"] or result["msg"]
             tenant = argv[3] if argv[1] == "tenant" else tenant_option(argv)
-            sentences.setdefault(tenant, f"`{' '.join(argv)}` has failed: {result['stderr']}")
+            sentences.setdefault(tenant, f"`{' '.join(argv)}` has failed: {reason}")
     return sentences
 
 
