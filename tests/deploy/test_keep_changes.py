@@ -100,11 +100,16 @@ def test_a_manual_value_is_kept_while_the_inventory_leaves_it_unset(
     assert first["kept"]["acme/a1"][0].startswith(f"agent_{key} is not set, so peer acme/a1 keeps")
 
 
-def test_a_withdrawn_tag_that_a_restore_has_brought_back_is_a_conflict() -> None:
+@pytest.mark.parametrize("steps", [[[]], [["web"], []]], ids=["at once", "in two steps"])
+def test_a_withdrawn_tag_that_a_restore_has_brought_back_is_a_conflict(
+    steps: list[list[str]],
+) -> None:
     tagged = CLUSTER | {"peers": [PEER | {"tags": ["admin"]}]}
     record: Row = {}
-    for agent, cluster in ((NEW | {"tags": ["admin"]}, EMPTY), (AGENT, tagged), (AGENT, CLUSTER)):
-        record = DEPLOYED.keep_changes([agent], cluster, record)["deployed"]
+    cluster = tagged
+    for tags in (["admin"], *steps, []):
+        record = DEPLOYED.keep_changes([AGENT | {"tags": tags}], cluster, record)["deployed"]
+        cluster = CLUSTER | {"peers": [PEER | {"tags": tags}]}
     assert "agent_tags: " in DEPLOYED.keep_changes([AGENT], tagged, record)["conflicts"]["acme/a1"]
     assert DEPLOYED.keep_changes([AGENT], tagged, record, overwrite=True)["agents"] == [AGENT]
 
@@ -113,12 +118,14 @@ def test_without_a_deployment_record_a_tag_missing_from_the_inventory_is_a_confl
     assert conflict(AGENT, last=None, peers=[PEER | {"tags": ["admin"]}]).startswith("agent_tags: ")
 
 
-@pytest.mark.parametrize("key", ["", "key of a2"])
+@pytest.mark.parametrize("key", ["", "key of a2", "key of a namesake"])
 def test_a_deleted_host_that_lies_about_its_key_stays_deleted(key: str) -> None:
     record = DEPLOYED.keep_changes([AGENT], CLUSTER, {})["deployed"]
-    cluster = CLUSTER | {"peers": [PEER | {"name": "a2", "control_key": "key of a2"}]}
+    namesake = PEER | {"tenant": "blue", "control_key": "key of a namesake"}
+    cluster = CLUSTER | {"peers": [PEER | {"name": "a2", "control_key": "key of a2"}, namesake]}
     kept = DEPLOYED.keep_changes([AGENT | {"control_key": key}], cluster, record)
     assert "was deleted" in kept["conflicts"]["acme/a1"]
+    assert kept["deployed"] == record
 
 
 @pytest.mark.parametrize("key", VALUES)
@@ -180,7 +187,7 @@ def test_a_host_whose_peer_was_deleted_has_a_conflict() -> None:
 def test_a_suspension_only_postpones_a_join(cluster: Row) -> None:
     assert deploy(AGENT, last=AGENT, **cluster)["agents"] == [AGENT]
     kept = deploy(NEW, last=AGENT, **cluster)
-    assert (kept["agents"], kept["conflicts"], kept["suspended"]) == ([], {}, ["acme/a1"])
+    assert (kept["agents"], kept["conflicts"], kept["suspended"]) == ([NEW], {}, ["acme/a1"])
 
 
 @pytest.mark.parametrize("change", [{"overlay": ["10.0.0.0/8"]}, {"domain": "corp"}], ids=str)

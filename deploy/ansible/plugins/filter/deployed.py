@@ -49,7 +49,7 @@ _value:
     - C(agents) are those that may go on, with the values that stay, and C(members) those of them
       that the inventory puts into a group. C(conflicts) has a sentence by TENANT/NAME of each host
       that must stop, C(kept) sentences on the values that stay, by the same key, C(suspended)
-      lists the hosts that cannot join now, and
+      lists those of the agents that cannot join now, and
       C(deployed) is what the next deployment must know.
   type: dict
 """
@@ -83,8 +83,8 @@ class _Merge:
         """
         last = self._deployed.get(subject, {})
         canonical = {key: _canonical(key, value) for key, value in wanted.items()}
-        withdrawn = [pair for pair in last.get("withdrawn", []) if canonical[pair[0]] != pair[1]]
-        withdrawn += [[key, last[key]] for key in wanted if last.get(key) and not wanted[key]]
+        former = last.get("withdrawn", []) + [[key, last[key]] for key in wanted if last.get(key)]
+        withdrawn = [[key, value] for key, value in former if value != canonical[key]]
         self.record[subject] = last | canonical | {"withdrawn": withdrawn}
         result = dict(wanted)
         for key, value in (current or {}).items():
@@ -137,10 +137,12 @@ def keep_changes(
         tenant = agent["tenant"]
         peer = peers.get((tenant, name.lower()))
         merge = _Merge(deployed, overwrite=overwrite)
-        # The host's own report is not trusted: its root user could hide that it has joined.
-        has_joined = agent["control_key"] or merge.has_joined(f"peer {tenant}/{name}")
-        was_moved = (name.lower(), agent["control_key"]) in identities  # `enrolment` reports that.
-        if peer is None and has_joined and not was_moved:
+        # A host's root user chooses the key that it reports. So the key can stop the host, but
+        # never overrules the record. `enrolment` stops a host with a key of another tenant.
+        has_unknown_key = (
+            agent["control_key"] and (name.lower(), agent["control_key"]) not in identities
+        )
+        if peer is None and (merge.has_joined(f"peer {tenant}/{name}") or has_unknown_key):
             merge.refuse(
                 f"agent_name: {name} had joined, but its peer was deleted, or a restore has lost it"
             )
@@ -149,14 +151,20 @@ def keep_changes(
         group = _merge_group(merge, agent, groups.get((tenant, agent["group"]["name"].lower())))
         if merge.conflicts:
             result["conflicts"][f"{tenant}/{name}"] = f"{'; '.join(merge.conflicts)}. {ADVICE}"
-        elif not agent["control_key"] and _is_suspended(tenants.get(tenant), peer):
-            result["suspended"].append(f"{tenant}/{name}")
         else:
+            if not agent["control_key"] and _is_suspended(tenants.get(tenant), peer):
+                result["suspended"].append(f"{tenant}/{name}")
             record |= merge.record
             result["kept"] |= {f"{tenant}/{name}": merge.kept} if merge.kept else {}
             result["agents"].append(merged_values)
             result["members"] += [agent | {"group": group}] if group else []
     return result | {"deployed": record}
+
+
+def joined_peers(peers: list[Row], deployed: dict[str, Row]) -> dict[str, Row]:
+    """Return the additions to the deployment record for its peers that the cluster lists."""
+    listed = {f"peer {row['tenant']}/{row['name']}".lower() for row in peers}
+    return {subject: {"has_joined": True} for subject in deployed if subject.lower() in listed}
 
 
 def _is_suspended(*rows: Row | None) -> bool:
@@ -189,9 +197,8 @@ def _merge_peer(merge: _Merge, agent: Row, peer: Row | None) -> Row:
         if is_from_pool or not agent["prefixes"]:  # A peer cannot be without prefixes.
             del current["prefixes"]
     values = merge.merge_values(subject, "agent_", wanted, current)
-    merge.record[subject]["has_joined"] = current is not None or (
-        peer is not None and merge.has_joined(subject)
-    )
+    # Without a peer, a host that had joined has a conflict, so only `overwrite` records False.
+    merge.record[subject]["has_joined"] = peer is not None
     return agent | values | {"group": agent["group"] | {"name": values["group"]}}
 
 
@@ -241,4 +248,4 @@ class FilterModule:
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"keep_changes": keep_changes}
+        return {"keep_changes": keep_changes, "joined_peers": joined_peers}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import shlex
 from typing import Any
 
 DOCUMENTATION = """
@@ -77,10 +78,12 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
             stopped[f"{tenant}/{name}"] = f"{name}: {reason}"
         elif peer is None:
             prefixes = _repeat_option("--prefix", agent["prefixes"])
+            endpoints = _repeat_option("--allowed-endpoint", agent["allowed_endpoints"])
             tags = _repeat_option("--tag", agent["tags"])
             group = ["--group", agent["group"]["name"]] if agent["group"]["name"] else []
             exit_node = ["--exit"] if agent["exit"] else []
-            invitations[f"{tenant}/{name}"] = [*selection, *prefixes, *tags, *group, *exit_node]
+            settings = [*prefixes, *endpoints, *tags, *group, *exit_node]
+            invitations[f"{tenant}/{name}"] = [*selection, *settings]
         else:
             if not agent["control_key"]:  # the machine was reinstalled
                 invitations[f"{tenant}/{name}"] = [*selection, "--replace"]
@@ -104,6 +107,23 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
 def tenant_option(arguments: list[str]) -> str:
     """Return the tenant that the arguments of a command name."""
     return arguments[arguments.index("--tenant") + 1]
+
+
+def refusals(results: list[dict[str, Any]]) -> dict[str, str]:
+    """Return a sentence for each tenant in which a ``wgmap`` command has failed.
+
+    ``results`` are those of Ansible's module ``command``. A skipped command has no exit code.
+    """
+    sentences: dict[str, str] = {}
+    for result in results:
+        if result.get("rc", 0) != 0:
+            # Ansible gives a string and a message if it could not run the command to its end.
+            command = result["cmd"]
+            argv = shlex.split(command) if isinstance(command, str) else command
+            reason = result["stderr"] or result["msg"]
+            tenant = argv[3] if argv[1] == "tenant" else tenant_option(argv)
+            sentences.setdefault(tenant, f"`{' '.join(argv)}` has failed: {reason}")
+    return sentences
 
 
 def _tenants(
@@ -247,4 +267,4 @@ class FilterModule:
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"enrolment": enrolment, "tenant_option": tenant_option}
+        return {"enrolment": enrolment, "tenant_option": tenant_option, "refusals": refusals}
