@@ -26,7 +26,7 @@
     # Ansible ends the playbook if all hosts of a batch fail, and a batch may be one customer's host.
     # So a host fails only in the next play.
     - name: Apply the changes, and put off a failure
-      when: agent_unit.is_outdated | default(false)
+      when: agent_unit.is_outdated | default(false) is true
       ignore_unreachable: true
       block:
         - name: Apply the changes
