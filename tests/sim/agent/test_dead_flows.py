@@ -163,9 +163,8 @@ def test_a_host_returns_to_its_port_after_a_forged_answer_has_moved_it_to_a_bloc
     lab.network.faults.clear()
     lab.wait_until(lambda: home.control.port == CONTROL_PORT, 2 * BACK_S)
     lab.run(GRACE_S)
-    assert any(
-        server.heard_at > lab.now - GRACE_S for server in home.agent.ordered_servers(lab.now)
-    )
+    heard_at = max(server.heard_at or 0.0 for server in home.agent.ordered_servers(lab.now))
+    assert heard_at > lab.now - GRACE_S
 
 
 @pytest.mark.slow
