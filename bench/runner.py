@@ -35,7 +35,7 @@ class Run:
     short: bool
 
     def size(self, full: T, *, short: T) -> T:
-        """Return a parameter's full value, or its reduced value in a short run."""
+        """Return the value of a parameter for this run."""
         return short if self.short else full
 
     def require(self, program: str) -> None:

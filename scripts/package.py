@@ -52,7 +52,7 @@ PACKAGES = (
 
 
 class PackageTree:
-    """The staging directory with the files of one Debian package."""
+    """The files of one package, in a directory."""
 
     def __init__(self, package: Package, root: Path) -> None:
         self._package = package

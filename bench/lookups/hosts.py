@@ -46,36 +46,36 @@ class Host:
 
     @property
     def number(self) -> int:
-        """The host's peer number."""
+        """The number of its peer."""
         return self.tenant * PEERS_PER_TENANT + self.index
 
     @property
     def name(self) -> str:
-        """The host's peer name."""
+        """The name of its peer."""
         return f"host-{self.number}"
 
     @property
     def control_key(self) -> bytes:
-        """The public key of the host's control tunnels."""
+        """The key of its control tunnels."""
         return derive_key(f"control {self.number}")
 
     @property
     def data_key(self) -> bytes:
-        """The public key of the host's data tunnels."""
+        """The key of its data tunnels."""
         return derive_key(f"data {self.number}")
 
     @cached_property
     def control_address(self) -> IPv6Address:
-        """The host's address in the control tunnels, which is the source of its messages."""
+        """The source of its messages."""
         return control_address(CONTROL_PREFIX, PublicKey(self.control_key))
 
     @cached_property
     def prefixes(self) -> tuple[IPNetwork, ...]:
-        """The host's overlay addresses, with IPv4 first."""
+        """Its overlay addresses, with IPv4 first."""
         return tuple(host_prefix(network[1 + self.index]) for network in OVERLAY)
 
     def request(self, prefix: IPNetwork, nonce: int, token: SyncToken) -> bytes:
-        """Return the Map-Request that the host's agent sends for a prefix."""
+        """Return its agent's Map-Request for a prefix."""
         record = RequestRecord(Eid(prefix, self.tenant))
         own = next(own for own in self.prefixes if own.version == prefix.version)
         source = Eid(own, self.tenant)
@@ -83,7 +83,7 @@ class Host:
         return codec.encode(MapRequest(nonce, rlocs, (record,), source, xtr=token.xtr()))
 
     def registration(self, nonce: int, token: SyncToken) -> bytes:
-        """Return the Map-Register of the host's agent. Each nonce has a different NAT port."""
+        """Return its agent's Map-Register. Each nonce has another port at the NAT."""
         locator = Locator(
             FIRST_PUBLIC_ADDRESS + self.number,
             FIRST_PORT + nonce,

@@ -3,11 +3,13 @@
 import sys
 from collections.abc import Sequence
 
-from wgmap.cli.program import JSON_OPTION, Program, finalize, run
+import click
+
+from wgmap.cli.program import JSON_OPTION, finalize, run
 from wgmap_chaos.lab.cli import lab
 from wgmap_chaos.run.cli import COMMANDS
 
-program = Program(
+program = click.Group(
     "wgmap-chaos",
     commands=[lab, *COMMANDS],
     help="Run labs in network namespaces, inject faults, and check the results.",

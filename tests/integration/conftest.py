@@ -8,11 +8,11 @@ from wgmap import clock
 from wgmap_cluster.log.etcd import client
 from wgmap_cluster.log.raft import library
 
-MAX_STEP_S = 0.05  # A running Raft server reads the clock at half this interval.
+MAX_STEP_S = 0.05  # A running Raft server reads the clock twice as often.
 
 
 class ClockWithoutStalls:
-    """A real-time clock that advances by at most MAX_STEP_S between two readings."""
+    """Real time, except that a pause between two readings counts as MAX_STEP_S at most."""
 
     def __init__(self) -> None:
         self._read_at = clock.now()
@@ -27,7 +27,7 @@ class ClockWithoutStalls:
 
 @pytest.fixture(autouse=True)
 def _hide_stalls_from_raft() -> Iterator[None]:
-    """Prevent a stall of the test process from triggering a Raft election in its servers."""
+    """Keep a stall of the test's process from deposing the leader of the servers that run in it."""
     library.use_clock(ClockWithoutStalls())
     yield
     library.use_clock(clock.now)
@@ -35,7 +35,7 @@ def _hide_stalls_from_raft() -> Iterator[None]:
 
 @pytest.fixture
 def patient_etcd_client() -> Iterator[None]:
-    """Prevent a stall of etcd from timing out a call, for tests that count calls."""
+    """Keep a stall of etcd from ending a call, for tests that count calls or make only one."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(client, "MIN_TIMEOUT_S", client.MAX_TIMEOUT_S)
         yield

@@ -1,4 +1,4 @@
-"""Shell commands that probe connectivity; exit code 0 means that traffic gets through."""
+"""Shell commands whose exit code says whether traffic passes."""
 
 from rollout.fleet import Fleet
 

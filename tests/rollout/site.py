@@ -34,7 +34,7 @@ REPOSITORY = Path(__file__).parents[2]
 
 @dataclass
 class Machine:
-    """One test machine: a systemd container with its own network namespace."""
+    """One container."""
 
     name: str
     address: str
@@ -45,10 +45,10 @@ class Machine:
 
 
 class Site:
-    """The test network: the machines' containers, and the control host that runs Ansible."""
+    """Containers, and the host that Ansible runs on."""
 
     def __init__(self) -> None:
-        """Initialise an empty site, without creating any namespace or container yet."""
+        """Create nothing yet; see ``open``."""
         self.directory = Path(tempfile.mkdtemp(prefix="wgmap-rollout-"))  # has the inventory
         self.prefix = f"wr{secrets.token_hex(3)}"
         self.machines: dict[str, Machine] = {}
@@ -181,7 +181,7 @@ class Site:
         }
 
     def write_inventory(self, inventory: dict[str, Any]) -> None:
-        """Write the Ansible inventory as JSON, which is valid YAML."""
+        """Write the inventory (JSON is YAML)."""
         (self.directory / "inventory.yml").write_text(json.dumps(inventory, indent=1))
 
     # -- internals ---------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Counts function calls, so that tests can bound work without asserting on time."""
+"""A measure of work for tests, which assert no times."""
 
 import cProfile
 import pstats

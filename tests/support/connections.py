@@ -19,14 +19,14 @@ _PROHIBITED_ERRORS = (errno.EHOSTUNREACH, errno.EACCES)  # for ICMP and for ICMP
 
 
 class Outcome(StrEnum):
-    """The result of a connection attempt."""
+    """The fate of a connection."""
 
     ARRIVED = "arrived"
     PROHIBITED = "prohibited"
 
 
 def never_limit_icmp(netns: str) -> None:
-    """Turn off a host's ICMP rate limits, so that it answers every denied packet."""
+    """Make a host answer every denied packet."""
     settings = "net.ipv4.icmp_ratelimit=0", "net.ipv6.icmp.ratelimit=0"
     Namespace(netns).run("sysctl", "-qw", *settings)
 

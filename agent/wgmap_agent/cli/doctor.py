@@ -46,8 +46,7 @@ from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.names.dns import LISTEN
 from wgmap_agent.host.store import learned_servers, load_trust
 
-# The last attempt allows for a high-latency link.
-PROBE_TIMEOUTS_S = (0.7, 0.7, ANSWER_TIMEOUT_S - 1.4)
+PROBE_TIMEOUTS_S = (0.7, 0.7, ANSWER_TIMEOUT_S - 1.4)  # The last attempt waits for a slow line.
 TUNNEL_TIMEOUT_S = ANSWER_TIMEOUT_S + 0.5  # for a lookup through the control tunnels
 FALLBACK_PORT = 443  # Networks that block other UDP often allow this port, for QUIC.
 MAX_CLOCK_OFFSET_S = 30
@@ -118,7 +117,7 @@ def _check_agent(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding
         # The probes report why the map servers are blocked.
         if problem["peer"] is None and not problem["what"].startswith((BLOCKED, SHUT_OUT)):
             yield failed("agent", problem["what"], problem["fix"])
-    if status["registered"] and is_connected:  # A revoked host still has an old registration.
+    if status["registered"] and is_connected:  # A revoked host has an old acknowledgement.
         yield passed("agent", f"it runs as {config.agent.name} and is registered")
     gateway = status.get("gateway")
     if gateway and not status["problems"]:
@@ -153,13 +152,13 @@ def _check_tls(status: control_client.Json, *, is_connected: bool) -> Iterator[F
                 "without UDP, the server needs control.tls_port = 443; if this network has a proxy,"
                 " set https_proxy for the agent"
             )
-            yield warned("TLS", f"{server['name']} is unreachable at {tls_error}", advice)
+            yield warned("TLS", f"{server['name']} is not reached at {tls_error}", advice)
 
 
 def _check_servers(
     config: AgentConfig, servers: Sequence[ServerInfo], *, is_connected: bool
 ) -> Iterator[Finding]:
-    """Probe the map servers outside the tunnels, and compare this host's clock with theirs.
+    """Probe the map servers outside the tunnels, and compare the clock with theirs.
 
     ``is_connected`` is whether a server has answered through its tunnel.
     """
@@ -202,10 +201,9 @@ def _check_servers(
 def _probe_all(
     mark: int, servers: Sequence[ServerInfo], resolved: Resolved, port: int | None
 ) -> tuple[list[str], list[Reflection | str]]:
-    """Send NAT probes to all map servers; return the list of endpoints and the list of results.
+    """Probe all servers at ``port`` (None: their own). Return an endpoint and a result for each.
 
-    ``port`` replaces the servers' own ports, unless it is None. A server's endpoint is the first
-    that has answered, or else its first one.
+    The endpoint is the first that has answered, or else the server's first.
     """
     with ThreadPoolExecutor(len(servers)) as pool:
         results = list(pool.map(partial(_probe_server, mark, resolved, port), servers))
@@ -227,7 +225,7 @@ def _probe_server(
 
 
 def _probe(mark: int, server: ServerInfo, endpoint: Endpoint) -> Reflection | str:
-    """Send a NAT probe to a map server; return its reply, or the reason why there is none."""
+    """Return a server's answer to a probe, or the reason why there is none."""
     nonce = secrets.token_bytes(nat_probe.NONCE_BYTES)
     probe = nat_probe.probe(nat_probe.mac_key(server.control_key), nonce)
     address, port = endpoint
@@ -244,7 +242,7 @@ def _probe(mark: int, server: ServerInfo, endpoint: Endpoint) -> Reflection | st
             except TimeoutError:
                 continue
             except PermissionError:
-                return "this host's firewall blocks outgoing packets"
+                return "this host's firewall lets nothing out"
             except OSError as error:
                 return error.strerror or str(error)
         if any(nonce in packet for packet in _captured_packets(capture)):
@@ -263,7 +261,7 @@ def _captured_packets(capture: socket.socket) -> Iterator[bytes]:
 
 
 def _check_firewall(config: AgentConfig, servers: Sequence[ServerInfo]) -> list[Finding]:
-    """Test that this host's firewall admits the packets that the running agent needs."""
+    """Test the openings of this host's own firewall, if the agent runs."""
     try:
         status = control_client.request(config.agent.socket, {"op": "status"})
         with closing(Table(config.tun.interface, config.data.interface)) as tables:
@@ -318,7 +316,7 @@ def _check_names(config: AgentConfig) -> Iterator[Finding]:
 
 
 def _check_access_rules(config: AgentConfig) -> Iterator[Finding]:
-    """Report that an ACL is enforced on this host, and how that affects a saved nft ruleset."""
+    """Say that the host is under a policy, and what that means for saving its ruleset."""
     interfaces = config.tun.interface, config.data.interface
     with suppress(NetworkError), closing(Table(*interfaces)) as tables:
         if tables.access.read_grants() is not None:
@@ -328,5 +326,5 @@ def _check_access_rules(config: AgentConfig) -> Iterator[Finding]:
 
 
 def _check_local_networks(config: AgentConfig) -> list[Finding]:
-    """Warn of this host's local networks that overlap with the overlay."""
+    """Warn of networks that overlap with the overlay."""
     return [warned("routes", note.what, note.fix) for note in local_networks.read_notes(config)]

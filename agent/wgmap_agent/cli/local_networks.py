@@ -1,28 +1,24 @@
-"""Warnings of ``join`` and ``doctor`` about local networks that overlap with the overlay."""
+"""The findings of ``join`` and ``doctor`` about networks that overlap with the overlay."""
 
 import asyncio
 
 from wgmap.addresses import IPNetwork
 from wgmap.errors import ConflictError
 from wgmap.net.iproute import Network
-from wgmap_agent.assignment import overlaps
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.problems import Note
-from wgmap_agent.host import desired
+from wgmap_agent.host import desired, overlaps
 
 
 def read_notes(config: AgentConfig) -> list[Note]:
-    """Return notes about local networks that overlap with the overlay. Raises NetworkError.
-
-    This reads the kernel's state, so the agent need not run.
-    """
+    """Return ``overlaps.notes``, whether the agent runs or not. Raises NetworkError."""
     return list(overlaps.notes(config, _read_lost(config)))
 
 
 def check_is_chosen(config: AgentConfig) -> None:
-    """Raise ConflictError if the overlay would hide a local network without the owner's consent.
+    """Raise ConflictError if the overlay would hide a network, and the owner has not chosen.
 
-    The SSH session that runs ``join`` may come from that network. Also raises NetworkError.
+    The session that runs ``join`` may come from there. Raises NetworkError too.
     """
     if config.underlay.has_chosen or not (lost := _read_lost(config)):
         return

@@ -18,31 +18,31 @@ class CoreEvent:
 
 @dataclass(frozen=True, slots=True)
 class Reconnected(CoreEvent):
-    """Event: a map server answers again after all were unresponsive."""
+    """A map server answers after all were unresponsive."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterRestarted(CoreEvent):
-    """Event: the servers restarted during an outage, and may have been restored from a backup."""
+    """The servers that answer after an outage are new, so they may have been restored."""
 
 
 @dataclass(frozen=True, slots=True)
 class MoveRegistered(CoreEvent):
-    """Event: our new endpoints are registered, so peers can now open their NATs for them."""
+    """The map servers know our new endpoints, so peers can now open their NATs for them."""
 
 
 @dataclass(frozen=True, slots=True)
 class CloneSuspected(CoreEvent):
-    """Event: our identity was registered at foreign endpoints, where a cloned host may be."""
+    """Our identity was registered at these endpoints, which are not ours. A clone may be there."""
 
     endpoints: tuple[Endpoint, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class CloneFound(CoreEvent):
-    """Event: a clone of this host has proved that it has our data key."""
+    """Another host has proved that it has our data key."""
 
 
 @dataclass(frozen=True, slots=True)
 class HoldingChanged(CoreEvent):
-    """Event: this host has become its group's holder (active member), or has ceased to be."""
+    """The prefixes of our group have become our own, or have ceased to be."""

@@ -50,7 +50,7 @@ log = Log("agent.operator")
 
 
 class ControlSocket:
-    """Serves the ``wgmap-agent`` commands on a unix socket, even before the agent has started."""
+    """Serves requests, even while the agent is still waiting to start."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -184,10 +184,7 @@ class ControlSocket:
         }
 
     async def _trace_peer(self, eid: IPAddress) -> tuple[tuple[Trace, ...], list[Step]]:
-        """Trace the lookup of an overlay address, for ``wgmap-agent trace``.
-
-        Returns each map server's result, and the checks of mapping, certificate and tunnel.
-        """
+        """Return the servers' traces, and the steps to the peer of an overlay address."""
         traces = await self._query_servers(eid, Purpose.CONTACT)
         agent = self._service.running().agent
         peer = agent.peer_status(now(), eid)
@@ -199,7 +196,7 @@ class ControlSocket:
         return traces, steps
 
     async def _query_servers(self, eid: IPAddress, purpose: Purpose) -> tuple[Trace, ...]:
-        """Send a traced lookup of an address to all map servers, and wait for their results."""
+        """Look an address up at all map servers, and wait for their replies and reports."""
         loop = self._service.running()
         deadline = now() + ANSWER_TIMEOUT_S
         is_answered = False
@@ -216,10 +213,7 @@ class ControlSocket:
 
 
 def _best_mapping(eid: IPAddress, traces: Iterable[Trace]) -> Json:
-    """Return as JSON the best mapping of an address in the map servers' replies.
-
-    Authoritative ones win, then the longest prefix. Raises UnavailableError if there is none.
-    """
+    """Describe the best answer: authoritative, then most specific. Raises UnavailableError."""
     answers = [
         # Only the first record of an answer has the key and the endpoints.
         (bool(trace.authoritative), replace(record, locators=trace.records[0].locators))
@@ -269,7 +263,7 @@ def _rejection(trace: Trace) -> str | None:
 
 
 def _certificate_steps(trust: Trust, traces: Iterable[Trace]) -> list[Step]:
-    """Return a trace step for each distinct result of checking the answers' certificates."""
+    """Return a step for each different verdict on the servers' answers."""
     steps: dict[object, Step] = {}
     for trace in traces:
         if rejected := _rejection(trace):
@@ -281,7 +275,7 @@ def _certificate_steps(trust: Trust, traces: Iterable[Trace]) -> list[Step]:
 
 
 def _mutual_step(trust: Trust, trace: Trace) -> Step:
-    """Return the trace step on whether the peer accepts our certificate, given its floor."""
+    """Describe an accepted certificate, whose floor tells whether the peer accepts ours."""
     peer = verify(trust.credentials.signer, certificate_in(trace.records[0].proof)).certificate
     if trust.own.certificate.serial < peer.floor:
         cause = "whose certificate has been ended by renewals: run `wgmap trust renew`"

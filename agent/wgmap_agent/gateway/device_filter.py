@@ -12,31 +12,28 @@ from wgmap_agent.gateway.pairs import Pair, Pairs
 
 
 class DeviceFilter(Protocol):
-    """Enforces the ACL for devices. It looks up address pairs through ``ServerClient``.
+    """Enforces the policy for devices. It asks about pairs through the gateway's ``ServerClient``.
 
     Its timers are those of the client. After an event of its own, such as a packet, it calls the
     gateway's ``flush``, which sends the queries.
     """
 
     def on_changes(self, now: float, changes: ChangeSet, /) -> None:
-        """Update the ACL with the changes from a poll of the map servers, twice a second."""
+        """Take the result of a poll. They come twice a second while a server answers."""
 
     def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...], /) -> None:
-        """Register a device of the previous run, which stays connected while no server answers."""
+        """Take a device of a former run, which stays connected while no server answers."""
 
     def on_device(self, key: PublicKey, device: Device | None, /) -> None:
-        """Register a new or changed device before WireGuard gets it; None means it is gone."""
+        """Take a new or changed device before WireGuard gets it, or None when it has gone."""
 
     def is_ready(self) -> bool:
-        """Return whether the kernel enforces the latest ACL. If not, no device is admitted."""
+        """Return whether the kernel enforces the last changes. If not, no device gets in."""
         ...
 
 
 class BaseFilter(ABC):
-    """The part of the devices' ACL filter that keeps its cache of address pairs up to date.
-
-    A subclass does the I/O.
-    """
+    """Passes the events of a ``DeviceFilter`` to ``Pairs``. A subclass does the I/O."""
 
     def __init__(self, pairs: Pairs) -> None:
         self._pairs = pairs
@@ -44,12 +41,12 @@ class BaseFilter(ABC):
         self._is_current = False  # The tables are as ``_has_policy`` demands.
 
     def adopt(self, grants: Mapping[Pair, str] | None, *, has_policy: bool) -> None:
-        """Adopt the allowed address pairs from the previous run's ACL tables (None: no tables)."""
+        """Take over the pairs in the tables of a former run; None means that it left no tables."""
         self._has_policy = has_policy or grants is not None
         self._pairs.adopt(grants or {})
 
     def on_changes(self, now: float, changes: ChangeSet) -> None:
-        """Update the ACL with the changes from a poll of the map servers."""
+        """See ``DeviceFilter.on_changes``."""
         if changes.has_policy != self._has_policy:
             self._has_policy = changes.has_policy
             self._is_current = False
@@ -58,11 +55,11 @@ class BaseFilter(ABC):
         self.apply()
 
     def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...]) -> None:
-        """Register a device of the previous run, which keeps its cached ACL entries."""
+        """See ``DeviceFilter.on_adopted``."""
         self._pairs.adopt_device(key, prefixes)
 
     def on_device(self, key: PublicKey, device: Device | None) -> None:
-        """Add or change a device in the ACL, or remove it if ``device`` is None."""
+        """See ``DeviceFilter.on_device``."""
         if device is None:
             self._pairs.remove_device(key)
         else:
@@ -72,4 +69,4 @@ class BaseFilter(ABC):
 
     @abstractmethod
     def apply(self) -> None:
-        """Bring the ACL tables up to date, and then reinject the queued packets."""
+        """Bring the tables up to date, and then send the waiting packets again."""

@@ -34,7 +34,7 @@ TUN_QUEUE = 4_096  # packets; the default of 500 drops half of a burst to 1,024 
 
 
 class Changed(IntEnum):
-    """How much of the kernel's state other programs changed. A higher value includes the lower."""
+    """Extent of the changes by other programs. A higher value includes the lower ones."""
 
     NOTHING = 0
     FOREIGN_ROUTES = 1  # packets may now leave the host from another address
@@ -42,7 +42,7 @@ class Changed(IntEnum):
 
 
 class Kernel:
-    """Reads and changes the network state in the namespace of the caller of ``open_kernel``.
+    """The network namespace of the thread that calls ``open_kernel``.
 
     Unless they say otherwise, its methods raise NetworkError.
     """
@@ -55,7 +55,7 @@ class Kernel:
         changes: ChangeListener,
         nftables: Table,
     ) -> None:
-        """Store the open netlink handles. ``table`` is the routing table for the agent's routes."""
+        """``table`` is the routing table of our routes."""
         self.names = names
         self.network = network
         self.firewall = nftables
@@ -76,7 +76,7 @@ class Kernel:
     # Reading
 
     async def read(self) -> State:
-        """Return the agent's links, addresses, routes and rules. ENODEV: an interface is gone.
+        """Return the entries of KINDS that the agent owns. ENODEV means that an interface is gone.
 
         A link that is down counts as missing.
         """
@@ -134,7 +134,7 @@ class Kernel:
     # Events
 
     def changed(self) -> Changed:
-        """Read pending netlink events; return how much network state other programs changed."""
+        """Drain the sockets in ``events``, and return how much other programs have changed."""
         changed = self._drain_changes()
         return Changed.STATE if self.firewall.keeper.is_repair_due() else changed
 
@@ -150,7 +150,7 @@ class Kernel:
             return Changed.STATE
 
     def _classify(self, event: netlink.Frame) -> Changed:
-        """Classify a netlink event by its header: a routing daemon can cause thousands a second."""
+        """Judge an event by its header, because a routing daemon can cause thousands a second."""
         if event.port == self.network.port:
             return Changed.NOTHING
         if route_protocol(event) in {None, PROTOCOL}:
@@ -160,10 +160,7 @@ class Kernel:
     # Changing
 
     async def apply(self, change: StateChange) -> None:
-        """Apply one change of a link, address, redirect, route or rule to the kernel. Idempotent.
-
-        The error ENODEV means that the change's interface does not exist.
-        """
+        """Apply one change of KINDS. Idempotent. ENODEV means that its interface does not exist."""
         network = self.network
         match change:
             case StateChange(Kind.LINK, Interface() as interface, _, int(mtu)):
@@ -188,10 +185,7 @@ class Kernel:
                 raise AssertionError(change)
 
     def _route(self, name: Any, entry: RouteEntry) -> Route:
-        """Convert a route of the core's state to a netlink ``Route``.
-
-        ``name`` is its prefix, or a tuple (prefix, metric, table).
-        """
+        """Convert an entry to a kernel route; ``_read_routes`` describes the forms of ``name``."""
         prefix, metric, table = name if isinstance(name, tuple) else (name, 0, self._table)
         return Route(prefix, self.names[entry.interface], entry.source, metric, table, entry.mtu)
 
@@ -208,9 +202,9 @@ class Kernel:
 async def open_kernel(
     names: Mapping[Interface, str], table: int, nftables: Table | None = None
 ) -> AsyncIterator[Kernel]:
-    """Open the netlink sockets, and yield a ``Kernel`` that uses them. Raises NetworkError.
+    """Open the sockets of a ``Kernel`` for the duration of the block. Raises NetworkError.
 
-    They are closed after the ``with`` block, except those of a given ``nftables``.
+    If the caller brings ``nftables``, those stay open.
     """
     async with AsyncExitStack() as stack:
         network = await stack.enter_async_context(Network())

@@ -1,7 +1,4 @@
-"""Sends NAT probes to silent map servers from new UDP source ports, and reads the replies.
-
-A reply shows that only the old flow is blackholed, as by a stale NAT entry (``dead_flows``).
-"""
+"""Sends the core's trial probes (``dead_flows``) from new UDP ports, and reads the answers."""
 
 import asyncio
 import socket
@@ -17,17 +14,17 @@ LIFETIME_S = 10.0  # of the sockets; far above any round trip
 
 
 class TrialProbes:
-    """Sends NAT probes from new ephemeral ports, with one short-lived socket per source address."""
+    """The sockets of the latest trial: one for each source address, on an ephemeral port."""
 
     def __init__(self, fwmark: int, on_answer: Callable[[bytes], None]) -> None:
-        """Start without sockets. ``on_answer`` will get each reply to a NAT probe, unchecked."""
+        """``on_answer`` gets each datagram that arrives, unchecked."""
         self._fwmark = fwmark
         self._on_answer = on_answer
         self._sockets: dict[IPAddress, socket.socket] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def send(self, probes: list[OutgoingProbe]) -> None:
-        """Send NAT probes from new UDP ports, closing the previous ones. Errors count as loss."""
+        """End the former trial, and send these probes. A failure counts as packet loss."""
         self.close()
         self._timer = asyncio.get_running_loop().call_later(LIFETIME_S, self.close)
         for source, destination, data in probes:

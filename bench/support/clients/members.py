@@ -1,4 +1,4 @@
-"""The keys and addresses of simulated clients."""
+"""The identities of simulated clients."""
 
 import hashlib
 from dataclasses import dataclass
@@ -48,7 +48,7 @@ class Member:
 
     @property
     def enrolment(self) -> dict[str, object]:
-        """The client's entry for ``POST /v1/imports``. It must prove its endpoints."""
+        """The peer for ``POST /v1/imports``. It must prove its endpoints, as an agent does."""
         return {
             "name": f"c{self.number}",
             "prefixes": [str(host_prefix(self.eid))],

@@ -19,7 +19,7 @@ from wgmap_chaos.checkers.result import Violation
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """A server's acknowledgement (Map-Notify) of the registration with this sequence number."""
+    """The Map-Notify that acknowledged the registration ``number``."""
 
     number: int
     server: str
@@ -48,16 +48,13 @@ class Cut:
     until: float
 
     def covers(self, server: str, sent: float, received: float, bound_s: float) -> bool:
-        """Return whether a server answered a request while this partition denied it a quorum.
-
-        Requests in the first ``bound_s`` seconds are excluded: its lease may still be valid then.
-        """
+        """Return whether an exchange lies within the cut, after its first ``bound_s`` seconds."""
         return server in self.servers and self.since + bound_s < sent and received < self.until
 
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """The period from a replica's exit until it has restarted and regained a lease."""
+    """A period in which a server's replica has ended, started again and got a lease."""
 
     server: str
     since: float
@@ -74,11 +71,11 @@ class History:
     crashes: list[Crash] = field(default_factory=list)
 
     def broken(self, staleness_s: float) -> list[str]:
-        """Describe each violation of the freshness guarantees by the answers about this EID."""
+        """Return a description of every violation."""
         return [violation.text for violation in self.violations(staleness_s)]
 
     def violations(self, staleness_s: float) -> list[Violation]:
-        """Return each violation of the freshness guarantees by the answers about this EID."""
+        """Return every violation."""
         return [
             *self._stale_answers(staleness_s),
             *self._non_monotonic_answers(),
@@ -86,7 +83,7 @@ class History:
         ]
 
     def counts(self) -> dict[str, int]:
-        """Count the answers and acknowledgements, so that a test can reject an empty history."""
+        """Count each kind of event, so that a test can reject an empty history."""
         authoritative = [answer for answer in self.answered if answer.authoritative]
         in_cuts = [
             answer
@@ -131,8 +128,7 @@ class History:
     def _is_restarting(self, answer: Answered) -> bool:
         """Return whether an answer may come from a server that has had no lease since a crash.
 
-        Such an answer may be older than those before the crash, because a server saves its commit
-        index lazily, and learns of the last commits only from the leader.
+        A server saves its commit index lazily, so only a leader can tell it the last commits.
         """
         return any(
             crash.server == answer.server
@@ -155,7 +151,7 @@ class History:
 
 
 class _HighWaterMark:
-    """Finds the highest registration number that any client had received before a given time."""
+    """Finds the highest number that any client had received before a given time."""
 
     def __init__(self, messages: Iterable[Acknowledged | Answered]) -> None:
         self._increases: list[tuple[float, int]] = [(float("-inf"), 0)]

@@ -1,7 +1,4 @@
-"""Checks that no request of the hostile tenant crashes an API handler (HTTP status 500).
-
-The checker ``progress`` verifies that the other tenants are still served.
-"""
+"""No attack of a tenant breaks a handler. ``progress`` demands that the others are served."""
 
 from http import HTTPStatus
 
@@ -10,10 +7,9 @@ from wgmap_chaos.history.history import History
 
 
 def check(history: History) -> Result:
-    """Report each burst of the hostile tenant's requests that got the HTTP status 500.
+    """Check all volleys. A kind of attack counts once a server has done the work that it aims at.
 
-    The result also counts the kinds of attack that a server processed in the second half of the
-    run. A low count reveals that a fault has stopped the attacks.
+    Only the second half of the run counts, so that a tenant whom a fault has silenced shows.
     """
     middle = (history.run.begun + history.declared_until) / 2
     served = {each.attack for each in history.volleys if not each.error and each.at > middle}

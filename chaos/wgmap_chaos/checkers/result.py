@@ -15,7 +15,7 @@ class Verdict(StrEnum):
 
 
 class Violation(NamedTuple):
-    """A violated guarantee, with a description and, if known, the time at which it occurred."""
+    """A breach of a promise. Its time, if it has one, tells its round."""
 
     text: str
     at: float | None = None
@@ -38,22 +38,19 @@ class Result:
 
     @property
     def held(self) -> bool:
-        """Whether the checker saw enough cases, and found no violation."""
+        """Whether the promise was tested enough, and held."""
         return self.word is Verdict.HELD
 
     @property
     def word(self) -> Verdict:
-        """The checker's verdict: held, broken or not judged."""
+        """The verdict."""
         if self.violations:
             return Verdict.BROKEN
         return Verdict.HELD if self.checked >= self.minimum else Verdict.NOT_JUDGED
 
 
 def verdict_of(results: Iterable[Result]) -> Verdict:
-    """Return a run's verdict: held, broken or not judged.
-
-    Any violation makes it broken, even if the checkers saw too few cases.
-    """
+    """Return the verdict of a run. A violation counts even if the run did too little work."""
     words = {result.word for result in results}
     if Verdict.BROKEN in words:
         return Verdict.BROKEN

@@ -24,9 +24,8 @@ _VERSION = re.compile(r'^__version__ = ".*"$', re.MULTILINE)
 
 
 def make_other(directory: Path, reference: str = "") -> Path:
-    """Build a second wgmap release for upgrade tests, and return its directory.
+    """Write the other release: a git commit, or by default a copy with other rules.
 
-    It is a git commit, or else a copy of this code that is patched to write different state rows.
     Its version becomes ``OTHER``. Raises ConfigError if there is no such commit.
     """
     directory.mkdir()

@@ -1,4 +1,4 @@
-"""Functions that choose the servers or agents that a fault hits, for ``fault.against``."""
+"""Choices of a fault's victims, by name. All have the signature that ``fault.against`` takes."""
 
 from random import Random
 

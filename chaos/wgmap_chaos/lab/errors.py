@@ -10,4 +10,4 @@ class LabError(WgmapError):
 
 
 class StuckError(LabError):
-    """A timeout: an awaited event has not occurred by its deadline."""
+    """An awaited event has not come within its limit."""

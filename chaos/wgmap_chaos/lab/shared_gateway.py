@@ -29,10 +29,10 @@ from wgmap.config import load, to_toml
 from wgmap.errors import UnavailableError
 from wgmap.protocol.shared_gateways import SLOTS
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.shared_gateway import status
-from wgmap_agent.shared_gateway.config import TenantsConfig
-from wgmap_agent.shared_gateway.processes import ProcessLauncher, end_process
-from wgmap_agent.shared_gateway.slots import Slots
+from wgmap_agent.tenants import status
+from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.tenants.processes import ProcessLauncher, end_process
+from wgmap_agent.tenants.slots import Slots
 from wgmap_chaos.lab import admin, devices, observation, shell
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.gateways import PUBLIC_NAME, announce
@@ -62,14 +62,14 @@ _FIRST_UID = 1_000_000_000
 _UID_RANGES = 100_000
 _IN_SANDBOX = """\
 import pathlib, sys
-from wgmap_agent.shared_gateway import sandbox
+from wgmap_agent.tenants import sandbox
 sandbox.run(pathlib.Path(sys.argv[1]), sys.argv[2:])
 """
 
 
 @dataclass
 class Machine:
-    """One of a shared gateway's two machines. Methods take tenant names, and raise WgmapError."""
+    """One machine of the pair. Tenants are given by name. Methods raise WgmapError."""
 
     seat: int
     host: Agent
@@ -78,7 +78,7 @@ class Machine:
 
     @property
     def namespace(self) -> Namespace:
-        """The machine's own network namespace."""
+        """The machine's own network."""
         return Namespace(self.host.netns)
 
     @property
@@ -100,10 +100,7 @@ class Machine:
         Deadline(TIMEOUT_S).wait(self.status, self.describe)
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """Signal the shared gateway's supervisor on this machine, and wait for its exit.
-
-        With SIGTERM, it first sends the tenants' usage counters to the servers.
-        """
+        """End the supervisor, and wait for its exit. With SIGTERM it reports the counters first."""
         supervisor = self.supervisor
         assert supervisor is not None, "the supervisor was started"
         end_process(supervisor.pid, number)
@@ -132,11 +129,11 @@ class Machine:
         return {tenant.name: tenant.problem for tenant in status.read(self.directory).tenants}
 
     def slot(self, tenant: str) -> int:
-        """Return a tenant's slot: its number on the shared gateway, which decides its ports."""
+        """Return the slot of a listed tenant."""
         return {each.name: each.slot for each in status.read(self.directory).tenants}[tenant]
 
     def namespace_of(self, tenant: str) -> Namespace:
-        """Return a tenant's network namespace on this machine."""
+        """Return a tenant's network on this machine."""
         return Namespace(f"{self.host.netns}-{self.slot(tenant)}")
 
     def pid(self, tenant: str, program: str = "agent") -> int | None:
@@ -148,7 +145,7 @@ class Machine:
         return self.directory / str(self.slot(tenant)) / "state" / "agent.sock"
 
     def as_tenant(self, tenant: str, *argv: str) -> list[str]:
-        """Return the command line that runs a program with the privileges of a tenant's agent."""
+        """Return the command line that runs a program with all rights of a tenant's agent."""
         directory = self.directory / str(self.slot(tenant))
         return [sys.executable, "-c", _IN_SANDBOX, str(directory), *argv]
 
@@ -159,13 +156,10 @@ class Machine:
 
 
 class SharedGateway:
-    """A shared gateway's two machines, and the networks around them. Methods raise WgmapError."""
+    """The pair, and the networks around it. Methods raise WgmapError."""
 
     def __init__(self, lab: Lab, signed_tenant: str = "", authority: Path | None = None) -> None:
-        """Plan a shared gateway on the lab's unenrolled hosts; nothing is started yet.
-
-        Pass ``authority``, the CA of the servers' certificates, if their API already listens.
-        """
+        """Give the ``authority`` of the servers' certificates if their API is open already."""
         self._authority = authority
         self._signed_tenant = signed_tenant
         first, second, self.internet, home, *self._free_hosts = lab.plan.bare
@@ -184,7 +178,7 @@ class SharedGateway:
         self._certificates = lab.paths.config("api").with_suffix(".crt")
 
     def set_up(self, **settings: object) -> None:
-        """Start both supervisors with these extra settings. The first gets the floating address."""
+        """Start both supervisors, with these further settings. The first gets the address."""
         self._make_networks()
         self._open_api()
         self.lab.wgmap(
@@ -207,7 +201,7 @@ class SharedGateway:
             machine.start()
 
     def enable(self, machine: Machine, seat: int, key: PrivateKey) -> None:
-        """Configure a machine as one seat of the shared gateway, with ``enable-tenants``."""
+        """Run ``wgmap-agent enable-tenants``."""
         clients = self.lab.plan.bare[BARE_HOSTS - 1 :]
         machine.namespace.run(
             shell.program("wgmap-agent"),

@@ -25,7 +25,7 @@ NOT_APPLIED = "not done: no quorum"
 
 
 class Operators:
-    """Performs enrolments, revocations and backups one after another, at random times."""
+    """Performs one operation after another, at random times."""
 
     def __init__(
         self,
@@ -35,7 +35,7 @@ class Operators:
         rng: Random,
         record: Callable[[Call], None],
     ) -> None:
-        """Prepare the operators' workload; ``new_client(n)`` creates the n-th client to enrol."""
+        """``new_client`` creates the simulated client with a given number."""
         self._lab = lab
         self._fleet = fleet
         self._new_client = new_client
@@ -90,7 +90,7 @@ class Operators:
 
 
 async def insist(attempt: Callable[[], Awaitable[Call]], record: Callable[[Call], None]) -> Call:
-    """Retry an admin operation until it succeeds, and return the record of that call."""
+    """Repeat an operation until it succeeds, and return that call."""
     while True:
         call = await attempt()
         record(call)

@@ -38,7 +38,7 @@ WARM_TRIES = 20
 
 
 class Plan(NamedTuple):
-    """The parameters of the worker process that runs the probe clients."""
+    """The worker's parameters."""
 
     netns: str
     out: str  # the path of its history file
@@ -47,10 +47,10 @@ class Plan(NamedTuple):
 
 
 class Probes:
-    """The parent's handle on the worker process that runs the probe clients."""
+    """The parent's handle on the worker."""
 
     def __init__(self, running: worker.Worker) -> None:
-        """Do not call this directly; ``start`` creates the worker and its handle."""
+        """Use ``start``."""
         self._worker = running
 
     @classmethod
@@ -69,7 +69,7 @@ class Probes:
         )
 
     async def end(self) -> None:
-        """Stop the probe clients' process, which finishes writing its records. Raises LabError."""
+        """Stop the worker, which completes its history. Raises LabError."""
         await self._worker.end()
 
 
@@ -77,10 +77,7 @@ class Probes:
 
 
 def identities() -> list[Identity]:
-    """Return new identities for the clients that measure outages.
-
-    First come those that send lookups, then those that are looked up, then those that register.
-    """
+    """Return the probes with new keys: askers, then looked-up peers, then registrars."""
     return [
         Identity(f"p{number}", FIRST_EID + number, FIRST_UNDERLAY + number % 200)
         for number in range(ASKERS + ASKED + REGISTRARS)
@@ -88,7 +85,7 @@ def identities() -> list[Identity]:
 
 
 class Metronome:
-    """Starts probe calls at fixed intervals, without waiting for earlier ones."""
+    """Begins calls at fixed intervals."""
 
     def __init__(self, record: Callable[[Record], None]) -> None:
         self._record = record
@@ -173,7 +170,7 @@ def _servers(line: bytes) -> list[ServerEndpoint]:
 
 
 def main() -> None:
-    """Run the worker process of the probe clients."""
+    """Run the process."""
     plan = Plan(*worker.begin())
     with Recorder(Path(plan.out)) as recorder:
         asyncio.run(work(plan, recorder.add))

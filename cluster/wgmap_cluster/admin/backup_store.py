@@ -19,7 +19,7 @@ CHUNK_BYTES = 64 * 1024
 
 
 class Saved(NamedTuple):
-    """The metadata of a saved backup that is readable without the decryption key."""
+    """The facts that a new backup shows without a key."""
 
     summary: Summary
     is_encrypted: bool

@@ -1,8 +1,7 @@
-"""The policy jobs (parse, explain, compare), and the child process that runs them.
+"""The work on policies that runs in a child of the admin process, and that child's program.
 
-The child reads a job from stdin, sets its own CPU and memory limits, and writes an ``Answer``. A
-policy is passed as the bytes of ``Document.encode``. Every job loads this module's imports again,
-so they are few.
+It reads a job from its input, limits itself, and writes an ``Answer``. A policy is passed as the
+bytes of ``Document.encode``. Each job pays for this module's imports, so they are few.
 """
 
 import os
@@ -32,9 +31,9 @@ EXITS_AT_A_LIMIT = (_OUT_OF_MEMORY, -signal.SIGPROF)
 
 
 class Allowance(NamedTuple):
-    """The CPU time limit, memory limit and nice value of one job."""
+    """The limits of one job."""
 
-    cpu_time_s: float
+    processor_s: float
     memory_bytes: int
     nice: int = 0  # added to that of the admin process
 
@@ -44,14 +43,11 @@ class Answer(Struct):
 
     result: bytes = b""
     error: str = ""
-    used_s: float = 0.0  # CPU time
+    used_s: float = 0.0  # processor time
 
 
 class Subject(NamedTuple):
-    """A connection's source or destination, with only the peer's settings that ACL rules test.
-
-    It replaces an ``End``, so that no secret reaches the child process.
-    """
+    """An ``End`` with only the settings that rules test, so that no secret reaches the child."""
 
     name: str
     prefixes: tuple[bytes, ...]
@@ -61,17 +57,17 @@ class Subject(NamedTuple):
 
     @classmethod
     def of(cls, end: End) -> Self:
-        """Reduce a connection's source or destination to the settings that ACL rules test."""
+        """Convert an end."""
         return cls(end.name, end.spec.prefixes, end.spec.tags, end.spec.is_exit, end.address)
 
     def end(self) -> End:
-        """Convert this back to an ``End``: a connection's source or destination for the ACL."""
+        """Convert it back."""
         spec = PeerSpec(self.prefixes, tags=self.tags, is_exit=self.is_exit)
         return End(self.name, spec, self.address)
 
 
 class LossView(TypedDict):
-    """A pair of peers in contact, whose source loses some grants towards the destination."""
+    """A pair in contact whose source may open less than before."""
 
     source: str
     destination: str
@@ -80,7 +76,7 @@ class LossView(TypedDict):
 
 
 class Compared(NamedTuple):
-    """The result of a comparison: the first pairs that lose access, and their total number."""
+    """The first losses, and the number of all."""
 
     listed: list[LossView]
     total: int
@@ -98,7 +94,7 @@ class Parse(Struct, tag=True):
 
 
 class Explain(Struct, tag=True):
-    """The job that finds the ACL rules that allow a connection, or the closest matches."""
+    """Find the rules that allow a connection, or the nearest ones."""
 
     policy: bytes
     source: Subject
@@ -106,14 +102,14 @@ class Explain(Struct, tag=True):
     service: Service | None
 
     def run(self) -> Explanation:
-        """Return the rules that allow the connection, or the closest matches."""
+        """Return those rules."""
         return explain(
             _access(self.policy), self.source.end(), self.destination.end(), self.service
         )
 
 
 class Compare(Struct, tag=True):
-    """The job that finds the access that pairs of peers lose by a new policy or by new tags."""
+    """Find the flows that pairs lose, in either direction, by a new policy or by new tags."""
 
     old: bytes | None  # None if there is no policy so far
     new: bytes
@@ -123,7 +119,7 @@ class Compare(Struct, tag=True):
     new_tags: dict[str, tuple[str, ...]]  # by the names of the peers whose tags change
 
     def run(self) -> Compared:
-        """Return the pairs that lose access, with the grants that each loses and keeps."""
+        """Return the losses."""
         old = None if self.old is None else _access(self.old)
         new = _access(self.new)
         listed: list[LossView] = []
@@ -160,7 +156,7 @@ def _access(policy: bytes) -> Access:
 
 
 def _all_flows(source: Party, destination: Party) -> tuple[Flow, ...]:
-    """Return the traffic that one peer may send to another if there is no policy: all of it."""
+    """Return the flows between two peers without a policy."""
     internet = tuple(map(prefix_to_bytes, DEFAULT_ROUTES)) if destination.profile.is_exit else ()
     return tuple(
         Flow(Service(), start, end)
@@ -171,7 +167,7 @@ def _all_flows(source: Party, destination: Party) -> tuple[Flow, ...]:
 
 
 def _is_kept(flow: Flow, kept: tuple[Flow, ...]) -> bool:
-    """Return whether the ``kept`` flows together cover the whole port range of ``flow``."""
+    """Return whether flows allow all of one, also if its ports are now spread over several."""
     low = flow.service.low
     for other in sorted(kept, key=lambda other: other.service.low):
         if other.covers(flow._replace(service=flow.service._replace(low=low, high=low))):
@@ -200,7 +196,7 @@ def main() -> None:
     os.nice(allowance.nice)
     resource.setrlimit(resource.RLIMIT_DATA, (allowance.memory_bytes, allowance.memory_bytes))
     # The signal of this timer has no handler, so it ends the process even inside a C function.
-    signal.setitimer(signal.ITIMER_PROF, allowance.cpu_time_s)
+    signal.setitimer(signal.ITIMER_PROF, allowance.processor_s)
     try:
         result = answer(job)
     except MemoryError:

@@ -13,9 +13,9 @@ from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.health import disk_problem
 from wgmap_cluster.log.interface import LogError, LogStatus, Proposal
 from wgmap_cluster.log.voters import Member, RefusedError
-from wgmap_cluster.runtime.state_dir import free_bytes
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Copy
+from wgmap_cluster.state_dir import free_bytes
 from wgmap_cluster.stream.messages import (
     CALLS,
     Attach,
@@ -39,14 +39,14 @@ _LOG = Log("admin")
 
 
 class Replica:
-    """The admin process's client of the replica: a copy of the state, and calls to the log.
+    """Implements ``OperatorsLog`` and ``OperatorsVoters`` over the replica's socket.
 
-    It implements ``OperatorsLog`` and ``OperatorsVoters``. While the replica restarts, the copy
-    keeps its last state, and methods that need the log raise UnavailableError.
+    While the replica restarts, the copy keeps its last state, and methods that need the log raise
+    UnavailableError.
     """
 
     def __init__(self, path: Path) -> None:
-        """Start with an empty copy of the state; ``run`` connects to the replica at ``path``."""
+        """``path`` is the replica's socket; ``run`` connects."""
         self.machine = Copy()
         self.has_state = asyncio.Event()  # set when the whole state has been received
         self._path = path
@@ -59,7 +59,7 @@ class Replica:
         self._calls: dict[int, asyncio.Future[Returned]] = {}
 
     async def run(self) -> NoReturn:
-        """Consume the replica's stream until cancelled, and reconnect when it restarts.
+        """Follow the replica until cancelled, and reconnect when it restarts.
 
         Raises ValueError for a malformed message.
         """
@@ -112,11 +112,11 @@ class Replica:
     # The replica's last reported status.
 
     def status(self) -> LogStatus:
-        """Return the replicated log's status, as the replica last sent it."""
+        """See OperatorsLog."""
         return self._require_status().status
 
     def members(self) -> tuple[Member, ...]:
-        """Return the Raft cluster's member servers, as the replica last sent them."""
+        """See OperatorsVoters."""
         return self._require_status().members
 
     def note(self) -> ServerNote:
@@ -143,25 +143,22 @@ class Replica:
     # Remote calls.
 
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """Submit a command to the log through the replica, and wait until it is applied here."""
+        """See OperatorsLog."""
         proposal: Proposal = await self._call("submit", command, deadline_s=deadline_s)
         return replace(proposal, result=msgspec.convert(proposal.result, Done | Refused | None))
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
-        """Wait until this server has applied all acknowledged changes, and return the log index.
-
-        Returns None if no quorum confirms that in time.
-        """
+        """See OperatorsLog."""
         index: int | None = await self._call("read_barrier", deadline_s=deadline_s)
         return index
 
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
-        """Transfer leadership to ``target``, or to any suitable server; return the new leader."""
+        """See OperatorsVoters."""
         leader: str = await self._call("hand_over", target, deadline_s=deadline_s)
         return leader
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """Send a request to the named server through the replica; return its reply, or None."""
+        """See OperatorsLog."""
         answer: bytes | None = await self._call("ask", name, request, deadline_s=deadline_s)
         return answer
 
@@ -186,7 +183,7 @@ class Replica:
     async def _wait_for_answer(
         self, answer: asyncio.Future[Returned], timeout_s: float
     ) -> Returned:
-        """Await a reply for ``timeout_s`` plus the log's slow-disk extension, or TimeoutError."""
+        """Wait for ``timeout_s``, and then for the log's extension. Raises TimeoutError."""
         await asyncio.wait([answer], timeout=timeout_s)
         # The extension is read only now, because the disks may have slowed down during the call.
         extension_s = self.last_status.status.extension_s if self.last_status else 0.0

@@ -1,4 +1,4 @@
-"""Tag options of ``wgmap peer set`` and ``wgmap group set``, and a preview of their ACL effect."""
+"""The changes of tags in ``wgmap peer set`` and ``wgmap group set``: options and the preview."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -35,10 +35,9 @@ tag_change_options = combine(
 
 
 def confirm_tags(client: Client, diff_path: str, changes: Mapping[str, Any], *, yes: bool) -> None:
-    """Preview a tag change, and ask for confirmation. Raises WgmapError if it is declined.
+    """Show the pairs that changes would cut and the tags that ``--tag`` would drop, and ask.
 
-    The preview lists the pairs of peers that would lose access, and the tags that ``--tag`` would
-    remove. If there are none, nothing is printed.
+    Without any, nothing is printed. Raises WgmapError for a no.
     """
     body = {field: changes[field] for field in _FIELDS if field in changes}
     if not body:

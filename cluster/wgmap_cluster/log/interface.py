@@ -3,8 +3,8 @@
 A server proposes opaque bytes, which Raft calls a *command* and wgmap fills with rows
 (``state.entries``). The log commits them, and every server applies them to its
 ``StateMachine`` in the same order. There are two engines, ``raft.log.RaftLog`` and
-``etcd.log.EtcdLog``, and docs/internals/replication.md lists their guarantees. A *quorum* is a
-majority of the servers on the first, and of etcd's members on the second.
+``etcd.log.EtcdLog``, and docs/replication.md lists their guarantees. A *quorum* is a majority of
+the servers on the first, and of etcd's members on the second.
 
 Every ``deadline_s`` is a timeout in seconds. Except in ``ask``, the log adds
 ``LogStatus.extension_s`` to it, which is 0 unless disks or paths are slow.
@@ -29,7 +29,7 @@ NOT_RUNNING = "the log does not run"
 
 
 class Outcome(Enum):
-    """Whether a command proposed to the log was applied, was not applied, or may have been."""
+    """The outcome of a proposal."""
 
     APPLIED = "applied"
     NOT_APPLIED = "not applied"  # The command will never be applied.
@@ -91,10 +91,7 @@ class MemberStatus:
 
 
 class Problem(NamedTuple):
-    """A health problem (``what``) and its remedy (``fix``).
-
-    Problems are told apart by ``fix``, because ``what`` may contain changing numbers.
-    """
+    """A problem. ``fix`` identifies it over time, because the figures in ``what`` change."""
 
     what: str
     fix: str
@@ -126,15 +123,15 @@ class StateMachine(Protocol):
         ...
 
     def snapshot(self) -> Iterable[bytes]:
-        """Return the state, serialized in chunks of at most 64 KiB.
+        """Return the state, serialized in pieces of at most 64 KiB.
 
         The call runs on the event loop and makes a shallow copy, in O(n). A thread consumes the
-        chunks later, while further commands are applied.
+        pieces later, while further commands are applied.
         """
         ...
 
-    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
-        """Read the chunks that ``snapshot`` produced, in any thread, without changing the state.
+    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
+        """Read the pieces that ``snapshot`` produced, in any thread, without changing the state.
 
         Returns a function for the event loop, which replaces the whole state with them at once.
         Raises ValueError if this version cannot read them.
@@ -143,7 +140,7 @@ class StateMachine(Protocol):
 
 
 class LogReader(Protocol):
-    """The read-only methods of the replicated log."""
+    """The methods of the log that change nothing."""
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
         """Wait until this server has applied every entry that was committed before the call.
@@ -168,7 +165,7 @@ class LogReader(Protocol):
 
 
 class OperatorsLog(LogReader, Protocol):
-    """The log's interface for submitting commands: ``replica.decider``, or the admin's proxy."""
+    """The log as proposers of commands see it: ``replica.decider``, or the admin's proxy for it."""
 
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
         """Submit a command of ``state.commands``, and wait until this server has applied its rows.
@@ -180,7 +177,7 @@ class OperatorsLog(LogReader, Protocol):
 
 
 class ReplicatedLog(LogReader, Protocol):
-    """The replicated log's full interface. Use it only on the event loop that started it."""
+    """The whole interface, for the replica. Use it only on the event loop that started it."""
 
     async def start(self) -> None:
         """Begin to restore the state, and connect. Raises LogError."""
@@ -211,19 +208,19 @@ class ReplicatedLog(LogReader, Protocol):
         ...
 
     def publish(self, note: bytes) -> None:
-        """Set this server's status note (at most 1 KiB), which the others see in ``status()``.
+        """Set this server's note (at most 1 KiB), which the others see in their ``status()``.
 
         The note is not replicated. It is sent without acknowledgement, about twice a second.
         """
         ...
 
     def on_asked(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Set the handler for other servers' requests (``ask``). It must return within seconds."""
+        """Set the handler for ``ask``. It must end by itself, within seconds."""
         ...
 
 
 async def empty_reply(_request: bytes) -> bytes:
-    """Return an empty reply to another server's request: the default handler for ``ask``."""
+    """Answer ``ask`` with no data, until ``on_asked`` sets a handler."""
     return b""
 
 
@@ -234,6 +231,6 @@ def check_command(command: bytes) -> None:
 
 
 def check_note(note: bytes) -> None:
-    """Raise ValueError if a server's status note exceeds MAX_NOTE_BYTES."""
+    """Raise ValueError if a note is too large."""
     if len(note) > MAX_NOTE_BYTES:
         raise ValueError(f"a note of {len(note)} bytes; at most {MAX_NOTE_BYTES}")

@@ -19,7 +19,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from wgmap_cluster.runtime.rate_limit import round_robin
+from wgmap_cluster.rate_limit import in_turns
 from wgmap_cluster.state.commands import Expire
 from wgmap_cluster.state.life_cycle import is_abandoned
 from wgmap_cluster.state.registration import expires_at
@@ -35,13 +35,13 @@ MAX_EXPIRED_MAPPINGS = 512  # of those peers together
 
 
 class PeerScan:
-    """A cyclic scan of all peers, in steps of at most MAX_CHECKED peers."""
+    """Passes over all peers again and again, in steps of MAX_CHECKED."""
 
     def __init__(self) -> None:
         self._unchecked: Iterator[int] = iter(())  # the remaining peers of the current pass
 
     def step(self, state: State) -> list[int]:
-        """Advance the cyclic scan of all peers, and return the next peer numbers to check."""
+        """Return the numbers of the peers to check in this tick."""
         numbers = list(islice(self._unchecked, MAX_CHECKED))
         if not numbers:
             self._unchecked = state.peer_numbers()
@@ -50,12 +50,10 @@ class PeerScan:
 
 
 class LeaderClock:
-    """Advances the replicated clock on the leader, and finds the registrations that have expired.
-
-    The leader proposes the resulting ``Expire`` command every TICK_S.
+    """Computes the ``Expire`` command that the leader proposes every TICK_S.
 
     Attributes:
-        abandoned: The ephemeral peers that the last ``tick`` found to be gone, to be deleted.
+        abandoned: The ephemeral peers that the last tick found to be gone, to be deleted.
     """
 
     def __init__(self) -> None:
@@ -70,10 +68,9 @@ class LeaderClock:
     def tick(
         self, now: float, term: int | None, state: State, *, is_deaf: bool = False
     ) -> Expire | None:
-        """Return the command that advances the replicated clock and expires registrations.
+        """Return the command to propose now. ``term`` is None while this is not the leader.
 
-        On a non-leader ``term`` is None, and so is the result. ``is_deaf`` says that no server
-        receives packets from any host, which postpones all expiry.
+        ``is_deaf`` says that no server hears any host.
         """
         self.abandoned = []
         if term is None or not state.cluster.id:
@@ -97,7 +94,7 @@ class LeaderClock:
         return Expire(clock, tuple(peer.number for peer in _next_batch(state, expired)))
 
     def _expired_peers(self, state: State, peers: list[int], clock: float) -> Iterator[int]:
-        """Yield the peers whose registration has expired, even allowing for a leader's outage."""
+        """Yield the peers whose grace period is over. A peer recurs until its expiry is applied."""
         for peer in peers:
             last = state.registrations.get(peer)
             if last is None or not last.ttl_minutes or expires_at(last) > clock:
@@ -107,9 +104,9 @@ class LeaderClock:
 
 
 def _next_batch(state: State, due: Iterable[Peer]) -> Iterator[Peer]:
-    """Yield the next limited batch of peers to expire, fairly shared between their tenants."""
+    """Yield as many peers as one tick may end. No tenant's peers keep another's waiting."""
     mappings = 0
-    for peer in round_robin(due, attrgetter("tenant"))[:MAX_EXPIRED]:
+    for peer in in_turns(due, attrgetter("tenant"))[:MAX_EXPIRED]:
         mappings += len(state.peer_mappings.get(peer.number, ()))
         if mappings > MAX_EXPIRED_MAPPINGS:
             return

@@ -1,4 +1,4 @@
-"""Address pools, from which joining hosts and new devices get their overlay addresses.
+"""The addresses that joining hosts and new devices get.
 
 The ranges of each family form one sequence, whose addresses are numbered from 1. A host gets the
 address of the same *host number* in each family, so the smaller family limits the pool.
@@ -12,14 +12,14 @@ from wgmap_cluster.state.prefixes import Prefixes, count_from, nth_host, overlap
 from wgmap_cluster.state.rows import Allocation, Place
 from wgmap_cluster.state.state import State
 
-STEPS_PER_SLICE = 64  # of a search, between two of its pauses
+STEPS_PER_PIECE = 64  # of a search, between two of its pauses
 MAX_HOSTS = 1 << 53  # so that JSON and the rows hold every host number exactly
 Result = TypeVar("Result")
-Search: TypeAlias = Generator[None, None, Result]  # It yields after each time slice.
+Search: TypeAlias = Generator[None, None, Result]  # It pauses after each bounded piece of work.
 
 
 class Pool(NamedTuple):
-    """A tenant's address ranges, by IP family. The family with the fewest addresses comes first."""
+    """The ranges of a tenant, by family. The family with the fewest addresses comes first."""
 
     families: tuple[Prefixes, ...]
 
@@ -34,11 +34,11 @@ class Pool(NamedTuple):
 
     @property
     def capacity(self) -> int:
-        """The number of hosts for which the pool has addresses."""
+        """The number of hosts that fit."""
         return min(_capacity(self.families[0]), MAX_HOSTS) if self.families else 0
 
     def count_used(self, prefixes: Prefixes) -> int:
-        """Return how many of the pool's host addresses a peer with these prefixes uses up."""
+        """Return by how many hosts a peer with these prefixes reduces the capacity."""
         ranges = self.families[0] if self.families else ()
         return sum(
             min(size(prefix), _usable(pool_range))
@@ -49,21 +49,21 @@ class Pool(NamedTuple):
 
 
 class Numbering(NamedTuple):
-    """The address allocator of a pool: ``search`` finds a free address, and ``take`` claims it."""
+    """The host numbers of a pool. A proposer calls ``search``, and the rule then calls ``take``."""
 
     pool: Pool
     last: int  # the number that was assigned last
     count_taken: Callable[[bytes], int]  # how many addresses are taken, from the given one on
 
     def search(self) -> Search[int]:
-        """Return a position in the address pool that is free in each IP family, or 0 if none is.
+        """Return a host number that is free in each family, or 0.
 
-        It starts after the last one assigned, so a freed address is reused only after all others.
+        The search starts after the last number, so a freed address is reused only after all others.
         """
         capacity = self.pool.capacity
         skipped = 0
         while True:
-            for _ in range(STEPS_PER_SLICE):
+            for _ in range(STEPS_PER_PIECE):
                 if skipped >= capacity:
                     return 0
                 number = (self.last + skipped) % capacity + 1
@@ -74,10 +74,10 @@ class Numbering(NamedTuple):
             yield
 
     def take(self, found: int, if_full: str) -> tuple[Prefixes, int]:
-        """Return a free address of each IP family, and their position in the pool.
+        """Return a free address of each family, and their host number. Raises RefusedError.
 
-        The position is ``found``, from an earlier ``search``. If a concurrent join has taken it,
-        the one after the last assigned position is tried. Raises RefusedError if neither is free.
+        Proposers that search at the same time find the same number. Those that lose it get the one
+        after the last, if that is free, so hosts that join together seldom need a second attempt.
         """
         for number in (found, self.last + 1):
             if 0 < number <= self.pool.capacity and not self._count_taken_numbers(number):
@@ -91,19 +91,19 @@ class Numbering(NamedTuple):
 
 
 def pool_of(state: State, tenant: int) -> Pool:
-    """Return a tenant's address pool: the configured one, or else the default from its overlay."""
+    """Return a tenant's pool: its own, or else the default."""
     row = state.tenant(tenant)
     ranges = row.pool if row else ()
     return Pool.of(ranges or default_ranges(state.overlay(tenant)))
 
 
 def default_ranges(overlay: Prefixes) -> Prefixes:
-    """Return the default pool: the overlay's first prefix of each family. Others are often LANs."""
+    """Return the first prefix of each family. Further ones are usually networks behind routers."""
     return tuple({len(prefix): prefix for prefix in reversed(overlay)}.values())
 
 
 def host_numbering(state: State, tenant: int) -> Numbering:
-    """Return the address allocator for the hosts that join a tenant."""
+    """Return the numbering of the hosts that join a tenant."""
     return Numbering(
         pool_of(state, tenant),
         state.allocations.get(tenant, Allocation(tenant, 0)).last,
@@ -121,7 +121,7 @@ def _capacity(ranges: Prefixes) -> int:
 
 
 def _locate(ranges: Prefixes, number: int) -> tuple[bytes, int]:
-    """Return the pool's Nth address, and how many addresses its range has from there on."""
+    """Return the address of a host number, and how many its range has from there on."""
     for pool_range in ranges:
         if number <= _usable(pool_range):
             return nth_host(pool_range, number), _usable(pool_range) + 1 - number
@@ -130,6 +130,6 @@ def _locate(ranges: Prefixes, number: int) -> tuple[bytes, int]:
 
 
 def _count_taken(state: State, host: Place) -> int:
-    """Count the addresses from a given one to the end of its enrolled prefix; 0 if it is free."""
+    """Count the addresses from this one to the end of its enrolled prefix; 0 if it is free."""
     (_, enrolled), owner = state.owner(host)
     return count_from(host[1], enrolled) if owner else 0

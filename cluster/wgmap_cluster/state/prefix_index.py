@@ -1,4 +1,4 @@
-"""The indexes of ``State`` that find a prefix's covering and more-specific prefixes.
+"""The indexes of ``State`` that find the prefixes around a prefix, and those inside it.
 
 Neither takes longer because a tenant has many prefixes, or prefixes of many lengths.
 """
@@ -16,13 +16,13 @@ FAMILY_BY_SIZE = {4: AF_INET, 16: AF_INET6}
 
 
 class Networks:
-    """A table's prefixes that are shorter than /32 or /128, in a trie per tenant and family.
+    """The prefixes of a table that are wider than a host, in a trie for each tenant and family.
 
     Nearly all prefixes are hosts, which the table itself finds by an exact match.
     """
 
     def __init__(self) -> None:
-        """Create an empty index of networks."""
+        """Start without any prefix."""
         self._tries: dict[tuple[int, int], pytricia.PyTricia] = {}
 
     def update(self, place: Place, delta: int) -> None:
@@ -41,7 +41,7 @@ class Networks:
             trie.delete((address, prefix[0]))
 
     def covering(self, place: Place) -> Iterator[Place]:
-        """Yield the prefix itself, and then the table's networks that cover it, longest first."""
+        """Yield the prefix itself, and then the table's networks around it, the longest first."""
         yield place
         tenant, prefix = place
         address = prefix[1:]
@@ -51,7 +51,7 @@ class Networks:
 
 
 def sort_key(prefix: bytes) -> bytes:
-    """Return a prefix's sort key, address then length, so that its subnets directly follow it."""
+    """Return the address and then the length: a network directly precedes the prefixes in it."""
     return prefix[1:] + prefix[:1]
 
 
@@ -61,5 +61,5 @@ def prefix_of(key: bytes) -> bytes:
 
 
 def upper_bound(prefix: bytes) -> bytes:
-    """Return a sort key above those of all subnets of ``prefix``, and below all later ones."""
+    """Return a value between the sort keys of the prefixes inside ``prefix``, and later ones."""
     return last_address(prefix) + AFTER_ALL_LENGTHS

@@ -66,23 +66,20 @@ class SyncToken(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A map server's timings for a traced lookup, in seconds since the Map-Request arrived.
-
-    They say when it notified the destination, and when that host acknowledged. None means never.
-    """
+    """The report on a traced Map-Request. Times are seconds since its arrival; None: never."""
 
     index: int  # of the log
     notified: float | None
     acknowledged: float | None
 
     def xtr(self) -> XtrId:
-        """Encode the timings of a traced lookup as the xTR-ID and Site-ID of a Map-Notify."""
+        """Return the report as the xTR-ID and Site-ID of a message."""
         times = _micros(self.notified) + _micros(self.acknowledged)
         return XtrId(self.index.to_bytes(8) + times, TRACED.to_bytes(4) + bytes(4))
 
     @classmethod
     def of(cls, xtr: XtrId) -> Self | None:
-        """Read a traced lookup's timings from xTR-ID and Site-ID; None if they hold other data."""
+        """Read a report from the xTR-ID and Site-ID of a Map-Notify; None if it is not a report."""
         if int.from_bytes(xtr.site_id[:4]) != TRACED:
             return None
         return cls(

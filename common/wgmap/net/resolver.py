@@ -83,17 +83,14 @@ async def resolve(endpoints: Iterable[HostPort]) -> Resolved:
 
 
 class Resolver:
-    """Resolves DNS names in the background, with a rate limit on the lookups of each name."""
+    """Looks up names in the background. However often a name is requested, lookups are paced."""
 
     def __init__(
         self,
         on_answer: Callable[[str, Addresses], None],
         look_up: Callable[[str], Awaitable[Addresses]] = lookup,
     ) -> None:
-        """Create a DNS resolver that passes each name and its addresses to ``on_answer``.
-
-        After a failure there are no addresses.
-        """
+        """``on_answer`` gets each name with its addresses, which are empty after a failure."""
         self._on_answer = on_answer
         self._look_up = look_up
         self._requests = asyncio.Queue[str]()
@@ -107,7 +104,7 @@ class Resolver:
             self._requests.put_nowait(name)
 
     async def run(self) -> None:
-        """Resolve the requested DNS names until cancelled."""
+        """Serve the requests until cancelled."""
         async with asyncio.TaskGroup() as lookups:
             while True:
                 lookups.create_task(self._serve(await self._requests.get()))

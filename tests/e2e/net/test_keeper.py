@@ -1,4 +1,4 @@
-"""``Keeper``, which repairs nftables tables, with a real kernel's change events."""
+"""The keeper of nftables tables, with a real kernel's events."""
 
 from contextlib import closing
 

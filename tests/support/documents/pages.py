@@ -9,13 +9,14 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")))
 # Each guide starts with the machines as the previous one left them.
 GUIDES = (
-    "deploy/install",
-    "operate/troubleshooting",
-    "customers/hosts",
-    "operate/backup",
-    "operate/servers",
-    "customers/tenants",
-    "customers/provisioning",
+    "install",
+    "troubleshooting",
+    "peers",
+    "enrolment",
+    "backup",
+    "servers",
+    "tenants",
+    "provisioning",
 )
 WORKSTATION = "workstation"
 

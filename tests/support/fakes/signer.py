@@ -1,7 +1,4 @@
-"""A fake that has a private cluster key and answers agents' searches for map servers.
-
-It stands for the cluster, or for a removed server.
-"""
+"""A holder of a private cluster key who answers searches: the cluster, or a removed server."""
 
 from collections.abc import Sequence
 from hashlib import sha256
@@ -12,7 +9,7 @@ from wgmap.protocol.joining import InvitedServer
 
 
 class Signer:
-    """Answers with its own chain of cluster keys, and signs its server list with the last key."""
+    """Answers with its own chain of keys, and signs its list of servers with the last one."""
 
     def __init__(self, number: int, secret: bytes, servers: Sequence[InvitedServer]) -> None:
         self.servers = servers
@@ -21,7 +18,7 @@ class Signer:
 
     @property
     def key(self) -> ClusterKey:
-        """The newest cluster key of the chain."""
+        """The last key of its chain."""
         return self.chain[-1].key
 
     def rotate(self, count: int, label: bytes = b"") -> None:

@@ -15,10 +15,10 @@ from support.lab import execute
 from support.waiting import TIMEOUT_S, wait_until
 
 PROGRAMS = [
-    (root, root / subdirectory / "systemd-resolved")
+    (root, root / folder / "systemd-resolved")
     for root in (Path(sys.prefix, "resolved"), Path("/"))
-    for subdirectory in ("lib/systemd", "usr/lib/systemd")
-    if (root / subdirectory / "systemd-resolved").exists()
+    for folder in ("lib/systemd", "usr/lib/systemd")
+    if (root / folder / "systemd-resolved").exists()
 ]
 _BUS_CONFIG = """<busconfig>
     <listen>{address}</listen> <auth>EXTERNAL</auth>

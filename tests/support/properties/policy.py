@@ -55,7 +55,7 @@ class ModelPeer:
 
 @dataclass(frozen=True)
 class ModelPolicy:
-    """A policy for the reference model: its rules, each with the lists of the policy file."""
+    """Rules, each with the lists of the file."""
 
     rules: list[dict[str, list[str]]]
 

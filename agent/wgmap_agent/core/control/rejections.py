@@ -1,4 +1,4 @@
-"""Peers' records recently rejected for an invalid certificate or signature, for status output.
+"""The records that were recently rejected for their proofs, as ``wgmap-agent status`` shows them.
 
 A rejection is a problem only if it has stopped a packet of this host. Otherwise it is a note, or
 any unsigned peer could make this host unhealthy by contacting it.
@@ -25,16 +25,13 @@ class _Rejection:
 
 
 class Rejections:
-    """Each prefix's last record with an invalid certificate or signature, for status output.
-
-    The peer name in such a record is unverified.
-    """
+    """The last rejection of each prefix. The name in such a record proves nothing."""
 
     def __init__(self) -> None:
         self._by_prefix = BoundedDict[IPNetwork, _Rejection](MAX_REJECTIONS)
 
     def on_rejected(self, now: float, prefix: IPNetwork, reason: Reason) -> None:
-        """Remember a mapping record whose certificate or key signature was rejected."""
+        """Remember a rejected record."""
         rejection = self._by_prefix.get(prefix)
         if rejection is None or now > rejection.last_at + SHOWN_S:
             rejection = _Rejection(reason, now, now)
@@ -43,17 +40,17 @@ class Rejections:
         self._by_prefix[prefix] = rejection
 
     def on_accepted(self, prefix: IPNetwork) -> None:
-        """Forget the rejection of a prefix whose record now has a valid certificate."""
+        """Forget the rejection of a prefix that now has a valid proof."""
         self._by_prefix.pop(prefix, None)
 
     def on_packet_stopped(self, now: float, destination: IPAddress) -> None:
-        """Record that a packet was dropped because its destination's certificate was rejected."""
+        """Process a lookup that has left this host's packets without a tunnel."""
         for prefix, rejection in self._recent(now):
             if destination in prefix:
                 rejection.stopped_packet_at = now
 
     def problems(self, now: float) -> Iterator[Problem]:
-        """Yield a status problem for each peer whose rejected certificate has cost us packets."""
+        """Yield the rejections that have stopped packets."""
         for prefix, rejection in self._recent(now):
             if now <= rejection.stopped_packet_at + SHOWN_S:
                 peer = _label(prefix)
@@ -61,7 +58,7 @@ class Rejections:
                 yield Problem(what, now - rejection.first_at, rejection.reason.remedy, peer)
 
     def notes(self, now: float) -> Iterator[Note]:
-        """Yield a status note for each peer whose rejected certificate has cost us no packets."""
+        """Yield the other rejections."""
         for prefix, rejection in self._recent(now):
             if now > rejection.stopped_packet_at + SHOWN_S:
                 what = f"{_label(prefix)} is rejected, as {rejection.reason.explanation}"

@@ -29,15 +29,12 @@ from wgmap_agent.core.data.tunnel import Phase, Tunnel
 from wgmap_agent.core.nonces import Purpose, purpose_of, sequence_of
 from wgmap_agent.core.schedule import BoundedDict
 
-USE_S = 5.0  # A contact is used for new messages for this long, unless its tunnel is still pending.
-KEEP_S = 10.0  # Messages are accepted in a contact for this long.
+USE_S = 5.0  # So long is a contact used for new messages, unless its tunnel is still pending.
+KEEP_S = 10.0  # So long are messages accepted in it.
 
 
 class ContactState(Enum):
-    """The state of a contact: who began the tunnel setup, and whether the peer has used its keys.
-
-    See the table in the module's docstring.
-    """
+    """See the table in the module's docstring."""
 
     PROPOSED = auto()
     ANNOUNCED = auto()
@@ -47,7 +44,7 @@ class ContactState(Enum):
 
 @dataclass(eq=False, slots=True)
 class Contact:
-    """One tunnel setup with a peer: its ID, and the short-lived keys for early messages."""
+    """One contact with one peer."""
 
     id: int
     tunnel: Tunnel
@@ -61,11 +58,11 @@ class Contact:
 
     @property
     def possible_seals(self) -> list[Seal]:
-        """The key sets (seals) that the peer may use; a key rotation makes them several."""
+        """The seals that the peer may have. One side may have a key that the other lacks yet."""
         return self.seals[:1] if self.state is ContactState.ACTIVE else self.seals
 
     def open(self, data: bytes) -> bytes | None:
-        """Decrypt an early message, or return None. Our answers then use the same keys."""
+        """Decrypt a message, or return None. Our answers use the same keys as the peer did."""
         for position, seal in enumerate(self.seals):
             payload = seal.open(data)
             if payload is not None:
@@ -75,7 +72,7 @@ class Contact:
 
 
 class Contacts:
-    """The table of contacts (short-lived keys for early messages), with replay protection."""
+    """All contacts, and the protection against their replay."""
 
     def __init__(self, context: Context, secrets: Secrets) -> None:
         self._context = context
@@ -90,7 +87,7 @@ class Contacts:
         return self._by_id.get(contact_id, {})
 
     def current(self, now: float, tunnel: Tunnel) -> Contact | None:
-        """Return the contact whose keys encrypt early messages to a peer, if one is usable."""
+        """Return the contact in which to write to a peer, if one is still usable."""
         contact = self._current.get(tunnel)
         if contact is None or tunnel.phase is Phase.PENDING:
             return contact
@@ -98,21 +95,17 @@ class Contacts:
         return contact if is_usable else None
 
     def select(self, contact: Contact) -> None:
-        """Use this contact's keys for early messages to its peer from now on."""
+        """Write to the contact's peer in this contact from now on."""
         self._current[contact.tunnel] = contact
 
     def propose(self, now: float, tunnel: Tunnel, contact_id: int) -> Contact:
-        """Begin a contact as its initiator, with an ID that this agent has chosen."""
+        """Begin a contact with an ID of ours."""
         contact = self._add(now, tunnel, contact_id, ContactState.PROPOSED)
         self.select(contact)
         return contact
 
     def accept(self, now: float, tunnel: Tunnel, contact_id: int) -> Contact:
-        """Create and return the contact (tunnel setup) that a peer has initiated.
-
-        It becomes the current one only if its ID is the peer's highest. A lower ID is a replay, or
-        means that the peer's clock was set back.
-        """
+        """Begin a contact with an ID of the peer. An old ID may mean that its clock was set."""
         is_contested = tunnel.phase is Phase.UP and purpose_of(contact_id) is Purpose.CONTACT
         state = ContactState.CONTESTED if is_contested else ContactState.ANNOUNCED
         contact = self._add(now, tunnel, contact_id, state)
@@ -123,10 +116,10 @@ class Contacts:
         return contact
 
     def update_key(self, contact: Contact, *, asked: bool) -> None:
-        """Derive further early-packet keys for a contact if the peer's data key has changed.
+        """Add the peer's newest key to a contact that began with a former one.
 
-        A contact that the peer has already used keeps sending with its old keys, because the peer
-        may never learn others. ``asked`` says that we began the contact.
+        An active contact goes on sending with its seal, because the peer may never learn another.
+        ``asked`` says that we began the contact.
         """
         key = contact.tunnel.mapping.key
         if contact.key == key:
@@ -139,17 +132,17 @@ class Contacts:
             contact.seals = new_seals + contact.seals
 
     def drop_former_keys(self, tunnel: Tunnel) -> None:
-        """Drop the keys derived from a peer's former data keys, which its new certificate omits."""
+        """Remove the seals of a peer's former keys, which its new certificate does not cover."""
         for contacts in self._by_id.values():
             if contact := contacts.get(tunnel):
                 contact.seals = [seal for seal in contact.seals if seal.peer == tunnel.mapping.key]
 
     def newest(self, key: PublicKey) -> int | None:
-        """Return a peer's highest used contact sequence number (anti-replay), if it is known."""
+        """Return the sequence number up to which a peer's IDs are used up, if that is known."""
         return self._newest.get(key)
 
     def raise_newest(self, key: PublicKey, contact_id: int) -> None:
-        """Raise a peer's anti-replay threshold: its future contact IDs must exceed this one."""
+        """Record that a peer's future IDs are greater than this one."""
         self._newest[key] = max(sequence_of(contact_id), self._newest.get(key, 0))
 
     def close(self, tunnel: Tunnel) -> None:
@@ -166,11 +159,7 @@ class Contacts:
         data: bytes,
         to: Iterable[Endpoint],
     ) -> None:
-        """Queue a message of a tunnel's setup, such as an early packet, to each of the endpoints.
-
-        Each of ``seals`` encrypts one copy when it is sent, because during a key rotation the
-        peer may use either key.
-        """
+        """Queue a message for each seal and endpoint. It is encrypted when it is sent."""
         endpoints = tuple(to)
         for seal in seals:
             message = partial(seal.seal, kind, number, data)

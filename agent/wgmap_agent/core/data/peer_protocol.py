@@ -1,6 +1,6 @@
 """The messages between two agents: early packets, probes, acknowledgements and syncs.
 
-This module begins contacts, verifies each message, charges it to its peer's CPU share, and passes
+This module begins contacts, authenticates each message, charges it to its peer's share, and passes
 it to the state machine that it concerns. ``early_crypto`` describes the messages.
 """
 
@@ -28,9 +28,8 @@ from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.types import Attachment, Identity, Saved
 
 OPENER = b"\xff"  # It opens our firewall or NAT, and WireGuard drops it (RFC 3948, section 2.3).
-PREFIXES_PER_UNIT = 4  # This many prefixes cost as much of a peer's CPU share as one message.
-# This many bytes of our MTU probes to a peer cost as much as one message.
-PROBE_BYTES_PER_UNIT = 50
+PREFIXES_PER_UNIT = 4  # So many prefixes cost as much of a peer's share as one message.
+PROBE_BYTES_PER_UNIT = 50  # the same for the MTU probes that we send to it
 _ID_BYTES = 8
 _IP_VERSIONS = frozenset((4, 6))
 _ANSWERS = MessageType.ACKNOWLEDGEMENT, MessageType.MTU_ANSWER
@@ -38,7 +37,7 @@ _EVENTS = {Purpose.CONTACT: Event.CONTACT, Purpose.REVALIDATE: Event.DOUBT}
 
 
 class PeerProtocol:
-    """This agent's side of the agent-to-agent protocol: early packets, probes and tunnel resets."""
+    """This agent's side of the exchange with all other agents."""
 
     def __init__(  # noqa: PLR0913
         self,
@@ -66,7 +65,7 @@ class PeerProtocol:
     # Beginning contacts
 
     def on_lookup(self, now: float, tunnel: Tunnel, nonce: int) -> None:
-        """Begin a tunnel setup (contact) when we look a peer up, or continue it on the reply."""
+        """Begin the contact of our own lookup, or confirm it when the lookup is answered."""
         contact = self.contacts.with_id(nonce).get(tunnel)
         if contact is None:
             contact = self.contacts.propose(now, tunnel, nonce)
@@ -81,7 +80,7 @@ class PeerProtocol:
         self._replay_held_messages(now, nonce)
 
     def on_notification(self, now: float, tunnel: Tunnel, nonce: int) -> None:
-        """Join the tunnel setup (contact) that a peer began, as a map server has notified us."""
+        """Begin a peer's contact, of which a map server has notified us."""
         event = _EVENTS[purpose_of(nonce)]
         if contact := self.contacts.with_id(nonce).get(tunnel):
             # The peer's first message was faster than the server, and may have used a former key.
@@ -118,7 +117,7 @@ class PeerProtocol:
         self._replay_held_messages(now, nonce)
 
     def _use(self, now: float, contact: Contact) -> int:
-        """Send all queued messages with a new contact's keys; count the retransmissions."""
+        """Send everything that waits in a new contact; return the number of repeated packets."""
         tunnel = contact.tunnel
         if self.flows.assign(tunnel):
             tunnel.is_wanted = tunnel.phase is not Phase.UP
@@ -128,7 +127,7 @@ class PeerProtocol:
         return self.flows.on_contact(contact)
 
     def _open_firewall(self, contact: Contact) -> None:
-        """Send to a peer that began a contact, to open our firewall or NAT for its messages."""
+        """Write to a peer that began a contact, so that its messages can come in."""
         path = contact.tunnel.path
         if path.is_searching and not self.flows.has_early_packets(contact.tunnel):
             self._probe(contact, path.targets())
@@ -136,7 +135,7 @@ class PeerProtocol:
             self._context.replies.early += [(to, lambda: OPENER) for to in path.targets()]
 
     def _on_peer_event(self, now: float, tunnel: Tunnel, event: Event) -> None:
-        """Pass a peer-triggered event to its tunnel, and charge it to the peer's CPU quota."""
+        """Pass on an event that the peer has caused, and charge the peer for its consequences."""
         self._tunnels.on(event, now, tunnel)
         if tunnel.has_output:
             self._charge_event(now, tunnel)
@@ -165,7 +164,7 @@ class PeerProtocol:
                 self.contacts.send(seals, MessageType.MTU_PROBE, size, bytes(size), [endpoint])
 
     def seal_sync(self, now: float, tunnel: Tunnel) -> list[tuple[Endpoint, bytes]]:
-        """Return our encrypted reset (sync) message for a peer, with each target endpoint."""
+        """Return our sync message for a peer, with each endpoint that it goes to."""
         contact = self._any_contact(now, tunnel)
         payload = tunnel.handshake.take_sync().encode()
         return [
@@ -175,10 +174,7 @@ class PeerProtocol:
         ]
 
     def _any_contact(self, now: float, tunnel: Tunnel) -> Contact:
-        """Return a contact whose keys can encrypt a message to a peer: the current or a new one.
-
-        A new one does not make the peer set up the tunnel again.
-        """
+        """Return the current contact, or a new one that causes nothing at the peer."""
         contact = self.contacts.current(now, tunnel)
         return contact or self.contacts.propose(
             now, tunnel, self._nonces.issue(now, Purpose.REFRESH)
@@ -202,7 +198,7 @@ class PeerProtocol:
             self._context.counters["early_rejected"] += 1
 
     def _authenticate(self, now: float, source: Endpoint, header: Header, data: bytes) -> bool:
-        """Decrypt a peer's early message and process it; return False if it is rejected."""
+        """Find the contact of a message and process it; return False if it is rejected."""
         if not self.contacts.with_id(header.contact):
             self._accept_from_known_peer(now, source, header, data)
         contacts = self.contacts.with_id(header.contact)
@@ -211,15 +207,14 @@ class PeerProtocol:
         for tunnel, contact in contacts.items():
             payload = None if tunnel.phase is Phase.CLOSED else contact.open(data)
             if payload is not None:
-                # Only authentic messages are charged, or an attacker could use up a peer's CPU
-                # share.
+                # Only authentic messages are charged, or anybody could spend a peer's share.
                 return tunnel.admit(now, 1) and self._process(now, source, header, contact, payload)
         return False
 
     def _accept_from_known_peer(
         self, now: float, source: Endpoint, header: Header, data: bytes
     ) -> None:
-        """Accept a contact from a known peer's first message, without a server's notification."""
+        """Begin the contact of a known peer without a notification."""
         is_probe = header.number == PROBE_NUMBER
         event = None
         if header.type == MessageType.PACKET and not is_probe:
@@ -281,12 +276,12 @@ class PeerProtocol:
             self._context.replies.deliver.append(packet)
         if number == PROBE_NUMBER or tunnel.expects_nat:  # The peer's search waits for it.
             self._acknowledge(now, contact, number, source)
-        else:  # The ACK is not urgent, and would take the CPU from the packet's recipient.
+        else:  # Nobody waits for it, and it would take the processor from the packet's recipient.
             self._context.timers.call_at(now, self._acknowledge, contact, number, source)
         return True
 
     def _may_deliver(self, contact: Contact, packet: bytes) -> bool:
-        """Return whether an early packet's inner addresses pass anti-spoofing, as in WireGuard."""
+        """Return whether a packet is allowed: like WireGuard, we check its inner addresses."""
         is_within_limit = len(contact.received) <= self._settings.max_early_packets
         if not (self.flows.allows_early and contact.is_fresh and is_within_limit):
             return False

@@ -27,12 +27,12 @@ class Member:
 
     @property
     def data(self) -> Path:
-        """The etcd member's data directory."""
+        """Its data directory."""
         return self.directory / self.name
 
     @property
     def pid(self) -> int | None:
-        """The pid of the etcd member, even if it is paused; None if it is not running."""
+        """Its process, frozen or not; None if there is none."""
         with suppress(FileNotFoundError, psutil.Error):
             process = psutil.Process(int(self._pid_file.read_text()))
             arguments = process.cmdline()
@@ -43,7 +43,7 @@ class Member:
         return None
 
     def spawn(self, argv: Sequence[str]) -> None:
-        """Start the etcd process, whose arguments must name the data directory; raises LabError."""
+        """Start its process, whose arguments must name the data directory; raises LabError."""
         daemon = shell.Daemon(argv, self.log)
         self._pid_file.write_text(str(daemon.pid))
         Deadline(KILL_S).wait(
@@ -63,11 +63,11 @@ class Member:
             os.waitpid(pid, os.WNOHANG)
 
     def freeze(self) -> None:
-        """Pause the member with SIGSTOP: its connections stay open, but it does not answer."""
+        """Send SIGSTOP: its connections stay open, and nothing answers."""
         self._signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Resume the paused member with SIGCONT."""
+        """Send SIGCONT."""
         self._signal(signal.SIGCONT)
 
     @property

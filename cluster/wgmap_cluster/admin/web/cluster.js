@@ -1,7 +1,6 @@
 // The leader, the state of each server, and its position in the log.
 
 import { chip, make, number } from "./dom.js";
-import { peerCount } from "./peer_status.js";
 
 export function health(status) {
   if (!status) return ["bad", "no answer", "This server does not answer. Trying again."];
@@ -9,8 +8,7 @@ export function health(status) {
   return [{ healthy: "good", unavailable: "bad" }[state] ?? "warn", state, `${text}.`];
 }
 
-// `byStatus` has the numbers of peers from /v1/fleet, once they are known.
-export function show(status, byStatus) {
+export function show(status) {
   const [, title, sentence] = health(status);
   const parts = [make("h1", {}, sentence)];
   if (!status) return parts;
@@ -19,9 +17,9 @@ export function show(status, byStatus) {
     make("p", { class: "soft" }, `Cluster ${id}, ${status.term === null ? "on etcd" : `term ${status.term}`}, ${title}.`),
     ...status.problems.map(({ what, fix }) => make("p", {}, `${what}: ${fix}.`)),
     figures([
-      ["peers", byStatus && peerCount(byStatus)],
+      ["peers", status.peers],
       ["mappings", status.mappings],
-      ["revoked", byStatus?.revoked],
+      ["revoked", status.revoked],
       ["agents connected", reached(status)],
     ]),
     make("h2", {}, "Servers"),

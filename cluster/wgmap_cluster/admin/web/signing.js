@@ -1,5 +1,4 @@
-// The CLI hints that replace forms in a signed tenant. A map server serves this page, so it must
-// never handle the signing key.
+// The advice of forms in a signed tenant. A server delivers this page, so the signing key must never come near it.
 
 import { get, tenantPath } from "./api.js";
 import { outcome, tell } from "./dialogs.js";

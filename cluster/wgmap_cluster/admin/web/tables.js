@@ -8,7 +8,7 @@ import * as session from "./session.js";
 
 const PAGE_SIZE = 60;
 const MAX_PAGE_SIZE = 1000; // of the API
-const WAIT_MS = 200; // the debounce delay between the last keystroke and the query
+const WAIT_MS = 200; // after the last key, before the server is asked
 
 // A column is [heading, function from a row to its cell, optional class]. A tenant needs no column of tenants.
 export function tenantColumn(tenantOf = (row) => row.tenant) {
@@ -29,8 +29,7 @@ export function tableRow(columns, row, key, open = null) {
 // The base of the lists. A subclass has `key(row)`, and `path(limit)` or its own `fetchRows`.
 export class List {
   // `noun` names one row. `open` is called with a chosen row, as it was when it first appeared.
-  // `filters` has the controls beside the search field, by the names of their parameters in the
-  // URL.
+  // `filters` has the controls beside the search field, by the names of their parameters in the address.
   constructor({ title, noun, hint, columns, filters = {}, open = null }) {
     this.title = title;
     this.noun = noun;
@@ -111,8 +110,7 @@ export class List {
   }
 
   async more() {
-    // `summarize` observes the footer again after that request.
-    if (!this.next || this.request) return;
+    if (!this.next || this.request) return; // `summarize` watches the foot again after that request.
     const loaded = await this.ask((signal) => page(this.next, { signal }));
     if (!loaded) return;
     this.body.append(...loaded.rows.map((row) => this.row(row)));
@@ -128,7 +126,7 @@ export class List {
     this.request = null;
     if (!(answer instanceof Error)) return answer;
     this.next = null;
-    this.body.replaceChildren(); // The old rows would be mistaken for the response.
+    this.body.replaceChildren(); // The old rows would pass for the answer.
     this.count.replaceChildren();
     this.foot.replaceChildren(make("div", { class: "empty" }, answer.message));
     return null;

@@ -117,8 +117,7 @@ class Propose(Base, frozen=True, tag=10):
 class Proposed(Base, frozen=True, tag=11):
     """The reply to Propose: the index at which the leader of ``term`` appended each command.
 
-    Index 0 is a refusal. ``reason`` explains it, and is empty if the replying server is not the
-    leader.
+    Index 0 is a refusal. ``reason`` explains it, and is empty if the receiver is not the leader.
     """
 
     term: Number
@@ -140,14 +139,14 @@ class ReadReply(Base, frozen=True, tag=13):
 
 
 class Note(Base, frozen=True, tag=14):
-    """A server's periodic status note (``ReplicatedLog.publish``), with its peak fsync time."""
+    """The sender's latest note (``ReplicatedLog.publish``), and its ``Timeouts.peak_fsync_s``."""
 
     data: bytes
     fsync_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
 class Ask(Base, frozen=True, tag=15):
-    """An RPC from one server to another, outside the log (``ReplicatedLog.ask``)."""
+    """A direct request (``ReplicatedLog.ask``)."""
 
     id: Number
     data: bytes

@@ -1,7 +1,7 @@
-"""Writes, compares and repairs nftables rules that are given as text, with the program nft.
+"""Rules that follow a configuration. They are text, which the program nft writes.
 
-Chains that restrict access are copied into a socket-owned twin of their table, which no flush
-removes. The twin disappears with our socket, and the table itself stays (see ``owner``).
+Chains that confine somebody are copied into an owned twin of their table, which no flush removes.
+It ends with our socket, and then the table itself goes on alone (see ``owner``).
 """
 
 import errno
@@ -21,16 +21,15 @@ _TWINNED = "# twinned:"  # a comment to nft
 
 
 def twinned(*chains: str) -> str:
-    """Return the comment line that marks base chains for copying into the socket-owned twin table.
+    """Return the line by which the text of an inet table asks for a twin of these base chains.
 
-    It belongs in the text of an inet table. Packets traverse both copies, so these chains and their
-    sets must be stateless.
+    Packets pass both copies, so these chains and their sets must have no state.
     """
     return f"{_TWINNED} {' '.join(chains)}\n"
 
 
 class Rules(TableOwner):
-    """The rules of one nftables table, written by running nft. Methods raise NetworkError."""
+    """The rules of a table. The program nft writes them. Methods raise NetworkError."""
 
     def __init__(
         self,
@@ -40,10 +39,7 @@ class Rules(TableOwner):
         *,
         beside: TableOwner | None = None,
     ) -> None:
-        """Open the netlink sockets for managing the nftables table ``name``, as ``TableOwner``.
-
-        ``modules`` names the kernel modules that the rules need, for error messages.
-        """
+        """See ``TableOwner``. ``modules`` names the kernel modules of the rules, for errors."""
         super().__init__(name, beside=beside)
         self._modules = modules
         self._family = family
@@ -52,10 +48,7 @@ class Rules(TableOwner):
         self._written: tuple[list[nftrules.ListedRule], str] = [], ""
 
     def read_rules(self) -> str | None:
-        """Return the nft text that we last wrote, if the kernel's table still has those rules.
-
-        Returns OTHER_RULES if the table differs, and None if it and its socket-owned copy are gone.
-        """
+        """Return the text of the last ``write_rules``, OTHER_RULES if they differ, or None."""
         current = self._list_rules()
         if not current:
             return OTHER_RULES if self._has_twin else None  # Only a write removes the twin.
@@ -66,7 +59,7 @@ class Rules(TableOwner):
         return None
 
     def write_rules(self, text: str | None) -> None:
-        """Replace the table's rules atomically, keeping set elements; None removes the table."""
+        """Replace all rules in one transaction, and keep the elements; None removes the table."""
         if text is None:
             self._run_nft(f"{self._table}\ndelete {self._table}\n")
             self._write_twin([])
@@ -87,7 +80,7 @@ class Rules(TableOwner):
         self._written = rules, text
 
     def repair_rules(self, text: str | None) -> None:
-        """Write these rules to the nftables table, unless it has them already."""
+        """Call ``write_rules``, unless the table has these rules already."""
         if self.read_rules() != text:
             self.write_rules(text)
 
@@ -105,10 +98,7 @@ class Rules(TableOwner):
         self._run_nft(f"{table}\ndelete {table}\n{table} {{\n{text}\n}}\n")
 
     def _copy_twinned(self, text: str, rules: list[nftrules.ListedRule]) -> list[Message] | None:
-        """Return netlink messages that copy the marked chains into the table's flush-proof copy.
-
-        Returns None if another program has deleted the table since we wrote it.
-        """
+        """Return the twin's content, or None if the table is gone again and awaits its repair."""
         names, _, _ = text.partition(_TWINNED)[2].partition("\n")
         chains = sorted({rule.chain for rule in rules}.intersection(names.split()))
         with suppress_errno(errno.ENOENT):
@@ -116,7 +106,7 @@ class Rules(TableOwner):
         return None
 
     def _write_twin(self, content: list[Message]) -> None:
-        """Replace the socket-owned twin table, if the kernel supports owned tables."""
+        """Like ``_replace_twin``, if the kernel has owned tables."""
         if not (content or self._has_twin):
             return
         name = self.owned_name
@@ -159,16 +149,12 @@ class Rules(TableOwner):
 
 
 class WholeTable(Rules):
-    """An nftables table without set elements to preserve, which a repair recreates entirely."""
+    """A table whose elements need not last: it is compared with its chains, and written anew."""
 
     _written_chains: list[list[bytes | None]] | None = None
 
     def read_rules(self) -> str | None:
-        """Return the nft text that we last wrote, if the table's rules and chains are unchanged.
-
-        Returns OTHER_RULES if they differ, even by an empty chain or a chain's default policy, and
-        None if the table and its socket-owned copy are gone.
-        """
+        """Like ``Rules.read_rules``; a further chain, or another policy, is a difference too."""
         text = super().read_rules()
         return text if text is None or self._list_chains() == self._written_chains else OTHER_RULES
 

@@ -1,8 +1,7 @@
-"""An Ansible module that opens wgmap's ports in ufw or firewalld.
+"""A module that opens ufw or firewalld for wgmap.
 
-A ledger (a state file on the machine) holds the rules that each owner wants. Each firewall is
-compared with their union, and only rules that this module has added are ever removed. Start reading
-at ``main``.
+A ledger on the machine holds the rules that each owner wants. Each firewall is compared with their
+union, and only what this module has added is ever removed. Start reading at ``main``.
 """
 
 from __future__ import annotations
@@ -126,7 +125,7 @@ class RefusedError(Exception):
 
 
 class Rule(NamedTuple):
-    """An allow rule for a protocol from one network, or for an interface; "any" is a wildcard."""
+    """A protocol from one network, or an interface. "any" restricts nothing, as in ufw."""
 
     protocol: str = "any"
     port: str = "any"
@@ -136,7 +135,7 @@ class Rule(NamedTuple):
 
 
 def networks(source: str) -> set[str]:
-    """Return the networks of an address, a network or a DNS name, in ufw's notation."""
+    """Return the networks of an address, a network or a name, spelled as ufw spells them."""
     try:
         found = {ip_network(source, strict=False)}
     except ValueError:
@@ -175,7 +174,7 @@ def expand(option: dict[str, Any]) -> set[Rule]:
 
 
 class Machine:
-    """The managed host: runs commands and stores the rule ledger, except in check mode."""
+    """Runs commands and keeps the ledger. In check mode it changes nothing."""
 
     def __init__(self, module: AnsibleModule) -> None:
         self.module = module
@@ -222,7 +221,7 @@ class Machine:
         self.module.atomic_move(str(draft), str(path))
 
     def record(self, **parts: Any) -> None:
-        """Update the ledger of managed rules, and delete its file once it is empty."""
+        """Replace parts of the ledger. An empty ledger leaves nothing on the machine."""
         self.ledger |= parts
         is_empty = not any(self.ledger.values())
         self.write(LEDGER, None if is_empty else json.dumps(self.ledger, sort_keys=True) + "\n")
@@ -231,7 +230,7 @@ class Machine:
 
 
 class UfwMatch(NamedTuple):
-    """The match criteria of a ufw rule. ufw keeps one rule for each match."""
+    """The packets that a rule of ufw is about. ufw keeps one rule for each match."""
 
     is_route: bool
     protocol: str
@@ -252,7 +251,7 @@ class UfwMatch(NamedTuple):
 
 
 class Ufw:
-    """The ufw backend, which marks this module's rules with a comment."""
+    """ufw, in which a comment marks this module's rules."""
 
     name = "ufw"
     COMMENT = "wgmap.rollout"
@@ -269,7 +268,7 @@ class Ufw:
         self.is_active = "Status: active" in machine.read("ufw", "status")
 
     def apply(self, rules: set[Rule]) -> None:
-        """Add and delete firewall rules until those managed by this module equal ``rules``."""
+        """Make this module's rules equal to ``rules``."""
         wanted = self._matches(rules)
         actions = {}
         ours = set()
@@ -315,7 +314,7 @@ class Entry(NamedTuple):
 
 @dataclass
 class Section:
-    """A firewalld zone or policy, as firewall-cmd lists it."""
+    """A zone or a policy, as firewall-cmd lists it."""
 
     settings: dict[str, str] = field(default_factory=dict)
     interfaces: list[str] = field(default_factory=list, compare=False)  # A reload keeps them.
@@ -323,7 +322,7 @@ class Section:
 
     @property
     def filters_input(self) -> bool:
-        """Whether the zone is in use, and neither accepts all traffic nor is a blocklist."""
+        """Whether the zone is in use, and neither admits everything nor is a blocklist."""
         target = self.settings["target"]
         if self.interfaces:
             return target != "ACCEPT"
@@ -362,7 +361,7 @@ class Firewalld:
         self.is_active = bool(zone)
 
     def apply(self, rules: set[Rule]) -> None:
-        """Add and delete firewall rules until those managed by this module equal ``rules``."""
+        """Make this module's rules equal to ``rules``."""
         zones = {is_permanent: self._list("zones", is_permanent) for is_permanent in (False, True)}
         files = {Path(f"/etc/firewalld/{name}.xml"): xml for name, xml in self.FORWARDING.items()}
         forwards = any(rule.forward for rule in rules)
@@ -417,7 +416,7 @@ class Firewalld:
         return sections
 
     def _check_reload(self, runtime: dict[str, Section], permanent: dict[str, Section]) -> None:
-        """Refuse a firewalld reload that would change the operator's runtime rules."""
+        """Refuse a reload that would change the operator's rules."""
         pairs = (runtime, permanent), (self._list("policies", False), self._list("policies", True))
         differing = {
             name
@@ -449,7 +448,7 @@ class Firewalld:
         return {Entry(*each) for each in product((False, True), names, ["rich-rule"], texts)}
 
     def _interfaces(self, rules: set[Rule], operators: set[Entry]) -> set[Entry]:
-        """Return the zone assignments of wgmap's interfaces, except those set by the operator."""
+        """Return the entries of the interfaces, except where the operator has chosen a zone."""
         entries = set()
         for name in {rule.interface for rule in rules if rule.interface}:
             has_input = Rule(interface=name) in rules
@@ -473,7 +472,7 @@ class Firewalld:
 
 
 def main() -> None:
-    """Record one owner's rules, and reconcile each active firewall with those of all owners."""
+    """Record the owner's rules, and bring each active firewall to the rules of all owners."""
     module = AnsibleModule(ARGUMENTS, supports_check_mode=True)
     machine = Machine(module)
     try:

@@ -1,1 +1,0 @@
-"""Renders the files that peers get: a host's identity, and a device's wg-quick configuration."""
